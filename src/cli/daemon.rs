@@ -8,7 +8,7 @@ use std::time::Instant;
 use clap::Args;
 
 use super::{log, output};
-use crate::daemon::{life, manager};
+use crate::daemon::{lifecycle, systemd};
 use crate::engine;
 use crate::host::Error;
 use crate::host::config::{DEFAULT_CONFIG, DEFAULT_DOCKER, DaemonOptions, DaemonSettings, LogFormat};
@@ -50,14 +50,14 @@ impl Daemon {
         let ended = options.and_then(|options| {
             sources.log_file();
             let reload = move || sources.reload().inspect(|new| level.set(new.log_level.name()));
-            life::run_reloadable(options, Arc::new(reload), engine::start)
+            lifecycle::run_reloadable(options, Arc::new(reload), engine::start)
         });
         ended.map_err(|error| {
             match format {
                 LogFormat::Text => output::say(&error.to_string()),
                 LogFormat::Json => tracing::error!("{error}"),
             }
-            manager::give_up(started, &error.to_string());
+            systemd::give_up(started, &error.to_string());
             anyhow::Error::new(error).context(output::Failures::told())
         })
     }

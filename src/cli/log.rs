@@ -17,7 +17,7 @@ use tracing_subscriber::registry::{LookupSpan, Registry};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{fmt as lines, registry, reload};
 
-use crate::daemon::events::{self, Recorder};
+use crate::daemon::events::{self, EventRecorder};
 use crate::host::config::LogFormat;
 
 /// Changes the level of the running log.
@@ -50,7 +50,7 @@ pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> Leve
     };
     // Events do not depend on -v and RUST_LOG.
     let events = Targets::new().with_default(LevelFilter::WARN).with_target("vxmesh", LevelFilter::INFO);
-    let events = Recorder.with_filter(events);
+    let events = EventRecorder.with_filter(events);
     registry().with(lines.with_filter(filter)).with(events).init();
     LevelHandle { verbose, filter: handle }
 }

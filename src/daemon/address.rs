@@ -16,8 +16,8 @@ use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, NewRoute};
 use tokio::time::{sleep, timeout};
 
 use super::Control;
-use super::cluster::driver::{self, Sockets};
-use super::state::{State, StoredIdentity};
+use super::cluster::driver::{self, ControlSockets};
+use super::state::{DaemonState, StoredIdentity};
 use crate::core::tables;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
@@ -28,12 +28,12 @@ use crate::host::underlay::{self, HostUnderlay, VtepSelection};
 use crate::host::{arp, interface};
 
 /// Debounces netlink notifications, because an address changes in several steps.
-const PAUSE: Duration = Duration::from_millis(100);
+const NETLINK_DEBOUNCE: Duration = Duration::from_millis(100);
 /// The polling interval while the address is in doubt, or netlink notifications are unavailable.
-const RETRY: Duration = Duration::from_secs(1);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Selects the initial underlay. Also returns a problem for `status` if the address is not there yet. Blocks.
-pub(super) fn at_start(
+pub(super) fn initial_underlay(
     own: &Namespace,
     options: &DaemonOptions,
     store: &Store,
@@ -56,13 +56,13 @@ fn unreachable(why: &Error) -> String {
 }
 
 /// Runs the gossip driver, and restarts it on new sockets whenever the underlay address changes.
-pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
+pub(super) async fn run(control: Arc<Control>, sockets: ControlSockets) {
     let mut driving = tokio::spawn(driver::run(control.clone(), sockets));
     let mut messages = None;
     loop {
-        let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route];
+        let shards = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route];
         if messages.is_none()
-            && let Ok((connection, _, heard)) = rtnetlink::new_multicast_connection(&groups)
+            && let Ok((connection, _, heard)) = rtnetlink::new_multicast_connection(&shards)
         {
             tokio::spawn(connection);
             messages = Some(heard);
@@ -72,7 +72,7 @@ pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
             (state.peer_vteps(), state.may_have_lost_address())
         };
         let looking = control.clone();
-        match tokio::task::spawn_blocking(move || looking.follow_address()).await {
+        match tokio::task::spawn_blocking(move || looking.refresh_underlay()).await {
             Ok(Some(sockets)) => {
                 driving.abort();
                 driving = tokio::spawn(driver::run(control.clone(), sockets));
@@ -82,7 +82,7 @@ pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
         }
         // The egress deny list must cover the host's new addresses too.
         control.edge_changed.notify_one();
-        while timeout(RETRY, changed(&mut messages)).await.is_err() {
+        while timeout(ADDRESS_POLL_INTERVAL, changed(&mut messages)).await.is_err() {
             let state = control.lock();
             // The routes to the peers determine the MTU, and BGP or a VPN may have only just added them.
             let is_stale = was_lost || state.peer_vteps() != peers;
@@ -90,7 +90,7 @@ pub(super) async fn run(control: Arc<Control>, sockets: Sockets) {
                 break;
             }
         }
-        sleep(PAUSE).await;
+        sleep(NETLINK_DEBOUNCE).await;
         while messages.as_mut().is_some_and(|messages| messages.try_recv().is_ok()) {}
     }
 }
@@ -110,7 +110,7 @@ async fn changed<A>(messages: &mut Option<impl Stream<Item = (NetlinkMessage<Rou
     *messages = None;
 }
 
-impl State {
+impl DaemonState {
     /// Whether all peers are down, or the last check found a problem with the address.
     fn may_have_lost_address(&self) -> bool {
         let machine = &self.host.machine;
@@ -134,7 +134,7 @@ impl State {
 
 impl Control {
     /// Selects the underlay again. Returns new control sockets if the address has changed. Blocks.
-    fn follow_address(&self) -> Option<Sockets> {
+    fn refresh_underlay(&self) -> Option<ControlSockets> {
         let (before, peers, suspicious) = {
             let state = self.lock();
             (state.underlay.clone(), state.peer_vteps(), state.may_have_lost_address())
@@ -145,7 +145,7 @@ impl Control {
         let moved = found.and_then(|found| self.adopt_underlay(&before, found));
         let problem = match &moved {
             Err(e) => Some(unreachable(e)),
-            Ok(None) if suspicious => self.find_double(&before),
+            Ok(None) if suspicious => self.detect_duplicate_address(&before),
             Ok(_) => None,
         };
         self.lock().problems.address = problem;
@@ -153,7 +153,7 @@ impl Control {
     }
 
     /// Duplicate address detection by ARP (RFC 5227). Returns a problem if another host has this host's address.
-    fn find_double(&self, underlay: &HostUnderlay) -> Option<String> {
+    fn detect_duplicate_address(&self, underlay: &HostUnderlay) -> Option<String> {
         let IpAddr::V4(ip) = underlay.vtep else { return None }; // The kernel checks IPv6.
         // Without CAP_NET_RAW, skip the detection.
         let asked = self.own.run(|| Ok(arp::find_address_conflict(&underlay.interface, ip).ok().flatten()));
@@ -165,7 +165,7 @@ impl Control {
     }
 
     /// Applies a changed underlay. Returns new control sockets if the address has changed.
-    fn adopt_underlay(&self, before: &HostUnderlay, found: HostUnderlay) -> Result<Option<Sockets>, Error> {
+    fn adopt_underlay(&self, before: &HostUnderlay, found: HostUnderlay) -> Result<Option<ControlSockets>, Error> {
         if found == *before {
             return Ok(None);
         }
@@ -173,7 +173,7 @@ impl Control {
         // The address family matters too: an outer IPv6 header is 20 bytes longer.
         let resized = (mtu, vtep.is_ipv6()) != (before.mtu, before.vtep.is_ipv6());
         let sockets = if vtep == before.vtep {
-            self.take_in(|state| {
+            self.change_nowait(|state| {
                 state.host.machine.set_mtu(self.now(), mtu);
                 state.set_underlay(found);
             });
@@ -201,12 +201,12 @@ impl Control {
         }
     }
 
-    fn move_to(&self, underlay: HostUnderlay) -> Result<Sockets, Error> {
+    fn move_to(&self, underlay: HostUnderlay) -> Result<ControlSockets, Error> {
         let vtep = underlay.vtep;
         let _runtime = self.runtime.enter();
-        let sockets = Sockets::bind(SocketAddr::new(vtep, self.options.gossip_port))?;
+        let sockets = ControlSockets::bind(SocketAddr::new(vtep, self.options.gossip_port))?;
         self.dataplane.rebind(vtep).map_err(failed(format!("cannot rebind the VXLAN socket to {vtep}")))?;
-        self.take_in(|state| {
+        self.change_nowait(|state| {
             state.set_underlay(underlay);
             self.start_again(state)
         })?;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use super::Control;
-use super::state::{State, new_id};
+use super::state::{DaemonState, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
 use crate::core::node::{Attachment, TapKind};
@@ -34,31 +34,31 @@ impl Control {
     pub fn attach(&self, request: api::Attach, caller: Option<i32>) -> Result<api::Endpoint, Error> {
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
-        check_options_of_machines(&request)?;
+        check_vm_options(&request)?;
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
-        let (namespace, ifname) = self.place(&request, caller)?;
+        let (namespace, ifname) = self.open_sandbox(&request, caller)?;
         let resolv_conf = dns::resolv_conf_path(&request)?;
         let attachment = self.attachment(&request, &namespace, ifname, resolv_conf);
-        let endpoint = self.reserve_as_before(&request, &namespace, &attachment)?;
+        let endpoint = self.reserve_or_recover(&request, &namespace, &attachment)?;
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
-        let made = namespace.run(|| self.make(&setup, attachment.kind, &request));
+        let made = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
         let made = made.map(|made| made.for_guest(&attachment, &endpoint));
-        self.settle(&endpoint, request.container.clone(), made)?;
+        self.commit_attach(&endpoint, request.container.clone(), made)?;
         if request.follow
-            && let Err(e) = self.followed.add(&endpoint, request, cgroup)
+            && let Err(e) = self.reattacher.add(&endpoint, request, cgroup)
         {
             self.detach_local(&endpoint.id)?;
             return Err(e);
         }
         self.subnet_routes.sync();
-        self.names.serve();
-        self.edge.tend();
+        self.container_dns.serve();
+        self.edge.reconcile();
         self.endpoint(&endpoint.id.to_string())
     }
 
     /// Opens the sandbox's network namespace, and chooses the interface's name.
-    fn place(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, String), Error> {
+    fn open_sandbox(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, String), Error> {
         let ifname = match (&request.sandbox, &request.ifname) {
             (Sandbox::Tap(name), None) => name.clone(),
             (Sandbox::Tap(name), Some(ifname)) if name != ifname => {
@@ -85,7 +85,7 @@ impl Control {
 
     /// As [`Control::reserve`]. If the container still has an interface whose record this node has lost, reuses its
     /// addresses and MAC, provided they are free.
-    fn reserve_as_before(
+    fn reserve_or_recover(
         &self,
         request: &api::Attach,
         namespace: &Namespace,
@@ -179,7 +179,7 @@ impl Control {
     }
 
     /// Creates and configures the TAP, which is not persistent yet. Call this in the sandbox's namespace.
-    fn make(&self, setup: &InterfaceSetup, kind: TapKind, request: &api::Attach) -> Result<OpenedTap, Error> {
+    fn create_tap(&self, setup: &InterfaceSetup, kind: TapKind, request: &api::Attach) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         if kind == TapKind::Machine {
             return create_vm_tap(&netlink, setup, request.owner, request.multi_queue);
@@ -194,7 +194,7 @@ impl Control {
 
     /// Commits an attach: publishes the endpoint, and hands its TAP to the data plane. Rolls the reservation back if
     /// `made` is an error.
-    pub(super) fn settle(
+    pub(super) fn commit_attach(
         &self,
         endpoint: &EndpointRecord,
         container: Option<String>,
@@ -209,7 +209,7 @@ impl Control {
             })?;
             Ok(tap)
         });
-        let tap = published.inspect_err(|_| self.take_in(|s| s.host.abandon_attach(endpoint)))?;
+        let tap = published.inspect_err(|_| self.change_nowait(|s| s.host.abandon_attach(endpoint)))?;
         if let Err(e) = tap.persist(true) {
             self.forget(endpoint);
             return Err(failed(format!("cannot make the TAP of {} persistent", endpoint.name))(e));
@@ -230,7 +230,7 @@ impl Control {
 
     /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for
     /// the result.
-    pub(super) fn unplug(&self, state: &mut State, id: &Id) -> Option<PendingReply<Option<Tap>>> {
+    pub(super) fn unplug(&self, state: &mut DaemonState, id: &Id) -> Option<PendingReply<Option<Tap>>> {
         let port = state.host.tables.unbind(id)?;
         self.publish(state);
         // Queue the removal under the lock: once that is released, another endpoint may reuse the port id.
@@ -239,7 +239,7 @@ impl Control {
 
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(super) fn forget(&self, endpoint: &EndpointRecord) {
-        match self.change_for_good(|state| Ok(state.host.detach(self.now(), endpoint))) {
+        match self.change_without_rollback(|state| Ok(state.host.detach(self.now(), endpoint))) {
             Ok(heir) => heir.iter().for_each(|heir| self.set_default_route(heir)),
             // The next start finds no interface for it, and releases it then.
             Err(e) => {
@@ -296,15 +296,15 @@ impl Control {
             delete_interface(&attachment, &endpoint, tap);
         }
         self.forget(&endpoint);
-        self.names.serve();
-        self.edge.tend();
+        self.container_dns.serve();
+        self.edge.reconcile();
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }
 }
 
 /// Allocates a data plane port for an endpoint's TAP.
-pub(super) fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
+pub(super) fn bind(state: &mut DaemonState, id: &Id, tap: &Tap) -> PortId {
     let tables = &mut state.host.tables;
     let port = tables.free_port();
     if tap.kind() == TapKind::Machine {
@@ -315,7 +315,7 @@ pub(super) fn bind(state: &mut State, id: &Id, tap: &Tap) -> PortId {
 }
 
 /// Rejects VM-only options for a container.
-fn check_options_of_machines(request: &api::Attach) -> Result<(), Error> {
+fn check_vm_options(request: &api::Attach) -> Result<(), Error> {
     let what = match request {
         api::Attach { sandbox: Sandbox::Tap(_), .. } => return Ok(()),
         api::Attach { guest: Some(_), .. } => "a virtual machine has addresses of its own",

@@ -14,18 +14,18 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::state::{Batch, Before, Journal, Progress, Shared, State, locked, random};
+use super::state::{DaemonShared, DaemonState, Journal, JournalBatch, JournalProgress, JournalUndo, locked, random};
 use crate::core::cluster::entry::EntryKey;
 use crate::host::error::Error;
 
 /// How often entries received from peers are flushed to disk.
-const INTERVAL: Duration = Duration::from_secs(1);
+const STATE_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an outgoing message waits for the disk. Equal to the time that peers wait for a response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const STATE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flushes the changes that no caller waits for.
-pub(super) async fn run(shared: Arc<Shared>) {
-    let mut tick = tokio::time::interval(INTERVAL);
+pub(super) async fn run(shared: Arc<DaemonShared>) {
+    let mut tick = tokio::time::interval(STATE_FLUSH_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -33,51 +33,54 @@ pub(super) async fn run(shared: Arc<Shared>) {
             () = shared.writer.changed.notified() => {}
         }
         let shared = shared.clone();
-        if tokio::task::spawn_blocking(move || shared.write_in_turn(|_| true)).await.is_err() {
+        if tokio::task::spawn_blocking(move || shared.group_commit(|_| true)).await.is_err() {
             return; // the daemon ends
         }
     }
 }
 
-impl Shared {
+impl DaemonShared {
     /// Applies a change, and blocks until it is on disk. If `work` or the write fails, the change is rolled back.
-    pub(super) fn change<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Error>) -> Result<T, Error> {
+    pub(super) fn change<T>(&self, work: impl FnOnce(&mut DaemonState) -> Result<T, Error>) -> Result<T, Error> {
         let (made, number) = {
             let mut state = self.lock();
             state.host.begin();
             let made = work(&mut state);
-            let before = Before { host: state.host.end(), cluster: state.journal.replaced.take() };
+            let before = JournalUndo { host: state.host.end(), cluster: state.journal.replaced.take() };
             let made = made.and_then(|made| {
                 state.host.check_written(&before.host)?;
                 Ok(made)
             });
             if made.is_err() {
-                self.put_back(&mut state, before);
-                self.follow(&mut state);
+                self.roll_back(&mut state, before);
+                self.propagate(&mut state);
                 return made;
             }
-            self.follow(&mut state);
+            self.propagate(&mut state);
             (made?, state.journal.await_disk(before))
         };
         self.await_disk(number)?;
         Ok(made)
     }
 
-    /// As [`Shared::change`], for changes that cannot be rolled back. If the write fails, the caller gets the error,
+    /// As [`DaemonShared::change`], for changes that cannot be rolled back. If the write fails, the caller gets the error,
     /// but the change stays and is written with the next successful commit.
-    pub(super) fn change_for_good<T>(&self, work: impl FnOnce(&mut State) -> Result<T, Error>) -> Result<T, Error> {
+    pub(super) fn change_without_rollback<T>(
+        &self,
+        work: impl FnOnce(&mut DaemonState) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let (made, number) = {
             let mut state = self.lock();
             let made = work(&mut state);
-            self.follow(&mut state);
-            (made?, state.journal.await_disk(Before::default()))
+            self.propagate(&mut state);
+            (made?, state.journal.await_disk(JournalUndo::default()))
         };
         self.await_disk(number)?;
         Ok(made)
     }
 
     /// Applies a change that no caller waits for, such as entries from peers. Never blocks on the disk.
-    pub(super) fn take_in<T>(&self, work: impl FnOnce(&mut State) -> T) -> T {
+    pub(super) fn change_nowait<T>(&self, work: impl FnOnce(&mut DaemonState) -> T) -> T {
         let mut state = self.lock();
         let machine = &mut state.host.machine;
         if machine.wants_random(self.now())
@@ -86,12 +89,12 @@ impl Shared {
             machine.stir(self.now(), fresh);
         }
         let made = work(&mut state);
-        self.follow(&mut state);
+        self.propagate(&mut state);
         made
     }
 
     /// Propagates a change to the tables, the plan, DNS and the peer list, and records it in the journal.
-    fn follow(&self, state: &mut State) {
+    fn propagate(&self, state: &mut DaemonState) {
         let changes = state.host.follow(self.now());
         let own = state.host.has_made(&changes) || state.journal.writes_anew();
         state.cluster.logged.note(&state.host.machine, &changes.entries);
@@ -99,9 +102,9 @@ impl Shared {
         if std::mem::take(&mut state.host.stale) {
             self.publish(state);
         } else if changes.entries.iter().any(of_peers) {
-            self.tell_peers(state);
+            self.sync_peer_config(state);
         } else {
-            self.tell_keys(state);
+            self.sync_key_ring(state);
         }
         self.wake.notify_one();
         if !state.host.machine.is_deciding() {
@@ -114,8 +117,8 @@ impl Shared {
     }
 
     /// Publishes the tables to the data plane and DNS.
-    pub(super) fn publish(&self, state: &mut State) {
-        self.tell_peers(state);
+    pub(super) fn publish(&self, state: &mut DaemonState) {
+        self.sync_peer_config(state);
         self.plan.store(Arc::new(state.host.tables.plan()));
         self.dataplane.replan();
         self.dns.publish(&mut state.host);
@@ -128,7 +131,7 @@ impl Shared {
     /// Blocks until change `number` is on disk. Group commit: the first waiter writes for all.
     fn await_disk(&self, number: Option<u64>) -> Result<(), Error> {
         let Some(number) = number else { return Ok(()) };
-        self.write_in_turn(|journal| journal.awaits(number));
+        self.group_commit(|journal| journal.awaits(number));
         match self.lock().journal.take_refusal(number) {
             Some(why) => Err(Error::Failed(why)),
             None => Ok(()),
@@ -136,29 +139,29 @@ impl Shared {
     }
 
     /// The final flush at shutdown. Blocks.
-    pub(super) fn write_the_rest(&self) {
-        self.write_in_turn(|_| true);
+    pub(super) fn final_flush(&self) {
+        self.group_commit(|_| true);
     }
 
     /// Takes the write lock, and commits all pending changes unless `needed` finds that the previous holder already
     /// has.
-    fn write_in_turn(&self, needed: impl FnOnce(&Journal) -> bool) {
+    fn group_commit(&self, needed: impl FnOnce(&Journal) -> bool) {
         let _turn = locked(&self.writer.turn);
         let batch = {
-            let State { journal, host, cluster, .. } = &mut *self.lock();
+            let DaemonState { journal, host, cluster, .. } = &mut *self.lock();
             if needed(journal) { journal.take_batch(host, cluster) } else { None }
         };
         let Some(batch) = batch else { return };
         let written = self.store.commit(|changes| batch.write(changes));
         let mut state = self.lock();
         match written {
-            Ok(()) => self.written(&mut state, &batch),
-            Err(e) => self.refused(&mut state, batch, &e),
+            Ok(()) => self.on_commit(&mut state, &batch),
+            Err(e) => self.on_commit_error(&mut state, batch, &e),
         }
         self.wake.notify_one();
     }
 
-    fn written(&self, state: &mut State, batch: &Batch) {
+    fn on_commit(&self, state: &mut DaemonState, batch: &JournalBatch) {
         state.journal.stored(batch.number);
         let machine = &mut state.host.machine;
         if machine.store_failed() {
@@ -172,10 +175,10 @@ impl Shared {
         self.writer.progress.send_modify(|progress| progress.stored = batch.number);
     }
 
-    fn refused(&self, state: &mut State, batch: Batch, why: &Error) {
+    fn on_commit_error(&self, state: &mut DaemonState, batch: JournalBatch, why: &Error) {
         state.journal.mark_unsaved(batch);
         for before in state.journal.refuse(&why.to_string()) {
-            self.put_back(state, before);
+            self.roll_back(state, before);
         }
         let machine = &mut state.host.machine;
         if !machine.store_failed() {
@@ -183,11 +186,11 @@ impl Shared {
             machine.set_store_failed(true);
         }
         self.writer.progress.send_modify(|progress| progress.failures += 1);
-        self.follow(state);
+        self.propagate(state);
     }
 
     /// Rolls back an unwritten change. No peer has seen it.
-    fn put_back(&self, state: &mut State, before: Before) {
+    fn roll_back(&self, state: &mut DaemonState, before: JournalUndo) {
         if let Some(cluster) = before.cluster {
             state.cluster = *cluster;
             state.journal.write_anew();
@@ -205,8 +208,8 @@ impl Shared {
             (state.journal.own(), state.host.machine.store_failed(), failures)
         };
         async move {
-            let settled = |p: &Progress| p.stored >= own || p.failures != failures;
-            let stored = match timeout(PATIENCE, progress.wait_for(settled)).await {
+            let settled = |p: &JournalProgress| p.stored >= own || p.failures != failures;
+            let stored = match timeout(STATE_WRITE_TIMEOUT, progress.wait_for(settled)).await {
                 Ok(Ok(progress)) => progress.failures == failures,
                 _ => false,
             };

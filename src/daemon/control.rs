@@ -3,12 +3,12 @@
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
+use super::dns::ContainerDns;
 use super::drain::Drains;
-use super::edge::Edge;
-use super::followed::Followed;
-use super::names::Names;
-use super::observer::Observer;
-use super::state::Shared;
+use super::edge::EdgeSupervisor;
+use super::observer::TrafficObserver;
+use super::reattach::Reattacher;
+use super::state::DaemonShared;
 use super::subnet_routes::SubnetRoutes;
 use crate::host::ciphers::CipherRanking;
 use crate::host::error::Error;
@@ -17,13 +17,13 @@ use crate::host::netns_paths::NetnsPaths;
 /// The daemon as the API sees it. Its methods call the components, and never the reverse.
 #[derive(Debug)]
 pub struct Control {
-    pub(super) shared: Arc<Shared>,
-    pub(super) edge: Edge,
-    pub(super) names: Names,
+    pub(super) shared: Arc<DaemonShared>,
+    pub(super) edge: EdgeSupervisor,
+    pub(super) container_dns: ContainerDns,
     pub(super) subnet_routes: SubnetRoutes,
-    pub(super) followed: Followed,
+    pub(super) reattacher: Reattacher,
     pub(super) drains: Drains,
-    pub(super) observer: Arc<Observer>,
+    pub(super) observer: Arc<TrafficObserver>,
     pub(super) netns_paths: NetnsPaths,
     /// The ciphers that this host can use.
     pub(super) ability: CipherRanking,
@@ -33,14 +33,14 @@ pub struct Control {
 
 impl Control {
     /// Creates the components, and loads the stored records into the tables.
-    pub(super) fn new(shared: Arc<Shared>, ability: CipherRanking) -> Result<Control, Error> {
+    pub(super) fn new(shared: Arc<DaemonShared>, ability: CipherRanking) -> Result<Control, Error> {
         let control = Control {
-            edge: Edge::new(shared.clone()),
-            names: Names::new(shared.clone()),
+            edge: EdgeSupervisor::new(shared.clone()),
+            container_dns: ContainerDns::new(shared.clone()),
             subnet_routes: SubnetRoutes::new(shared.clone()),
-            followed: Followed::open(shared.clone())?,
+            reattacher: Reattacher::open(shared.clone())?,
             drains: Drains::new(shared.clone()),
-            observer: Arc::new(Observer::new(shared.clone())?),
+            observer: Arc::new(TrafficObserver::new(shared.clone())?),
             netns_paths: NetnsPaths::open(&shared.options.data_dir, shared.own.id()),
             shared,
             ability,
@@ -58,9 +58,9 @@ impl Control {
 
 /// Nearly every command reads or changes the shared state.
 impl Deref for Control {
-    type Target = Shared;
+    type Target = DaemonShared;
 
-    fn deref(&self) -> &Shared {
+    fn deref(&self) -> &DaemonShared {
         &self.shared
     }
 }

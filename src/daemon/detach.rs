@@ -10,8 +10,8 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::Control;
-use super::drain::patience;
-use super::state::State;
+use super::drain::drain_timeout;
+use super::state::DaemonState;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
@@ -19,17 +19,17 @@ use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal};
 use crate::host::error::{Error, blocking};
 
 /// How long a detach may take, in addition to the drain timeout.
-const MARGIN: Duration = Duration::from_secs(10);
-const PACE: Duration = Duration::from_millis(20);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(10);
+const DETACH_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-enum Place {
-    Here(Id),
+enum DetachTarget {
+    Local(Id),
     /// A followed container is stopped: only its reattach record exists.
-    Awaited(Id),
-    There(Remote),
+    Stopped(Id),
+    Remote(RemoteDetach),
 }
 
-struct Remote {
+struct RemoteDetach {
     name: String,
     id: Id,
     network: Id,
@@ -37,10 +37,10 @@ struct Remote {
     /// The node's name.
     host: String,
     /// The drain timeout.
-    patience: Duration,
+    drain_timeout: Duration,
 }
 
-impl Remote {
+impl RemoteDetach {
     fn is_away(&self) -> Error {
         is_away(&self.name, &self.host)
     }
@@ -54,75 +54,77 @@ impl Control {
         let finder = self.clone();
         let locate = move || match finder.locate(&reference, drain) {
             // The container may be stopped, and waiting to be reattached.
-            Err(e) => match finder.followed.awaited(&reference) {
+            Err(e) => match finder.reattacher.awaited(&reference) {
                 awaited if awaited.is_empty() => Err(e),
-                awaited => Ok(awaited.into_iter().map(Place::Awaited).collect()),
+                awaited => Ok(awaited.into_iter().map(DetachTarget::Stopped).collect()),
             },
             found => found,
         };
-        let places: Vec<Place> = blocking(locate).await?;
+        let places: Vec<DetachTarget> = blocking(locate).await?;
         // Concurrently, so that the drain timeouts do not add up.
         let all = places.into_iter().map(|place| self.clone().detach_at(place, drain));
         join_all(all).await.into_iter().collect()
     }
 
-    async fn detach_at(self: Arc<Self>, place: Place, drain: Option<u32>) -> Result<(), Error> {
+    async fn detach_at(self: Arc<Self>, place: DetachTarget, drain: Option<u32>) -> Result<(), Error> {
         let id = match place {
-            Place::Here(id) => id,
-            Place::Awaited(id) => return blocking(move || self.followed.forget(&id)).await,
-            Place::There(remote) => return self.detach_there(&remote, drain).await,
+            DetachTarget::Local(id) => id,
+            DetachTarget::Stopped(id) => return blocking(move || self.reattacher.forget(&id)).await,
+            DetachTarget::Remote(remote) => return self.detach_remote(&remote, drain).await,
         };
         let begun = self.clone();
         match blocking(move || begun.begin_drain(&id, drain)).await? {
-            Some(patience) => self.end_drain(id, patience).await,
+            Some(timeout) => self.end_drain(id, timeout).await,
             None => Ok(()),
         }
     }
 
     /// Starts draining a local endpoint. Returns the drain timeout, or `None` if the endpoint was detached at once.
     fn begin_drain(&self, id: &Id, drain: Option<u32>) -> Result<Option<Duration>, Error> {
-        self.followed.forget(id)?;
+        self.reattacher.forget(id)?;
         match self.drains.begin(id, drain) {
-            None => self.detach_in_turn(id).map(|()| None),
-            patience => Ok(patience),
+            None => self.detach_with_retry(id).map(|()| None),
+            timeout => Ok(timeout),
         }
     }
 
     /// Detaches an endpoint once it is drained, or after `patience`.
-    async fn end_drain(self: Arc<Self>, id: Id, patience: Duration) -> Result<(), Error> {
-        self.drains.finish(&id, patience).await;
-        blocking(move || self.detach_in_turn(&id)).await
+    async fn end_drain(self: Arc<Self>, id: Id, timeout: Duration) -> Result<(), Error> {
+        self.drains.finish(&id, timeout).await;
+        blocking(move || self.detach_with_retry(&id)).await
     }
 
     /// Detaches a local endpoint. Retries while it is still being attached, or is being released.
-    fn detach_in_turn(&self, id: &Id) -> Result<(), Error> {
-        let end = Instant::now() + MARGIN;
+    fn detach_with_retry(&self, id: &Id) -> Result<(), Error> {
+        let end = Instant::now() + DETACH_TIMEOUT;
         loop {
             match self.detach_local(id) {
-                Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => std::thread::sleep(PACE),
+                Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => {
+                    std::thread::sleep(DETACH_POLL_INTERVAL)
+                }
                 // An attach with `--follow` may have completed meanwhile.
-                done => return done.and_then(|()| self.followed.forget(id)),
+                done => return done.and_then(|()| self.reattacher.forget(id)),
             }
         }
     }
 
     /// Resolves a name or id to endpoints. If nothing matches, syncs with the peers first: one of them may have
     /// attached the endpoint a moment ago.
-    fn locate(&self, reference: &str, drain: Option<u32>) -> Result<Vec<Place>, Error> {
+    fn locate(&self, reference: &str, drain: Option<u32>) -> Result<Vec<DetachTarget>, Error> {
         let state = self.lock_knowing(|state| {
             let found = state.host.endpoint(self.now(), reference);
             !matches!(found, Err(Refusal::NotFound(_))) || unlisted(state, self.now(), reference).is_some()
         });
         let place = |endpoint: &EndpointRecord| match endpoint.holder {
-            EndpointLocation::Here => Ok(Place::Here(endpoint.id)),
+            EndpointLocation::Here => Ok(DetachTarget::Local(endpoint.id)),
             EndpointLocation::Vtep(_) => remote(&state, endpoint, drain)
-                .map(Place::There)
+                .map(DetachTarget::Remote)
                 .ok_or_else(|| Error::Failed(format!("endpoint {reference} is on no host"))),
         };
         match state.host.endpoints_meant(self.now(), reference) {
             Ok(endpoints) => endpoints.into_iter().map(place).collect(),
             Err(refusal @ Refusal::NotFound(_)) => match unlisted(&state, self.now(), reference) {
-                Some((node, id, _)) if node == state.host.machine.me() => Ok(vec![Place::Here(id)]),
+                Some((node, id, _)) if node == state.host.machine.me() => Ok(vec![DetachTarget::Local(id)]),
                 Some((node, _, name)) => Err(is_away(name, &state.host.machine.name_of(&node))),
                 None => Err(refusal.into()),
             },
@@ -130,7 +132,7 @@ impl Control {
         }
     }
 
-    async fn detach_there(&self, remote: &Remote, drain: Option<u32>) -> Result<(), Error> {
+    async fn detach_remote(&self, remote: &RemoteDetach, drain: Option<u32>) -> Result<(), Error> {
         let contact = self.lock().host.machine.contact(&remote.node);
         let Some((exchange, at)) = contact else { return Err(remote.is_away()) };
         let request = RpcRequest::Detach { endpoint: remote.id, drain };
@@ -144,9 +146,9 @@ impl Control {
     }
 
     /// Waits until the endpoint's entry is gone from the local replica.
-    async fn await_detached(&self, remote: &Remote) -> Result<(), Error> {
+    async fn await_detached(&self, remote: &RemoteDetach) -> Result<(), Error> {
         let key = EntryKey::Endpoint(remote.node, remote.network, remote.id);
-        let end = Instant::now() + remote.patience + MARGIN;
+        let end = Instant::now() + remote.drain_timeout + DETACH_TIMEOUT;
         while Instant::now() < end {
             {
                 let state = self.lock();
@@ -158,7 +160,7 @@ impl Control {
                     return Err(remote.is_away());
                 }
             }
-            sleep(PACE).await;
+            sleep(DETACH_POLL_INTERVAL).await;
         }
         Err(Error::Failed(format!(
             "host {} has not yet detached endpoint {}: look at the log of the daemon there",
@@ -170,32 +172,32 @@ impl Control {
     /// request replaces the drain timeout.
     pub(super) async fn answer_detach(self: &Arc<Self>, id: Id, drain: Option<u32>) -> RpcResponse {
         let begun = self.clone();
-        let patience = match blocking(move || begun.begin_drain(&id, drain)).await {
-            Ok(Some(patience)) => patience,
+        let timeout = match blocking(move || begun.begin_drain(&id, drain)).await {
+            Ok(Some(timeout)) => timeout,
             Ok(None) => return RpcResponse::Done,
             Err(why) => return RpcResponse::Refused(why.to_string()),
         };
-        let end = self.clone().end_drain(id, patience);
+        let end = self.clone().end_drain(id, timeout);
         self.drains.replace_task(id, self.runtime.spawn(end).abort_handle());
         RpcResponse::Done
     }
 }
 
-fn remote(state: &State, endpoint: &EndpointRecord, drain: Option<u32>) -> Option<Remote> {
+fn remote(state: &DaemonState, endpoint: &EndpointRecord, drain: Option<u32>) -> Option<RemoteDetach> {
     let node = *state.host.remote_nodes.get(&endpoint.id)?;
-    Some(Remote {
+    Some(RemoteDetach {
         name: endpoint.name.clone(),
         id: endpoint.id,
         network: endpoint.network,
         node,
         host: state.host.machine.name_of(&node),
-        patience: patience(state, &endpoint.id, drain),
+        drain_timeout: drain_timeout(state, &endpoint.id, drain),
     })
 }
 
 /// Finds an endpoint that has an entry but is not in the tables: its node is down, or it is local and missing from a
 /// restored backup. Returns its node, id and name.
-fn unlisted<'a>(state: &'a State, now: Now, reference: &str) -> Option<(NodeId, Id, &'a str)> {
+fn unlisted<'a>(state: &'a DaemonState, now: Now, reference: &str) -> Option<(NodeId, Id, &'a str)> {
     let machine = &state.host.machine;
     let is_away = |node: &NodeId| !machine.is_visible(now, node);
     let all = machine.endpoints().filter(|(node, ..)| *node == machine.me() || is_away(node));

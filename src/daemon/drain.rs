@@ -14,7 +14,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::health::set_standing;
-use super::state::{Shared, State, locked};
+use super::state::{DaemonShared, DaemonState, locked};
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
@@ -22,31 +22,31 @@ use crate::core::tables::{EndpointRecord, Id};
 use crate::host::error::blocking;
 
 /// How often peers are polled for their remaining flows.
-const PACE: Duration = Duration::from_millis(200);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long peers have to confirm that they have reset their flows.
-const RESET: Duration = Duration::from_secs(2);
+const DRAIN_RESET_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Drains local backends, and answers peers that drain theirs.
 #[derive(Debug)]
 pub(super) struct Drains {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonShared>,
     /// The drains that peers have requested here, by endpoint.
     tasks: Mutex<BTreeMap<Id, AbortHandle>>,
 }
 
 impl Drains {
-    pub(super) fn new(shared: Arc<Shared>) -> Drains {
+    pub(super) fn new(shared: Arc<DaemonShared>) -> Drains {
         Drains { shared, tasks: Mutex::default() }
     }
 
     /// Marks a local endpoint as draining. Returns the drain timeout, or `None` if that is zero.
     pub(super) fn begin(&self, id: &Id, drain: Option<u32>) -> Option<Duration> {
-        let patience = patience(&self.shared.lock(), id, drain);
-        if patience.is_zero() {
+        let timeout = drain_timeout(&self.shared.lock(), id, drain);
+        if timeout.is_zero() {
             return None;
         }
         set_standing(&self.shared, id, BackendHealth::Draining);
-        Some(patience)
+        Some(timeout)
     }
 
     /// Registers the task that completes a drain for a peer, and aborts the endpoint's previous one.
@@ -59,10 +59,10 @@ impl Drains {
     }
 
     /// Waits until no node has flows to the endpoint. Resets the remaining flows after `patience`.
-    pub(super) async fn finish(&self, id: &Id, patience: Duration) {
-        if timeout(patience, self.drained(id)).await.is_err() {
+    pub(super) async fn finish(&self, id: &Id, time_limit: Duration) {
+        if timeout(time_limit, self.drained(id)).await.is_err() {
             // A node that misses this resets its flows when the endpoint disappears.
-            let _ = timeout(RESET, self.ask_about(id, true, &mut BTreeSet::new())).await;
+            let _ = timeout(DRAIN_RESET_TIMEOUT, self.poll_flows(id, true, &mut BTreeSet::new())).await;
         }
     }
 
@@ -70,14 +70,14 @@ impl Drains {
     /// the endpoint is draining, and opens no new flows.
     async fn drained(&self, id: &Id) {
         let mut done = BTreeSet::new();
-        while !self.ask_about(id, false, &mut done).await {
-            sleep(PACE).await;
+        while !self.poll_flows(id, false, &mut done).await {
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     }
 
     /// Asks each live node that is not in `done` to count its flows to a local endpoint, or to `reset` them. Adds nodes
     /// without flows to `done`. Returns whether no flows are left, here or elsewhere.
-    async fn ask_about(&self, id: &Id, reset: bool, done: &mut BTreeSet<NodeId>) -> bool {
+    async fn poll_flows(&self, id: &Id, reset: bool, done: &mut BTreeSet<NodeId>) -> bool {
         let (request, contacts) = {
             let state = self.shared.lock();
             let Some(endpoint) = state.host.tables.get_endpoint(id) else { return true };
@@ -129,7 +129,7 @@ impl Drains {
 }
 
 /// The drain timeout: `drain` if given, else the service's. Zero for an endpoint without a service.
-pub(super) fn patience(state: &State, id: &Id, drain: Option<u32>) -> Duration {
+pub(super) fn drain_timeout(state: &DaemonState, id: &Id, drain: Option<u32>) -> Duration {
     let backing = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
     let service = backing.and_then(|b| state.host.tables.get_service(&b.service));
     let seconds = service.map_or(0, |s| drain.unwrap_or(s.drain));
@@ -137,7 +137,7 @@ pub(super) fn patience(state: &State, id: &Id, drain: Option<u32>) -> Duration {
 }
 
 /// `None` while writes to the disk fail, since the request carries an entry that may not be stored.
-fn request(state: &State, endpoint: &EndpointRecord, reset: bool) -> Option<RpcRequest> {
+fn request(state: &DaemonState, endpoint: &EndpointRecord, reset: bool) -> Option<RpcRequest> {
     let machine = &state.host.machine;
     if machine.store_failed() {
         return None;
@@ -148,7 +148,7 @@ fn request(state: &State, endpoint: &EndpointRecord, reset: bool) -> Option<RpcR
 }
 
 /// The other live members but those in `done`, each with its public key and address.
-fn contacts(state: &State, done: &BTreeSet<NodeId>) -> Vec<(NodeId, [u8; 32], SocketAddr)> {
+fn contacts(state: &DaemonState, done: &BTreeSet<NodeId>) -> Vec<(NodeId, [u8; 32], SocketAddr)> {
     let machine = &state.host.machine;
     let others = machine.up().into_iter().filter(|id| *id != machine.me() && !done.contains(id));
     let contact = |id: NodeId| machine.contact(&id).map(|(exchange, at)| (id, exchange, at));

@@ -1,12 +1,12 @@
 //! Reports endpoints that other nodes ignore, because an earlier entry has the same id.
 
-use super::state::{Fault, State};
+use super::state::{ActiveProblem, DaemonState};
 use crate::core::cluster::entry::EndpointBody;
 use crate::core::node::EndpointOwner;
 use crate::core::tables::Id;
 
 /// A problem for each entry but the first of an id.
-pub(super) fn problems(state: &State) -> Vec<Fault> {
+pub(super) fn problems(state: &DaemonState) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
     let fault = |id: Id, first: EndpointOwner, later: EndpointOwner| {
         let body: &EndpointBody = machine.replica().content(&later.key(id))?;
@@ -17,12 +17,12 @@ pub(super) fn problems(state: &State) -> Vec<Fault> {
             body.name,
             id.short()
         );
-        Some(Fault::of("endpoint", &body.name, what))
+        Some(ActiveProblem::of("endpoint", &body.name, what))
     };
     let all = state
         .host
         .endpoint_owners
         .duplicates()
         .flat_map(|(id, owners)| owners[1..].iter().filter_map(move |later| fault(id, owners[0], *later)));
-    Fault::few("endpoint", all, "endpoints have the id of another one")
+    ActiveProblem::few("endpoint", all, "endpoints have the id of another one")
 }

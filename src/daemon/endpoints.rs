@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::state::State;
+use super::state::DaemonState;
 use super::{Control, view};
 use crate::api::{self, EndpointFilter, Sandbox};
 use crate::core::node::NamespaceId;
@@ -61,7 +61,7 @@ impl Control {
 }
 
 /// The API view of an endpoint whose node is down.
-fn away_from(control: &Control, state: &State, host: String, endpoint: &EndpointRecord) -> api::Endpoint {
+fn away_from(control: &Control, state: &DaemonState, host: String, endpoint: &EndpointRecord) -> api::Endpoint {
     let mut shown = api::Endpoint { away: true, ..view::endpoint(control, state, endpoint) };
     if let api::Holder::Remote { node, .. } = &mut shown.holder {
         *node = host;
@@ -75,6 +75,6 @@ fn identity(netns: &str) -> Result<NamespaceId, Error> {
     Ok(Namespace::open(&path)?.id())
 }
 
-fn is_in(state: &State, endpoint: &EndpointRecord, sandbox: NamespaceId) -> bool {
+fn is_in(state: &DaemonState, endpoint: &EndpointRecord, sandbox: NamespaceId) -> bool {
     state.host.attachments.get(&endpoint.id).is_some_and(|a| a.namespace == sandbox)
 }

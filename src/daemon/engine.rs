@@ -12,9 +12,9 @@ use std::time::{Duration, Instant, SystemTime};
 use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 
-pub use self::gateway::WantedPort;
+pub use self::gateway::HostPortRequest;
 use super::Control;
-use super::state::State;
+use super::state::DaemonState;
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
@@ -29,12 +29,12 @@ use crate::host::store::ENGINE_NETWORKS;
 use crate::wire::mac::Mac;
 
 /// How long an engine may take to configure an interface.
-const PATIENCE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(1);
+const ENGINE_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// An endpoint whose interface the engine moves into the container.
 #[derive(Clone, Debug)]
-pub struct Plug {
+pub struct EngineEndpoint {
     /// The endpoint's id, from the engine.
     pub id: Id,
     pub network: Id,
@@ -48,9 +48,9 @@ pub struct Plug {
     pub allowed: Vec<IpNet>,
 }
 
-/// The interface of a [`Plug`], on the host.
+/// The interface of a [`EngineEndpoint`], on the host.
 #[derive(Debug)]
-pub struct Plugged {
+pub struct EngineInterface {
     /// The interface's name, until the engine renames the interface.
     pub ifname: String,
     /// The network's gateways, at most one for each family; none on an internal network.
@@ -59,7 +59,7 @@ pub struct Plugged {
 
 /// An engine's description of a running container.
 #[derive(Clone, Debug)]
-pub struct Description {
+pub struct ContainerDescription {
     /// The container's name.
     pub name: String,
     /// Additional DNS names on this network.
@@ -113,7 +113,7 @@ impl Control {
         if let Some(network) = self.known_network(&Id::of_network(seed, new.encrypted())) {
             return Ok(network);
         }
-        self.found_network(new, seed)
+        self.create_network_with_seed(new, seed)
     }
 
     /// Deletes a network for all hosts. The engine knows that nothing is on the network.
@@ -172,7 +172,7 @@ impl Control {
     }
 
     /// Creates an endpoint with its TAP in the host's namespace. The engine then moves the TAP into the container.
-    pub fn plug_in(&self, plug: &Plug) -> Result<Plugged, Error> {
+    pub fn plug_in(&self, plug: &EngineEndpoint) -> Result<EngineInterface, Error> {
         let ifname = format!("vx{}", plug.id.short().get(..11).unwrap_or_default());
         let attachment = Attachment {
             sandbox: Sandbox::Netns(plug.sandbox.to_string_lossy().into_owned()),
@@ -202,15 +202,15 @@ impl Control {
             host.attach(now, &plug.network, &new, &plug.id, &attachment, created)
         })?;
         let setup = self.setup(&endpoint, &attachment);
-        let made = self.own.run(|| self.make_loose(&setup));
-        self.settle(&endpoint, None, made)?;
-        self.edge.tend();
+        let made = self.own.run(|| self.create_movable_tap(&setup));
+        self.commit_attach(&endpoint, None, made)?;
+        self.edge.reconcile();
         let gateways = self.known_network(&plug.network).map(|n| endpoint.gateways(&n));
-        Ok(Plugged { ifname, gateways: one_per_family(gateways.unwrap_or_default()) })
+        Ok(EngineInterface { ifname, gateways: one_per_family(gateways.unwrap_or_default()) })
     }
 
     /// Creates a TAP, and applies the settings that survive the move to another namespace.
-    fn make_loose(&self, setup: &InterfaceSetup) -> Result<OpenedTap, Error> {
+    fn create_movable_tap(&self, setup: &InterfaceSetup) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         let made = open_tap(&setup.ifname, self.options.offload)?;
         netlink.prepare(setup, made.tap.queue())?;
@@ -256,26 +256,26 @@ impl Control {
     /// endpoint has the default route.
     pub fn note_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
         let Some(namespace) = self.await_move(&attachment, until) else { return Ok(()) };
         let identity = namespace.id();
-        self.take_in(|state| {
+        self.change_nowait(|state| {
             if let Some(attachment) = state.host.attachments.get_mut(id) {
                 attachment.namespace = identity;
             }
             state.host.stale = true;
         });
         // DNS comes first: the container's process may send its first query within milliseconds.
-        self.names.serve();
-        while self.names.failure(identity).is_some() && Instant::now() < until {
-            thread::sleep(PAUSE);
-            self.names.serve();
+        self.container_dns.serve();
+        while self.container_dns.failure(identity).is_some() && Instant::now() < until {
+            thread::sleep(ENGINE_POLL_INTERVAL);
+            self.container_dns.serve();
         }
         let leads_out = self.lock().host.leads_out(&endpoint);
         let configured = namespace.run(|| configured(&attachment, &endpoint, leads_out))?;
         self.subnet_routes.sync();
         match configured {
-            Some((ifname, routes)) => self.keep_interface(id, &ifname, identity, &routes),
+            Some((ifname, routes)) => self.store_interface(id, &ifname, identity, &routes),
             None => Ok(()),
         }
     }
@@ -286,7 +286,7 @@ impl Control {
         self.own
             .run(|| {
                 while is_here() && Instant::now() < until {
-                    thread::sleep(PAUSE);
+                    thread::sleep(ENGINE_POLL_INTERVAL);
                 }
                 Ok(())
             })
@@ -296,7 +296,7 @@ impl Control {
 
     /// Stores the engine's configuration of an interface. `routes` has the MACs of the container's
     /// interfaces with a default route.
-    fn keep_interface(&self, id: &Id, ifname: &str, identity: NamespaceId, routes: &[Mac]) -> Result<(), Error> {
+    fn store_interface(&self, id: &Id, ifname: &str, identity: NamespaceId, routes: &[Mac]) -> Result<(), Error> {
         self.change(|state| {
             state.host.change_attachment(id, |attachment| ifname.clone_into(&mut attachment.ifname));
             for sibling in of_sandbox(state, identity) {
@@ -312,7 +312,7 @@ impl Control {
 
     /// Applies the engine's name, aliases and service of a container to its endpoint. Skips names that are already
     /// taken.
-    pub fn describe(&self, id: &Id, told: &Description) -> Result<(), Error> {
+    pub fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
             let backing = told.service.as_ref().map(|(service, standing)| ServiceMembership {
@@ -346,7 +346,7 @@ impl Control {
             return Ok(());
         }
         self.change(|state| Ok(state.host.provide_service(self.now(), service, vips)?))?;
-        self.edge.tend();
+        self.edge.reconcile();
         tracing::info!(service = service.name, "service taken over from the container engine");
         Ok(())
     }
@@ -365,7 +365,7 @@ impl Control {
     }
 }
 
-fn of_sandbox(state: &State, identity: NamespaceId) -> Vec<EndpointRecord> {
+fn of_sandbox(state: &DaemonState, identity: NamespaceId) -> Vec<EndpointRecord> {
     let same = state.host.attachments.iter().filter(|(_, a)| a.namespace == identity);
     same.filter_map(|(id, _)| state.host.tables.get_endpoint(id).cloned()).collect()
 }
@@ -378,7 +378,7 @@ fn configured(
     leads_out: bool,
 ) -> Result<Option<(String, Vec<Mac>)>, Error> {
     let netlink = Netlink::open()?;
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
     loop {
         let link = own_link(&netlink, attachment, endpoint)?.filter(|link| link.up);
         let is_default = |route: &KernelRoute| route.destination.prefix_len() == 0;
@@ -392,6 +392,6 @@ fn configured(
         if Instant::now() > until {
             return Ok(None);
         }
-        thread::sleep(PAUSE);
+        thread::sleep(ENGINE_POLL_INTERVAL);
     }
 }

@@ -21,37 +21,37 @@ use crate::api;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::host::error::Error;
 
-const MOST: usize = 1000;
+const MAX_LOGGED_EVENTS: usize = 1000;
 /// Counts messages and fields only.
-const MOST_BYTES: usize = 256 << 10;
+const MAX_EVENT_LOG_BYTES: usize = 256 << 10;
 /// The long-poll timeout for API clients. Shorter than the request timeout of `client::Client`.
-const PATIENCE: Duration = Duration::from_secs(20);
+const EVENT_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The long-poll timeout for peers.
-const PATIENCE_FOR_HOSTS: Duration = Duration::from_secs(5);
+const PEER_EVENT_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Beyond this many long-polling peers, a request is answered at once.
-const WAITING_HOSTS: usize = 32;
-/// The largest response accepted from a peer: enough for [`MOST_BYTES`] of escaped text.
-const MOST_JSON: usize = 2 << 20;
+const MAX_EVENT_POLLERS: usize = 32;
+/// The largest response accepted from a peer: enough for [`MAX_EVENT_LOG_BYTES`] of escaped text.
+const MAX_EVENTS_JSON: usize = 2 << 20;
 
-static EVENTS: Events = Events::new();
-static WAITING: Semaphore = Semaphore::const_new(WAITING_HOSTS);
+static EVENT_LOG: EventLog = EventLog::new();
+static EVENT_POLLERS: Semaphore = Semaphore::const_new(MAX_EVENT_POLLERS);
 
 /// A ring buffer, bounded in events and in bytes.
-struct Events {
-    kept: Mutex<Kept>,
+struct EventLog {
+    kept: Mutex<EventRing>,
     news: Notify,
 }
 
-struct Kept {
+struct EventRing {
     events: VecDeque<api::Event>,
     bytes: usize,
     last: u64,
 }
 
-impl Events {
-    const fn new() -> Events {
-        let kept = Kept { events: VecDeque::new(), bytes: 0, last: 0 };
-        Events { kept: Mutex::new(kept), news: Notify::const_new() }
+impl EventLog {
+    const fn new() -> EventLog {
+        let kept = EventRing { events: VecDeque::new(), bytes: 0, last: 0 };
+        EventLog { kept: Mutex::new(kept), news: Notify::const_new() }
     }
 
     /// Events with a higher id than `after`, the oldest first.
@@ -61,9 +61,9 @@ impl Events {
         kept.events.range(start..).cloned().collect()
     }
 
-    /// As [`Events::after`], but waits for an event if there is none; empty if none comes.
-    async fn wait(&self, after: u64, patience: Duration) -> Vec<api::Event> {
-        let end = Instant::now() + patience;
+    /// As [`EventLog::after`], but waits for an event if there is none; empty if none comes.
+    async fn wait(&self, after: u64, timeout: Duration) -> Vec<api::Event> {
+        let end = Instant::now() + timeout;
         loop {
             // Create the future before the check, so that an event in between is not missed.
             let news = self.news.notified();
@@ -82,7 +82,7 @@ impl Events {
         kept.last = event.id;
         kept.bytes += size(&event);
         kept.events.push_back(event);
-        while (kept.events.len() > MOST || kept.bytes > MOST_BYTES)
+        while (kept.events.len() > MAX_LOGGED_EVENTS || kept.bytes > MAX_EVENT_LOG_BYTES)
             && let Some(oldest) = kept.events.pop_front()
         {
             kept.bytes -= size(&oldest);
@@ -96,18 +96,18 @@ impl Control {
     /// Events of this host. With `after`, those with a higher id; waits if there is none.
     pub(super) async fn events(&self, after: Option<u64>) -> Vec<api::Event> {
         let mut events = match after {
-            Some(after) => EVENTS.wait(after, PATIENCE).await,
-            None => EVENTS.after(0),
+            Some(after) => EVENT_LOG.wait(after, EVENT_POLL_TIMEOUT).await,
+            None => EVENT_LOG.after(0),
         };
         events.iter_mut().for_each(|event| event.node.clone_from(&self.options.name));
         events
     }
 
     /// Handles a peer's [`RpcRequest::Events`].
-    pub(super) async fn tell_events(&self, after: Option<u64>) -> RpcResponse {
-        let events = match (after, WAITING.try_acquire()) {
-            (Some(after), Ok(_permit)) => EVENTS.wait(after, PATIENCE_FOR_HOSTS).await,
-            (after, _) => EVENTS.after(after.unwrap_or_default()),
+    pub(super) async fn answer_events(&self, after: Option<u64>) -> RpcResponse {
+        let events = match (after, EVENT_POLLERS.try_acquire()) {
+            (Some(after), Ok(_permit)) => EVENT_LOG.wait(after, PEER_EVENT_POLL_TIMEOUT).await,
+            (after, _) => EVENT_LOG.after(after.unwrap_or_default()),
         };
         match serde_json::to_string(&events) {
             Ok(json) => RpcResponse::Events(json),
@@ -126,26 +126,26 @@ impl Control {
         if is_here {
             return Ok(self.events(after).await);
         }
-        let (exchange, at) = contact.ok_or_else(|| silent("it is down"))?;
+        let (exchange, at) = contact.ok_or_else(|| fetch_error("it is down"))?;
         let answer = self.ask(&exchange, at, &RpcRequest::Events { after }).await;
-        match answer.map_err(silent)? {
+        match answer.map_err(fetch_error)? {
             RpcResponse::Events(json) => read_answer(&json, &name),
-            RpcResponse::Refused(why) => Err(silent(why)),
-            _ => Err(silent("it answers something else: run the same version on all hosts")),
+            RpcResponse::Refused(why) => Err(fetch_error(why)),
+            _ => Err(fetch_error("it answers something else: run the same version on all hosts")),
         }
     }
 }
 
-fn silent(why: impl fmt::Display) -> Error {
+fn fetch_error(why: impl fmt::Display) -> Error {
     Error::Failed(format!("cannot fetch the node's events: {why}"))
 }
 
 /// Parses the response of node `name`. Overwrites `node`, so that a peer cannot speak for another.
 fn read_answer(json: &str, name: &str) -> Result<Vec<api::Event>, Error> {
-    if json.len() > MOST_JSON {
-        return Err(silent(format!("the answer has more than {MOST_JSON} bytes")));
+    if json.len() > MAX_EVENTS_JSON {
+        return Err(fetch_error(format!("the answer has more than {MAX_EVENTS_JSON} bytes")));
     }
-    let mut events: Vec<api::Event> = serde_json::from_slice(json.as_bytes()).map_err(silent)?;
+    let mut events: Vec<api::Event> = serde_json::from_slice(json.as_bytes()).map_err(fetch_error)?;
     events.iter_mut().for_each(|event| name.clone_into(&mut event.node));
     Ok(events)
 }
@@ -156,12 +156,12 @@ fn size(event: &api::Event) -> usize {
 }
 
 /// The `tracing` layer that copies log records into the event log.
-pub struct Recorder;
+pub struct EventRecorder;
 
-impl<S: Subscriber> Layer<S> for Recorder {
+impl<S: Subscriber> Layer<S> for EventRecorder {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let now = SystemTime::now();
-        EVENTS.add(read(event, now), now);
+        EVENT_LOG.add(read(event, now), now);
     }
 }
 
@@ -175,13 +175,13 @@ pub fn read(event: &Event<'_>, now: SystemTime) -> api::Event {
         message: String::new(),
         fields: Default::default(),
     };
-    event.record(&mut Reader(&mut record));
+    event.record(&mut EventVisitor(&mut record));
     record
 }
 
-struct Reader<'a>(&'a mut api::Event);
+struct EventVisitor<'a>(&'a mut api::Event);
 
-impl Visit for Reader<'_> {
+impl Visit for EventVisitor<'_> {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.record_debug(field, &format_args!("{value}"));
     }
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_latest_events_are_kept_in_bounded_memory() {
-        let events = Events::new();
+        let events = EventLog::new();
         // The clock stands still, and later it is set back.
         let clock = SystemTime::UNIX_EPOCH + Duration::from_secs(5);
         (0..3000).for_each(|n| events.add(event(n.to_string()), clock));
@@ -215,16 +215,16 @@ mod tests {
         assert_eq!((all.len(), &*all[0].message, &*all[999].message), (1000, "2001", "last"));
         assert!(all.is_sorted_by(|a, b| a.id < b.id));
         assert_eq!(events.after(all[997].id), all[998..]);
-        (0..100).for_each(|_| events.add(event("x".repeat(MOST_BYTES / 10)), clock));
+        (0..100).for_each(|_| events.add(event("x".repeat(MAX_EVENT_LOG_BYTES / 10)), clock));
         assert_eq!(events.after(0).len(), 10);
     }
 
     #[tokio::test]
     async fn a_request_gets_the_next_event_or_none() {
-        let events = Events::new();
+        let events = EventLog::new();
         assert_eq!(events.wait(0, Duration::from_millis(1)).await, []);
         let add = async { events.add(event("news".into()), SystemTime::now()) };
-        let (heard, ()) = tokio::join!(events.wait(0, PATIENCE), add);
+        let (heard, ()) = tokio::join!(events.wait(0, EVENT_POLL_TIMEOUT), add);
         assert_eq!(heard[0].message, "news");
     }
 }

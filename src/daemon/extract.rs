@@ -14,25 +14,25 @@ use crate::core::abridge::abridge;
 use crate::core::tables::Refusal;
 use crate::host::error::Error;
 
-pub(super) const BODY_LIMIT: usize = 4 << 20;
+pub(super) const MAX_API_BODY: usize = 4 << 20;
 
 /// An error response: the status and the message.
 #[derive(Debug)]
-pub(super) struct Failure(pub(super) StatusCode, pub(super) String);
+pub(super) struct ErrorResponse(pub(super) StatusCode, pub(super) String);
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
+impl From<Error> for ErrorResponse {
+    fn from(error: Error) -> ErrorResponse {
         let status = match &error {
             Error::Refused(Refusal::Invalid(_)) => StatusCode::BAD_REQUEST,
             Error::Refused(Refusal::Conflict(_)) => StatusCode::CONFLICT,
             Error::Refused(Refusal::NotFound(_)) => StatusCode::NOT_FOUND,
             Error::Failed(_) | Error::Setup(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Failure(status, error.to_string())
+        ErrorResponse(status, error.to_string())
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
         (self.0, axum::Json(api::Error { message: abridge(&self.1) })).into_response()
     }
@@ -43,13 +43,13 @@ impl IntoResponse for Failure {
 pub(super) struct Json<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, state: &S) -> Result<Json<T>, Failure> {
+    async fn from_request(request: Request, state: &S) -> Result<Json<T>, ErrorResponse> {
         let body = Bytes::from_request(request, state).await.map_err(unread)?;
         serde_json::from_slice(&body).map(Json).map_err(|e| {
             let what = if e.is_data() { "not what this path takes" } else { "no JSON" };
-            Failure(StatusCode::BAD_REQUEST, format!("the request's body is {what}: {e}"))
+            ErrorResponse(StatusCode::BAD_REQUEST, format!("the request's body is {what}: {e}"))
         })
     }
 }
@@ -60,13 +60,13 @@ impl<T: Serialize> IntoResponse for Json<T> {
     }
 }
 
-fn unread(rejection: BytesRejection) -> Failure {
+fn unread(rejection: BytesRejection) -> ErrorResponse {
     match rejection {
-        BytesRejection::FailedToBufferBody(FailedToBufferBody::LengthLimitError(_)) => Failure(
+        BytesRejection::FailedToBufferBody(FailedToBufferBody::LengthLimitError(_)) => ErrorResponse(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("the request's body is too large: at most {BODY_LIMIT} bytes are read"),
+            format!("the request's body is too large: at most {MAX_API_BODY} bytes are read"),
         ),
-        other => Failure(StatusCode::BAD_REQUEST, format!("the request's body broke off: {other}")),
+        other => ErrorResponse(StatusCode::BAD_REQUEST, format!("the request's body broke off: {other}")),
     }
 }
 
@@ -75,9 +75,9 @@ fn unread(rejection: BytesRejection) -> Failure {
 pub(super) struct Path<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Path<T>, Failure> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Path<T>, ErrorResponse> {
         let read = axum::extract::Path::from_request_parts(parts, state).await;
         read.map(|path| Path(path.0)).map_err(|e| unreadable("path", e.body_text()))
     }
@@ -88,14 +88,14 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
 pub(super) struct Params<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Params<T>, Failure> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Params<T>, ErrorResponse> {
         let read = Query::from_request_parts(parts, state).await;
         read.map(|query| Params(query.0)).map_err(|e| unreadable("parameters", e.body_text()))
     }
 }
 
-fn unreadable(part: &str, why: String) -> Failure {
-    Failure(StatusCode::BAD_REQUEST, format!("the request's {part} cannot be read: {why}"))
+fn unreadable(part: &str, why: String) -> ErrorResponse {
+    ErrorResponse(StatusCode::BAD_REQUEST, format!("the request's {part} cannot be read: {why}"))
 }

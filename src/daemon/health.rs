@@ -15,7 +15,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::state::{Shared, State};
+use super::state::{DaemonShared, DaemonState};
 use crate::core::Now;
 use crate::core::balance::BackendHealth;
 use crate::core::health::{HealthCheckAttempt, HealthScheduler};
@@ -25,17 +25,17 @@ use crate::host::error::blocking;
 use crate::host::sockets;
 
 /// The sleep while no probe is scheduled.
-const NEVER: Duration = Duration::from_secs(1 << 20);
+const HEALTH_IDLE_SLEEP: Duration = Duration::from_secs(1 << 20);
 
 /// Owned by a single task, so it needs no lock.
-pub(super) struct Health {
-    shared: Arc<Shared>,
+pub(super) struct HealthChecker {
+    shared: Arc<DaemonShared>,
     tests: HealthScheduler<Id>,
 }
 
-impl Health {
-    pub(super) fn new(shared: Arc<Shared>) -> Health {
-        Health { shared, tests: HealthScheduler::default() }
+impl HealthChecker {
+    pub(super) fn new(shared: Arc<DaemonShared>) -> HealthChecker {
+        HealthChecker { shared, tests: HealthScheduler::default() }
     }
 
     pub(super) async fn run(mut self) {
@@ -45,11 +45,11 @@ impl Health {
             for attempt in self.tests.start(self.shared.now()) {
                 let shared = self.shared.clone();
                 running.push(async move {
-                    let well = is_well(&shared, &attempt).await;
+                    let well = probe_backend(&shared, &attempt).await;
                     (attempt, well)
                 });
             }
-            let due = self.tests.due().map_or(NEVER, |due| due.saturating_sub(self.shared.now()));
+            let due = self.tests.due().map_or(HEALTH_IDLE_SLEEP, |due| due.saturating_sub(self.shared.now()));
             tokio::select! {
                 Some((attempt, well)) = running.next() => {
                     if let Some(standing) = self.tests.heard(&attempt, well) {
@@ -94,23 +94,23 @@ impl Health {
         let draining: Vec<Id> =
             backends_here(&self.shared.lock()).filter(|(_, b)| drains(b)).map(|(e, _)| e.id).collect();
         for id in draining {
-            self.shared.take_in(|state| stand(state, self.shared.now(), &id, BackendHealth::Starting));
+            self.shared.change_nowait(|state| publish_standing(state, self.shared.now(), &id, BackendHealth::Starting));
         }
     }
 }
 
 /// Publishes a local backend's state to the cluster.
-pub(super) fn set_standing(shared: &Shared, id: &Id, standing: BackendHealth) {
-    shared.take_in(|state| {
+pub(super) fn set_standing(shared: &DaemonShared, id: &Id, standing: BackendHealth) {
+    shared.change_nowait(|state| {
         let known = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
         // A health check must not undo a drain.
         if known.is_some_and(|backing| backing.standing != BackendHealth::Draining) {
-            stand(state, shared.now(), id, standing);
+            publish_standing(state, shared.now(), id, standing);
         }
     });
 }
 
-fn stand(state: &mut State, now: Now, id: &Id, standing: BackendHealth) {
+fn publish_standing(state: &mut DaemonState, now: Now, id: &Id, standing: BackendHealth) {
     let Some(mut endpoint) = state.endpoint_here(id).cloned() else { return };
     let Some(backing) = &mut endpoint.service else { return };
     let service = state.host.tables.get_service(&backing.service).map(|s| s.name.clone());
@@ -127,7 +127,7 @@ fn stand(state: &mut State, now: Now, id: &Id, standing: BackendHealth) {
 
 /// The health check of a local backend. VMs get none: there is no network namespace to probe from.
 fn health_of<'a>(
-    state: &'a State,
+    state: &'a DaemonState,
     endpoint: &EndpointRecord,
     backing: &ServiceMembership,
 ) -> Option<&'a tables::Health> {
@@ -137,13 +137,13 @@ fn health_of<'a>(
 }
 
 /// The local backends that have a data plane port.
-fn backends_here(state: &State) -> impl Iterator<Item = (&EndpointRecord, &ServiceMembership)> {
+fn backends_here(state: &DaemonState) -> impl Iterator<Item = (&EndpointRecord, &ServiceMembership)> {
     let bound = state.endpoints_here().filter(|e| state.host.tables.port(&e.id).is_some());
     bound.filter_map(|e| Some((e, e.service.as_ref()?)))
 }
 
 /// Runs one probe. For HTTP, 2xx and 3xx count as healthy.
-async fn is_well(shared: &Shared, attempt: &HealthCheckAttempt<Id>) -> bool {
+async fn probe_backend(shared: &DaemonShared, attempt: &HealthCheckAttempt<Id>) -> bool {
     let attached = shared.lock().attached(&attempt.backend);
     let Some((endpoint, place, _)) = attached else { return false };
     let Some(&ip) = endpoint.addresses.first() else { return false };

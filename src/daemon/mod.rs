@@ -6,27 +6,27 @@
 //! | --- | --- |
 //! | `state` | the state and its lock, the store, the data plane's handle |
 //! | `change` | transactions: apply, commit, roll back, publish |
-//! | `ask`, `question` | RPCs and JSON queries to other nodes |
+//! | `rpc`, `peer_query` | RPCs and JSON queries to other nodes |
 //! | `reachability` | keeps new flows away from nodes that are up but unreachable |
 //! | `seal` | encrypted networks: keys and sessions |
 //!
 //! | component, with state of its own | what it does |
 //! | --- | --- |
 //! | `edge::Edge` | supervises the edge process, the socket proxy for egress and ingress |
-//! | `names::Names` | DNS sockets in the containers |
+//! | `dns::ContainerDns` | DNS sockets in the containers |
 //! | `subnet_routes::SubnetRoutes` | containers' routes to the other subnets of their networks |
-//! | `followed::Followed` | reattaches restarted containers |
-//! | `observer::Observer` | local traffic: statistics, flow log, packet captures |
+//! | `reattach::Reattacher` | reattaches restarted containers |
+//! | `observer::TrafficObserver` | local traffic: statistics, flow log, packet captures |
 //! | `health::Health`, `drain::Drains` | health checks and connection draining of backends |
 //!
 //! | commands of [`Control`], which owns the components | what they do |
 //! | --- | --- |
-//! | [`life`], [`reload`], [`manager`] | startup and shutdown, SIGHUP, sd_notify |
+//! | [`lifecycle`], [`reload`], [`systemd`] | startup and shutdown, SIGHUP, sd_notify |
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
 //! | [`attach`], `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
-//! | `address`, [`watch`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
+//! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
 //! | `traffic`, `explain`, `capture`, `verify` | `top` and `flows`, path tracing, packet capture, encryption tests |
 //! | [`server`], `extract` | the HTTP API on its Unix socket |
 //! | `status`, `problems`, `duplicate_ids`, `view` | the state as the API shows it |
@@ -46,17 +46,17 @@
 //!
 //! # Panics
 //!
-//! A command that blocks on another node panics if it is called from an async task. [`life::run`] aborts the process on
+//! A command that blocks on another node panics if it is called from an async task. [`lifecycle::run`] aborts the process on
 //! any panic.
 
 mod address;
-mod ask;
 pub mod attach;
 mod capture;
 mod change;
 mod cluster;
 mod control;
 mod detach;
+mod dns;
 mod drain;
 mod duplicate_ids;
 mod edge;
@@ -65,33 +65,33 @@ pub mod engine;
 pub mod events;
 mod explain;
 mod extract;
-mod followed;
 mod health;
-pub mod life;
+pub mod lifecycle;
 mod losses;
-pub mod manager;
 mod metrics;
-mod names;
 mod napi;
 mod networks;
 mod observer;
+mod peer_query;
 mod problems;
-mod question;
 mod reachability;
+mod reattach;
 pub mod reload;
 mod restore;
+mod rpc;
 mod seal;
 pub mod server;
 mod service;
 mod state;
 mod status;
 mod subnet_routes;
+pub mod sweep;
+pub mod systemd;
 #[cfg(test)]
 mod tests;
 mod traffic;
 mod verify;
 mod view;
-pub mod watch;
 mod watchdog;
 
 pub use self::control::Control;

@@ -10,8 +10,8 @@ use crate::host::interface::{OpenedTap, reopen};
 
 impl Control {
     /// Reopens the TAP as [`TapKind::Threaded`]. There is no way back, since the container can become slow again.
-    pub(super) fn port_slow(&self, port: PortId) {
-        let slow = self.take_in(|state| {
+    pub(super) fn enable_threaded_napi(&self, port: PortId) {
+        let slow = self.change_nowait(|state| {
             let (endpoint, mut attachment, mtu) = state.attached_at(port)?;
             if attachment.kind != TapKind::Fast {
                 return None;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use ipnet::IpNet;
 
-use super::cluster::fleet::check_settled;
+use super::cluster::bootstrap::check_settled;
 use super::state::random;
 use super::{Control, view};
 use crate::api;
@@ -28,12 +28,12 @@ impl Control {
     }
 
     pub fn create_network(&self, request: api::NetworkCreate) -> Result<api::Network, Error> {
-        let network = self.found_network(&request, random()?)?;
+        let network = self.create_network_with_seed(&request, random()?)?;
         Ok(view::network(self, &self.lock(), &network))
     }
 
     /// Creates a network whose id is derived from `seed`.
-    pub(super) fn found_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
+    pub(super) fn create_network_with_seed(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
         check_settled(&self.lock())?;
         let created = SystemTime::now();
         let create = |routes: &[IpNet]| self.decide(|host, now| host.create_network(now, new, seed, created, routes));

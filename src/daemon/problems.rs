@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::state::{Fault, State};
+use super::state::{ActiveProblem, DaemonState};
 use super::{Control, cluster, restore, seal, service, view};
 use crate::api;
 
@@ -25,10 +25,10 @@ impl Control {
 }
 
 /// The current problems.
-pub(super) fn present(control: &Control, state: &State) -> Vec<api::Problem> {
+pub(super) fn present(control: &Control, state: &DaemonState) -> Vec<api::Problem> {
     let now = Instant::now();
     let found = find(control, state).into_iter();
-    let found = found.map(|Fault { kind, object, what }| api::Problem {
+    let found = found.map(|ActiveProblem { kind, object, what }| api::Problem {
         seconds: state.problems.seconds(&what, now),
         what,
         kind: kind.to_owned(),
@@ -36,36 +36,36 @@ pub(super) fn present(control: &Control, state: &State) -> Vec<api::Problem> {
     });
     // These have changing numbers in their text, so they bypass `find`, whose results are logged whenever the text
     // changes.
-    let changing = [cluster::fleet::problem(state), control.edge.old_process()];
+    let changing = [cluster::bootstrap::problem(state), control.edge.old_process()];
     changing.into_iter().flatten().chain(found).collect()
 }
 
-fn find(control: &Control, state: &State) -> Vec<Fault> {
-    let mut found: Vec<Fault> = stalled_workers(control).collect();
+fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
+    let mut found: Vec<ActiveProblem> = stalled_workers(control).collect();
     found.extend(cluster::problems::find(control, state));
     found.extend(of_disk(control, state));
     let vtep = state.underlay.vtep.to_string();
-    found.extend(state.problems.address.clone().map(|what| Fault::of("address", &vtep, what)));
-    found.extend(Fault::about("cluster", state.problems.mended(Instant::now())));
+    found.extend(state.problems.address.clone().map(|what| ActiveProblem::of("address", &vtep, what)));
+    found.extend(ActiveProblem::about("cluster", state.problems.mended(Instant::now())));
     found.extend(restore::unopened(state));
     found.extend(super::duplicate_ids::problems(state));
     found.extend(super::reachability::problems(state, control.now()));
     found.extend(state.problems.unseen.iter().chain(&state.problems.subnet_routes).cloned());
     found.extend(view::network_problems(state));
     found.extend(seal::view::warnings(&state.host.tables));
-    found.extend(Fault::about("outside", control.edge.problems()));
-    found.extend(Fault::about("engine", state.problems.engine.iter().cloned()));
-    found.extend(Fault::about("metrics", state.problems.metrics.clone()));
+    found.extend(ActiveProblem::about("outside", control.edge.problems()));
+    found.extend(ActiveProblem::about("engine", state.problems.engine.iter().cloned()));
+    found.extend(ActiveProblem::about("metrics", state.problems.metrics.clone()));
     found.extend(state.problems.losses.iter().chain(&state.problems.tap_queue_losses).cloned());
     found.extend(control.observer.problems());
-    found.extend(control.followed.problems());
-    found.extend(Fault::about("config", state.problems.config.clone()));
+    found.extend(control.reattacher.problems());
+    found.extend(ActiveProblem::about("config", state.problems.config.clone()));
     found.extend(service::view::all_warnings(control, state));
     found.extend(view::without_names(control, state));
     found
 }
 
-fn of_disk(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
+fn of_disk(control: &Control, state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
     let data = control.options.data_dir.display().to_string();
     let unwritten = match (state.problems.is_disk_full, state.host.machine.store_failed()) {
         (true, _) => Some(format!(
@@ -84,10 +84,10 @@ fn of_disk(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
              run `{command}`"
         )
     });
-    unwritten.into_iter().chain(exposed).map(move |what| Fault::of("disk", &data, what))
+    unwritten.into_iter().chain(exposed).map(move |what| ActiveProblem::of("disk", &data, what))
 }
 
-fn stalled_workers(control: &Control) -> impl Iterator<Item = Fault> {
+fn stalled_workers(control: &Control) -> impl Iterator<Item = ActiveProblem> {
     control.dataplane.stalled_workers().into_iter().map(|number| {
         let (name, victims) = match number {
             Some(number) => (number.to_string(), "its containers have no network"),
@@ -97,6 +97,6 @@ fn stalled_workers(control: &Control) -> impl Iterator<Item = Fault> {
             "worker {name} stands still, so {victims}: restart the daemon unless systemd's watchdog does, and see \
              `dmesg` if it happens again"
         );
-        Fault::of("worker", &name, what)
+        ActiveProblem::of("worker", &name, what)
     })
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::state::{Fault, Shared, State};
+use super::state::{ActiveProblem, DaemonShared, DaemonState};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
-impl Shared {
+impl DaemonShared {
     /// Feeds the state of data paths and sessions into the tables. Call this once a second. Blocks.
     pub(super) fn follow_reachability(&self) {
         let is_encrypted = self.lock().host.tables.networks().any(|network| network.encrypted());
@@ -20,13 +20,13 @@ impl Shared {
         };
         if has_work {
             // Publishes the plan if it is stale, and sends the probes.
-            self.take_in(|_| ());
+            self.change_nowait(|_| ());
         }
     }
 }
 
 /// A problem for each node whose handshakes fail although its data port answers. A closed port is a problem of its own.
-pub(super) fn problems(state: &State, now: Now) -> Vec<Fault> {
+pub(super) fn problems(state: &DaemonState, now: Now) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
     let suspects = machine.suspect_paths();
     let failed = state.host.failed_handshakes(now).filter(|node| !suspects.contains(node));
@@ -36,7 +36,7 @@ pub(super) fn problems(state: &State, now: Now) -> Vec<Fault> {
             "there is no encrypted session with node {name}, so its containers on encrypted networks are out of \
              reach: `vxmesh node inspect {name}` says why"
         );
-        Fault::of("node", &name, what)
+        ActiveProblem::of("node", &name, what)
     });
-    Fault::few("node", faults, "nodes have no encrypted session with this host")
+    ActiveProblem::few("node", faults, "nodes have no encrypted session with this host")
 }

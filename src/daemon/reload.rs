@@ -41,7 +41,7 @@ fn reload(control: &Control, load: &LoadOptions) {
         let mut state = control.lock();
         (state.allow_egress, state.problems.config) = (new.allow_egress, None);
     }
-    control.edge.tend();
+    control.edge.reconcile();
     if !fixed.is_empty() {
         let keys = fixed.join(", ");
         tracing::warn!("SIGHUP cannot change {keys}: restart the daemon for that");

@@ -8,7 +8,7 @@ use std::thread;
 
 use super::Control;
 use super::attach::bind;
-use super::state::{Fault, State};
+use super::state::{ActiveProblem, DaemonState};
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
@@ -19,13 +19,13 @@ use crate::host::fd_store::FdStoreClient;
 use crate::host::interface::{OpenedTap, adjust, reopen};
 use crate::host::netns;
 
-const THREADS: usize = 16;
+const MAX_RESTORE_THREADS: usize = 16;
 /// The plan is published after each batch of this many interfaces.
-const BATCH: usize = 128;
+const RESTORE_BATCH: usize = 128;
 
 impl Control {
     /// Starts the fd store: the process that keeps the TAPs open until the next daemon takes them.
-    pub(super) fn start_handover(&self) -> Option<FdStoreClient> {
+    pub(super) fn start_fd_store(&self) -> Option<FdStoreClient> {
         if self.lock().host.attachments.is_empty() {
             return None;
         }
@@ -34,7 +34,7 @@ impl Control {
     }
 
     /// Passes the TAP descriptors to the fd store.
-    pub(super) fn leave_open(&self, handover: FdStoreClient, taps: Vec<(PortId, Tap)>) {
+    pub(super) fn store_taps(&self, handover: FdStoreClient, taps: Vec<(PortId, Tap)>) {
         let interfaces: Vec<_> = {
             let state = self.lock();
             let owner = |port| state.host.tables.port_owner(port).copied();
@@ -56,23 +56,23 @@ impl Control {
             let closed = |e: &&EndpointRecord| e.holder == EndpointLocation::Here && tables.port(&e.id).is_none();
             state.unopened.extend(tables.endpoints().filter(closed).map(|e| (e.id, None)));
         }
-        let resumed: Vec<_> = held.into_iter().filter_map(|held| self.go_on(held)).collect();
+        let resumed: Vec<_> = held.into_iter().filter_map(|held| self.resume_tap(held)).collect();
         if !resumed.is_empty() {
             self.publish(&mut self.lock());
         }
         self.open_interfaces();
         in_threads(&resumed, |(id, queue)| self.adjust_interface(id, *queue));
-        self.names.serve();
+        self.container_dns.serve();
     }
 
     /// Resumes a TAP from the fd store. Returns the endpoint's id and the TAP's queue length. The caller must publish
     /// the plan.
-    fn go_on(&self, (id, held): (Id, OwnedFd)) -> Option<(Id, u32)> {
+    fn resume_tap(&self, (id, held): (Id, OwnedFd)) -> Option<(Id, u32)> {
         let (endpoint, attachment, _) = self.lock().attached(&id)?;
         let tap = Tap::resume(held, attachment.kind)?;
         let queue = tap.queue();
         let made = OpenedTap { tap, index: None, reason: None };
-        self.take_up(&endpoint, made.for_guest(&attachment, &endpoint));
+        self.adopt_tap(&endpoint, made.for_guest(&attachment, &endpoint));
         Some((id, queue))
     }
 
@@ -84,14 +84,14 @@ impl Control {
         }
     }
 
-    /// Tries to open every interface in `State::unopened`.
+    /// Tries to open every interface in `DaemonState::unopened`.
     pub(super) fn open_interfaces(&self) {
         let unopened: Vec<Id> = self.lock().unopened.keys().copied().collect();
         if unopened.is_empty() {
             return;
         }
         // The first containers need not wait for the last one.
-        for batch in unopened.chunks(BATCH) {
+        for batch in unopened.chunks(RESTORE_BATCH) {
             in_threads(batch, |id| self.open_interface(id));
             self.publish(&mut self.lock());
         }
@@ -110,7 +110,7 @@ impl Control {
             None => reopen(&attachment, &endpoint, mtu),
         };
         match opened {
-            Ok(Some(made)) => self.take_up(&endpoint, made),
+            Ok(Some(made)) => self.adopt_tap(&endpoint, made),
             Ok(None) => {
                 let was_unopened = self.lock().unopened.remove(id).is_some();
                 if was_unopened {
@@ -128,7 +128,7 @@ impl Control {
     }
 
     /// Gives an open interface to the data plane, unless the endpoint was detached meanwhile.
-    pub(super) fn take_up(&self, endpoint: &EndpointRecord, OpenedTap { tap, reason, .. }: OpenedTap) {
+    pub(super) fn adopt_tap(&self, endpoint: &EndpointRecord, OpenedTap { tap, reason, .. }: OpenedTap) {
         let mut state = self.lock();
         if state.unopened.remove(&endpoint.id).is_none() {
             drop(state); // Closing the TAP may take seconds.
@@ -155,7 +155,7 @@ impl Control {
         };
         // If the port still had a TAP, the event was a stale one, for an earlier endpoint with this port id.
         if let Some(tap) = tap.wait() {
-            self.take_up(&endpoint, OpenedTap { tap, index: None, reason: None });
+            self.adopt_tap(&endpoint, OpenedTap { tap, index: None, reason: None });
             self.publish(&mut self.lock());
         }
     }
@@ -163,19 +163,19 @@ impl Control {
 
 fn in_threads<T: Sync>(ids: &[T], work: impl Fn(&T) + Sync) {
     thread::scope(|scope| {
-        for part in ids.chunks(ids.len().div_ceil(THREADS).max(1)) {
+        for part in ids.chunks(ids.len().div_ceil(MAX_RESTORE_THREADS).max(1)) {
             scope.spawn(|| part.iter().for_each(&work));
         }
     });
 }
 
 /// Problems for the endpoints whose interfaces cannot be opened.
-pub(super) fn unopened(state: &State) -> Vec<Fault> {
+pub(super) fn unopened(state: &DaemonState) -> Vec<ActiveProblem> {
     let failed = state.unopened.iter().filter_map(|(id, why)| Some((id, why.as_ref()?)));
     let sentence = |(id, why): (&Id, &String)| {
         let name = state.host.tables.get_endpoint(id).map(|e| e.name.as_str()).unwrap_or_default();
         let what = format!("endpoint {name} has no network until its interface can be opened: {why}");
-        Fault::of("endpoint", name, what)
+        ActiveProblem::of("endpoint", name, what)
     };
-    Fault::few("endpoint", failed.map(sentence), "endpoints have no network either")
+    ActiveProblem::few("endpoint", failed.map(sentence), "endpoints have no network either")
 }

@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-use super::extract::{BODY_LIMIT, Failure, Json, Params, Path};
+use super::extract::{ErrorResponse, Json, MAX_API_BODY, Params, Path};
 use super::{Control, metrics};
 use crate::api;
 use crate::host::error::{Error, blocking, blocking_reserved, failed};
@@ -25,24 +25,24 @@ use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http::{self, UnixPeer};
 
 /// Access to the socket is the API's authorization: root and the socket's group.
-const MODE: u32 = 0o660;
+const API_SOCKET_MODE: u32 = 0o660;
 
 /// The listening socket. Dropping it unlinks the socket file.
 #[derive(Debug)]
-pub struct Socket {
+pub struct ApiSocket {
     listener: UnixListener,
     _file: SocketFile,
 }
 
-impl Socket {
+impl ApiSocket {
     /// Binds the socket with mode 0660, replacing a stale socket file. Call this on the runtime.
-    pub fn bind(path: &FsPath) -> Result<Socket, Error> {
+    pub fn bind(path: &FsPath) -> Result<ApiSocket, Error> {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir).map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
         }
-        let bound = socket_file::listen(path, Some(MODE)).and_then(|(listener, file)| {
+        let bound = socket_file::listen(path, Some(API_SOCKET_MODE)).and_then(|(listener, file)| {
             listener.set_nonblocking(true)?;
-            Ok(Socket { listener: UnixListener::from_std(listener)?, _file: file })
+            Ok(ApiSocket { listener: UnixListener::from_std(listener)?, _file: file })
         });
         let path = path.display();
         bound.map_err(|e| match e.kind() {
@@ -59,13 +59,13 @@ impl Socket {
         control: Arc<Control>,
         end: impl Future<Output = ()> + Send + 'static,
     ) -> Result<(), Error> {
-        unix_http::serve(self.listener, router(control), BODY_LIMIT, end).await;
+        unix_http::serve(self.listener, router(control), MAX_API_BODY, end).await;
         Ok(())
     }
 }
 
-type Daemon = State<Arc<Control>>;
-type Reply = Result<Response, Failure>;
+type ControlState = State<Arc<Control>>;
+type ApiResult = Result<Response, ErrorResponse>;
 
 /// All routes of [`crate::api`]. The tests of the OpenAPI file and of released APIs parse this function's source.
 pub fn router(control: Arc<Control>) -> Router {
@@ -106,43 +106,43 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/nodes/{node}/events", get(node_events))
         .fallback(unknown_path)
         .method_not_allowed_fallback(unknown_method)
-        .layer(DefaultBodyLimit::max(BODY_LIMIT))
+        .layer(DefaultBodyLimit::max(MAX_API_BODY))
         .with_state(control)
 }
 
 /// A handler that calls `method` on a blocking thread, and returns its result as JSON.
 fn whole<T: Serialize + Send + 'static>(
     method: fn(&Control) -> Result<T, Error>,
-) -> impl Fn(Daemon) -> BoxFuture<'static, Reply> + Clone {
+) -> impl Fn(ControlState) -> BoxFuture<'static, ApiResult> + Clone {
     move |State(control)| answer(StatusCode::OK, move || method(&control)).boxed()
 }
 
 /// As [`whole`], for a method that takes the name in the path.
 fn named<T: Serialize + Send + 'static>(
     method: fn(&Control, &str) -> Result<T, Error>,
-) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
+) -> impl Fn(ControlState, Path<String>) -> BoxFuture<'static, ApiResult> + Clone {
     move |State(control), Path(name)| answer(StatusCode::OK, move || method(&control, &name)).boxed()
 }
 
 /// As [`named`], for a method that takes the request's body too.
 fn with_body<B: Send + 'static, T: Serialize + Send + 'static>(
     method: fn(&Control, &str, &B) -> Result<T, Error>,
-) -> impl Fn(Daemon, Path<String>, Json<B>) -> BoxFuture<'static, Reply> + Clone {
+) -> impl Fn(ControlState, Path<String>, Json<B>) -> BoxFuture<'static, ApiResult> + Clone {
     move |State(control), Path(name), Json(body)| answer(StatusCode::OK, move || method(&control, &name, &body)).boxed()
 }
 
 /// As [`named`], for a 204 response.
 fn removal(
     method: fn(&Control, &str) -> Result<(), Error>,
-) -> impl Fn(Daemon, Path<String>) -> BoxFuture<'static, Reply> + Clone {
+) -> impl Fn(ControlState, Path<String>) -> BoxFuture<'static, ApiResult> + Clone {
     move |State(control), Path(name)| done(move || method(&control, &name)).boxed()
 }
 
-async fn status(State(control): Daemon) -> Reply {
+async fn status(State(control): ControlState) -> ApiResult {
     Ok(Json(blocking_reserved(move || control.status()).await?).into_response())
 }
 
-async fn metrics(State(control): Daemon) -> Reply {
+async fn metrics(State(control): ControlState) -> ApiResult {
     let page = blocking_reserved(move || control.metrics()).await?;
     Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response())
 }
@@ -150,56 +150,60 @@ async fn metrics(State(control): Daemon) -> Reply {
 /// The id of the last event that the client has seen.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct After {
+struct EventsParams {
     after: Option<u64>,
 }
 
-async fn events(State(control): Daemon, Params(After { after }): Params<After>) -> Response {
+async fn events(State(control): ControlState, Params(EventsParams { after }): Params<EventsParams>) -> Response {
     Json(control.events(after).await).into_response()
 }
 
 async fn node_events(
-    State(control): Daemon,
+    State(control): ControlState,
     Path(node): Path<String>,
-    Params(After { after }): Params<After>,
-) -> Reply {
+    Params(EventsParams { after }): Params<EventsParams>,
+) -> ApiResult {
     Ok(Json(control.events_of(&node, after).await?).into_response())
 }
 
-async fn create_network(State(control): Daemon, Json(request): Json<api::NetworkCreate>) -> Reply {
+async fn create_network(State(control): ControlState, Json(request): Json<api::NetworkCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_network(request)).await
 }
 
-async fn add_vtep(State(control): Daemon, Path((network, ip)): Path<(String, String)>) -> Reply {
+async fn add_vtep(State(control): ControlState, Path((network, ip)): Path<(String, String)>) -> ApiResult {
     let ip = address(&ip)?;
     done(move || control.add_vtep(&network, ip)).await
 }
 
-async fn remove_vtep(State(control): Daemon, Path((network, ip)): Path<(String, String)>) -> Reply {
+async fn remove_vtep(State(control): ControlState, Path((network, ip)): Path<(String, String)>) -> ApiResult {
     let ip = address(&ip)?;
     done(move || control.remove_vtep(&network, ip)).await
 }
 
-async fn endpoints(State(control): Daemon, Params(filter): Params<api::EndpointFilter>) -> Reply {
+async fn endpoints(State(control): ControlState, Params(filter): Params<api::EndpointFilter>) -> ApiResult {
     answer(StatusCode::OK, move || control.endpoints(&filter)).await
 }
 
 async fn attach(
-    State(control): Daemon,
+    State(control): ControlState,
     ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Json(request): Json<api::Attach>,
-) -> Reply {
+) -> ApiResult {
     answer(StatusCode::CREATED, move || control.attach(request, caller.pid)).await
 }
 
 /// The drain timeout, in seconds.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Drain {
+struct DetachParams {
     drain: Option<u32>,
 }
 
-async fn detach(State(control): Daemon, Path(endpoint): Path<String>, Params(Drain { drain }): Params<Drain>) -> Reply {
+async fn detach(
+    State(control): ControlState,
+    Path(endpoint): Path<String>,
+    Params(DetachParams { drain }): Params<DetachParams>,
+) -> ApiResult {
     // Spawned, so that a client that disconnects does not cancel the detach.
     let detached = tokio::spawn(control.detach(endpoint, drain)).await;
     detached.map_err(failed("the request was not carried out"))??;
@@ -207,59 +211,59 @@ async fn detach(State(control): Daemon, Path(endpoint): Path<String>, Params(Dra
 }
 
 async fn capture(
-    State(control): Daemon,
+    State(control): ControlState,
     ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Path(endpoint): Path<String>,
     Json(request): Json<api::CaptureRequest>,
-) -> Reply {
+) -> ApiResult {
     if !caller.is_root {
         let message = "only root may capture packets, which show all that a container says: use sudo";
-        return Err(Failure(StatusCode::FORBIDDEN, message.to_owned()));
+        return Err(ErrorResponse(StatusCode::FORBIDDEN, message.to_owned()));
     }
     Ok(Json(control.capture(&endpoint, request).await?).into_response())
 }
 
-async fn traffic(State(control): Daemon) -> Reply {
+async fn traffic(State(control): ControlState) -> ApiResult {
     Ok(Json(control.traffic().await?).into_response())
 }
 
-async fn flows(State(control): Daemon, Params(filter): Params<api::FlowFilter>) -> Reply {
+async fn flows(State(control): ControlState, Params(filter): Params<api::FlowFilter>) -> ApiResult {
     Ok(Json(control.flows(filter).await?).into_response())
 }
 
-async fn explain(State(control): Daemon, Json(request): Json<api::Explain>) -> Reply {
+async fn explain(State(control): ControlState, Json(request): Json<api::Explain>) -> ApiResult {
     Ok(Json(control.explain(request).await?).into_response())
 }
 
-async fn create_service(State(control): Daemon, Json(request): Json<api::ServiceCreate>) -> Reply {
+async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
 }
 
-async fn cluster_init(State(control): Daemon, Json(request): Json<api::ClusterInit>) -> Reply {
+async fn cluster_init(State(control): ControlState, Json(request): Json<api::ClusterInit>) -> ApiResult {
     answer(StatusCode::OK, move || control.cluster_init(request)).await
 }
 
-async fn join(State(control): Daemon, Json(request): Json<api::ClusterJoin>) -> Reply {
+async fn join(State(control): ControlState, Json(request): Json<api::ClusterJoin>) -> ApiResult {
     answer(StatusCode::OK, move || control.join_and_diagnose(request)).await
 }
 
-async fn leave(State(control): Daemon, Json(request): Json<api::ClusterLeave>) -> Reply {
+async fn leave(State(control): ControlState, Json(request): Json<api::ClusterLeave>) -> ApiResult {
     done(move || control.cluster_leave(&request)).await
 }
 
-async fn ping(State(control): Daemon, Path(node): Path<String>) -> Reply {
+async fn ping(State(control): ControlState, Path(node): Path<String>) -> ApiResult {
     Ok(Json(control.ping(&node).await?).into_response())
 }
 
-async fn unknown_path(uri: Uri) -> Failure {
+async fn unknown_path(uri: Uri) -> ErrorResponse {
     // Clients recognize an older daemon by the start of this sentence: see `client::is_unknown`.
     let message = format!("there is nothing at {}: see GET /v1/status", uri.path());
-    Failure(StatusCode::NOT_FOUND, message)
+    ErrorResponse(StatusCode::NOT_FOUND, message)
 }
 
-async fn unknown_method(method: Method, uri: Uri) -> Failure {
+async fn unknown_method(method: Method, uri: Uri) -> ErrorResponse {
     let message = format!("{} does not take {method}: try GET", uri.path());
-    Failure(StatusCode::METHOD_NOT_ALLOWED, message)
+    ErrorResponse(StatusCode::METHOD_NOT_ALLOWED, message)
 }
 
 fn address(text: &str) -> Result<IpAddr, Error> {
@@ -269,11 +273,11 @@ fn address(text: &str) -> Result<IpAddr, Error> {
 async fn answer<T: Serialize + Send + 'static>(
     status: StatusCode,
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Reply {
+) -> ApiResult {
     Ok((status, Json(blocking(work).await?)).into_response())
 }
 
-async fn done(work: impl FnOnce() -> Result<(), Error> + Send + 'static) -> Reply {
+async fn done(work: impl FnOnce() -> Result<(), Error> + Send + 'static) -> ApiResult {
     blocking(work).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::state::State;
+use super::state::DaemonState;
 use super::{Control, cluster, problems, seal};
 use crate::api;
 use crate::core::drops::DropReason;
@@ -66,7 +66,7 @@ fn worker(WorkerState { number, busy, containers }: WorkerState) -> api::Worker 
     }
 }
 
-fn offload(control: &Control, state: &State) -> Vec<api::OffloadState> {
+fn offload(control: &Control, state: &DaemonState) -> Vec<api::OffloadState> {
     let off = control.options.offload == OffloadMode::Off;
     let plain = state.host.attachments.values().find(|a| a.kind == TapKind::Plain);
     let lacking = state.host.attachments.values().find_map(|a| a.reason.clone());

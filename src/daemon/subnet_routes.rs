@@ -11,29 +11,29 @@ use std::sync::{Arc, Mutex};
 
 use ipnet::IpNet;
 
-use super::state::{Fault, Shared, locked};
+use super::state::{ActiveProblem, DaemonShared, locked};
 use crate::core::node::Sandbox;
 use crate::core::tables::Id;
 use crate::host::interface;
 
 /// Endpoints whose routes one sweep adds again. Each costs a thread in the container's namespace.
-const REFRESH_BATCH: usize = 32;
+const ROUTE_REFRESH_BATCH: usize = 32;
 
 /// Subnets, each with the gateway that leads there.
-type Routes = Vec<(IpNet, IpAddr)>;
+type GatewayRoutes = Vec<(IpNet, IpAddr)>;
 
 /// The routes that this daemon has added in containers.
 #[derive(Debug)]
 pub(super) struct SubnetRoutes {
-    shared: Arc<Shared>,
+    shared: Arc<DaemonShared>,
     /// By endpoint; `None` if the last attempt has failed. Held while routes are added, so lock it before the state.
-    added: Mutex<BTreeMap<Id, Option<Routes>>>,
+    added: Mutex<BTreeMap<Id, Option<GatewayRoutes>>>,
     /// The endpoint after which the next refresh goes on.
     refresh_cursor: Mutex<Option<Id>>,
 }
 
 impl SubnetRoutes {
-    pub(super) fn new(shared: Arc<Shared>) -> SubnetRoutes {
+    pub(super) fn new(shared: Arc<DaemonShared>) -> SubnetRoutes {
         SubnetRoutes { shared, added: Mutex::default(), refresh_cursor: Mutex::default() }
     }
 
@@ -43,8 +43,8 @@ impl SubnetRoutes {
             let (mut added, mut cursor) = (locked(&self.added), locked(&self.refresh_cursor));
             let rest = added.range((cursor.map_or(Unbounded, Excluded), Unbounded));
             let batch: Vec<Id> =
-                rest.filter(|(_, routes)| routes.is_some()).map(|(id, _)| *id).take(REFRESH_BATCH).collect();
-            *cursor = batch.get(REFRESH_BATCH - 1).copied();
+                rest.filter(|(_, routes)| routes.is_some()).map(|(id, _)| *id).take(ROUTE_REFRESH_BATCH).collect();
+            *cursor = batch.get(ROUTE_REFRESH_BATCH - 1).copied();
             added.retain(|id, _| !batch.contains(id));
         }
         self.sync();
@@ -74,16 +74,16 @@ impl SubnetRoutes {
                         "endpoint {name} may not reach the other subnets of its network: {e}; see whether its \
                          interface is up and has its addresses"
                     );
-                    faults.push(Fault::of("endpoint", name, what));
+                    faults.push(ActiveProblem::of("endpoint", name, what));
                 }
             }
         }
         self.shared.lock().problems.subnet_routes =
-            Fault::few("endpoint", faults.into_iter(), "endpoints lack routes too");
+            ActiveProblem::few("endpoint", faults.into_iter(), "endpoints lack routes too");
     }
 
     /// The routes of the containers that need some. A VM gets them by DHCP and router advertisements.
-    fn wanted(&self) -> BTreeMap<Id, Routes> {
+    fn wanted(&self) -> BTreeMap<Id, GatewayRoutes> {
         let host = &self.shared.lock().host;
         let in_containers = host.attachments.iter().filter(|(id, attachment)| {
             let has_left_host = attachment.namespace != self.shared.own.id();

@@ -14,7 +14,7 @@ use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::server::Socket;
+use super::server::ApiSocket;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::ipam::IpamPool;
@@ -60,9 +60,9 @@ impl Daemon {
     fn start(dir: &Path) -> Daemon {
         let options = options(dir);
         let store = Store::open(&options.data_dir).unwrap();
-        let bound = Socket::bind(&options.socket).unwrap();
+        let bound = ApiSocket::bind(&options.socket).unwrap();
         let socket = options.socket.clone();
-        let (control, _) = super::life::start(options, store).unwrap();
+        let (control, _) = super::lifecycle::start(options, store).unwrap();
         let (end, ended) = oneshot::channel();
         let serving = tokio::spawn(bound.serve(Arc::new(control), async {
             let _ = ended.await;
@@ -258,20 +258,20 @@ async fn bad_requests_get_a_sentence_and_change_nothing() {
 async fn the_socket_is_for_its_group_and_for_one_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("deep/s");
-    let first = Socket::bind(&path).unwrap();
+    let first = ApiSocket::bind(&path).unwrap();
     let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o660);
-    let message = Socket::bind(&path).unwrap_err().to_string();
+    let message = ApiSocket::bind(&path).unwrap_err().to_string();
     assert!(message.contains("is listening at"), "{message}");
     drop(first);
     assert!(!path.exists());
 
     mknod(&path, SFlag::S_IFSOCK, stat::Mode::S_IRWXU, 0).unwrap();
     assert!(path.exists(), "left by a daemon that was killed");
-    drop(Socket::bind(&path).unwrap());
+    drop(ApiSocket::bind(&path).unwrap());
 
     std::fs::write(&path, "").unwrap();
-    let message = Socket::bind(&path).unwrap_err().to_string();
+    let message = ApiSocket::bind(&path).unwrap_err().to_string();
     assert!(message.contains("cannot listen"), "{message}");
     assert!(path.exists(), "a file that is no socket is not ours to remove");
 }
@@ -281,7 +281,7 @@ async fn only_the_host_that_holds_an_endpoint_drains_it() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     let store = Store::open(&options.data_dir).unwrap();
-    let (control, _) = super::life::start(options, store).unwrap();
+    let (control, _) = super::lifecycle::start(options, store).unwrap();
     let [holder, other] = [NodeId([1; 32]), NodeId([2; 32])];
     control.lock().host.remote_nodes.insert(Id([7; 32]), holder);
     for reset in [false, true] {
@@ -298,7 +298,7 @@ async fn services_that_name_one_address_say_which_has_it() {
     let dir = tempfile::tempdir().unwrap();
     let options = options(dir.path());
     let store = Store::open(&options.data_dir).unwrap();
-    let (control, _) = super::life::start(options, store).unwrap();
+    let (control, _) = super::lifecycle::start(options, store).unwrap();
     let (net, gateway) = ("10.1.0.0/24".parse().unwrap(), "10.1.0.1".parse().unwrap());
     let web = NetworkRecord {
         id: Id([1; 32]),

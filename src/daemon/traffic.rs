@@ -9,16 +9,16 @@ use serde::de::DeserializeOwned;
 
 use super::Control;
 use super::observer::HostFlows;
-use super::question::Question;
+use super::peer_query::Question;
 use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::host::error::{Error, blocking};
 
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_PEER_QUERIES: usize = 64;
 /// The limit on forwarded links in a response, and separately on failed ones.
-const LINKS: usize = 1000;
+const MAX_CLUSTER_LINKS: usize = 1000;
 
-struct Told<T> {
+struct NodeResponse<T> {
     node: NodeId,
     name: String,
     answer: T,
@@ -31,7 +31,7 @@ impl Control {
         let here = blocking(move || Ok(observer.traffic()));
         let (here, (told, missing)) = tokio::join!(here, self.ask_others(&|_| Question::Traffic));
         let mut all = api::Traffic { missing, ..here? };
-        for Told::<api::Traffic> { name, mut answer, .. } in told {
+        for NodeResponse::<api::Traffic> { name, mut answer, .. } in told {
             // A node may report only its own containers.
             answer.containers.iter_mut().for_each(|c| c.container.node_name = Some(name.clone()));
             let is_its = |party: &api::Party| party.node_name.as_ref() == Some(&name);
@@ -45,7 +45,7 @@ impl Control {
         all.links.retain(|link| {
             let count = &mut counts[usize::from(link.fate.verdict == api::Verdict::Forwarded)];
             *count += 1;
-            *count <= LINKS
+            *count <= MAX_CLUSTER_LINKS
         });
         Ok(all)
     }
@@ -58,19 +58,19 @@ impl Control {
         let me = self.lock().host.machine.me();
         let (observer, own, own_after) = (self.observer.clone(), filter.clone(), after(&me));
         let here = blocking(move || Ok(observer.flows(&own, own_after)));
-        let question = |node: &NodeId| Question::Flows { filter: filter.clone(), after: after(node) };
-        let (here, (mut told, missing)) = tokio::join!(here, self.ask_others(&question));
-        told.push(Told { node: me, name: self.options.name.clone(), answer: here? });
+        let query = |node: &NodeId| Question::Flows { filter: filter.clone(), after: after(node) };
+        let (here, (mut told, missing)) = tokio::join!(here, self.ask_others(&query));
+        told.push(NodeResponse { node: me, name: self.options.name.clone(), answer: here? });
         let (mut all, cursors) = (api::Flows { missing, ..Default::default() }, cursors.get_or_insert_default());
-        for Told::<HostFlows> { node, name, mut answer } in told {
+        for NodeResponse::<HostFlows> { node, name, mut answer } in told {
             answer.flows.iter_mut().for_each(|flow| flow.node_name.clone_from(&name));
             all.flows.extend(answer.flows);
             all.left_out = all.left_out.saturating_add(answer.left_out);
             cursors.insert(key(&node), answer.next);
         }
         all.flows.sort_unstable_by(|a, b| a.time.cmp(&b.time));
-        let most = filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS);
-        let earlier = all.flows.drain(..all.flows.len().saturating_sub(most)).count();
+        let max = filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS);
+        let earlier = all.flows.drain(..all.flows.len().saturating_sub(max)).count();
         all.left_out = all.left_out.saturating_add(earlier as u64);
         all.next = cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
         Ok(all)
@@ -79,18 +79,18 @@ impl Control {
     /// Queries all other members. Returns the responses, and the nodes that gave none.
     async fn ask_others<T: DeserializeOwned>(
         &self,
-        question: &(dyn Fn(&NodeId) -> Question + Sync),
-    ) -> (Vec<Told<T>>, Vec<api::MissingNode>) {
+        query: &(dyn Fn(&NodeId) -> Question + Sync),
+    ) -> (Vec<NodeResponse<T>>, Vec<api::MissingNode>) {
         let others: Vec<(NodeId, String)> = {
             let machine = &self.lock().host.machine;
             machine.replica().others().map(|node| (node, machine.name_of(&node))).collect()
         };
-        let ask = |(node, name)| async move { (node, name, self.inquire(&node, &question(&node)).await) };
-        let mut answers = stream::iter(others).map(ask).buffer_unordered(AT_ONCE);
+        let ask = |(node, name)| async move { (node, name, self.query_peer(&node, &query(&node)).await) };
+        let mut answers = stream::iter(others).map(ask).buffer_unordered(MAX_CONCURRENT_PEER_QUERIES);
         let (mut told, mut missing) = (Vec::new(), Vec::new());
         while let Some((node, name, answer)) = answers.next().await {
             match answer {
-                Ok(answer) => told.push(Told { node, name, answer }),
+                Ok(answer) => told.push(NodeResponse { node, name, answer }),
                 Err(why) => missing.push(api::MissingNode { node_name: name, reason: why.to_string() }),
             }
         }

@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::state::{Fault, State};
+use super::state::{ActiveProblem, DaemonState};
 use super::{Control, service};
 use crate::api;
 use crate::core::node::TapKind;
 use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord, Tables};
 
 /// A network in the shape of `docker network inspect`.
-pub(super) fn network(control: &Control, state: &State, network: &NetworkRecord) -> api::Network {
+pub(super) fn network(control: &Control, state: &DaemonState, network: &NetworkRecord) -> api::Network {
     api::Network::new(&state.host.tables, network, peers(control, state, network))
 }
 
 /// The hosts with endpoints on a network, by name, then the foreign VTEPs. Only the latter differ
 /// between hosts.
-fn peers(control: &Control, state: &State, network: &NetworkRecord) -> Vec<api::NetworkVtep> {
+fn peers(control: &Control, state: &DaemonState, network: &NetworkRecord) -> Vec<api::NetworkVtep> {
     let mut hosts: BTreeSet<(String, IpAddr)> = BTreeSet::new();
     for endpoint in state.host.tables.endpoints_of(&network.id) {
         hosts.insert(match endpoint.holder {
@@ -28,7 +28,7 @@ fn peers(control: &Control, state: &State, network: &NetworkRecord) -> Vec<api::
     hosts.into_iter().chain(foreign).map(|(name, ip)| api::NetworkVtep { name, ip }).collect()
 }
 
-pub(super) fn endpoint(control: &Control, state: &State, endpoint: &EndpointRecord) -> api::Endpoint {
+pub(super) fn endpoint(control: &Control, state: &DaemonState, endpoint: &EndpointRecord) -> api::Endpoint {
     let network = state.host.tables.network_of(endpoint);
     let holder = match (endpoint.holder, state.host.attachments.get(&endpoint.id)) {
         (EndpointLocation::Here, Some(attachment)) => api::Holder::Local {
@@ -65,8 +65,8 @@ pub(super) fn endpoint(control: &Control, state: &State, endpoint: &EndpointReco
 }
 
 /// Why DNS setup has failed in an endpoint's sandbox, if it has.
-fn unserved(control: &Control, state: &State, endpoint: &EndpointRecord) -> Option<String> {
-    control.names.failure(state.host.attachments.get(&endpoint.id)?.namespace)
+fn unserved(control: &Control, state: &DaemonState, endpoint: &EndpointRecord) -> Option<String> {
+    control.container_dns.failure(state.host.attachments.get(&endpoint.id)?.namespace)
 }
 
 fn kind(kind: TapKind) -> &'static str {
@@ -79,26 +79,26 @@ fn kind(kind: TapKind) -> &'static str {
 }
 
 /// MTUs that are too large, VNI collisions, and DNS name collisions.
-pub(super) fn network_problems(state: &State) -> Vec<Fault> {
+pub(super) fn network_problems(state: &DaemonState) -> Vec<ActiveProblem> {
     let displaced = state.host.tables.displaced().into_iter().map(|(one, other)| {
         let what = format!(
             "networks {} and {} have the same VNI, {}, so that nothing of {} is carried: remove one of them",
             one.name, other.name, one.vni, one.name
         );
-        Fault::of("network", &one.name, what)
+        ActiveProblem::of("network", &one.name, what)
     });
     too_large(&state.host.tables).chain(displaced).chain(namesakes(state)).collect()
 }
 
 /// Networks and endpoints whose names differ only in case.
-fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
+fn namesakes(state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
     let tables = &state.host.tables;
     let networks = tables.network_namesakes().into_iter().map(|(one, other)| {
         let what = format!(
             "networks {one} and {other} have the same name in DNS, which ignores case: \
              create one of them again with another name"
         );
-        Fault::of("network", other, what)
+        ActiveProblem::of("network", other, what)
     });
     let endpoints = tables.endpoint_namesakes().into_iter().map(|(network, one, other)| {
         let network = tables.get_network(&network).map_or("", |network| &network.name);
@@ -106,13 +106,13 @@ fn namesakes(state: &State) -> impl Iterator<Item = Fault> {
             "endpoints {one} and {other} of network {network} have the same name in DNS, which ignores case, so that \
              clients of one reach the other: attach one of them again with another name"
         );
-        Fault::of("endpoint", other, what)
+        ActiveProblem::of("endpoint", other, what)
     });
-    networks.chain(endpoints).take(Fault::NAMED)
+    networks.chain(endpoints).take(ActiveProblem::MAX_LISTED_OBJECTS)
 }
 
 /// Networks whose MTU no longer fits the underlay's.
-fn too_large(tables: &Tables) -> impl Iterator<Item = Fault> {
+fn too_large(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
     tables.networks().filter_map(|network| {
         let (name, mtu) = (&network.name, tables.mtu(network));
         let largest = tables.underlay().largest_mtu(network.encrypted(), network.has_ipv6());
@@ -121,15 +121,15 @@ fn too_large(tables: &Tables) -> impl Iterator<Item = Fault> {
                 "network {name} has an MTU of {mtu}, but the underlay takes {largest} only: \
                  raise the underlay's, or create the network anew"
             );
-            Fault::of("network", name, what)
+            ActiveProblem::of("network", name, what)
         })
     })
 }
 
 /// Endpoints without DNS.
-pub(super) fn without_names(control: &Control, state: &State) -> impl Iterator<Item = Fault> {
+pub(super) fn without_names(control: &Control, state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
     state.host.tables.endpoints().filter_map(|e| {
         let why = unserved(control, state, e)?;
-        Some(Fault::of("endpoint", &e.name, format!("endpoint {}: {why}", e.name)))
+        Some(ActiveProblem::of("endpoint", &e.name, format!("endpoint {}: {why}", e.name)))
     })
 }

@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::state::Shared;
-use super::{Control, manager};
+use super::state::DaemonShared;
+use super::{Control, systemd};
 
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many checks with a stalled worker, systemd is asked to restart the daemon at once. `WatchdogSec` can then
 /// be long, so that a pause of the whole host does not trip it. systemd before 243 waits for `WatchdogSec`.
 const CHECKS_BEFORE_RESTART: u32 = 10;
 
 /// Watches the workers until the runtime ends.
 pub(super) async fn run(control: Arc<Control>) {
-    let timeout = manager::watchdog_timeout();
+    let timeout = systemd::watchdog_timeout();
     if let Some(timeout) = timeout {
-        tokio::spawn(keep_alive(control.shared.clone(), CHECK_INTERVAL.min(timeout / 4)));
+        tokio::spawn(keep_alive(control.shared.clone(), WORKER_CHECK_INTERVAL.min(timeout / 4)));
     }
-    let (mut tick, mut stalled_checks) = (every(CHECK_INTERVAL), 0u32);
+    let (mut tick, mut stalled_checks) = (every(WORKER_CHECK_INTERVAL), 0u32);
     loop {
         tick.tick().await;
         control.dataplane.check_workers();
@@ -37,17 +37,17 @@ pub(super) async fn run(control: Arc<Control>) {
             if stalled_checks == CHECKS_BEFORE_RESTART {
                 tracing::error!("a worker does not recover: asking systemd to restart the daemon");
             }
-            manager::try_notify("WATCHDOG=trigger");
+            systemd::try_notify("WATCHDOG=trigger");
         }
     }
 }
 
-async fn keep_alive(shared: Arc<Shared>, interval: Duration) {
+async fn keep_alive(shared: Arc<DaemonShared>, interval: Duration) {
     let mut tick = every(interval);
     loop {
         tick.tick().await;
         if shared.dataplane.stalled_workers().is_empty() {
-            manager::try_notify("WATCHDOG=1");
+            systemd::try_notify("WATCHDOG=1");
         }
     }
 }

@@ -9,20 +9,20 @@ use std::time::{Duration, SystemTime};
 use crate::core::node::{Attachment, NamespaceId};
 use crate::core::tables::{EndpointRecord, NewEndpoint, ServiceMembership};
 use crate::daemon::Control;
-use crate::daemon::state::{CutOff, State, StoredIdentity};
+use crate::daemon::state::{CutOffContainer, DaemonState, StoredIdentity};
 use crate::host::error::{Error, blocking};
 use crate::host::interface::delete_interface;
 use crate::host::netns;
 
-const PAUSE: Duration = Duration::from_secs(5);
+const REJOIN_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Retries joining until this host is a member again.
-pub(super) async fn come_back(control: Arc<Control>) {
+pub(super) async fn rejoin_until_admitted(control: Arc<Control>) {
     loop {
         let again = control.clone();
         let Err(e) = blocking(move || again.join_again()).await else { return };
         tracing::debug!("this host cannot join its cluster again yet: {e}");
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(REJOIN_RETRY_INTERVAL).await;
         if control.lock().host.machine.removed_by().is_none() {
             return;
         }
@@ -48,8 +48,8 @@ impl Control {
             .map(|a| a.namespace)
             .collect();
         let mut state = self.lock();
-        let State { cut_off, host, .. } = &mut *state;
-        cut_off.retain(|CutOff { attachment: a, .. }| {
+        let DaemonState { cut_off, host, .. } = &mut *state;
+        cut_off.retain(|CutOffContainer { attachment: a, .. }| {
             let again = host.attachments.values().any(|b| (b.namespace, &b.ifname) == (a.namespace, &a.ifname));
             !again && !gone.contains(&a.namespace)
         });
@@ -82,8 +82,8 @@ impl Control {
             }
         }
         self.open_interfaces();
-        self.names.serve();
-        self.edge.tend();
+        self.container_dns.serve();
+        self.edge.reconcile();
         tracing::info!("this host was removed for its absence, and has joined its cluster as a new node");
         Ok(())
     }
@@ -136,6 +136,6 @@ impl Control {
         delete_interface(attachment, endpoint, None);
         self.forget(endpoint);
         tracing::warn!("{sentence}");
-        self.lock().cut_off.push(CutOff { attachment: attachment.clone(), sentence });
+        self.lock().cut_off.push(CutOffContainer { attachment: attachment.clone(), sentence });
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::causes;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::rpc::RpcResponse;
-use crate::daemon::question::UnderlayAnswer;
+use crate::daemon::peer_query::UnderlayAnswer;
 
 /// How long the member tries to connect to a newcomer: time for two SYNs, and far less than the newcomer waits.
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);

@@ -16,16 +16,16 @@ impl Control {
         decide: impl FnMut(&mut NodeState, Now) -> IpamResult<T>,
     ) -> Result<T, Error> {
         self.runtime.block_on(self.identity_decided());
-        let mut errand = Allocation::new(decide);
+        let mut allocation = Allocation::new(decide);
         loop {
-            let step = self.change(|state| Ok(errand.next(&mut state.host, self.now())?))?;
+            let step = self.change(|state| Ok(allocation.next(&mut state.host, self.now())?))?;
             let call = match step {
                 AllocationStep::Done(made) => return Ok(made),
                 AllocationStep::Ask(call) => call,
             };
             let answer = self.runtime.block_on(self.ask(&call.exchange, call.at, &call.request));
             let answer = answer.map_err(|e| e.to_string());
-            let share = self.take_in(|state| errand.answered(&mut state.host, self.now(), answer));
+            let share = self.change_nowait(|state| allocation.answered(&mut state.host, self.now(), answer));
             if let Some((from, resource)) = share {
                 let (node, resource) = describe(&self.lock().host.machine, &from, resource);
                 tracing::debug!(node, "got a share of the {resource}");

@@ -7,7 +7,7 @@ use super::{admission, routes};
 use crate::core::cluster::entry::{EntryBody, NodeId, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::daemon::Control;
-use crate::daemon::ask::tells_nothing;
+use crate::daemon::rpc::reveals_no_entries;
 use crate::host::peer_rpc;
 
 impl Control {
@@ -16,12 +16,12 @@ impl Control {
     pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, source: IpAddr, request: RpcRequest) -> RpcResponse {
         use RpcRequest::{Detach, Drain, Events, Question, Routes, Share};
         let leaves = matches!(request, RpcRequest::Leave(_));
-        let at_once = tells_nothing(&request);
+        let at_once = reveals_no_entries(&request);
         // The state machine sees every request first. These leave further work for the daemon.
         let has_work =
             matches!(request, Share { .. } | Events { .. } | Routes | Question(_) | Drain { .. } | Detach { .. });
         let work = has_work.then(|| request.clone());
-        let (response, removal) = self.take_in(|state| {
+        let (response, removal) = self.change_nowait(|state| {
             state.cluster.diagnoses.callers.insert(peer, (source, self.now()));
             let response = state.host.machine.request(self.now(), peer, request);
             let begun = leaves && response == RpcResponse::Done;
@@ -38,7 +38,7 @@ impl Control {
             _ if response != RpcResponse::Done => response,
             (Some(Drain { endpoint, reset, .. }), _) => self.drains.answer(peer, endpoint, reset).await,
             (Some(Detach { endpoint, drain }), _) => self.answer_detach(endpoint, drain).await,
-            (Some(Events { after }), _) => self.tell_events(after).await,
+            (Some(Events { after }), _) => self.answer_events(after).await,
             (Some(Question(json)), _) => self.answer_question(peer, &json).await,
             (Some(Routes), _) => routes::tell(self.dns.resolvers()).await,
             (_, Some(removal)) => match tokio::time::timeout(peer_rpc::RPC_QUORUM_TIMEOUT, removal).await {
@@ -55,8 +55,8 @@ impl Control {
         if request == RpcRequest::Ping {
             return self.lock().host.machine.greet();
         }
-        if let RpcRequest::Question(question) = &request
-            && let Some(answer) = self.answer_newcomer(question)
+        if let RpcRequest::Question(query) = &request
+            && let Some(answer) = self.answer_newcomer(query)
         {
             return answer;
         }

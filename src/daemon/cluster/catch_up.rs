@@ -10,24 +10,27 @@ use crate::core::cluster::entry::{EntryKey, IpamResource, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{Id, NetworkRecord, Refusal, ServiceRecord};
 use crate::daemon::Control;
-use crate::daemon::state::{Locked, State};
+use crate::daemon::state::{DaemonState, DaemonStateGuard};
 use crate::host::error::Error;
 
 /// The most members that are asked. In larger clusters, gossip has reached most members before a
 /// user types the next command there.
-const ASKED: usize = 32;
+const CATCH_UP_FAN_OUT: usize = 32;
 /// How long to wait for answers: a busy host may give a daemon no CPU time for a second. Members that do not answer at
 /// all are soon declared down, and are then not asked.
-const PATIENCE: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers, each with its member, and the key up to which tables were compared before.
-type Answers = JoinSet<(NodeId, Option<EntryKey>, Option<RpcResponse>)>;
+type CatchUpResponses = JoinSet<(NodeId, Option<EntryKey>, Option<RpcResponse>)>;
 
 impl Control {
     /// Finds a network by name, id or prefix of an id. Returns also the lock under which it was
     /// found. If the network is unknown, this host first compares tables with others, for a few
     /// seconds at most.
-    pub(in crate::daemon) fn find_network(&self, reference: &str) -> Result<(Locked<'_>, NetworkRecord), Error> {
+    pub(in crate::daemon) fn find_network(
+        &self,
+        reference: &str,
+    ) -> Result<(DaemonStateGuard<'_>, NetworkRecord), Error> {
         let state = self.lock_knowing(|state| is_known(state, reference));
         let network = state.host.tables.network(reference)?.clone();
         Ok((state, network))
@@ -39,7 +42,7 @@ impl Control {
         &self,
         reference: &str,
         on: Option<&Id>,
-    ) -> Result<(Locked<'_>, ServiceRecord), Error> {
+    ) -> Result<(DaemonStateGuard<'_>, ServiceRecord), Error> {
         let state = self.lock_knowing(|state| match state.host.tables.service(reference) {
             Ok(service) => on.is_none_or(|network| service.is_on(network)),
             Err(refusal) => !matches!(refusal, Refusal::NotFound(_)),
@@ -56,7 +59,7 @@ impl Control {
     }
 
     /// Locks the state. If `known` is false, compares tables with other hosts first.
-    pub(in crate::daemon) fn lock_knowing(&self, known: impl Fn(&State) -> bool) -> Locked<'_> {
+    pub(in crate::daemon) fn lock_knowing(&self, known: impl Fn(&DaemonState) -> bool) -> DaemonStateGuard<'_> {
         let state = self.lock();
         if known(&state) {
             return state;
@@ -64,14 +67,14 @@ impl Control {
         drop(state);
         self.runtime.block_on(async {
             // After the timeout, go on with what has arrived.
-            let _ = tokio::time::timeout(PATIENCE, self.catch_up(known)).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up(known)).await;
         });
         self.lock()
     }
 
     /// Compares tables with others until `known` is true, or no host has anything new.
-    async fn catch_up(&self, known: impl Fn(&State) -> bool) {
-        let mut answers = Answers::new();
+    async fn catch_up(&self, known: impl Fn(&DaemonState) -> bool) {
+        let mut answers = CatchUpResponses::new();
         for node in self.whom_to_ask() {
             let request = self.lock().host.machine.replica().ask_digests(None);
             self.ask_for_answers(&mut answers, node, None, request);
@@ -97,11 +100,17 @@ impl Control {
         others.retain(|id| machine.is_visible(now, id));
         let first = others.partition_point(|id| *id < me);
         others.rotate_left(first);
-        others.truncate(ASKED);
+        others.truncate(CATCH_UP_FAN_OUT);
         others
     }
 
-    fn ask_for_answers(&self, answers: &mut Answers, node: NodeId, behind: Option<EntryKey>, request: RpcRequest) {
+    fn ask_for_answers(
+        &self,
+        answers: &mut CatchUpResponses,
+        node: NodeId,
+        behind: Option<EntryKey>,
+        request: RpcRequest,
+    ) {
         let state = self.lock();
         let Some((exchange, at)) = state.host.machine.contact(&node) else { return };
         // This host must not send entries that it could not store.
@@ -143,7 +152,7 @@ impl Control {
 
 /// Whether a network is known, with the owners of its addresses, which have entries of their own.
 /// An ambiguous reference counts as known.
-fn is_known(state: &State, reference: &str) -> bool {
+fn is_known(state: &DaemonState, reference: &str) -> bool {
     let network = match state.host.tables.network(reference) {
         Ok(network) => network,
         Err(refusal) => return !matches!(refusal, Refusal::NotFound(_)),

@@ -4,56 +4,61 @@
 use std::net::IpAddr;
 
 use crate::core::cluster::entry::{NodeBody, NodeId};
-use crate::daemon::state::{Cause, State};
+use crate::daemon::state::{DaemonState, UnreachableCause};
 
-/// The [`Fault::kind`](crate::daemon::state::Fault::kind) of hosts that run, but whose addresses or ports do not fit.
-pub(super) const UNDERLAY: &str = "underlay";
+/// The [`Fault::kind`](crate::daemon::state::ActiveProblem::kind) of hosts that run, but whose addresses or ports do not fit.
+pub(super) const UNDERLAY_PROBLEM_KIND: &str = "underlay";
 
-/// What is known to be wrong with a member. [`Cause::None`] also while the tests have not ended.
-pub(super) fn of(state: &State, id: &NodeId) -> Cause {
+/// What is known to be wrong with a member. [`UnreachableCause::None`] also while the tests have not ended.
+pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
     let machine = &state.host.machine;
     let latest = state.cluster.diagnoses.latest.get(id);
-    let cause = latest.map_or(Cause::None, |diagnosis| diagnosis.cause.clone());
+    let cause = latest.map_or(UnreachableCause::None, |diagnosis| diagnosis.cause.clone());
     let is_untested = |down| latest.is_none_or(|diagnosis| diagnosis.at < down);
     match cause {
         // The others may be well, and this host cut off.
-        _ if state.problems.address.is_some() => Cause::None,
+        _ if state.problems.address.is_some() => UnreachableCause::None,
         // These are about members that are down.
-        Cause::OtherInterface(_) | Cause::CallsFrom(_) | Cause::Refuses | Cause::Disowns if machine.is_up(id) => {
-            Cause::None
+        UnreachableCause::OtherInterface(_)
+        | UnreachableCause::CallsFrom(_)
+        | UnreachableCause::Refuses
+        | UnreachableCause::Disowns
+            if machine.is_up(id) =>
+        {
+            UnreachableCause::None
         }
         // The failure detector has tried UDP and TCP itself.
-        Cause::None if machine.down_since(id).is_some_and(is_untested) => Cause::NoAnswer,
+        UnreachableCause::None if machine.down_since(id).is_some_and(is_untested) => UnreachableCause::NoAnswer,
         cause => cause,
     }
 }
 
 /// The message for a cause. `None` if no cause is known.
-pub(super) fn sentence(cause: &Cause, own: &NodeBody, peer: &NodeBody, data_port: u16) -> Option<String> {
+pub(super) fn sentence(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody, data_port: u16) -> Option<String> {
     let (me, name) = (&own.name, &peer.name);
     Some(match cause {
-        Cause::None | Cause::NoAnswer => return None,
-        Cause::OtherInterface(interface) => format!(
+        UnreachableCause::None | UnreachableCause::NoAnswer => return None,
+        UnreachableCause::OtherInterface(interface) => format!(
             "node {name} does not answer, and the route to it leaves by {interface}, while this host advertises {}: \
              start this daemon with --advertise {interface}, and the others likewise",
             own.vtep
         ),
-        Cause::OtherFamily => format!(
+        UnreachableCause::OtherFamily => format!(
             "node {name} advertises {} and this host {}, but the hosts of a cluster need addresses of one family: \
              start one of the two daemons with another --advertise",
             peer.vtep, own.vtep
         ),
-        Cause::CallsFrom(source) => format!(
+        UnreachableCause::CallsFrom(source) => format!(
             "node {name} runs, but does not answer at its advertised address {}: {}",
             peer.vtep,
             remedy(peer, *source)
         ),
-        Cause::NoCallBack(source) => format!(
+        UnreachableCause::NoCallBack(source) => format!(
             "node {name} cannot reach this host at its advertised address {}: {}",
             own.vtep,
             remedy(own, *source)
         ),
-        Cause::GossipBlocked => {
+        UnreachableCause::GossipBlocked => {
             let (a, b) = (own.control.port(), peer.control.port());
             let ports = if a == b { a.to_string() } else { format!("{a} or {b}") };
             format!(
@@ -61,16 +66,16 @@ pub(super) fn sentence(cause: &Cause, own: &NodeBody, peer: &NodeBody, data_port
                  open the port in both directions, in firewalls and security groups"
             )
         }
-        Cause::OtherDataPort(port) => format!(
+        UnreachableCause::OtherDataPort(port) => format!(
             "node {name} has the data port {port} and this host {data_port}, so their containers cannot reach each \
              other: start all daemons with the same --data-port"
         ),
-        Cause::Refuses => format!(
+        UnreachableCause::Refuses => format!(
             "node {name} runs, but takes no part in the cluster, and its containers are out of reach: see \
              `vxmesh status` there"
         ),
         // The decision has no quorum that could be verified, and a compromised member could say the same.
-        Cause::Disowns => format!(
+        UnreachableCause::Disowns => format!(
             "node {name} says that this host was removed, as by `vxmesh cluster recover`: if `vxmesh node ls` there \
              agrees, run `vxmesh cluster leave` here, and join again"
         ),

@@ -21,31 +21,31 @@ use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::{ClusterState, ProbeDirection};
 use crate::core::pmtu::{self, PathStatus};
 use crate::daemon::Control;
-use crate::daemon::question::{Question, UnderlayAnswer};
-use crate::daemon::state::{Cause, Diagnosis, State};
+use crate::daemon::peer_query::{Question, UnderlayAnswer};
+use crate::daemon::state::{DaemonState, PeerDiagnosis, UnreachableCause};
 use crate::host::error::{Error, blocking};
 use crate::host::netlink::Netlink;
 use crate::host::underlay;
 
 /// The time between two choices of members to test.
-const INTERVAL: Duration = Duration::from_secs(1);
+const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two tests of a member without a sign of life.
-const SILENT_INTERVAL: Duration = Duration::from_secs(10);
+const SILENT_DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(10);
 /// The most members that are tested at the same time.
-const MAX_RUNNING: usize = 10;
+const MAX_CONCURRENT_DIAGNOSES: usize = 10;
 /// The gossip port counts as blocked if in each of so many rounds TCP passes and all datagrams are lost.
-const ROUNDS: usize = 3;
+const DIAGNOSIS_ROUNDS: usize = 3;
 /// Datagrams in a round. At 20 % loss each way, all nine are lost once in 10,000 tests.
-const DATAGRAMS: usize = 3;
+const DIAGNOSIS_PROBES_PER_ROUND: usize = 3;
 /// How long an answer over TCP may take.
-const TCP_TIMEOUT: Duration = Duration::from_secs(3);
+const DIAGNOSIS_TCP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request shows that its sender runs, plus a second for each member: a host that is cut off tries one a
 /// second.
-const CALL_LIFETIME: Duration = Duration::from_secs(20);
+const SIGN_OF_LIFE_LIFETIME: Duration = Duration::from_secs(20);
 
 /// Tests members until the runtime ends.
 pub(in crate::daemon) async fn run(control: Arc<Control>) {
-    let mut tick = tokio::time::interval(INTERVAL);
+    let mut tick = tokio::time::interval(DIAGNOSIS_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut running: BTreeMap<NodeId, JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -53,7 +53,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>) {
         running.retain(|_, task| !task.is_finished());
         let due = due(&mut control.lock(), control.now());
         for id in due {
-            if running.len() < MAX_RUNNING && !running.contains_key(&id) {
+            if running.len() < MAX_CONCURRENT_DIAGNOSES && !running.contains_key(&id) {
                 let control = control.clone();
                 running.insert(id, tokio::spawn(async move { control.diagnose(id).await }));
             }
@@ -62,7 +62,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>) {
 }
 
 /// The members to test, the one that has waited longest first.
-fn due(state: &mut State, now: Now) -> Vec<NodeId> {
+fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
     let needed_tcp = state.host.machine.take_tcp_fallbacks();
     let (machine, diagnoses) = (&state.host.machine, &mut state.cluster.diagnoses);
     let replica = machine.replica();
@@ -75,11 +75,11 @@ fn due(state: &mut State, now: Now) -> Vec<NodeId> {
     let is_due = |id: &NodeId| {
         let is_down = !machine.is_up(id);
         match diagnoses.latest.get(id) {
-            Some(Diagnosis { cause: Cause::NoAnswer, at, .. }) if is_down => {
+            Some(PeerDiagnosis { cause: UnreachableCause::NoAnswer, at, .. }) if is_down => {
                 let has_called = diagnoses.callers.get(id).is_some_and(|(_, called)| called > at);
-                has_called || now >= *at + SILENT_INTERVAL
+                has_called || now >= *at + SILENT_DIAGNOSIS_INTERVAL
             }
-            Some(last) if last.cause != Cause::None || last.data_path_failed => true,
+            Some(last) if last.cause != UnreachableCause::None || last.data_path_failed => true,
             _ => is_down || needed_tcp.contains(id) || data_path_fails(machine, id),
         }
     };
@@ -101,10 +101,10 @@ fn data_path_fails(machine: &ClusterState, id: &NodeId) -> bool {
 }
 
 /// The source address of a member that has sent a request since it went down.
-fn caller(state: &State, now: Now, id: &NodeId) -> Option<IpAddr> {
+fn caller(state: &DaemonState, now: Now, id: &NodeId) -> Option<IpAddr> {
     let machine = &state.host.machine;
     let (source, at) = *state.cluster.diagnoses.callers.get(id)?;
-    let lifetime = CALL_LIFETIME + INTERVAL * machine.replica().members().count() as u32;
+    let lifetime = SIGN_OF_LIFE_LIFETIME + DIAGNOSIS_INTERVAL * machine.replica().members().count() as u32;
     let while_down = !machine.is_up(id) && machine.down_since(id).is_none_or(|down| down < at);
     (while_down && now < at + lifetime).then_some(source)
 }
@@ -143,14 +143,14 @@ impl Control {
         let cause = if own.vtep.is_ipv4() == peer.vtep.is_ipv4() {
             self.find_cause(&id, &own, &peer, caller).await
         } else {
-            Cause::OtherFamily
+            UnreachableCause::OtherFamily
         };
-        let data_path_failed = matches!(cause, Cause::None | Cause::NoAnswer)
+        let data_path_failed = matches!(cause, UnreachableCause::None | UnreachableCause::NoAnswer)
             && self.confirm_data_path_fails(&id, own.mtu.min(peer.mtu)).await;
         let mut state = self.lock();
         // This host may have another address or cluster by now.
         if state.host.machine.own().start == own.start {
-            let diagnosis = Diagnosis { cause, at, start: peer.start, data_path_failed };
+            let diagnosis = PeerDiagnosis { cause, at, start: peer.start, data_path_failed };
             state.cluster.diagnoses.latest.insert(id, diagnosis);
         }
     }
@@ -161,30 +161,30 @@ impl Control {
         own: &NodeBody,
         peer: &NodeBody,
         caller: Option<IpAddr>,
-    ) -> Cause {
-        for _ in 0..ROUNDS {
-            match self.ask_within(peer, &RpcRequest::Ping, TCP_TIMEOUT).await {
+    ) -> UnreachableCause {
+        for _ in 0..DIAGNOSIS_ROUNDS {
+            match self.ask_within(peer, &RpcRequest::Ping, DIAGNOSIS_TCP_TIMEOUT).await {
                 Some(RpcResponse::Done) => {}
-                Some(RpcResponse::Removed(_)) => return Cause::Disowns,
-                Some(_) => return Cause::Refuses,
+                Some(RpcResponse::Removed(_)) => return UnreachableCause::Disowns,
+                Some(_) => return UnreachableCause::Refuses,
                 None => match caller {
-                    Some(source) => return Cause::CallsFrom(source),
-                    None => return self.other_interface(peer).await.unwrap_or(Cause::NoAnswer),
+                    Some(source) => return UnreachableCause::CallsFrom(source),
+                    None => return self.other_interface(peer).await.unwrap_or(UnreachableCause::NoAnswer),
                 },
             }
             if self.passes(id, ProbeDirection::Control, 0).await {
                 let port = self.ask_underlay(peer, false).await.map(|answer| answer.data_port);
                 let other = port.filter(|port| *port != self.options.data_port);
-                return other.map_or(Cause::None, Cause::OtherDataPort);
+                return other.map_or(UnreachableCause::None, UnreachableCause::OtherDataPort);
             }
         }
         // TCP answers return to the source address, and UDP answers go to the advertised one.
         match self.ask_underlay(peer, true).await {
             Some(UnderlayAnswer { unreached: Some(tried), source: Some(source), .. }) if tried == own.control => {
-                Cause::NoCallBack(source)
+                UnreachableCause::NoCallBack(source)
             }
-            Some(_) => Cause::GossipBlocked,
-            None => self.other_interface(peer).await.unwrap_or(Cause::GossipBlocked),
+            Some(_) => UnreachableCause::GossipBlocked,
+            None => self.other_interface(peer).await.unwrap_or(UnreachableCause::GossipBlocked),
         }
     }
 
@@ -203,13 +203,13 @@ impl Control {
         !(there && back)
     }
 
-    async fn passes(&self, id: &NodeId, way: ProbeDirection, size: u16) -> bool {
-        let probes = (0..DATAGRAMS).map(|_| self.probe_once(id, way, size));
+    async fn passes(&self, id: &NodeId, direction: ProbeDirection, size: u16) -> bool {
+        let probes = (0..DIAGNOSIS_PROBES_PER_ROUND).map(|_| self.probe_once(id, direction, size));
         join_all(probes).await.iter().any(Option::is_some)
     }
 
     /// Whether `--advertise` looks forgotten, by this host's routes alone.
-    async fn other_interface(self: &Arc<Self>, peer: &NodeBody) -> Option<Cause> {
+    async fn other_interface(self: &Arc<Self>, peer: &NodeBody) -> Option<UnreachableCause> {
         let own = {
             let state = self.lock();
             let is_cut_off = self.options.advertise.is_none() && state.host.machine.up().is_empty();
@@ -218,7 +218,7 @@ impl Control {
         let (control, to) = (self.clone(), peer.control);
         let look = move || control.own.run(|| Ok(underlay::interface_towards(&Netlink::open()?, to)));
         let interface = blocking(look).await.ok()??;
-        (interface != own).then_some(Cause::OtherInterface(interface))
+        (interface != own).then_some(UnreachableCause::OtherInterface(interface))
     }
 
     /// `None` also for earlier versions.
@@ -227,7 +227,7 @@ impl Control {
             return None;
         }
         let request = Question::underlay(call_back);
-        UnderlayAnswer::of(&self.ask_within(peer, &request, 2 * TCP_TIMEOUT).await?)
+        UnderlayAnswer::of(&self.ask_within(peer, &request, 2 * DIAGNOSIS_TCP_TIMEOUT).await?)
     }
 
     async fn ask_within(&self, peer: &NodeBody, request: &RpcRequest, limit: Duration) -> Option<RpcResponse> {

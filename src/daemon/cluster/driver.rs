@@ -22,33 +22,33 @@ use crate::host::peer_rpc::RpcServerConnection;
 use crate::wire::sealed;
 
 /// The limit of authenticated inbound connections. Further ones are closed at once.
-const CALLERS: usize = 128;
+const MAX_INBOUND_RPC_CONNECTIONS: usize = 128;
 /// The limit of connections in the handshake. A new one evicts the oldest, so idle connections cannot block the port.
-const UNKNOWN: usize = 128;
+const MAX_INBOUND_HANDSHAKES: usize = 128;
 /// The listen(2) backlog. The kernel caps it at net.core.somaxconn.
-const BACKLOG: i32 = 4096;
+const CONTROL_LISTEN_BACKLOG: i32 = 4096;
 /// Datagrams received in a row before the event loop serves anything else.
-const BATCH: usize = 64;
+const GOSSIP_RECEIVE_BATCH: usize = 64;
 /// The longest datagram that is read; ours are far shorter.
-const DATAGRAM: usize = 1 << 16;
+const GOSSIP_RECEIVE_BUFFER_LEN: usize = 1 << 16;
 
 /// The control port's sockets.
 #[derive(Debug)]
-pub(in crate::daemon) struct Sockets {
+pub(in crate::daemon) struct ControlSockets {
     udp: UdpSocket,
     tcp: TcpListener,
 }
 
-impl Sockets {
+impl ControlSockets {
     /// Binds all sockets. Call this on the runtime.
-    pub(in crate::daemon) fn bind(at: SocketAddr) -> Result<Sockets, Error> {
+    pub(in crate::daemon) fn bind(at: SocketAddr) -> Result<ControlSockets, Error> {
         let bind = || {
             let tcp = unbound(at, Type::STREAM)?;
             tcp.set_reuse_address(true)?;
             tcp.bind(&at.into())?;
-            tcp.listen(BACKLOG)?;
+            tcp.listen(CONTROL_LISTEN_BACKLOG)?;
             let tcp = TcpListener::from_std(tcp.into())?;
-            Ok::<_, io::Error>(Sockets { udp: datagrams(at)?, tcp })
+            Ok::<_, io::Error>(ControlSockets { udp: datagrams(at)?, tcp })
         };
         bind().map_err(failed(format!(
             "cannot bind the control port at {at}; end the other daemon, or give another --gossip-port"
@@ -72,11 +72,11 @@ fn unbound(at: SocketAddr, kind: Type) -> io::Result<Socket> {
 }
 
 /// Runs until the runtime ends.
-pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
+pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSockets) {
     let mut probes = control.dataplane.probes();
-    let callers = Arc::new(Semaphore::new(CALLERS));
-    let mut acceptor = Acceptor { unknown: VecDeque::new(), callers };
-    let mut buffer = vec![0; DATAGRAM];
+    let callers = Arc::new(Semaphore::new(MAX_INBOUND_RPC_CONNECTIONS));
+    let mut acceptor = RpcAcceptor { handshakes: VecDeque::new(), callers };
+    let mut buffer = vec![0; GOSSIP_RECEIVE_BUFFER_LEN];
     loop {
         let due = dispatch(&control, &sockets);
         tokio::select! {
@@ -100,7 +100,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: Sockets) {
 }
 
 /// Carries out the state machine's outputs. Returns the time until its next timer.
-fn dispatch(control: &Arc<Control>, sockets: &Sockets) -> Duration {
+fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
     let (outputs, store_failed, due) = control.outputs();
     for output in outputs {
         match output {
@@ -133,14 +133,14 @@ fn dispatch(control: &Arc<Control>, sockets: &Sockets) -> Duration {
                 tokio::task::spawn_blocking(move || control.become_new_node(&seed, entries, other));
             }
             ClusterOutput::Forgotten => {
-                tokio::spawn(absence::come_back(control.clone()));
+                tokio::spawn(absence::rejoin_until_admitted(control.clone()));
             }
             ClusterOutput::Removal(result) => control.removal_ended(result),
-            ClusterOutput::Visible => control.take_in(|state| {
+            ClusterOutput::Visible => control.change_nowait(|state| {
                 state.host.show_nodes(control.now());
                 state.cluster.logged.expect_news();
             }),
-            ClusterOutput::PathMtu { vtep, mtu } => control.take_in(|state| {
+            ClusterOutput::PathMtu { vtep, mtu } => control.change_nowait(|state| {
                 state.host.tables.set_path_mtu(vtep, mtu);
                 state.host.stale = true;
             }),
@@ -151,23 +151,23 @@ fn dispatch(control: &Arc<Control>, sockets: &Sockets) -> Duration {
 }
 
 fn receive(control: &Control, udp: &UdpSocket, buffer: &mut [u8]) {
-    for _ in 0..BATCH {
+    for _ in 0..GOSSIP_RECEIVE_BATCH {
         let Ok((len, _)) = udp.try_recv_from(buffer) else { return };
         control.with_machine(|machine, now| machine.datagram(now, &mut buffer[..len]));
     }
 }
 
 /// Runs the Noise handshake on inbound connections.
-struct Acceptor {
-    unknown: VecDeque<AbortHandle>,
+struct RpcAcceptor {
+    handshakes: VecDeque<AbortHandle>,
     callers: Arc<Semaphore>,
 }
 
-impl Acceptor {
+impl RpcAcceptor {
     fn meet(&mut self, control: &Arc<Control>, stream: TcpStream, from: SocketAddr) {
-        self.unknown.retain(|task| !task.is_finished());
-        if self.unknown.len() >= UNKNOWN
-            && let Some(oldest) = self.unknown.pop_front()
+        self.handshakes.retain(|task| !task.is_finished());
+        if self.handshakes.len() >= MAX_INBOUND_HANDSHAKES
+            && let Some(oldest) = self.handshakes.pop_front()
         {
             oldest.abort();
             control.count_refused_connection();
@@ -175,7 +175,7 @@ impl Acceptor {
         let (control, callers) = (control.clone(), self.callers.clone());
         let meeting = tokio::spawn(async move {
             // An unauthenticated connection is closed without an answer. Members ask again.
-            let welcome = match welcome(&control, stream).await {
+            let welcome = match authenticate(&control, stream).await {
                 Ok(caller) => callers.try_acquire_owned().is_ok_and(|permit| {
                     // A separate task, so that new connections do not end this one.
                     tokio::spawn(serve(control.clone(), caller, from.ip(), permit));
@@ -190,23 +190,23 @@ impl Acceptor {
                 control.count_refused_connection();
             }
         });
-        self.unknown.push_back(meeting.abort_handle());
+        self.handshakes.push_back(meeting.abort_handle());
     }
 }
 
-async fn welcome(control: &Control, stream: TcpStream) -> io::Result<RpcServerConnection> {
+async fn authenticate(control: &Control, stream: TcpStream) -> io::Result<RpcServerConnection> {
     let token = control.token().ok_or(io::ErrorKind::NotConnected)?;
     let is_known = |key: &[u8; 32]| control.peer_by_exchange(key).is_some();
     RpcServerConnection::accept(stream, &control.identity(), token.tag(), &token, is_known).await
 }
 
 async fn serve(control: Arc<Control>, mut caller: RpcServerConnection, source: IpAddr, _permit: OwnedSemaphorePermit) {
-    if converse(&control, &mut caller, source).await.is_err() {
+    if serve_requests(&control, &mut caller, source).await.is_err() {
         control.count_refused_connection();
     }
 }
 
-async fn converse(control: &Arc<Control>, caller: &mut RpcServerConnection, source: IpAddr) -> io::Result<()> {
+async fn serve_requests(control: &Arc<Control>, caller: &mut RpcServerConnection, source: IpAddr) -> io::Result<()> {
     let exchange = caller.exchange();
     while let Some(request) = caller.request().await? {
         let response = match caller.by_token {

@@ -8,31 +8,31 @@ use zeroize::Zeroizing;
 use crate::core::cluster::entry::SignedEntry;
 use crate::core::cluster::state::IdentityOrigin;
 use crate::daemon::Control;
-use crate::daemon::state::{Cluster, State, StoredIdentity, describe, generation, is_unused, random};
+use crate::daemon::state::{ClusterRuntime, DaemonState, StoredIdentity, describe, generation, is_unused, random};
 use crate::host::error::Error;
 
 /// How long a command waits for clone detection to finish.
-const PATIENCE: Duration = Duration::from_secs(8);
+const IDENTITY_DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A forward step of the wall clock beyond this suggests a restored snapshot. Mere corrections are smaller.
-const CLOCK_STEP: Duration = Duration::from_secs(10);
+const REKEY_CLOCK_STEP: Duration = Duration::from_secs(10);
 
 impl Control {
     /// Replaces the state machine with a new one that has the given identity and entries.
     pub(super) fn start_anew(
         &self,
-        state: &mut State,
+        state: &mut DaemonState,
         stored_identity: StoredIdentity,
         entries: Vec<SignedEntry>,
     ) -> Result<(), Error> {
         let node = describe(&self.options, &state.underlay)?;
-        let started = Cluster::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
+        let started = ClusterRuntime::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
         state.replace_cluster(started);
         state.host.follow_all(self.now());
         Ok(())
     }
 
     /// Restarts the state machine at the present address, with the same node and entries.
-    pub(in crate::daemon) fn start_again(&self, state: &mut State) -> Result<(), Error> {
+    pub(in crate::daemon) fn start_again(&self, state: &mut DaemonState) -> Result<(), Error> {
         let node = describe(&self.options, &state.underlay)?;
         let entries = state.host.machine.replica().entries().cloned().collect();
         let stored_identity = state.cluster.stored_identity.clone();
@@ -40,18 +40,18 @@ impl Control {
         let machine = &state.host.machine;
         let origin = IdentityOrigin::Disk { same_machine: machine.is_deciding() || machine.check_sole().is_ok() };
         let waiting = state.host.machine.is_waiting();
-        state.replace_cluster(Cluster::start(stored_identity, origin, entries, node, self.now())?);
+        state.replace_cluster(ClusterRuntime::start(stored_identity, origin, entries, node, self.now())?);
         state.host.machine.set_waiting(waiting);
         Ok(())
     }
 
     /// Lets this host wait for its cluster. A host without networks waits as a new node: another
     /// one may have started with a copy of the data directory, and the two are to be counted as two.
-    pub(super) fn begin_to_wait(&self, state: &mut State) -> Result<(), Error> {
+    pub(super) fn begin_to_wait(&self, state: &mut DaemonState) -> Result<(), Error> {
         let entries: Vec<SignedEntry> = state.host.machine.replica().entries().cloned().collect();
         if is_unused(&entries) {
             let node = describe(&self.options, &state.underlay)?;
-            state.replace_cluster(Cluster::start_unused(&entries, node, self.now())?);
+            state.replace_cluster(ClusterRuntime::start_unused(&entries, node, self.now())?);
         }
         state.host.machine.set_waiting(true);
         Ok(())
@@ -70,7 +70,7 @@ impl Control {
             }
         };
         // After the timeout, the command reports itself why it fails.
-        let _ = timeout(PATIENCE, decided).await;
+        let _ = timeout(IDENTITY_DECISION_TIMEOUT, decided).await;
     }
 
     /// Rekeys if the wall clock has stepped forward. A VM that resumes from a snapshot steps its clock, and another VM
@@ -79,7 +79,7 @@ impl Control {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let started = since.saturating_sub(self.started.elapsed());
         let before = self.lock().started_at.replace(started);
-        if before.is_some_and(|before| started > before + CLOCK_STEP) {
+        if before.is_some_and(|before| started > before + REKEY_CLOCK_STEP) {
             tracing::info!("the clock was set forward: this host makes new keys for encrypted networks");
             if let Err(e) = self.renew_keys() {
                 tracing::error!("cannot renew the keys that a clone of this host may have: {e}");
@@ -95,7 +95,7 @@ impl Control {
         state.host.machine.reseed(seed, session);
         self.dataplane.renew_keys(generation(), secret);
         state.told = Default::default();
-        self.tell_peers(&mut state);
+        self.sync_peer_config(&mut state);
         Ok(())
     }
 }

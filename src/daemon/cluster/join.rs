@@ -10,8 +10,8 @@ use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
-use crate::daemon::question::Question;
-use crate::daemon::state::{State, StoredIdentity};
+use crate::daemon::peer_query::Question;
+use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
 use crate::host::peer_rpc;
@@ -47,11 +47,11 @@ impl Control {
 
     /// Lets members know this host again: they were away when it was admitted, and have changed the token since.
     fn rejoin(&self, hosts: &[String], token: &JoinToken) -> Result<(), Error> {
-        let (identity, question) = {
+        let (identity, query) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.host.machine.join_request())
         };
-        let entries = self.ask_each_to_join(hosts, token, &identity, &question)?;
+        let entries = self.ask_each_to_join(hosts, token, &identity, &query)?;
         let me = self.lock().host.machine.me();
         // Entries are never refused.
         let _ = self.with_machine(|machine, now| machine.absorb(now, me, RpcResponse::Entries(entries)));
@@ -65,8 +65,8 @@ impl Control {
         token: &JoinToken,
         identity: &NodeIdentity,
     ) -> Result<Vec<SignedEntry>, Error> {
-        let question = RpcRequest::to_join(identity, self.lock().host.machine.own());
-        self.ask_each_to_join(hosts, token, identity, &question)
+        let query = RpcRequest::to_join(identity, self.lock().host.machine.own());
+        self.ask_each_to_join(hosts, token, identity, &query)
     }
 
     fn ask_each_to_join(
@@ -74,7 +74,7 @@ impl Control {
         hosts: &[String],
         token: &JoinToken,
         identity: &NodeIdentity,
-        question: &RpcRequest,
+        query: &RpcRequest,
     ) -> Result<Vec<SignedEntry>, Error> {
         let (vtep, no_address) = {
             let state = self.lock();
@@ -103,10 +103,10 @@ impl Control {
                     Ok(answer) => {
                         admission::check_family(vtep, at.ip()).map_err(refused)?;
                         admission::check_data_port(self.options.data_port, at, &answer).map_err(refused)?;
-                        ask(question)
+                        ask(query)
                     }
                     // Version 0.1 hangs up on the question.
-                    Err(e) if is_hang_up(&e) && at.is_ipv4() == vtep.is_ipv4() => ask(question),
+                    Err(e) if is_hang_up(&e) && at.is_ipv4() == vtep.is_ipv4() => ask(query),
                     Err(e) => Err(e),
                 };
                 match answer {
@@ -173,7 +173,7 @@ impl Control {
         tracing::info!(nodes, "joined a cluster");
         // The next command may create a network, for which others must give a VNI. A new member learns
         // their owners from others.
-        let knows = |state: &State| state.host.machine.owned_ranges(IpamResource::Vni).next().is_some();
+        let knows = |state: &DaemonState| state.host.machine.owned_ranges(IpamResource::Vni).next().is_some();
         drop(self.lock_knowing(knows));
         Ok(())
     }
@@ -201,13 +201,13 @@ pub(super) fn resolve(host: &str, default: u16) -> Result<Vec<SocketAddr>, Strin
 
 /// Whether this host belongs to the cluster of a token already. Fails if the cluster has removed
 /// this host.
-fn is_member_of(state: &State, token: &JoinToken) -> Result<bool, Error> {
+fn is_member_of(state: &DaemonState, token: &JoinToken) -> Result<bool, Error> {
     state.host.check_belongs()?;
     Ok(state.cluster.tag == token.tag() && !state.host.machine.is_waiting())
 }
 
 /// Fails if this host is in another cluster, or has networks that joining would lose.
-fn check_alone(state: &State) -> Result<(), Error> {
+fn check_alone(state: &DaemonState) -> Result<(), Error> {
     state.host.check_belongs()?;
     let members = state.host.machine.replica().members().count();
     if members > 1 {

@@ -5,20 +5,20 @@
 //! | --- | --- |
 //! | `mod` | the state machine under the daemon's lock |
 //! | `answer` | the RPC server |
-//! | `questions` | other hosts' queries about traffic |
+//! | `peer_queries` | other hosts' queries about traffic |
 //! | `identity` | this host's identity, and its keys |
 //! | `driver` | the control port's sockets |
 //! | `catch_up` | anti-entropy on demand, for networks and services that others have just written |
 //! | `allocation` | asks other hosts for the address ranges that an allocation needs |
-//! | `twins` | duplicate identities, addresses and names, and the response to clones |
+//! | `duplicates` | duplicate identities, addresses and names, and the response to clones |
 //! | `absence` | removes long-absent hosts, and rejoins |
 //! | `join` | joins a cluster by its token |
 //! | `admission` | refuses a join whose addresses or ports do not fit |
-//! | `fleet` | automatic bootstrap from the configuration |
+//! | `bootstrap` | automatic bootstrap from the configuration |
 //! | `verbs` | the API's operations: init, leave, token, nodes |
 //! | `ping` | `vxmesh ping`: tests each port and direction to a node |
 //! | `diagnose`, `causes` | tests members that do not answer, and tells why |
-//! | `unheard` | one-way traffic, which triggers a check of the path |
+//! | `one_way` | one-way traffic, which triggers a check of the path |
 //! | `routes` | keeps new subnets clear of all hosts' routes |
 //! | `view`, `problems` | the cluster as the API shows it |
 
@@ -26,19 +26,19 @@ mod absence;
 mod admission;
 mod allocation;
 mod answer;
+pub(super) mod bootstrap;
 mod catch_up;
 mod causes;
 pub(super) mod diagnose;
 pub(super) mod driver;
-pub(super) mod fleet;
+mod duplicates;
 mod identity;
 mod join;
+mod one_way;
+mod peer_queries;
 mod ping;
 pub(super) mod problems;
-mod questions;
 mod routes;
-mod twins;
-mod unheard;
 pub(super) mod verbs;
 pub(super) mod view;
 
@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Control;
-use super::state::State;
+use super::state::DaemonState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::secret::identity::NodeIdentity;
@@ -55,7 +55,7 @@ use crate::core::cluster::state::{ClusterOutput, ClusterState};
 impl Control {
     /// Runs `work` on the state machine, and updates everything that depends on it.
     fn with_machine<T>(&self, work: impl FnOnce(&mut ClusterState, Now) -> T) -> T {
-        self.take_in(|state| work(&mut state.host.machine, self.now()))
+        self.change_nowait(|state| work(&mut state.host.machine, self.now()))
     }
 
     /// The state machine's outputs, whether the last write to disk has failed, and the time until its next timer.
@@ -81,7 +81,7 @@ impl Control {
     /// Logs what has changed in the cluster since the last call.
     pub(super) fn tell_news(&self) {
         let news = {
-            let State { cluster, host, .. } = &mut *self.lock();
+            let DaemonState { cluster, host, .. } = &mut *self.lock();
             cluster.logged.news(&host.machine)
         };
         news.iter().for_each(|news| news.log());

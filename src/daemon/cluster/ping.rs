@@ -17,8 +17,8 @@ use crate::host::error::{Error, failed};
 use crate::host::ping::ping;
 
 /// Consecutive lost probes after which a path counts as closed.
-const TRIES: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(1);
+const NODE_PING_ATTEMPTS: usize = 3;
+const NODE_PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Control {
     /// Probes TCP, gossip and both directions of the data port in parallel.
@@ -26,14 +26,14 @@ impl Control {
         let (id, name, node) = self.find_other(reference)?;
         let limit = node.mtu.min(self.lock().underlay.mtu);
         let (control_tcp, control_udp, data_there, data_back) = tokio::join!(
-            self.ping_by_stream(&node),
+            self.ping_by_tcp(&node),
             self.probe(&id, ProbeDirection::Control, 0),
             self.probe(&id, ProbeDirection::Data, 0),
             self.probe(&id, ProbeDirection::Back, 0),
         );
         // Many probes at once would delay the answers that are timed.
         let packet = match data_there {
-            Some(_) => self.largest(&id, limit).await,
+            Some(_) => self.probe_path_mtu(&id, limit).await,
             None => None,
         };
         let [control_tcp, control_udp, data_there, data_back] =
@@ -88,17 +88,17 @@ impl Control {
         }
     }
 
-    pub(super) async fn ping_by_stream(&self, node: &NodeBody) -> Option<Duration> {
+    pub(super) async fn ping_by_tcp(&self, node: &NodeBody) -> Option<Duration> {
         let start = Instant::now();
         let asked = self.ask(&node.exchange, node.control, &RpcRequest::Ping);
-        let answer = timeout(PATIENCE * 3, asked).await;
+        let answer = timeout(NODE_PING_TIMEOUT * 3, asked).await;
         answer.ok()?.ok().map(|_| start.elapsed())
     }
 
     /// The round-trip time, or `None` if all attempts time out.
-    async fn probe(&self, to: &NodeId, way: ProbeDirection, size: u16) -> Option<Duration> {
-        for _ in 0..TRIES {
-            if let Some(time) = self.probe_once(to, way, size).await {
+    async fn probe(&self, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<Duration> {
+        for _ in 0..NODE_PING_ATTEMPTS {
+            if let Some(time) = self.probe_once(to, direction, size).await {
                 return Some(time);
             }
         }
@@ -106,21 +106,21 @@ impl Control {
     }
 
     /// As [`Control::probe`], with a single datagram.
-    pub(super) async fn probe_once(&self, to: &NodeId, way: ProbeDirection, size: u16) -> Option<Duration> {
+    pub(super) async fn probe_once(&self, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<Duration> {
         let start = Instant::now();
         let (tell, told) = oneshot::channel();
-        self.take_in(|state| {
-            let nonce = state.host.machine.ping(to, way, size)?;
+        self.change_nowait(|state| {
+            let nonce = state.host.machine.ping(to, direction, size)?;
             // Callers have stopped waiting for lost probes.
             state.cluster.pings.retain(|_, waiting| !waiting.is_closed());
             state.cluster.pings.insert(nonce, tell)
         });
-        let answered = timeout(PATIENCE, told).await.ok()?.ok()?;
+        let answered = timeout(NODE_PING_TIMEOUT, told).await.ok()?.ok()?;
         Some(answered.saturating_duration_since(start))
     }
 
     /// The path MTU: the largest of the common sizes that arrives.
-    async fn largest(&self, to: &NodeId, limit: u16) -> Option<u16> {
+    async fn probe_path_mtu(&self, to: &NodeId, limit: u16) -> Option<u16> {
         let sizes = COMMON_PATH_MTUS.iter().copied().filter(|size| *size < limit).chain([limit]);
         let probes = sizes.map(async |size| self.probe(to, ProbeDirection::Data, size).await.map(|_| size));
         futures_util::future::join_all(probes).await.into_iter().flatten().max()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{causes, twins};
+use super::{causes, duplicates};
 use crate::api;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, NodeId};
 use crate::core::cluster::release::Release;
@@ -10,34 +10,35 @@ use crate::core::cluster::state::{ClusterState, DataPathState};
 use crate::core::pmtu::PathStatus;
 use crate::core::tables::{self, Id};
 use crate::daemon::Control;
-use crate::daemon::state::{Cause, Fault, State};
+use crate::daemon::state::{ActiveProblem, DaemonState, UnreachableCause};
 
-pub(in crate::daemon) fn find(control: &Control, state: &State) -> Vec<Fault> {
+pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     // A removed host gets no messages, so it knows no other problems.
     if let Some(by) = state.host.removed_by() {
-        return Fault::about("cluster", [api::removal_notice(&by)]).collect();
+        return ActiveProblem::about("cluster", [api::removal_notice(&by)]).collect();
     }
     let machine = &state.host.machine;
     if let Some(by) = machine.disowned_by() {
-        return Fault::about("cluster", [api::removal_notice(&machine.name_of(&by))]).collect();
+        return ActiveProblem::about("cluster", [api::removal_notice(&machine.name_of(&by))]).collect();
     }
-    let mut problems: Vec<Fault> = Fault::about("address", twins::find(state, control.now())).collect();
-    problems.extend(claims(machine));
+    let mut problems: Vec<ActiveProblem> =
+        ActiveProblem::about("address", duplicates::find(state, control.now())).collect();
+    problems.extend(address_conflicts(machine));
     problems.extend(namesakes(state));
-    problems.extend(Fault::about("cluster", left_out(machine)));
+    problems.extend(ActiveProblem::about("cluster", left_out(machine)));
     problems.extend(too_old(machine));
     problems.extend(diagnosed(state, control.options.data_port));
     problems.extend(silent(state));
-    problems.extend(Fault::about("cluster", unsettled(state)));
-    problems.extend(Fault::about("endpoint", state.cut_off.iter().map(|c| c.sentence.clone())));
+    problems.extend(ActiveProblem::about("cluster", unsettled(state)));
+    problems.extend(ActiveProblem::about("endpoint", state.cut_off.iter().map(|c| c.sentence.clone())));
     problems.extend(strays(state));
-    problems.extend(closed(state, control.options.data_port));
-    problems.extend(narrow(machine));
+    problems.extend(blocked_data_ports(state, control.options.data_port));
+    problems.extend(path_mtu_problems(machine));
     problems
 }
 
 /// Sentences about nodes that claim the address of another.
-fn claims(machine: &ClusterState) -> Vec<Fault> {
+fn address_conflicts(machine: &ClusterState) -> Vec<ActiveProblem> {
     // `twins` tells of this host's own address.
     let others = machine.false_claims().filter(|(_, holder)| *holder != machine.me());
     let sentence = |(id, holder)| {
@@ -49,22 +50,22 @@ fn claims(machine: &ClusterState) -> Vec<Fault> {
              node rm {name}` if somebody has broken into it",
             vtep.unwrap_or_default()
         );
-        Fault::of("node", &name, what)
+        ActiveProblem::of("node", &name, what)
     };
-    others.take(Fault::NAMED).map(sentence).collect()
+    others.take(ActiveProblem::MAX_LISTED_OBJECTS).map(sentence).collect()
 }
 
 /// Nodes whose names differ only in case.
-fn namesakes(state: &State) -> Vec<Fault> {
+fn namesakes(state: &DaemonState) -> Vec<ActiveProblem> {
     let pairs = tables::namesakes(|| state.nodes().map(|node| ((), node.name.as_str())));
     let sentence = |((), one, other)| {
         let what = format!(
             "nodes {one} and {other} have names that differ only in case: start the daemon of one of them with \
              another --name"
         );
-        Fault::of("node", other, what)
+        ActiveProblem::of("node", other, what)
     };
-    pairs.into_iter().take(Fault::NAMED).map(sentence).collect()
+    pairs.into_iter().take(ActiveProblem::MAX_LISTED_OBJECTS).map(sentence).collect()
 }
 
 /// A sentence if the rules of this version refuse entries on this host's disk.
@@ -81,7 +82,7 @@ fn left_out(machine: &ClusterState) -> Option<String> {
 }
 
 /// Sentences about nodes whose version cannot read the cluster's tables.
-fn too_old(machine: &ClusterState) -> Vec<Fault> {
+fn too_old(machine: &ClusterState) -> Vec<ActiveProblem> {
     let sentence = |id, name: &str| {
         let (release, level) = (machine.release_of(&id), machine.level());
         format!(
@@ -93,28 +94,27 @@ fn too_old(machine: &ClusterState) -> Vec<Fault> {
 }
 
 /// Sentences about nodes that are out of reach for a known cause.
-fn diagnosed(state: &State, data_port: u16) -> Vec<Fault> {
+fn diagnosed(state: &DaemonState, data_port: u16) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
     let all = machine.replica().others().filter_map(|id| {
         let (peer, cause) = (machine.replica().node(&id)?, causes::of(state, &id));
         let what = causes::sentence(&cause, machine.own(), peer, data_port)?;
         let kind = match cause {
-            Cause::Disowns => "cluster",
-            Cause::Refuses => "node",
-            _ => causes::UNDERLAY,
+            UnreachableCause::Disowns => "cluster",
+            UnreachableCause::Refuses => "node",
+            _ => causes::UNDERLAY_PROBLEM_KIND,
         };
-        Some(Fault::of(kind, &peer.name, what))
+        Some(ActiveProblem::of(kind, &peer.name, what))
     });
-    Fault::few(causes::UNDERLAY, all, "nodes are out of reach: `vxmesh node ls` shows them")
+    ActiveProblem::few(causes::UNDERLAY_PROBLEM_KIND, all, "nodes are out of reach: `vxmesh node ls` shows them")
 }
 
 /// Sentences about nodes that are down without a known cause.
-fn silent(state: &State) -> Vec<Fault> {
+fn silent(state: &DaemonState) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
-    let silent = machine
-        .replica()
-        .others()
-        .filter(|id| !machine.is_up(id) && matches!(causes::of(state, id), Cause::None | Cause::NoAnswer));
+    let silent = machine.replica().others().filter(|id| {
+        !machine.is_up(id) && matches!(causes::of(state, id), UnreachableCause::None | UnreachableCause::NoAnswer)
+    });
     // If this host has another address, too, neither finds the other.
     let moved = match machine.up().is_empty() {
         true => ", run `vxmesh cluster join` with its new address if it has one",
@@ -135,7 +135,7 @@ fn silent(state: &State) -> Vec<Fault> {
                 machine.name_of(&other)
             ),
             // A description that has not arrived cannot be tested.
-            None if causes::of(state, &id) == Cause::None && machine.replica().node(&id).is_some() => silent,
+            None if causes::of(state, &id) == UnreachableCause::None && machine.replica().node(&id).is_some() => silent,
             None => format!(
                 "{silent}: start its daemon{moved}, and open TCP and UDP {port}; only if the host is lost for good, \
                  remove it with `vxmesh node rm {name}`"
@@ -167,7 +167,7 @@ fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
     };
     let back: BTreeSet<(Id, &str)> = held_by(new).collect();
     let lost = held_by(*id).filter(|container| !back.contains(container));
-    let names: Vec<&str> = lost.map(|(_, name)| name).take(Fault::NAMED).collect();
+    let names: Vec<&str> = lost.map(|(_, name)| name).take(ActiveProblem::MAX_LISTED_OBJECTS).collect();
     match names.is_empty() {
         true => String::new(),
         false => format!("attach its containers there again ({}), and ", names.join(", ")),
@@ -175,7 +175,7 @@ fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
 }
 
 /// Sentences about endpoints here that a restored backup does not have.
-fn strays(state: &State) -> Vec<Fault> {
+fn strays(state: &DaemonState) -> Vec<ActiveProblem> {
     let sentence = |(network, _, body): (Id, Id, &EndpointBody)| {
         let network = state.host.tables.get_network(&network).map_or("", |n| &n.name);
         let what = format!(
@@ -183,19 +183,20 @@ fn strays(state: &State) -> Vec<Fault> {
              or remove it with `vxmesh detach {0}`",
             body.name
         );
-        Fault::of("endpoint", &body.name, what)
+        ActiveProblem::of("endpoint", &body.name, what)
     };
     let strays = state.host.strays().map(sentence);
-    Fault::few("endpoint", strays, "endpoints are to be attached again")
+    ActiveProblem::few("endpoint", strays, "endpoints are to be attached again")
 }
 
 /// A sentence if address ranges of removed nodes wait for members that are down.
-fn unsettled(state: &State) -> Option<String> {
+fn unsettled(state: &DaemonState) -> Option<String> {
     let machine = &state.host.machine;
     let mut waits = machine.unsettled();
     waits.retain(|id| *id != machine.me() && !machine.is_up(id));
-    waits.retain(|id| causes::of(state, id) == Cause::NoAnswer);
-    let names: Vec<String> = waits.iter().take(Fault::NAMED).map(|id| machine.name_of(id)).collect();
+    waits.retain(|id| causes::of(state, id) == UnreachableCause::NoAnswer);
+    let names: Vec<String> =
+        waits.iter().take(ActiveProblem::MAX_LISTED_OBJECTS).map(|id| machine.name_of(id)).collect();
     (!names.is_empty()).then(|| {
         format!(
             "address ranges of removed nodes cannot be used again before these nodes answer: {}; start their daemons, \
@@ -206,13 +207,13 @@ fn unsettled(state: &State) -> Option<String> {
 }
 
 /// Sentences about directions in which frames do not arrive. Both hosts report the same.
-fn closed(state: &State, port: u16) -> Vec<Fault> {
+fn blocked_data_ports(state: &DaemonState, port: u16) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
     let me = machine.name_of(&machine.me());
     // The probes' answers come by the gossip port, and go to the advertised address: rule these out first.
     let is_to_blame = |id: &NodeId| {
         let tested = state.cluster.diagnoses.latest.get(id).is_some_and(|d| d.data_path_failed);
-        tested && matches!(causes::of(state, id), Cause::None | Cause::NoAnswer)
+        tested && matches!(causes::of(state, id), UnreachableCause::None | UnreachableCause::NoAnswer)
     };
     let with = |fault: fn(&DataPathState) -> bool| {
         let has = move |id: &NodeId| machine.data_path(id).is_some_and(|path| fault(&path));
@@ -237,7 +238,7 @@ fn closed(state: &State, port: u16) -> Vec<Fault> {
     problems
 }
 
-fn narrow(machine: &ClusterState) -> Vec<Fault> {
+fn path_mtu_problems(machine: &ClusterState) -> Vec<ActiveProblem> {
     let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow);
     let sentence = |_, name: &str| {
         format!(
@@ -255,10 +256,10 @@ fn few(
     nodes: impl Iterator<Item = NodeId>,
     sentence: impl Fn(NodeId, &str) -> String,
     what: &str,
-) -> Vec<Fault> {
+) -> Vec<ActiveProblem> {
     let all = nodes.map(|id| {
         let name = machine.name_of(&id);
-        Fault::of("node", &name, sentence(id, &name))
+        ActiveProblem::of("node", &name, sentence(id, &name))
     });
-    Fault::few("node", all, &format!("nodes {what}: `vxmesh node ls` shows them"))
+    ActiveProblem::few("node", all, &format!("nodes {what}: `vxmesh node ls` shows them"))
 }

@@ -15,9 +15,9 @@ use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 use crate::host::{underlay, upstream};
 
-const PATIENCE: Duration = Duration::from_millis(500);
+const ROUTE_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The limit of routes in one response.
-const MOST: usize = 1000;
+const MAX_REPORTED_ROUTES: usize = 1000;
 /// A cloud VPC is usually a /16, of which a host sees only its own subnet. The rest holds its administrators, and the
 /// hosts that will join.
 const VPC_PREFIX_LEN: u8 = 16;
@@ -63,7 +63,7 @@ impl Control {
 
     async fn ask_for_routes(&self, hosts: &[([u8; 32], SocketAddr)]) -> Vec<IpNet> {
         let asked = hosts.iter().map(|(exchange, at)| async move {
-            match timeout(PATIENCE, self.ask(exchange, *at, &RpcRequest::Routes)).await {
+            match timeout(ROUTE_QUERY_TIMEOUT, self.ask(exchange, *at, &RpcRequest::Routes)).await {
                 Ok(Ok(RpcResponse::Routes(routes))) => routes,
                 _ => Vec::new(),
             }
@@ -76,7 +76,7 @@ impl Control {
 pub(super) async fn tell(dns: Vec<IpAddr>) -> RpcResponse {
     match blocking(move || Namespace::own()?.run(|| in_use(&dns))).await {
         Ok(mut routes) => {
-            routes.truncate(MOST);
+            routes.truncate(MAX_REPORTED_ROUTES);
             RpcResponse::Routes(routes)
         }
         Err(e) => RpcResponse::Refused(e.to_string()),

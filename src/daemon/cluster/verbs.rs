@@ -9,8 +9,8 @@ use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeId};
 use crate::core::node::LeaveAttempt;
 use crate::core::tables::Refusal;
 use crate::daemon::Control;
-use crate::daemon::seal::view::Sessions;
-use crate::daemon::state::{State, StoredIdentity};
+use crate::daemon::seal::view::SessionViews;
+use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::peer_rpc;
 
@@ -62,7 +62,7 @@ impl Control {
     /// Gives the cluster a new key for its control traffic.
     pub fn cluster_rotate_key(&self) -> Result<api::Cluster, Error> {
         // The ring has the key at once, and cannot undo that.
-        self.change_for_good(|state| {
+        self.change_without_rollback(|state| {
             state.host.check_belongs()?;
             state.host.machine.rotate_key(self.now());
             Ok(())
@@ -72,15 +72,15 @@ impl Control {
 
     /// Leaves the cluster. Afterwards, this host has a new identity, and a cluster of its own.
     pub fn cluster_leave(&self, request: &api::ClusterLeave) -> Result<(), Error> {
-        let mut departure = self.take_in(|state| LeaveAttempt::begin(&mut state.host, self.now()))?;
+        let mut departure = self.change_nowait(|state| LeaveAttempt::begin(&mut state.host, self.now()))?;
         loop {
             let next = departure.next(&self.lock().host);
             let Some(call) = next else { break };
             let answer = self.runtime.block_on(self.ask(&call.exchange, call.at, &call.request));
             let answer = answer.map_err(|e| e.to_string());
-            self.take_in(|state| departure.answered(&mut state.host, self.now(), answer));
+            self.change_nowait(|state| departure.answered(&mut state.host, self.now(), answer));
         }
-        self.take_in(|state| departure.end(&mut state.host, self.now(), request.force))?;
+        self.change_nowait(|state| departure.end(&mut state.host, self.now(), request.force))?;
         self.change(|state| {
             state.host.check_idle()?;
             self.start_anew(state, StoredIdentity::new()?, Vec::new())
@@ -91,7 +91,7 @@ impl Control {
 
     /// Recovers from the loss of quorum by removing the members that are lost for good. Returns their names.
     pub fn cluster_recover(&self) -> Result<Vec<String>, Error> {
-        let members = |state: &State| -> BTreeMap<NodeId, String> {
+        let members = |state: &DaemonState| -> BTreeMap<NodeId, String> {
             let machine = &state.host.machine;
             let members = machine.replica().members();
             members.map(|id| (id, machine.name_of(&id))).collect()
@@ -107,7 +107,7 @@ impl Control {
         // Another host may have recovered the cluster already.
         self.with_machine(|machine, _| machine.follow_recovery(true));
         drop(self.lock_knowing(|_| false));
-        let lost = self.change_for_good(|state| {
+        let lost = self.change_without_rollback(|state| {
             state.host.machine.follow_recovery(false);
             let recovered = state.host.machine.recover(self.now());
             let left = members(state);
@@ -126,12 +126,12 @@ impl Control {
         let sessions = self.dataplane.sessions();
         let state = self.lock();
         let id = find_node(&state, reference)?;
-        Ok(view::node(&state, self.now(), &Sessions::new(&sessions, &state), id))
+        Ok(view::node(&state, self.now(), &SessionViews::new(&sessions, &state), id))
     }
 
     /// Removes members for good. `references` is a comma-separated list.
     pub fn remove_nodes(&self, references: &str) -> Result<(), Error> {
-        let ended = self.change_for_good(|state| {
+        let ended = self.change_without_rollback(|state| {
             state.host.check_belongs()?;
             let dead =
                 references.split(',').map(|reference| find_node(state, reference)).collect::<Result<Vec<_>, _>>()?;
@@ -183,7 +183,7 @@ fn check_pools(pools: &DefaultPools) -> Result<(), Error> {
 }
 
 /// The member with this name, id or unambiguous prefix of an id.
-pub(in crate::daemon) fn find_node(state: &State, reference: &str) -> Result<NodeId, Error> {
+pub(in crate::daemon) fn find_node(state: &DaemonState, reference: &str) -> Result<NodeId, Error> {
     let machine = &state.host.machine;
     let members: Vec<NodeId> = machine.replica().members().collect();
     let by_name = |fits: &dyn Fn(&str) -> bool| -> Vec<NodeId> {

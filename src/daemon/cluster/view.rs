@@ -15,8 +15,8 @@ use crate::core::pmtu::PathStatus;
 use crate::core::seal::SessionReport;
 use crate::core::tables::NetworkBody;
 use crate::daemon::Control;
-use crate::daemon::seal::view::Sessions;
-use crate::daemon::state::State;
+use crate::daemon::seal::view::SessionViews;
+use crate::daemon::state::DaemonState;
 
 impl Control {
     pub fn cluster(&self) -> api::Cluster {
@@ -37,8 +37,8 @@ impl Control {
 }
 
 /// All members, this host first, the others by name.
-fn nodes(state: &State, now: Now, sessions: &[SessionReport]) -> Vec<api::Node> {
-    let sessions = Sessions::new(sessions, state);
+fn nodes(state: &DaemonState, now: Now, sessions: &[SessionReport]) -> Vec<api::Node> {
+    let sessions = SessionViews::new(sessions, state);
     let members = state.host.machine.replica().members();
     let of = |id| node(state, now, &sessions, id);
     let mut all: Vec<api::Node> = members.map(of).collect();
@@ -46,7 +46,7 @@ fn nodes(state: &State, now: Now, sessions: &[SessionReport]) -> Vec<api::Node> 
     all
 }
 
-pub(super) fn node(state: &State, now: Now, sessions: &Sessions, id: NodeId) -> api::Node {
+pub(super) fn node(state: &DaemonState, now: Now, sessions: &SessionViews, id: NodeId) -> api::Node {
     let machine = &state.host.machine;
     let said = machine.replica().node(&id).cloned().unwrap_or_else(|| machine.own().clone());
     let this = id == machine.me();
@@ -94,7 +94,7 @@ fn data_path(path: &DataPathState, now: Now) -> api::DataPath {
 }
 
 /// The cluster's part of `status`.
-pub(in crate::daemon) fn state(state: &State, now: Now) -> api::ClusterState {
+pub(in crate::daemon) fn state(state: &DaemonState, now: Now) -> api::ClusterState {
     let machine = &state.host.machine;
     let differing = machine.differing(now);
     api::ClusterState {
@@ -112,7 +112,7 @@ pub(in crate::daemon) fn state(state: &State, now: Now) -> api::ClusterState {
     }
 }
 
-fn refused(state: &State) -> Vec<api::Refused> {
+fn refused(state: &DaemonState) -> Vec<api::Refused> {
     let machine = &state.host.machine;
     let mut all = Vec::new();
     let mut add = |node, reason: &str, count| {

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use socket2::Socket;
 
-use super::ending::has_ended;
-use super::line::try_order;
+use super::orders::try_order;
+use super::termination::is_hung_up;
 use crate::core::edge::message::EdgeOrder;
 
 /// A little less than the daemon's sweep. Commands check too, and a burst of them must not use up the checks.
-const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(900);
+const MIN_EDGE_CHECK_INTERVAL: Duration = Duration::from_millis(900);
 /// Checks are counted instead of time, because the clock also runs while the daemon or the whole host is paused.
-const MAX_MISSED_CHECKS: u32 = 5;
+const MAX_MISSED_EDGE_CHECKS: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct EdgeLiveness {
@@ -29,26 +29,26 @@ pub(super) struct EdgeLiveness {
 
 impl EdgeLiveness {
     /// Sends a probe if the last one was read. Returns whether the process hangs. Never waits.
-    pub(super) fn check(&mut self, line: &Socket, now: Instant) -> bool {
-        let is_answered = self.probe.as_ref().map(has_ended);
+    pub(super) fn check(&mut self, control: &Socket, now: Instant) -> bool {
+        let is_answered = self.probe.as_ref().map(is_hung_up);
         if is_answered == Some(true) {
             self.missed_checks = 0;
         }
-        if self.checked.is_none_or(|checked| now.saturating_duration_since(checked) >= MIN_CHECK_INTERVAL) {
+        if self.checked.is_none_or(|checked| now.saturating_duration_since(checked) >= MIN_EDGE_CHECK_INTERVAL) {
             self.checked = Some(now);
             // A full socket is a missed check too. Other errors are the daemon's, and say nothing about the process.
             let is_missed =
-                is_answered == Some(false) || self.send(line).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
+                is_answered == Some(false) || self.send(control).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock);
             self.missed_checks = self.missed_checks.saturating_add(is_missed.into());
         }
-        self.missed_checks >= MAX_MISSED_CHECKS
+        self.missed_checks >= MAX_MISSED_EDGE_CHECKS
     }
 
-    fn send(&mut self, line: &Socket) -> io::Result<()> {
+    fn send(&mut self, control: &Socket) -> io::Result<()> {
         self.probe = None;
         let (read, write) = io::pipe()?;
         // Listeners are numbered from 0, so none has this number.
-        try_order(line, &EdgeOrder::Unlisten { listener: u32::MAX }, Some(write.as_fd()))?;
+        try_order(control, &EdgeOrder::Unlisten { listener: u32::MAX }, Some(write.as_fd()))?;
         self.probe = Some(read);
         Ok(())
     }
@@ -70,9 +70,9 @@ mod tests {
 
     #[test]
     fn only_five_checks_a_second_apart_are_a_hang() {
-        let (line, _edge) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
+        let (control, _edge) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
         let (mut liveness, start) = (EdgeLiveness::default(), Instant::now());
-        let mut check = |second| liveness.check(&line, start + Duration::from_secs(second));
+        let mut check = |second| liveness.check(&control, start + Duration::from_secs(second));
         assert_eq!([0; 20].map(&mut check), [false; 20], "a burst of commands");
         assert_eq!([600, 601, 602, 603, 604].map(check), [false, false, false, false, true], "after a pause");
     }

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use self::host::HostPort;
+use self::host_tap::HostTap;
 use self::liveness::{EdgeLiveness, hang_problem};
-use self::ports::{ClosedPorts, Running};
-use self::process::{Process, Program};
-use super::state::{Shared, locked};
+use self::ports::{ClosedPorts, RunningEdge};
+use self::process::{EdgeBinary, EdgeProcess};
+use super::state::{DaemonShared, locked};
 use crate::api;
 use crate::core::drops::DropReason;
 use crate::core::edge::message::{EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
@@ -26,34 +26,34 @@ use crate::host::error::{Error, failed};
 use crate::host::interface::{OpenedTap, open_tap};
 use crate::host::netlink::{Netlink, has_ipv6};
 
-mod ending;
-mod exit;
-mod full;
-mod hidden;
-mod host;
-mod line;
+mod egress;
+mod host_tap;
 mod liveness;
+mod orders;
 mod ports;
 mod process;
+mod quota_problems;
+mod shadowed;
+mod termination;
 
 /// The interface in the edge's namespace.
-const IFNAME: &str = "vxmesh";
+const EDGE_TAP_NAME: &str = "vxmesh";
 
 /// The edge process, the published ports, and the host's own interface.
 #[derive(Debug)]
-pub(super) struct Edge {
-    shared: Arc<Shared>,
+pub(super) struct EdgeSupervisor {
+    shared: Arc<DaemonShared>,
     /// Held while the edge process is started or ended. Never taken while the state is locked.
-    tended: Mutex<Tended>,
+    state: Mutex<EdgeSupervisorState>,
     /// Held for a moment only, so that `status` does not wait for the process.
-    findings: Mutex<Findings>,
+    findings: Mutex<EdgeStatus>,
 }
 
 #[derive(Debug, Default)]
-struct Tended {
-    running: Option<Running>,
+struct EdgeSupervisorState {
+    running: Option<RunningEdge>,
     /// `vxmesh0`, or the error of the last attempt to create it. `None` before the first.
-    host: Option<Result<HostPort, String>>,
+    host: Option<Result<HostTap, String>>,
     /// Why there is no process, although a network needs it.
     problem: Option<String>,
     /// Limits that were reached, as sentences, each with the last time.
@@ -62,27 +62,27 @@ struct Tended {
     failed: BTreeMap<ListenSocket, String>,
 }
 
-/// What the last [`Edge::tend`] has found.
+/// What the last [`EdgeSupervisor::reconcile`] has found.
 #[derive(Debug, Default)]
-struct Findings {
+struct EdgeStatus {
     problems: Vec<String>,
     closed: ClosedPorts,
     /// The edge process's binary, if it is not the daemon's own.
-    old: Option<Program>,
+    old: Option<EdgeBinary>,
 }
 
-impl Edge {
-    pub(super) fn new(shared: Arc<Shared>) -> Edge {
-        Edge { shared, tended: Mutex::default(), findings: Mutex::default() }
+impl EdgeSupervisor {
+    pub(super) fn new(shared: Arc<DaemonShared>) -> EdgeSupervisor {
+        EdgeSupervisor { shared, state: Mutex::default(), findings: Mutex::default() }
     }
 
     /// Reconciles: starts or stops the edge process, opens and closes published ports, and updates the data plane's
     /// egress rules.
-    pub(super) fn tend(&self) {
-        let mut edge = locked(&self.tended);
+    pub(super) fn reconcile(&self) {
+        let mut edge = locked(&self.state);
         let wanted = self.shared.lock().host.tables.wants_exit();
         match wanted {
-            true => self.tend_process(&mut edge),
+            true => self.reconcile_process(&mut edge),
             false => self.stop_edge(&mut edge),
         }
         // The egress deny list needs the host's addresses, so egress is closed without them.
@@ -96,35 +96,35 @@ impl Edge {
             (openings, suspended)
         };
         ports::vacate_source_ports(&self.shared, &openings);
-        let Tended { running, host, problem, full, failed } = &mut *edge;
+        let EdgeSupervisorState { running, host, problem, full, failed } = &mut *edge;
         let mut error = None;
         match running {
             Some(running) if addresses.is_ok() => {
-                let port = self.tend_host(host);
-                running.tend_ports(&self.shared, port, (&openings, own), suspended, failed);
+                let port = self.reconcile_host_tap(host);
+                running.reconcile_ports(&self.shared, port, (&openings, own), suspended, failed);
             }
             Some(_) => {
                 let closed = |e| format!("containers cannot reach the outside for now: {e}");
                 error = addresses.as_ref().err().map(closed);
-                exit::close(&self.shared);
+                egress::close(&self.shared);
             }
             None => failed.clear(),
         }
-        let stopped = running.as_mut().and_then(|Running { line, liveness, program, .. }| {
-            let hangs = liveness.check(line, Instant::now());
-            ending::stopped(program.pid).or_else(|| hangs.then(|| hang_problem(program.pid)))
+        let stopped = running.as_mut().and_then(|RunningEdge { socket: control, liveness, program, .. }| {
+            let hangs = liveness.check(control, Instant::now());
+            termination::stopped_problem(program.pid).or_else(|| hangs.then(|| hang_problem(program.pid)))
         });
         let host = host.iter().filter(|_| running.is_some()).flat_map(host_problems);
         let failures = ports::problems(failed);
         let conflicts = ports::conflicts(&openings);
-        let problems = problem.iter().cloned().chain(stopped).chain(full::recent(full));
+        let problems = problem.iter().cloned().chain(stopped).chain(quota_problems::recent(full));
         let problems = problems.chain(failures).chain(error);
         let problems = problems.chain(conflicts).chain(host);
         let problems = problems.collect();
         let closed = ports::closed(&openings, failed, problem.as_deref());
         let program = running.as_ref().map(|running| running.program.clone());
         let old = program.filter(|program| !program.is_own);
-        *locked(&self.findings) = Findings { problems, closed, old };
+        *locked(&self.findings) = EdgeStatus { problems, closed, old };
     }
 
     /// Problems between containers and the outside, a sentence each.
@@ -158,9 +158,9 @@ impl Edge {
 
     /// Starts an edge process if there is none, or if the present one has ended or can be replaced. Meanwhile the data
     /// plane keeps its rules, so containers only retransmit a packet.
-    fn tend_process(&self, edge: &mut Tended) {
+    fn reconcile_process(&self, edge: &mut EdgeSupervisorState) {
         if let Some(running) = &edge.running {
-            let has_ended = ending::has_ended(&running.line);
+            let has_ended = termination::is_hung_up(&running.socket);
             if has_ended {
                 tracing::error!(
                     "the edge process has ended, and with it all connections to the outside: it is started anew"
@@ -184,18 +184,18 @@ impl Edge {
                     tracing::warn!("{problem}");
                 }
                 edge.problem = Some(problem);
-                exit::close(&self.shared);
+                egress::close(&self.shared);
             }
         }
     }
 
     /// Keeps `vxmesh0` and its routes, by which the host's programs reach containers. Returns its port.
-    fn tend_host(&self, host: &mut Option<Result<HostPort, String>>) -> Option<PortId> {
-        let open = || HostPort::open(&self.shared).map_err(|e| e.to_string());
-        let kept = host.take().and_then(Result::ok).filter(|_| HostPort::keep(&self.shared));
+    fn reconcile_host_tap(&self, host: &mut Option<Result<HostTap, String>>) -> Option<PortId> {
+        let open = || HostTap::open(&self.shared).map_err(|e| e.to_string());
+        let kept = host.take().and_then(Result::ok).filter(|_| HostTap::keep(&self.shared));
         let port = kept.map_or_else(open, Ok);
         let port = host.insert(port).as_mut().ok()?;
-        port.failure = port.tend_routes(&self.shared).err().map(|e| e.to_string());
+        port.failure = port.reconcile_routes(&self.shared).err().map(|e| e.to_string());
         Some(PortId::HOST)
     }
 
@@ -210,7 +210,7 @@ impl Edge {
                            --allow-address";
                 return tracing::info!(endpoint = endpoint.name, %address, "{why}");
             }
-            DropReason::EdgeFull => return self.note_full(full::of_container(&endpoint.name)),
+            DropReason::EdgeFull => return self.note_full(quota_problems::of_container(&endpoint.name)),
             _ => "a container was refused a destination outside: see daemon --allow-egress",
         };
         tracing::info!(endpoint = endpoint.name, destination = %address, "{why}");
@@ -218,11 +218,11 @@ impl Edge {
 
     /// Makes a problem of a quota of the edge process that was reached.
     pub(super) fn limit_reached(&self, full: &EdgeQuotaReached) {
-        self.note_full(full::of_process(&self.name_of(full.by), full));
+        self.note_full(quota_problems::of_process(&self.name_of(full.by), full));
     }
 
     fn note_full(&self, sentence: String) {
-        locked(&self.tended).full.insert(sentence, Instant::now());
+        locked(&self.state).full.insert(sentence, Instant::now());
     }
 
     fn name_of(&self, sharer: EdgeQuotaOwner) -> String {
@@ -233,7 +233,7 @@ impl Edge {
                 endpoint.map_or_else(|| ip.to_string(), |e| format!("container {}", e.name))
             }
             EdgeQuotaOwner::Listener(number) => {
-                let edge = locked(&self.tended);
+                let edge = locked(&self.state);
                 let mut bindings = edge.running.iter().flat_map(|running| &running.bindings);
                 let Some((binding, _)) = bindings.find(|(_, listener)| **listener == number) else {
                     return "a published port".to_owned();
@@ -245,16 +245,16 @@ impl Edge {
     }
 
     /// Ends the process, and closes the host's interface.
-    fn stop_edge(&self, edge: &mut Tended) {
+    fn stop_edge(&self, edge: &mut EdgeSupervisorState) {
         edge.problem = None;
         if let Some(Ok(_)) = edge.host.take() {
-            HostPort::close(&self.shared);
+            HostTap::close(&self.shared);
         }
         let Some(running) = edge.running.take() else { return };
-        exit::close(&self.shared);
+        egress::close(&self.shared);
         self.shared.dataplane.set_edge(None);
         drop(self.shared.dataplane.remove_port(PortId::EDGE));
-        if let Err(e) = ending::end(&self.edge_socket(), &running.line) {
+        if let Err(e) = termination::end(&self.edge_socket(), &running.socket) {
             tracing::warn!("{e}");
         }
     }
@@ -263,32 +263,40 @@ impl Edge {
         self.shared.options.data_dir.join("edge.sock")
     }
 
-    fn start_edge(&self) -> Result<Running, Error> {
+    fn start_edge(&self) -> Result<RunningEdge, Error> {
         let process = process::open(&self.edge_socket(), self.shared.options.log_format)?;
         process.set_udp_gso(self.shared.dataplane.why_no_udp_gso().is_none())?;
-        let Process { line, namespace, before, program } = process;
+        let EdgeProcess { socket: control, namespace, before, program } = process;
         let made = namespace.run(|| self.make_edge_interface())?;
         let bindings: BTreeMap<ListenSocket, u32> = before.iter().filter_map(binding).collect();
         let next = bindings.values().max().map_or(0, |last| last + 1);
-        let link = line.try_clone().and_then(|line| EdgeLink::new(line, before));
+        let link = control.try_clone().and_then(|control| EdgeLink::new(control, before));
         let link = link.map_err(failed("cannot set up the connection to the edge process"))?;
         self.shared.dataplane.add_port(PortId::EDGE, ShardId::COMMON, made.tap);
         let liveness = EdgeLiveness::default();
-        Ok(Running { line, link: Some(link), program, liveness, bindings, next, lingering: BTreeMap::new() })
+        Ok(RunningEdge {
+            socket: control,
+            link: Some(link),
+            program,
+            liveness,
+            bindings,
+            next,
+            lingering: BTreeMap::new(),
+        })
     }
 
     /// Opens the TAP in the edge's namespace, and creates the interface first if there is none.
     fn make_edge_interface(&self) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
-        if netlink.link(IFNAME)?.is_some() {
-            return open_tap(IFNAME, self.shared.options.offload);
+        if netlink.link(EDGE_TAP_NAME)?.is_some() {
+            return open_tap(EDGE_TAP_NAME, self.shared.options.offload);
         }
-        let made = open_tap(IFNAME, self.shared.options.offload)?;
-        let [mtu_v4, mtu] = exit::outside_mtus(&self.shared);
-        let setup = exit::setup(IFNAME, exit::MAC, mtu, [EDGE_V4.into(), EDGE_V6.into()]);
+        let made = open_tap(EDGE_TAP_NAME, self.shared.options.offload)?;
+        let [mtu_v4, mtu] = egress::outside_mtus(&self.shared);
+        let setup = egress::setup(EDGE_TAP_NAME, egress::EDGE_TAP_MAC, mtu, [EDGE_V4.into(), EDGE_V6.into()]);
         netlink.configure(&setup, made.tap.queue())?;
-        netlink.without_neighbours(IFNAME)?;
-        if let Some(link) = netlink.link(IFNAME)? {
+        netlink.without_neighbours(EDGE_TAP_NAME)?;
+        if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
             netlink.add_unpaced_route(&link, FLOWS_V4.into(), mtu_v4)?;
             if has_ipv6() {
                 netlink.add_local_route(&link, EDGE_V6);
@@ -300,10 +308,10 @@ impl Edge {
     }
 }
 
-fn host_problems(host: &Result<HostPort, String>) -> Vec<String> {
+fn host_problems(host: &Result<HostTap, String>) -> Vec<String> {
     let unreachable = "programs of this host cannot reach";
     match host {
-        Ok(HostPort { left_out, failure }) => {
+        Ok(HostTap { left_out, failure }) => {
             let left_out = left_out.iter().map(|(net, why)| format!("containers in {net}: {why}"));
             let failed = failure.iter().map(|e| format!("all containers: {e}"));
             left_out.chain(failed).map(|what| format!("{unreachable} {what}")).collect()

@@ -3,44 +3,44 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::exit;
-use super::line::order;
+use super::egress;
 use super::liveness::EdgeLiveness;
-use super::process::Program;
+use super::orders::order;
+use super::process::EdgeBinary;
 use crate::api::ClosedPort;
 use crate::core::edge::message::EdgeOrder;
 use crate::core::plan::{IngressTarget, PortId};
 use crate::core::tables::{
     Id, InterfaceAddress, ListenSocket, PortClosedReason, PortRange, Protocol, Published, PublishedPortState,
 };
-use crate::daemon::state::Shared;
+use crate::daemon::state::DaemonShared;
 use crate::dataplane::edge::EdgeLink;
 use crate::host::bindings;
 use crate::host::error::Error;
 use crate::host::netlink::{Netlink, has_ipv6};
 
 /// The most sockets that the daemon holds until the edge has them.
-const BATCH: usize = 256;
+const PUBLISHED_SOCKET_BATCH: usize = 256;
 /// For so many ports that cannot be bound, the process that holds the port is named. The search takes time.
-const NAMED: usize = 8;
+const MAX_PORT_HOLDER_LOOKUPS: usize = 8;
 
 /// How long a UDP port stays open while its containers are out of reach. The balancer keeps their flows for as long.
 const UDP_LINGER: Duration = Duration::from_secs(30);
 
 /// A new socket, with the number of its listener.
-type Opened = (ListenSocket, u32, socket2::Socket);
+type BoundPublishedPort = (ListenSocket, u32, socket2::Socket);
 
 /// Published ports that are closed on this host, by service or endpoint.
 pub(super) type ClosedPorts = BTreeMap<Id, Vec<ClosedPort>>;
 
 /// An edge process that runs, and its ports.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningEdge {
     /// The connection to the edge. The worker has another descriptor of the same socket.
-    pub(super) line: socket2::Socket,
+    pub(super) socket: socket2::Socket,
     /// The worker's end of the connection, until the data plane knows where published ports lead.
     pub(super) link: Option<EdgeLink>,
-    pub(super) program: Program,
+    pub(super) program: EdgeBinary,
     pub(super) liveness: EdgeLiveness,
     /// Open ports, each with the number of its listener.
     pub(super) bindings: BTreeMap<ListenSocket, u32>,
@@ -50,13 +50,13 @@ pub(super) struct Running {
     pub(super) lingering: BTreeMap<ListenSocket, Instant>,
 }
 
-impl Running {
+impl RunningEdge {
     /// Opens and closes ports, and tells the data plane where they lead. `host` is the port of the
     /// host's interface. `suspended` are the UDP ports whose containers are out of reach. `failed` has the
     /// ports that could not be opened, and why.
-    pub(super) fn tend_ports(
+    pub(super) fn reconcile_ports(
         &mut self,
-        shared: &Shared,
+        shared: &DaemonShared,
         host: Option<PortId>,
         (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
         suspended: Vec<(ListenSocket, IngressTarget)>,
@@ -71,13 +71,13 @@ impl Running {
         self.linger(suspended, &mut wanted);
         let new = wanted.keys().filter(|binding| !self.bindings.contains_key(binding));
         let new: Vec<ListenSocket> = new.copied().collect();
-        let mut batches = new.chunks(BATCH);
+        let mut batches = new.chunks(PUBLISHED_SOCKET_BATCH);
         loop {
             let opened = self.open(batches.next().unwrap_or_default(), failed);
             self.close(&wanted);
             // The data plane must know where open ports lead before clients come.
             let entrances = self.bindings.iter().filter_map(|(at, n)| Some((*n, *wanted.get(at)?)));
-            exit::open(shared, host, entrances.collect(), (openings, own));
+            egress::open(shared, host, entrances.collect(), (openings, own));
             if let Some(link) = self.link.take() {
                 shared.dataplane.set_edge(Some(link));
             }
@@ -98,21 +98,21 @@ impl Running {
         let before = std::mem::take(&mut self.lingering);
         let taken: BTreeSet<u16> = wanted.keys().filter(|b| b.udp).map(|b| b.at.port()).collect();
         let now = Instant::now();
-        for (binding, entrance) in suspended {
+        for (binding, ingress) in suspended {
             let since = before.get(&binding).copied().unwrap_or(now);
             let is_open = self.bindings.contains_key(&binding);
             if is_open && now - since < UDP_LINGER && !taken.contains(&binding.at.port()) {
                 self.lingering.insert(binding, since);
-                wanted.insert(binding, entrance);
+                wanted.insert(binding, ingress);
             }
         }
     }
 
     /// Binds new ports. The edge does not have them yet.
-    fn open(&mut self, new: &[ListenSocket], failed: &mut BTreeMap<ListenSocket, String>) -> Vec<Opened> {
+    fn open(&mut self, new: &[ListenSocket], failed: &mut BTreeMap<ListenSocket, String>) -> Vec<BoundPublishedPort> {
         let (mut opened, mut fresh) = (Vec::new(), BTreeMap::new());
         for binding in new {
-            let names_holder = failed.range(..*binding).nth(NAMED - 1).is_none();
+            let names_holder = failed.range(..*binding).nth(MAX_PORT_HOLDER_LOOKUPS - 1).is_none();
             match bindings::open(*binding, names_holder) {
                 Ok(socket) => {
                     failed.remove(binding);
@@ -133,33 +133,33 @@ impl Running {
     }
 
     /// Passes the sockets of new ports to the edge.
-    fn hand_over(&mut self, opened: Vec<Opened>, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
+    fn hand_over(&mut self, opened: Vec<BoundPublishedPort>, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
         for (binding, listener, socket) in opened {
             let v6 = wanted.get(&binding).is_some_and(|to| to.to.is_ipv6());
             let listen = EdgeOrder::Listen { listener, udp: binding.udp, v6 };
-            if !order(&self.line, &listen, Some(&socket)) {
+            if !order(&self.socket, &listen, Some(&socket)) {
                 self.bindings.remove(&binding);
             }
         }
     }
 
     fn close(&mut self, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
-        let line = &self.line;
+        let control = &self.socket;
         self.bindings.retain(|binding, listener| {
-            wanted.contains_key(binding) || !order(line, &EdgeOrder::Unlisten { listener: *listener }, None)
+            wanted.contains_key(binding) || !order(control, &EdgeOrder::Unlisten { listener: *listener }, None)
         });
     }
 }
 
 /// Keeps the source ports of VXLAN away from all published UDP ports, also from those that open only later.
-pub(super) fn vacate_source_ports(shared: &Shared, openings: &[PublishedPortState]) {
+pub(super) fn vacate_source_ports(shared: &DaemonShared, openings: &[PublishedPortState]) {
     let udp = openings.iter().filter(|opening| opening.port.protocol == Protocol::Udp);
     let published: BTreeSet<u16> = udp.filter_map(|opening| opening.port.published).collect();
     shared.dataplane.vacate_ports(&|port| published.contains(&port));
 }
 
 /// Lists the addresses of this host with their interfaces.
-pub(super) fn own_addresses(shared: &Shared) -> Result<Vec<InterfaceAddress>, Error> {
+pub(super) fn own_addresses(shared: &DaemonShared) -> Result<Vec<InterfaceAddress>, Error> {
     shared.own.run(|| {
         let netlink = Netlink::open()?;
         let names: BTreeMap<u32, String> = netlink.links()?.into_iter().map(|link| (link.index, link.name)).collect();

@@ -17,8 +17,8 @@ use nix::unistd::Pid;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::ending::{end_all_but, is_running, wait_end};
-use super::line::order;
+use super::orders::order;
+use super::termination::{is_running, kill_all_but, wait_for_hangup};
 use crate::core::cluster::release::Release;
 use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
 use crate::host::config::LogFormat;
@@ -27,11 +27,11 @@ use crate::host::netns::Namespace;
 use crate::host::socket_file;
 
 /// How long an edge process may take until it listens, and for each answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const EDGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The binary that an edge process runs.
 #[derive(Clone, Debug)]
-pub(super) struct Program {
+pub(super) struct EdgeBinary {
     /// `None` for version 0.1, which does not say it.
     pub(super) version: Option<String>,
     pub(super) pid: Option<i32>,
@@ -39,64 +39,64 @@ pub(super) struct Program {
     pub(super) is_own: bool,
 }
 
-impl Program {
+impl EdgeBinary {
     /// Whether the process knows [`EdgeOrder::UdpGso`].
     pub(super) fn knows_udp_gso(&self) -> bool {
         self.version.as_deref().is_some_and(|version| Release::of(version) >= Release::of("0.3"))
     }
 }
 
-impl fmt::Display for Program {
+impl fmt::Display for EdgeBinary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.version.as_deref().unwrap_or("0.1"))
     }
 }
 
 /// An edge process, and the new connection to it.
-pub(super) struct Process {
-    pub(super) line: Socket,
+pub(super) struct EdgeProcess {
+    pub(super) socket: Socket,
     pub(super) namespace: Namespace,
     /// The listeners and flows that the process had before. Reports of new clients may follow them.
     pub(super) before: Vec<EdgeReport>,
-    pub(super) program: Program,
+    pub(super) program: EdgeBinary,
 }
 
 /// Connects to the edge process behind the socket at `path`, or starts one. After an upgrade, a new
 /// process replaces the old one, unless connections would end.
-pub(super) fn open(path: &Path, log: LogFormat) -> Result<Process, Error> {
-    let process = match connect(path).map(Process::greet) {
+pub(super) fn open(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
+    let process = match connect(path).map(EdgeProcess::greet) {
         Ok(Ok(process)) => process.renewed(path, log)?,
         // On a busy host an answer can take longer. A process that is stopped never answers.
         Ok(Err(e)) if is_running(path)? => return Err(e),
         _ => start(path, log)?,
     };
     if let Some(pid) = process.program.pid
-        && let Err(e) = end_all_but(Some(Pid::from_raw(pid)), path)
+        && let Err(e) = kill_all_but(Some(Pid::from_raw(pid)), path)
     {
         tracing::warn!("{e}");
     }
     Ok(process)
 }
 
-fn start(path: &Path, log: LogFormat) -> Result<Process, Error> {
-    end_all_but(None, path)?;
+fn start(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
+    kill_all_but(None, path)?;
     // A killed process leaves its socket.
     socket_file::remove(path);
     let pid = spawn(path, log, None)?;
-    Process::greet(connect_patiently(path, pid)?)
+    EdgeProcess::greet(connect_with_retry(path, pid)?)
 }
 
-impl Process {
+impl EdgeProcess {
     /// Reads the greeting, and the report of all listeners and flows.
-    fn greet(line: Socket) -> Result<Process, Error> {
-        let (namespace, program) = hear_hello(&line)?;
-        let before = hear_before(&line)?;
-        Ok(Process { line, namespace, before, program })
+    fn greet(control: Socket) -> Result<EdgeProcess, Error> {
+        let (namespace, program) = read_hello(&control)?;
+        let before = read_known(&control)?;
+        Ok(EdgeProcess { socket: control, namespace, before, program })
     }
 
     /// Tells the process whether it may use UDP_SEGMENT. An earlier version is left as it is.
     pub(super) fn set_udp_gso(&self, enabled: bool) -> Result<(), Error> {
-        if self.program.knows_udp_gso() && !order(&self.line, &EdgeOrder::UdpGso { enabled }, None) {
+        if self.program.knows_udp_gso() && !order(&self.socket, &EdgeOrder::UdpGso { enabled }, None) {
             return Err(Error::Failed("cannot send an order to the edge process".to_owned()));
         }
         Ok(())
@@ -104,7 +104,7 @@ impl Process {
 
     /// Replaces a process of another version. Returns the old process if it cannot hand over its
     /// connections.
-    fn renewed(self, path: &Path, log: LogFormat) -> Result<Process, Error> {
+    fn renewed(self, path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
         let process = if self.program.is_own { self } else { self.handed_over(path, log)? };
         if process.program.is_own || process.has_flows() {
             return Ok(process);
@@ -122,15 +122,15 @@ impl Process {
         // Published ports must be free before the connection to the process closes.
         for report in &self.before {
             if let EdgeReport::Listening { listener, .. } = report {
-                order(&self.line, &EdgeOrder::Unlisten { listener: *listener }, None);
+                order(&self.socket, &EdgeOrder::Unlisten { listener: *listener }, None);
             }
         }
-        order(&self.line, &EdgeOrder::Stop, None);
-        wait_end(&self.line);
+        order(&self.socket, &EdgeOrder::Stop, None);
+        wait_for_hangup(&self.socket);
     }
 
     /// Lets a new process take over everything. Returns the old process if that fails.
-    fn handed_over(self, path: &Path, log: LogFormat) -> Result<Process, Error> {
+    fn handed_over(self, path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
         // Version 0.1 cannot hand its connections over.
         if self.program.version.is_none() {
             return Ok(self);
@@ -138,11 +138,11 @@ impl Process {
         let pair = Socket::pair(Domain::UNIX, Type::SEQPACKET, None);
         let (given, taken) = pair.map_err(failed("cannot create a socket pair for the handover"))?;
         let pid = spawn(path, log, Some(taken.into()))?;
-        if is_ready(&given) && order(&self.line, &EdgeOrder::HandOver, Some(&given)) {
+        if is_ready(&given) && order(&self.socket, &EdgeOrder::HandOver, Some(&given)) {
             drop(given);
-            wait_end(&self.line);
+            wait_for_hangup(&self.socket);
         }
-        let process = Process::greet(connect_patiently(path, pid)?)?;
+        let process = EdgeProcess::greet(connect_with_retry(path, pid)?)?;
         if process.program.pid != Some(pid.as_raw()) {
             tracing::warn!("the edge process of version {} stays for now", process.program);
         }
@@ -154,16 +154,16 @@ fn connect(path: &Path) -> io::Result<Socket> {
     let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
     // With SO_PASSCRED, the first message carries the process's pid.
     socket.set_passcred(true)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(EDGE_RESPONSE_TIMEOUT))?;
     // connect(2) blocks when the backlog of a hung process is full. SO_SNDTIMEO bounds that.
-    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.set_write_timeout(Some(EDGE_RESPONSE_TIMEOUT))?;
     socket.connect(&SockAddr::unix(path)?)?;
     Ok(socket)
 }
 
 /// Retries until a process listens. `pid`: the process that has just been started.
-fn connect_patiently(path: &Path, pid: Pid) -> Result<Socket, Error> {
-    let until = Instant::now() + PATIENCE;
+fn connect_with_retry(path: &Path, pid: Pid) -> Result<Socket, Error> {
+    let until = Instant::now() + EDGE_RESPONSE_TIMEOUT;
     loop {
         let is_over = Instant::now() > until || kill(pid, None).is_err();
         match connect(path) {
@@ -196,15 +196,16 @@ fn spawn(path: &Path, log: LogFormat, old: Option<OwnedFd>) -> Result<Pid, Error
 
 /// Waits until the new process is ready. Only peeks, because the old process reads the same message later.
 fn is_ready(given: &Socket) -> bool {
-    let heard = given.set_read_timeout(Some(PATIENCE)).and_then(|()| given.peek(&mut [MaybeUninit::uninit(); 1]));
+    let heard =
+        given.set_read_timeout(Some(EDGE_RESPONSE_TIMEOUT)).and_then(|()| given.peek(&mut [MaybeUninit::uninit(); 1]));
     heard.is_ok_and(|length| length > 0)
 }
 
 /// The listeners and flows that the edge had before this daemon.
-fn hear_before(line: &Socket) -> Result<Vec<EdgeReport>, Error> {
+fn read_known(control: &Socket) -> Result<Vec<EdgeReport>, Error> {
     let (mut reports, mut buffer) = (Vec::new(), vec![0; message::MAX_EDGE_MESSAGE_LEN]);
     while !reports.contains(&EdgeReport::Complete) {
-        let len = io::Read::read(&mut &*line, &mut buffer)
+        let len = io::Read::read(&mut &*control, &mut buffer)
             .map_err(failed("cannot read the edge process's listeners and flows"))?;
         if len == 0 {
             return Err(Error::Failed("the edge process has ended".to_owned()));
@@ -215,12 +216,12 @@ fn hear_before(line: &Socket) -> Result<Vec<EdgeReport>, Error> {
 }
 
 /// Reads the first message, which carries a descriptor of the edge's namespace.
-fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
+fn read_hello(control: &Socket) -> Result<(Namespace, EdgeBinary), Error> {
     let mut buffer = [0; 64];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
     let mut ancillary = RecvAncillaryBuffer::new(&mut space);
     let slices = &mut [IoSliceMut::new(&mut buffer)];
-    let len = recvmsg(line, slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC)
+    let len = recvmsg(control, slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC)
         .map_err(failed("the edge process does not answer"))?
         .bytes;
     let (mut namespace, mut pid) = (None, None);
@@ -241,7 +242,7 @@ fn hear_hello(line: &Socket) -> Result<(Namespace, Program), Error> {
     });
     let is_own = is_own(pid, version.as_deref());
     let namespace = Namespace::open(Path::new(&format!("/proc/self/fd/{}", fd.as_raw_fd())))?;
-    Ok((namespace, Program { version, pid, is_own }))
+    Ok((namespace, EdgeBinary { version, pid, is_own }))
 }
 
 /// Whether a process runs the same binary as the daemon, by inode. Two packages of one version can have different

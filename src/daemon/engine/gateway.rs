@@ -11,12 +11,12 @@ use crate::host::bindings;
 use crate::host::error::Error;
 
 /// How long to retry a port that is in use: the edge process may not yet have closed it for its previous container.
-const CLOSING: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(20);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A request to publish a container's port on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WantedPort {
+pub struct HostPortRequest {
     /// The mapping, without its host port.
     pub port: Published,
     /// The range of host ports. The first free one is taken.
@@ -26,17 +26,17 @@ pub struct WantedPort {
 impl Control {
     /// Records that an endpoint has its container's default route, and publishes the container's ports. Fails if a port
     /// is taken.
-    pub fn open_gateway(&self, id: &Id, wanted: &[WantedPort]) -> Result<(), Error> {
+    pub fn open_gateway(&self, id: &Id, wanted: &[HostPortRequest]) -> Result<(), Error> {
         // IPv4 and IPv6 may have different gateway endpoints. Publish the ports only once.
         let wanted = if self.lock().host.container_publishes(id) { &[] } else { wanted };
-        let until = Instant::now() + CLOSING;
+        let until = Instant::now() + PORT_RELEASE_TIMEOUT;
         loop {
             let opened = self
-                .number_ports(wanted)
+                .allocate_host_ports(wanted)
                 .and_then(|ports| self.change(|state| Ok(state.host.open_gateway(self.now(), id, ports)?)));
             match opened {
-                Err(Error::Refused(_)) if Instant::now() < until => thread::sleep(PAUSE),
-                opened => return opened.map(|()| self.edge.tend()),
+                Err(Error::Refused(_)) if Instant::now() < until => thread::sleep(PORT_RETRY_INTERVAL),
+                opened => return opened.map(|()| self.edge.reconcile()),
             }
         }
     }
@@ -47,11 +47,11 @@ impl Control {
             state.host.close_gateway(self.now(), id);
             Ok(())
         })?;
-        self.edge.tend();
+        self.edge.reconcile();
         Ok(())
     }
 
-    fn number_ports(&self, wanted: &[WantedPort]) -> Result<Vec<Published>, Error> {
+    fn allocate_host_ports(&self, wanted: &[HostPortRequest]) -> Result<Vec<Published>, Error> {
         let udp: Vec<_> = wanted.iter().filter(|w| w.port.protocol == Protocol::Udp).collect();
         // The data plane may be using one of these as a source port.
         self.dataplane.vacate_ports(&|port| udp.iter().any(|w| w.numbers.contains(&port)));
@@ -60,7 +60,7 @@ impl Control {
     }
 }
 
-impl WantedPort {
+impl HostPortRequest {
     fn take_from(&self, here: &mut LocalPorts) -> Result<Published, Error> {
         let (first, last) = (*self.numbers.start(), *self.numbers.end());
         let mut why = String::new();

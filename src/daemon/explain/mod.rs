@@ -6,23 +6,23 @@
 //! | --- | --- |
 //! | `source` | the container and its networks |
 //! | `name`, `route`, `listener` | one step each, without I/O |
-//! | `walk` | runs the steps in order, with pings, peer queries and a TCP connect |
-//! | `story` | collects the results |
+//! | `trace` | runs the steps in order, with pings, peer queries and a TCP connect |
+//! | `steps` | collects the results |
 
 mod listener;
 mod name;
 mod route;
 mod source;
-mod story;
-mod walk;
+mod steps;
+mod trace;
 
 use std::sync::Arc;
 
-use self::source::Source;
-use self::story::Story;
-use self::walk::Walk;
+use self::source::TraceSource;
+use self::steps::StepLog;
+use self::trace::PathTrace;
 use super::Control;
-use super::question::Question;
+use super::peer_query::Question;
 use crate::api::{self, Destination, Explanation};
 use crate::host::error::Error;
 
@@ -44,15 +44,15 @@ impl Control {
             }
         };
         let Some(node) = node else { return self.explain_here(&request).await };
-        let answer = self.inquire(&node, &Question::Explain(request)).await;
+        let answer = self.query_peer(&node, &Question::Explain(request)).await;
         Ok(answer.unwrap_or_else(|why| self.without_source(&name, why.to_string())))
     }
 
     /// The explanation if the source container's node does not answer.
     fn without_source(&self, name: &str, why: String) -> Explanation {
-        let mut story = self.story();
-        story.fail("source", format!("the host of {name} gives no explanation"), why);
-        story.told
+        let mut steps = self.step_log();
+        steps.fail("source", format!("the host of {name} gives no explanation"), why);
+        steps.explanation
     }
 
     /// Traces the path from a local container.
@@ -60,18 +60,18 @@ impl Control {
         let to = request.to.parse().map_err(Error::invalid)?;
         let source = {
             let host = &self.lock().host;
-            Source::of(host, source::find(host, self.now(), &request.from)?)
+            TraceSource::of(host, source::find(host, self.now(), &request.from)?)
         };
         let source = source.ok_or_else(|| {
             Error::conflict(format!("endpoint {} is not on host {}: try again", request.from, self.options.name))
         })?;
-        let mut walk = Walk { control: self, source, to, story: self.story() };
+        let mut walk = PathTrace { control: self, source, to, steps: self.step_log() };
         // A failure is already recorded as the last step.
         let _ = walk.run().await;
-        Ok(walk.story.told)
+        Ok(walk.steps.explanation)
     }
 
-    fn story(&self) -> Story {
-        Story { here: self.options.name.clone(), told: Explanation::default() }
+    fn step_log(&self) -> StepLog {
+        StepLog { here: self.options.name.clone(), explanation: Explanation::default() }
     }
 }

@@ -2,15 +2,15 @@
 
 use std::net::IpAddr;
 
-use super::source::Source;
-use super::story::{Stop, Story};
+use super::source::TraceSource;
+use super::steps::{StepFailed, StepLog};
 use crate::core::Now;
 use crate::core::node::NodeState;
 use crate::core::tables::{Id, NetworkRecord};
 use crate::host::dns::DnsLookupError;
 
 /// What the tables have under a name that does not resolve.
-pub(super) enum Known {
+pub(super) enum UnresolvedTarget {
     /// A service, and the network that it shares with the container.
     Service(Id, Id),
     /// A container whose node is down.
@@ -18,12 +18,12 @@ pub(super) enum Known {
 }
 
 /// Looks a name up in the tables. Fails the step unless it is on one of the container's networks.
-pub(super) fn look_closer(
-    story: &mut Story,
+pub(super) fn diagnose(
+    steps: &mut StepLog,
     (host, now): (&NodeState, Now),
-    source: &Source,
+    source: &TraceSource,
     (name, why): (&str, DnsLookupError),
-) -> Result<Known, Stop> {
+) -> Result<UnresolvedTarget, StepFailed> {
     let tables = &host.tables;
     let bare = name.trim_end_matches('.').trim_end_matches(".vxmesh.internal");
     let bare = bare.strip_prefix("tasks.").unwrap_or(bare);
@@ -36,28 +36,28 @@ pub(super) fn look_closer(
         .flat_map(|service| service.networks.iter().filter_map(move |id| Some((service, tables.get_network(id)?))));
     let services: Vec<_> = services.filter(|(s, network)| fits(&s.name, &s.aliases, network)).collect();
     if let Some((service, network)) = services.iter().find(|(_, network)| source.is_on(network)) {
-        story.ok("name", format!("{name} is service {} on {}", service.name, network.name));
-        return Ok(Known::Service(service.id, network.id));
+        steps.ok("name", format!("{name} is service {} on {}", service.name, network.name));
+        return Ok(UnresolvedTarget::Service(service.id, network.id));
     }
     let away: Vec<_> = host.away_endpoints(now).map(|(_, endpoint)| endpoint).collect();
     let endpoints = away.iter().chain(tables.endpoints()).filter_map(|e| Some((e, tables.network_of(e)?)));
     let endpoints: Vec<_> = endpoints.filter(|(e, network)| fits(&e.name, &e.aliases, network)).collect();
     let seen = endpoints.iter().find(|(_, network)| source.is_on(network));
     if let Some((ip, network)) = seen.and_then(|(e, network)| Some((*e.addresses.first()?, network))) {
-        story.ok("name", format!("{name} was {ip} on {}", network.name));
-        return Ok(Known::Away(ip));
+        steps.ok("name", format!("{name} was {ip} on {}", network.name));
+        return Ok(UnresolvedTarget::Away(ip));
     }
     let elsewhere = services.first().map(|(_, n)| n).or(endpoints.first().map(|(_, n)| n));
     Err(match elsewhere {
         Some(network) => {
-            story.fail("name", format!("{name} is on network {}", network.name), other_network(source, name, network))
+            steps.fail("name", format!("{name} is on network {}", network.name), other_network(source, name, network))
         }
-        None => story.fail("name", format!("{name} has no address"), unknown(source, name, why)),
+        None => steps.fail("name", format!("{name} has no address"), unknown(source, name, why)),
     })
 }
 
 /// The problem of a destination on a network that the container is not on.
-pub(super) fn other_network(source: &Source, destination: &str, network: &NetworkRecord) -> String {
+pub(super) fn other_network(source: &TraceSource, destination: &str, network: &NetworkRecord) -> String {
     format!(
         "{destination} is on network {}, and {} is on {}: attach both to one network, or publish a port",
         network.name,
@@ -66,11 +66,11 @@ pub(super) fn other_network(source: &Source, destination: &str, network: &Networ
     )
 }
 
-fn unknown(source: &Source, name: &str, why: DnsLookupError) -> String {
+fn unknown(source: &TraceSource, name: &str, why: DnsLookupError) -> String {
     let inside = format!("no container or service on {} has the name {name}", source.networks());
     let lists = "`vxmesh endpoint ls` and `vxmesh service ls` show the names";
     match why {
-        DnsLookupError::NotInCluster if source.legs.iter().all(|(_, network)| network.internal) => {
+        DnsLookupError::NotInCluster if source.interfaces.iter().all(|(_, network)| network.internal) => {
             format!("{inside}, and internal networks have no names of the outside: {lists}")
         }
         DnsLookupError::NotInCluster => format!("{inside}: {lists}"),

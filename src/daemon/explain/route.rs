@@ -4,8 +4,8 @@
 use std::net::{IpAddr, SocketAddr};
 
 use super::name::other_network;
-use super::source::Source;
-use super::story::{Stop, Story};
+use super::source::TraceSource;
+use super::steps::{StepFailed, StepLog};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::node::NodeState;
@@ -15,7 +15,7 @@ use crate::wire::protocol::Protocol;
 
 /// A container that may get the connection.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct TraceTarget {
     pub(super) id: Id,
     pub(super) name: String,
     pub(super) network: Id,
@@ -24,17 +24,17 @@ pub(super) struct Target {
     pub(super) node: Option<NodeId>,
 }
 
-impl Target {
-    pub(super) fn new(host: &NodeState, endpoint: &EndpointRecord, address: IpAddr) -> Target {
+impl TraceTarget {
+    pub(super) fn new(host: &NodeState, endpoint: &EndpointRecord, address: IpAddr) -> TraceTarget {
         let node = host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id);
         let node = node.map(|(node, ..)| node).filter(|node| *node != host.machine.me());
-        Target { id: endpoint.id, name: endpoint.name.clone(), network: endpoint.network, address, node }
+        TraceTarget { id: endpoint.id, name: endpoint.name.clone(), network: endpoint.network, address, node }
     }
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Lead {
-    Container(Target),
+pub(super) enum NextHop {
+    Container(TraceTarget),
     /// A service, and the network.
     Service(Id, Id),
     /// An external address, a shared address, or one behind a foreign VTEP.
@@ -42,55 +42,66 @@ pub(super) enum Lead {
 }
 
 /// The state that a route lookup reads.
-pub(super) struct Map<'a> {
+pub(super) struct RouteLookup<'a> {
     pub(super) host: &'a NodeState,
     pub(super) plan: &'a Plan,
     pub(super) now: Now,
-    pub(super) source: &'a Source,
+    pub(super) source: &'a TraceSource,
 }
 
-impl Map<'_> {
+impl RouteLookup<'_> {
     /// Where the container's packets to `to` go, and the destination port after any DNAT.
-    pub(super) fn route(&self, story: &mut Story, to: SocketAddr, protocol: Protocol) -> Result<(Lead, u16), Stop> {
-        let (ip, legs) = (to.ip(), &self.source.legs);
+    pub(super) fn route(
+        &self,
+        steps: &mut StepLog,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> Result<(NextHop, u16), StepFailed> {
+        let (ip, legs) = (to.ip(), &self.source.interfaces);
         let is_near = |network: &NetworkRecord| {
             let planned = self.plan.network(network.vni);
             network.pool_of(ip).is_some() || planned.is_some_and(|network| network.is_shared(ip))
         };
         if let Some((_, network)) = legs.iter().find(|(_, network)| is_near(network)) {
-            return Ok((self.within(story, network, ip, "")?, to.port()));
+            return Ok((self.within(steps, network, ip, "")?, to.port()));
         }
         let tables = &self.host.tables;
         if let Some(network) = tables.networks().find(|network| network.pool_of(ip).is_some()) {
             let problem = other_network(self.source, &ip.to_string(), network);
-            return Err(story.fail("route", format!("{ip} is on network {}", network.name), problem));
+            return Err(steps.fail("route", format!("{ip} is on network {}", network.name), problem));
         }
-        let exit = self.exit(story, ip)?;
-        let entrance = exit.binding(to, protocol.number());
-        let there = entrance.and_then(|e| Some((e.to, tables.networks().find(|n| n.vni == e.vni)?)));
+        let egress = self.egress(steps, ip)?;
+        let ingress = egress.binding(to, protocol.number());
+        let there = ingress.and_then(|e| Some((e.to, tables.networks().find(|n| n.vni == e.vni)?)));
         if let Some((behind, network)) = there {
             let via = format!("{to} is a published port; ");
-            return Ok((self.within(story, network, behind.ip(), &via)?, behind.port()));
+            return Ok((self.within(steps, network, behind.ip(), &via)?, behind.port()));
         }
-        if !exit.rules.allow(to) {
-            return Err(story.fail("route", format!("{ip} is closed to containers"), closed(story, &exit.rules, to)));
+        if !egress.rules.allow(to) {
+            return Err(steps.fail("route", format!("{ip} is closed to containers"), closed(steps, &egress.rules, to)));
         }
-        story.ok("route", format!("{ip} is outside, and open to containers"));
-        Ok((Lead::Elsewhere, to.port()))
+        steps.ok("route", format!("{ip} is outside, and open to containers"));
+        Ok((NextHop::Elsewhere, to.port()))
     }
 
     /// Looks up an address inside a network. `via` prefixes the step's text.
-    fn within(&self, story: &mut Story, network: &NetworkRecord, ip: IpAddr, via: &str) -> Result<Lead, Stop> {
+    fn within(
+        &self,
+        steps: &mut StepLog,
+        network: &NetworkRecord,
+        ip: IpAddr,
+        via: &str,
+    ) -> Result<NextHop, StepFailed> {
         let (host, name) = (self.host, &network.name);
         if let Some(service) = host.tables.vip_holders(&network.id).get(&ip) {
-            story.ok("route", format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
-            return Ok(Lead::Service(service.id, network.id));
+            steps.ok("route", format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
+            return Ok(NextHop::Service(service.id, network.id));
         }
         let has = |e: &EndpointRecord| e.network == network.id && e.addresses.contains(&ip);
         let away = || host.away_endpoints(self.now).map(|(_, endpoint)| endpoint).find(has);
         if let Some(endpoint) = host.tables.endpoints().find(|e| has(e)).cloned().or_else(away) {
-            story.ok("route", format!("{via}{ip} is {} on {name}", endpoint.name));
-            return Ok(Lead::Container(Target::new(host, &endpoint, ip)));
+            steps.ok("route", format!("{via}{ip} is {} on {name}", endpoint.name));
+            return Ok(NextHop::Container(TraceTarget::new(host, &endpoint, ip)));
         }
         let planned = self.plan.network(network.vni);
         if planned.is_some_and(|planned| planned.is_gateway(ip)) {
@@ -98,20 +109,20 @@ impl Map<'_> {
                 "{ip} is the gateway of network {name}, which only answers pings and DNS: \
                  call a container, or an address of a host"
             );
-            return Err(story.fail("route", format!("{ip} is the gateway"), problem));
+            return Err(steps.fail("route", format!("{ip} is the gateway"), problem));
         }
         if planned.is_some_and(|planned| planned.is_shared(ip) || !planned.foreign.is_empty()) {
-            story.ok("route", format!("{ip} is a shared address of {name}, or behind a foreign VTEP"));
-            return Ok(Lead::Elsewhere);
+            steps.ok("route", format!("{ip} is a shared address of {name}, or behind a foreign VTEP"));
+            return Ok(NextHop::Elsewhere);
         }
         let problem =
             format!("no container on network {name} has the address {ip}: `vxmesh endpoint ls` shows the addresses");
-        Err(story.fail("route", format!("nobody has {ip}"), problem))
+        Err(steps.fail("route", format!("nobody has {ip}"), problem))
     }
 
     /// The egress of the network that has the container's default route.
-    fn exit(&self, story: &mut Story, ip: IpAddr) -> Result<&Egress, Stop> {
-        let Source { name, legs, .. } = self.source;
+    fn egress(&self, steps: &mut StepLog, ip: IpAddr) -> Result<&Egress, StepFailed> {
+        let TraceSource { name, interfaces: legs, .. } = self.source;
         let has_family = |e: &EndpointRecord| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
         let open = legs.iter().filter(|(_, network)| !network.internal);
         let chosen = open.clone().filter(|(e, _)| has_family(e)).min_by_key(|(e, _)| !e.default_route);
@@ -125,14 +136,14 @@ impl Map<'_> {
                 "{name} has no address of the family of {ip}: add such a subnet with `vxmesh network update`, and \
                  attach the container again"
             ),
-            Some(_) => format!("host {} has no egress at present: `vxmesh status` there says why", story.here),
+            Some(_) => format!("host {} has no egress at present: `vxmesh status` there says why", steps.here),
         };
-        exit.ok_or_else(|| story.fail("route", format!("no route to {ip}"), problem))
+        exit.ok_or_else(|| steps.fail("route", format!("no route to {ip}"), problem))
     }
 }
 
-fn closed(story: &Story, rules: &EgressDenyList, to: SocketAddr) -> String {
-    let (ip, here) = (to.ip(), &story.here);
+fn closed(steps: &StepLog, rules: &EgressDenyList, to: SocketAddr) -> String {
+    let (ip, here) = (to.ip(), &steps.here);
     match (EgressDenyList { allowed: vec![ip.into()], ..rules.clone() }).allow(to) {
         true => format!(
             "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, if they may \

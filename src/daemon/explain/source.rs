@@ -7,16 +7,16 @@ use crate::host::dns::DnsClient;
 
 /// A local container with all its networks.
 #[derive(Clone, Debug)]
-pub(super) struct Source {
+pub(super) struct TraceSource {
     pub(super) name: String,
-    pub(super) place: Attachment,
+    pub(super) attachment: Attachment,
     /// Never empty. The endpoint that the user has named comes first.
-    pub(super) legs: Vec<(EndpointRecord, NetworkRecord)>,
+    pub(super) interfaces: Vec<(EndpointRecord, NetworkRecord)>,
 }
 
-impl Source {
+impl TraceSource {
     /// The container of a local endpoint.
-    pub(super) fn of(host: &NodeState, named: &EndpointRecord) -> Option<Source> {
+    pub(super) fn of(host: &NodeState, named: &EndpointRecord) -> Option<TraceSource> {
         let place = host.attachments.get(&named.id)?.clone();
         let is_machine = matches!(place.sandbox, Sandbox::Tap(_));
         let same = host
@@ -26,28 +26,28 @@ impl Source {
         let endpoints = same.filter_map(|(id, _)| host.tables.get_endpoint(id));
         let leg = |e: &EndpointRecord| Some((e.clone(), host.tables.network_of(e)?.clone()));
         let legs = [leg(named)?].into_iter().chain(endpoints.filter_map(leg)).collect();
-        Some(Source { name: named.name.clone(), place, legs })
+        Some(TraceSource { name: named.name.clone(), attachment: place, interfaces: legs })
     }
 
-    pub(super) fn is_machine(&self) -> bool {
-        matches!(self.place.sandbox, Sandbox::Tap(_))
+    pub(super) fn is_vm(&self) -> bool {
+        matches!(self.attachment.sandbox, Sandbox::Tap(_))
     }
 
     /// The container's identity as a DNS client.
-    pub(super) fn asker(&self) -> DnsClient {
-        match self.is_machine() {
-            true => DnsClient::Endpoint(self.legs[0].0.id),
-            false => DnsClient::Sandbox(self.place.namespace),
+    pub(super) fn dns_client(&self) -> DnsClient {
+        match self.is_vm() {
+            true => DnsClient::Endpoint(self.interfaces[0].0.id),
+            false => DnsClient::Sandbox(self.attachment.namespace),
         }
     }
 
     pub(super) fn is_on(&self, network: &NetworkRecord) -> bool {
-        self.legs.iter().any(|(_, own)| own.id == network.id)
+        self.interfaces.iter().any(|(_, own)| own.id == network.id)
     }
 
     /// The names of the container's networks.
     pub(super) fn networks(&self) -> String {
-        listed(self.legs.iter().map(|(_, network)| &network.name))
+        listed(self.interfaces.iter().map(|(_, network)| &network.name))
     }
 }
 

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::history::Loss;
-use super::history::Threshold::{self, Once, Repeated};
+use super::history::LossThreshold::{self, Once, Repeated};
+use super::history::TrafficLoss;
 use crate::core::bounds::{
     CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_RETURN_PATHS,
     MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
 use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
 use crate::core::drops::DropReason;
-use crate::daemon::state::Fault;
+use crate::daemon::state::ActiveProblem;
 
 /// The name of the replica's counter among the others.
 pub(super) const ENTRIES_WITHOUT_ROOM: &str = "entries_without_room";
@@ -18,14 +18,14 @@ pub(super) const ENTRIES_WITHOUT_ROOM: &str = "entries_without_room";
 pub(super) const HOLDER_OVERFLOWS: &str = "holder_overflows";
 
 /// Two readings of all counters, a second apart.
-pub(super) struct Sample<'a> {
+pub(super) struct CounterSample<'a> {
     pub(super) before: &'a BTreeMap<&'static str, u64>,
     pub(super) now: &'a BTreeMap<&'static str, u64>,
 }
 
-impl Sample<'_> {
+impl CounterSample<'_> {
     /// `container` names one whose frame was dropped for a reason, if the data plane knows one.
-    pub(super) fn losses(&self, container: impl Fn(DropReason) -> Option<String>) -> Vec<Loss> {
+    pub(super) fn losses(&self, container: impl Fn(DropReason) -> Option<String>) -> Vec<TrafficLoss> {
         let dropped = DropReason::ALL.iter().filter(|reason| self.rise(reason.name()) > 0);
         let drops = dropped.filter_map(|reason| self.of_drop(*reason, container(*reason)));
         drops.chain(self.of_tables()).chain(self.of_edge()).chain(self.of_dns()).collect()
@@ -46,7 +46,7 @@ impl Sample<'_> {
     }
 
     /// No wildcard here: a new reason must be classified before it compiles.
-    fn of_drop(&self, reason: DropReason, container: Option<String>) -> Option<Loss> {
+    fn of_drop(&self, reason: DropReason, container: Option<String>) -> Option<TrafficLoss> {
         use DropReason::*;
         let who = container.as_ref().map_or("a container".to_owned(), |c| format!("container {c}"));
         let is_overloaded = |passed| self.is_overloaded(reason.name(), passed);
@@ -62,7 +62,7 @@ impl Sample<'_> {
             | NotHere => return None,
             // Signals that the sender acts on, and frames of no container.
             TimeExceeded | TooBig | Congestion | PortInUse | VerifyRate => return None,
-            // Named with their service, container or network by `service::view`, `edge::full` and `seal::view`.
+            // Named with their service, container or network by `service::view`, `edge::quota_problems` and `seal::view`.
             NoBackend | EdgeFull | ClearLeaving => return None,
             // Strangers can cause these. If a member's traffic suffers, its host counts `NoSession`.
             SealedUnknownKey | SealedExpired | HandshakeFlood | HandshakeCipher => return None,
@@ -157,14 +157,14 @@ impl Sample<'_> {
             UnderlayFull | Overload | WorkerBusy => return None,
         };
         let object = container.filter(|_| what.contains(&who));
-        Some(Loss { fault: Fault { kind, object, what }, threshold })
+        Some(TrafficLoss { fault: ActiveProblem { kind, object, what }, threshold })
     }
 
-    fn when(&self, counter: &str, kind: &'static str, threshold: Threshold, what: String) -> Option<Loss> {
-        (self.rise(counter) > 0).then_some(Loss { fault: Fault { kind, object: None, what }, threshold })
+    fn when(&self, counter: &str, kind: &'static str, threshold: LossThreshold, what: String) -> Option<TrafficLoss> {
+        (self.rise(counter) > 0).then_some(TrafficLoss { fault: ActiveProblem { kind, object: None, what }, threshold })
     }
 
-    fn of_tables(&self) -> impl Iterator<Item = Loss> {
+    fn of_tables(&self) -> impl Iterator<Item = TrafficLoss> {
         // In a table with room, only a container's own unanswered flows are evicted.
         let is_conntrack_full = self.value("flows_active") >= MAX_FLOWS as u64 / 2;
         [
@@ -195,7 +195,7 @@ impl Sample<'_> {
         ].into_iter().flatten()
     }
 
-    fn of_edge(&self) -> impl Iterator<Item = Loss> {
+    fn of_edge(&self) -> impl Iterator<Item = TrafficLoss> {
         [
             (
                 "outside_in_refused",
@@ -256,7 +256,7 @@ impl Sample<'_> {
         .filter_map(|(counter, threshold, what)| self.when(counter, "outside", threshold, what.to_owned()))
     }
 
-    fn of_dns(&self) -> impl Iterator<Item = Loss> {
+    fn of_dns(&self) -> impl Iterator<Item = TrafficLoss> {
         [
             self.when(
                 "names_over_limit",
@@ -292,10 +292,10 @@ impl Sample<'_> {
 }
 
 /// The loss of an endpoint whose queue has dropped and passed so many frames. `noun` is "container" or "VM".
-pub(super) fn of_tap_queue(noun: &str, endpoint: &str, lost: u64, passed: u64) -> Option<Loss> {
+pub(super) fn of_tap_queue(noun: &str, endpoint: &str, lost: u64, passed: u64) -> Option<TrafficLoss> {
     let what = cannot_keep_up(&format!("that {noun} {endpoint} sends"));
-    let fault = Fault::of("overload", endpoint, what);
-    is_overload(lost, passed).then_some(Loss { fault, threshold: Repeated })
+    let fault = ActiveProblem::of("overload", endpoint, what);
+    is_overload(lost, passed).then_some(TrafficLoss { fault, threshold: Repeated })
 }
 
 fn cannot_keep_up(which: &str) -> String {
@@ -311,14 +311,14 @@ mod tests {
     use crate::dataplane::counters::TRAFFIC;
 
     /// The faults of a sample in which these counters have risen.
-    fn faults(risen: &[(&'static str, u64)]) -> Vec<Fault> {
+    fn faults(risen: &[(&'static str, u64)]) -> Vec<ActiveProblem> {
         let names = TRAFFIC.iter().map(|(name, _)| *name).chain([ENTRIES_WITHOUT_ROOM, HOLDER_OVERFLOWS]);
         let names = names.chain(DropReason::ALL.iter().map(|reason| reason.name()));
         let names = names.chain(["names_over_limit", "names_upstream_replies", "names_upstream_silent"]);
         let before: BTreeMap<_, _> = names.map(|name| (name, 7)).collect();
         let mut now = before.clone();
         risen.iter().for_each(|(name, rise)| *now.get_mut(name).unwrap() += rise);
-        let losses = Sample { before: &before, now: &now }.losses(|_| Some("web".to_owned()));
+        let losses = CounterSample { before: &before, now: &now }.losses(|_| Some("web".to_owned()));
         losses.into_iter().map(|loss| loss.fault).collect()
     }
 

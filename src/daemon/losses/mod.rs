@@ -11,21 +11,21 @@ mod tap_queues;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::history::{History, SAMPLE_INTERVAL};
-use super::state::Shared;
+use self::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
+use super::state::DaemonShared;
 use super::watchdog::every;
 use crate::core::cluster::replica::EntryRefusal;
 use crate::core::drops::DropReason;
 
 /// Samples the counters until the runtime ends. Waits for neither the workers nor the disk.
-pub(super) async fn run(shared: Arc<Shared>) {
+pub(super) async fn run(shared: Arc<DaemonShared>) {
     tokio::spawn(tap_queues::run(shared.clone()));
-    let mut tick = every(SAMPLE_INTERVAL);
-    let (mut before, mut history) = (BTreeMap::new(), History::default());
+    let mut tick = every(LOSS_SAMPLE_INTERVAL);
+    let (mut before, mut history) = (BTreeMap::new(), LossHistory::default());
     loop {
         tick.tick().await;
         let now = counters(&shared);
-        let sample = causes::Sample { before: &before, now: &now };
+        let sample = causes::CounterSample { before: &before, now: &now };
         let mut state = shared.lock();
         let container = |reason| {
             let tables = &state.host.tables;
@@ -39,7 +39,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// All counters by name, the drop reasons among them.
-fn counters(shared: &Shared) -> BTreeMap<&'static str, u64> {
+fn counters(shared: &DaemonShared) -> BTreeMap<&'static str, u64> {
     let snapshot = shared.dataplane.counters();
     let mut all: BTreeMap<_, _> = snapshot.traffic().iter().copied().collect();
     all.extend(DropReason::ALL.iter().map(|reason| (reason.name(), snapshot.drops(*reason))));

@@ -7,31 +7,31 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::causes::of_tap_queue;
-use super::history::{History, Loss, SAMPLE_INTERVAL};
+use super::history::{LOSS_SAMPLE_INTERVAL, LossHistory, TrafficLoss};
 use crate::core::node::TapKind;
 use crate::core::tables::Id;
-use crate::daemon::state::Shared;
+use crate::daemon::state::DaemonShared;
 use crate::daemon::watchdog::every;
 use crate::host::error::blocking;
 use crate::host::tx_stats::{self, TxStats};
 
 /// A worker names one TAP of a shard at a time, so a reading is kept for some samples.
-const MAX_AGE: u32 = 8;
+const MAX_TX_STATS_AGE: u32 = 8;
 
 /// The latest counters of each endpoint, and their age in samples.
-type Readings = BTreeMap<Id, (TxStats, u32)>;
+type TxStatsByEndpoint = BTreeMap<Id, (TxStats, u32)>;
 
 /// Samples the backlogged TAPs until the runtime ends.
-pub(super) async fn run(shared: Arc<Shared>) {
-    let mut tick = every(SAMPLE_INTERVAL);
-    let (mut readings, mut history) = (Readings::new(), History::default());
+pub(super) async fn run(shared: Arc<DaemonShared>) {
+    let mut tick = every(LOSS_SAMPLE_INTERVAL);
+    let (mut readings, mut history) = (TxStatsByEndpoint::new(), LossHistory::default());
     loop {
         tick.tick().await;
         readings.retain(|_, (_, age)| {
             *age += 1;
-            *age <= MAX_AGE
+            *age <= MAX_TX_STATS_AGE
         });
-        let mut losses: Vec<Loss> = Vec::new();
+        let mut losses: Vec<TrafficLoss> = Vec::new();
         for port in shared.dataplane.take_backlogged_ports() {
             let attached = shared.lock().attached_at(port);
             let Some((endpoint, attachment, _)) = attached else { continue };

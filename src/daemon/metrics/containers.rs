@@ -1,11 +1,11 @@
 //! Per-container metrics, for `daemon --container-metrics`.
 
-use super::text::{Page, labels};
+use super::text::{MetricsPage, labels};
 use crate::api::ContainerTraffic;
 
 /// `containers` has the traffic and the failed connection count of each exported container. `endpoints` counts all
 /// local ones.
-pub(super) fn write(page: &mut Page, containers: &[(ContainerTraffic, u64)], endpoints: usize) {
+pub(super) fn write(page: &mut MetricsPage, containers: &[(ContainerTraffic, u64)], endpoints: usize) {
     let samples = |value: fn(&ContainerTraffic, u64) -> u64| {
         containers.iter().map(move |(traffic, refused)| {
             let network = traffic.container.network.as_deref().unwrap_or_default();

@@ -18,19 +18,19 @@ use crate::host::error::blocking_reserved;
 use crate::host::http::{self, HttpResponse};
 
 /// The maximum lifetime of a connection.
-const PATIENCE: Duration = Duration::from_secs(10);
-const FRESH: Duration = Duration::from_secs(1);
-const RETRY: Duration = Duration::from_secs(2);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+const METRICS_CACHE_TTL: Duration = Duration::from_secs(1);
+const METRICS_BIND_RETRY: Duration = Duration::from_secs(2);
 
 /// The cached page, and when it was rendered.
-type Latest = Mutex<Option<(Instant, Bytes)>>;
+type MetricsCache = Mutex<Option<(Instant, Bytes)>>;
 
 /// Serves metrics until the runtime ends, if an address is configured.
 pub(in crate::daemon) async fn run(control: Arc<Control>) {
     let Some(listener) = listen(&control).await else { return };
-    let latest = Arc::new(Latest::default());
+    let latest = Arc::new(MetricsCache::default());
     let handler = move |request| answer(control.clone(), latest.clone(), request).boxed();
-    http::serve(listener, PATIENCE, Arc::new(handler)).await;
+    http::serve(listener, SCRAPE_TIMEOUT, Arc::new(handler)).await;
 }
 
 /// Retries bind(2) until it succeeds, and reports a problem in `status` meanwhile. `None` without `--metrics`.
@@ -43,12 +43,12 @@ async fn listen(control: &Control) -> Option<TcpListener> {
         });
         match listener {
             Ok(listener) => return Some(listener),
-            Err(_) => sleep(RETRY).await,
+            Err(_) => sleep(METRICS_BIND_RETRY).await,
         }
     }
 }
 
-async fn answer(control: Arc<Control>, latest: Arc<Latest>, request: Parts) -> HttpResponse {
+async fn answer(control: Arc<Control>, latest: Arc<MetricsCache>, request: Parts) -> HttpResponse {
     let (status, body) = match (&request.method, request.uri.path()) {
         (&Method::GET | &Method::HEAD, "/metrics") => match page(&control, &latest).await {
             Some(page) => (StatusCode::OK, page),
@@ -60,10 +60,10 @@ async fn answer(control: Arc<Control>, latest: Arc<Latest>, request: Parts) -> H
     http::response(status, super::CONTENT_TYPE, body)
 }
 
-async fn page(control: &Arc<Control>, latest: &Latest) -> Option<Bytes> {
+async fn page(control: &Arc<Control>, latest: &MetricsCache) -> Option<Bytes> {
     let mut latest = latest.lock().await;
     if let Some((made, page)) = &*latest
-        && made.elapsed() < FRESH
+        && made.elapsed() < METRICS_CACHE_TTL
     {
         return Some(page.clone());
     }

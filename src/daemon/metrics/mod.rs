@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 
 use ipnet::IpNet;
 
-use self::text::{Page, distinct, labels};
-use super::seal::view::Sessions;
-use super::state::State;
+use self::text::{MetricsPage, distinct, labels};
+use super::seal::view::SessionViews;
+use super::state::DaemonState;
 use super::{Control, cluster};
 use crate::api;
 use crate::core::cluster::entry::NodeId;
@@ -24,7 +24,7 @@ use crate::dataplane::counters::TRAFFIC;
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Names and HELP texts of the control plane's counters.
-const CONTROL: &[(&str, &str)] = &[
+const CONTROL_PLANE_COUNTERS: &[(&str, &str)] = &[
     ("endpoints_released", "Endpoints that were released because their container vanished."),
     ("names_answered", "DNS queries that this host answered itself."),
     ("names_forwarded", "DNS queries that were forwarded to upstream resolvers."),
@@ -36,19 +36,19 @@ const CONTROL: &[(&str, &str)] = &[
 ];
 
 /// The data plane's counters that are exported as gauges.
-const GAUGES: &[&str] = &["flows_active"];
+const DATAPLANE_GAUGES: &[&str] = &["flows_active"];
 
 /// Egress and ingress connections: the counter's name in `status`, and its labels.
-const OUTSIDE: &[(&str, &str)] = &[
+const EDGE_CONNECTION_COUNTERS: &[(&str, &str)] = &[
     ("outside_out_tcp", r#"{direction="out",protocol="tcp"}"#),
     ("outside_out_udp", r#"{direction="out",protocol="udp"}"#),
     ("outside_in_tcp", r#"{direction="in",protocol="tcp"}"#),
     ("outside_in_udp", r#"{direction="in",protocol="udp"}"#),
 ];
-const OUTSIDE_REFUSED: &[(&str, &str)] =
+const EDGE_REFUSAL_COUNTERS: &[(&str, &str)] =
     &[("outside_out_refused", r#"{direction="out"}"#), ("outside_in_refused", r#"{direction="in"}"#)];
 
-struct Network {
+struct NetworkMetrics {
     label: String,
     traffic: TrafficTotals,
     /// `None` unless the network is encrypted.
@@ -73,13 +73,13 @@ impl Control {
     /// Renders all metrics in the text exposition format.
     pub(super) fn metrics(&self) -> String {
         let status = self.status();
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         state(&mut page, &status);
         networks(&mut page, &networks_of(&self.lock()));
         peers(&mut page, &self.peers());
         services(&mut page, &self.services());
-        if let most @ 1.. = self.options.container_metrics {
-            containers::write(&mut page, &self.observer.oldest(most), status.endpoints);
+        if let max @ 1.. = self.options.container_metrics {
+            containers::write(&mut page, &self.observer.oldest(max), status.endpoints);
         }
         outside(&mut page, &status);
         traffic(&mut page, &status);
@@ -91,7 +91,7 @@ impl Control {
         let traffic_with = |vtep| traffic.get(&vtep).copied().unwrap_or_default();
         let reports = self.dataplane.sessions();
         let state = self.lock();
-        let sessions = Sessions::new(&reports, &state);
+        let sessions = SessionViews::new(&reports, &state);
         let machine = &state.host.machine;
         let others: Vec<NodeId> = machine.replica().others().collect();
         let labels = distinct(others.iter().map(|id| (id.to_string(), machine.name_of(id))));
@@ -113,10 +113,10 @@ impl Control {
     }
 }
 
-fn networks_of(state: &State) -> Vec<Network> {
+fn networks_of(state: &DaemonState) -> Vec<NetworkMetrics> {
     let names = state.host.tables.networks().map(|n| (n.id.to_string(), n.name.clone()));
     let networks = state.host.tables.networks().zip(distinct(names));
-    let network = |(network, label): (&tables::NetworkRecord, String)| Network {
+    let network = |(network, label): (&tables::NetworkRecord, String)| NetworkMetrics {
         label,
         traffic: state.host.tables.traffic(&network.id),
         ledger: state.host.tables.ledger(&network.id),
@@ -125,7 +125,7 @@ fn networks_of(state: &State) -> Vec<Network> {
     networks.map(network).collect()
 }
 
-fn state(page: &mut Page, status: &api::Status) {
+fn state(page: &mut MetricsPage, status: &api::Status) {
     let version = labels(&[("version", &status.version)]);
     page.gauges("build_info", "The daemon's version.", [(version, 1)]);
     page.gauge("uptime_seconds", "Time since the daemon started.", status.uptime);
@@ -140,7 +140,7 @@ fn state(page: &mut Page, status: &api::Status) {
 
 /// Version 0.2 exported one sample without labels. Existing queries with `> 0`, `== 0` and `sum()` keep their meaning
 /// only if no kind ever has a sample of 0, and no total is exported next to the kinds.
-fn problems(page: &mut Page, problems: &[api::Problem]) {
+fn problems(page: &mut MetricsPage, problems: &[api::Problem]) {
     let mut samples: BTreeMap<String, usize> = BTreeMap::new();
     for problem in problems {
         *samples.entry(labels(&[("kind", &problem.kind)])).or_default() += 1;
@@ -151,9 +151,9 @@ fn problems(page: &mut Page, problems: &[api::Problem]) {
     page.gauges("problems", "Problems that vxmesh status shows.", samples);
 }
 
-fn networks(page: &mut Page, networks: &[Network]) {
+fn networks(page: &mut MetricsPage, networks: &[NetworkMetrics]) {
     let of_containers = |counted: fn(&TrafficTotals) -> u64| {
-        let sample = move |n: &Network| (labels(&[("network", &n.label)]), counted(&n.traffic));
+        let sample = move |n: &NetworkMetrics| (labels(&[("network", &n.label)]), counted(&n.traffic));
         networks.iter().map(sample)
     };
     let help = "Packets that containers here sent on a network.";
@@ -189,7 +189,7 @@ fn networks(page: &mut Page, networks: &[Network]) {
     page.counter("network_clear_frames_stopped", help, leaks);
 }
 
-fn peers(page: &mut Page, peers: &[PeerMetrics]) {
+fn peers(page: &mut MetricsPage, peers: &[PeerMetrics]) {
     let label = |peer: &PeerMetrics| labels(&[("peer", &peer.label)]);
     let up = peers.iter().filter_map(|peer| Some((label(peer), u8::from(peer.up?))));
     page.gauges("peer_up", "Whether another host answers (1) or not (0).", up);
@@ -212,7 +212,7 @@ fn peers(page: &mut Page, peers: &[PeerMetrics]) {
     page.gauges("peer_last_handshake_timestamp_seconds", help, handshakes);
 }
 
-fn services(page: &mut Page, services: &[api::Service]) {
+fn services(page: &mut MetricsPage, services: &[api::Service]) {
     let names = distinct(services.iter().map(|service| (service.id.clone(), service.name.clone())));
     let samples = |count: fn(&api::Service) -> usize| {
         let named = services.iter().zip(&names);
@@ -224,29 +224,29 @@ fn services(page: &mut Page, services: &[api::Service]) {
     page.gauges("service_backends_ready", help, samples(|service| service.ready));
 }
 
-fn outside(page: &mut Page, status: &api::Status) {
+fn outside(page: &mut MetricsPage, status: &api::Status) {
     let samples =
         |counters: &'static [(&str, &str)]| counters.iter().map(|(name, labels)| (*labels, count(status, name)));
     let help = "Egress and ingress connections that were opened.";
-    page.counter("outside_connections", help, samples(OUTSIDE));
+    page.counter("outside_connections", help, samples(EDGE_CONNECTION_COUNTERS));
     let help = "Egress and ingress connections that were refused.";
-    page.counter("outside_connections_refused", help, samples(OUTSIDE_REFUSED));
+    page.counter("outside_connections_refused", help, samples(EDGE_REFUSAL_COUNTERS));
     let help = "Egress and ingress connections that are open.";
     page.gauge("outside_connections_open", help, count(status, "outside_open"));
 }
 
 /// Drops, and all other counters of the data plane and of DNS.
-fn traffic(page: &mut Page, status: &api::Status) {
+fn traffic(page: &mut MetricsPage, status: &api::Status) {
     let dropped = |reason: &str| status.drops.iter().find(|d| d.reason == reason);
     let drops = DropReason::ALL.iter().map(|reason| {
         let frames = dropped(reason.name()).map_or(0, |d| d.frames);
         (labels(&[("reason", reason.name())]), frames)
     });
     page.counter("drops", "Frames that were dropped, by reason.", drops);
-    for (name, help) in TRAFFIC.iter().chain(CONTROL) {
+    for (name, help) in TRAFFIC.iter().chain(CONTROL_PLANE_COUNTERS) {
         match name {
             name if name.starts_with("outside_") => {}
-            name if GAUGES.contains(name) => page.gauge(name, help, count(status, name)),
+            name if DATAPLANE_GAUGES.contains(name) => page.gauge(name, help, count(status, name)),
             name => page.counter(name, help, [("", count(status, name))]),
         }
     }
@@ -262,7 +262,7 @@ mod tests {
 
     fn samples(kinds: &[&str]) -> Vec<String> {
         let of = |kind: &&str| api::Problem { kind: (*kind).to_owned(), ..Default::default() };
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         problems(&mut page, &kinds.iter().map(of).collect::<Vec<_>>());
         page.into_text().lines().skip(2).map(str::to_owned).collect()
     }

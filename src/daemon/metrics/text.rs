@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 
 #[derive(Default)]
-pub(super) struct Page(String);
+pub(super) struct MetricsPage(String);
 
-impl Page {
+impl MetricsPage {
     /// Writes a gauge without labels.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.gauges(name, help, [("", value)]);
@@ -81,7 +81,7 @@ mod tests {
     fn no_name_breaks_the_page() {
         let objects = [("1f", "a"), ("2f", "b"), ("3f", "a"), ("4f", "a 1f"), ("5f", "\"\n\\")];
         let names = distinct(objects.map(|(id, name)| (id.to_owned(), name.to_owned())));
-        let mut page = Page::default();
+        let mut page = MetricsPage::default();
         page.gauges("up", "Up.", names.iter().map(|name| (labels(&[("peer", name)]), 1)));
         let expected = "# HELP vxmesh_up Up.\n\
             # TYPE vxmesh_up gauge\n\

@@ -8,23 +8,23 @@ use super::parties::fate;
 use crate::api;
 use crate::core::connections::{ConnectionOutcome, LocalEndpointKey, TapDirection};
 use crate::core::tables::{Id, Refusal};
-use crate::daemon::state::{Shared, locked, new_id};
+use crate::daemon::state::{DaemonShared, locked, new_id};
 use crate::dataplane::{CaptureQueue, CaptureRecord};
 use crate::host::error::Error;
 
-const MOST: usize = 8;
+const MAX_CAPTURES: usize = 8;
 /// A capture expires if it is not polled for this long.
-const ABANDONED: Duration = Duration::from_secs(10);
+const CAPTURE_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// At the limit, a new capture evicts those that were not polled for this long.
-const SILENT: Duration = Duration::from_secs(1);
+const CAPTURE_EVICTION_AGE: Duration = Duration::from_secs(1);
 /// How long a read waits for the first frame.
-const PATIENCE: Duration = Duration::from_millis(250);
-const LOOK: Duration = Duration::from_millis(10);
+const CAPTURE_READ_TIMEOUT: Duration = Duration::from_millis(250);
+const CAPTURE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Frame bytes per response. After Base64, they must still fit into one message between nodes.
-const PORTION: usize = 1 << 20;
+const MAX_CAPTURE_RESPONSE_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
-struct Running {
+struct RunningCapture {
     endpoint: Id,
     capture: Arc<CaptureQueue>,
     asked: Instant,
@@ -32,35 +32,35 @@ struct Running {
 
 /// The captures, by their secret ids.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Captures {
-    running: Mutex<BTreeMap<String, Running>>,
+pub(in crate::daemon) struct CaptureRegistry {
+    running: Mutex<BTreeMap<String, RunningCapture>>,
     /// Serializes the commands to the workers, so that an older list cannot overwrite a newer one.
     telling: Mutex<()>,
 }
 
-impl Captures {
+impl CaptureRegistry {
     /// Starts capturing an endpoint's frames, and returns the capture's id. May wait for the workers.
     pub(in crate::daemon) fn begin(
         &self,
-        shared: &Shared,
+        shared: &DaemonShared,
         endpoint: Id,
         owner: LocalEndpointKey,
     ) -> Result<String, Error> {
         let id = new_id()?.to_string();
         let mut running = locked(&self.running);
-        if running.len() >= MOST {
-            running.retain(|_, capture| capture.asked.elapsed() < SILENT);
+        if running.len() >= MAX_CAPTURES {
+            running.retain(|_, capture| capture.asked.elapsed() < CAPTURE_EVICTION_AGE);
         }
-        if running.len() >= MOST {
+        if running.len() >= MAX_CAPTURES {
             return Err(Error::conflict(format!(
-                "{MOST} captures run on host {} already: end one of them",
+                "{MAX_CAPTURES} captures run on host {} already: end one of them",
                 shared.options.name
             )));
         }
         let capture = Arc::new(CaptureQueue::new(owner));
-        running.insert(id.clone(), Running { endpoint, capture, asked: Instant::now() });
+        running.insert(id.clone(), RunningCapture { endpoint, capture, asked: Instant::now() });
         drop(running);
-        self.tell(shared);
+        self.sync_workers(shared);
         Ok(id)
     }
 
@@ -74,39 +74,39 @@ impl Captures {
             Refusal::NotFound(format!(
                 "the capture has ended, because nobody has read it for {} s, or the daemon was restarted: \
                  begin another",
-                ABANDONED.as_secs()
+                CAPTURE_IDLE_TIMEOUT.as_secs()
             ))
         })?;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + CAPTURE_READ_TIMEOUT;
         loop {
-            let frames = capture.take(PORTION);
+            let frames = capture.take(MAX_CAPTURE_RESPONSE_BYTES);
             if !frames.is_empty() || Instant::now() >= end {
                 return Ok((frames.into_iter().map(show).collect(), capture.take_lost()));
             }
             // Poll: workers do not signal captured frames.
-            std::thread::sleep(LOOK);
+            std::thread::sleep(CAPTURE_POLL_INTERVAL);
         }
     }
 
-    /// Removes expired captures. If it returns true, [`Captures::tell`] must follow.
+    /// Removes expired captures. If it returns true, [`CaptureRegistry::sync_workers`] must follow.
     pub(super) fn end_abandoned(&self) -> bool {
-        let abandoned = |_: &String, it: &mut Running| it.asked.elapsed() >= ABANDONED;
+        let abandoned = |_: &String, it: &mut RunningCapture| it.asked.elapsed() >= CAPTURE_IDLE_TIMEOUT;
         locked(&self.running).extract_if(.., abandoned).count() > 0
     }
 
     /// Sends the list of running captures to the workers. May wait for them.
-    pub(super) fn tell(&self, shared: &Shared) {
+    pub(super) fn sync_workers(&self, shared: &DaemonShared) {
         let _turn = locked(&self.telling);
         let all: Vec<_> = locked(&self.running).values().map(|it| it.capture.clone()).collect();
         shared.dataplane.capture(&all);
     }
 }
 
-fn show(CaptureRecord { time, way, dropped, frame }: CaptureRecord) -> api::CapturedFrame {
+fn show(CaptureRecord { time, way: direction, dropped, frame }: CaptureRecord) -> api::CapturedFrame {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     api::CapturedFrame {
         time_microseconds: since.as_micros() as u64,
-        sent: way == TapDirection::Sent,
+        sent: direction == TapDirection::Sent,
         fate: fate(dropped.map_or(ConnectionOutcome::Forwarded, ConnectionOutcome::Dropped)),
         bytes: frame,
     }

@@ -14,29 +14,29 @@ use crate::daemon::state::locked;
 use crate::host::error::{Error, failed};
 
 /// At this size, the file is rotated to `FILE.1`, which replaces the previous one.
-const LARGEST: u64 = 64 << 20;
+const FLOW_LOG_ROTATE_BYTES: u64 = 64 << 20;
 /// Beyond this many queued connections, further ones are dropped.
-const WAITING: usize = 100_000;
+const MAX_FLOW_LOG_BACKLOG: usize = 100_000;
 /// Every line starts with this. A file that does not is not a flow log, and is left alone.
-const BEGINNING: &[u8] = br#"{"time":"#;
+const FLOW_LOG_PREFIX: &[u8] = br#"{"time":"#;
 /// How often an idle writer reopens the file, and how long `status` reports dropped lines.
-const RETRY: Duration = Duration::from_secs(5);
+const FLOW_LOG_RETRY: Duration = Duration::from_secs(5);
 
-enum Job {
+enum FlowLogJob {
     Write(Vec<NamedFlow>, SystemTime),
-    Tell(mpsc::Sender<()>),
+    Flush(mpsc::Sender<()>),
 }
 
 /// The handle to the writer thread.
 #[derive(Debug)]
 pub(super) struct FlowLog {
     path: PathBuf,
-    jobs: mpsc::Sender<Job>,
-    state: Arc<State>,
+    jobs: mpsc::Sender<FlowLogJob>,
+    state: Arc<FlowLogState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FlowLogState {
     waiting: AtomicUsize,
     failure: Mutex<Option<String>>,
     /// When lines were last dropped.
@@ -46,7 +46,7 @@ struct State {
 impl FlowLog {
     /// Starts the writer thread. An unwritable file is not an error here, but a problem in `status`.
     pub(super) fn start(path: PathBuf) -> Result<FlowLog, Error> {
-        let ((jobs, taken), state) = (mpsc::channel(), Arc::new(State::default()));
+        let ((jobs, taken), state) = (mpsc::channel(), Arc::new(FlowLogState::default()));
         let log = FlowLog { path: path.clone(), jobs, state: state.clone() };
         let thread = std::thread::Builder::new().name("vxmesh-flow-log".to_owned());
         thread.spawn(move || work(&path, &taken, &state)).map_err(failed("cannot start the flow log's thread"))?;
@@ -56,22 +56,22 @@ impl FlowLog {
 
     /// Queues connections. `left_out` counts those that did not fit into their reports.
     pub(super) fn add(&self, flows: Vec<NamedFlow>, left_out: u64, epoch: SystemTime) {
-        let has_room = self.state.waiting.load(Relaxed) < WAITING;
+        let has_room = self.state.waiting.load(Relaxed) < MAX_FLOW_LOG_BACKLOG;
         if left_out > 0 || !has_room {
             *locked(&self.state.behind) = Some(Instant::now());
         }
         if has_room {
             self.state.waiting.fetch_add(flows.len(), Relaxed);
             // Cannot fail: the thread runs until `self` is dropped.
-            let _ = self.jobs.send(Job::Write(flows, epoch));
+            let _ = self.jobs.send(FlowLogJob::Write(flows, epoch));
         }
     }
 
     /// Flushes the queue, waiting for at most `patience`.
-    pub(super) fn finish(&self, patience: Duration) {
+    pub(super) fn finish(&self, timeout: Duration) {
         let (tell, told) = mpsc::channel();
-        let _ = self.jobs.send(Job::Tell(tell));
-        let _ = told.recv_timeout(patience);
+        let _ = self.jobs.send(FlowLogJob::Flush(tell));
+        let _ = told.recv_timeout(timeout);
     }
 
     /// Why lines are missing at present.
@@ -82,7 +82,7 @@ impl FlowLog {
         let failed = failure
             .map(|why| format!("connections cannot be written to {path}: {why}; fix that, or give another --flow-log"));
         failed.or_else(|| {
-            behind.filter(|at| at.elapsed() < RETRY).map(|_| {
+            behind.filter(|at| at.elapsed() < FLOW_LOG_RETRY).map(|_| {
                 format!(
                     "{path} lacks connections, which end faster than they can be written: \
                      `vxmesh top` shows whose they are"
@@ -92,11 +92,11 @@ impl FlowLog {
     }
 }
 
-fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
+fn work(path: &Path, jobs: &mpsc::Receiver<FlowLogJob>, state: &FlowLogState) {
     loop {
-        let (flows, epoch) = match jobs.recv_timeout(RETRY) {
-            Ok(Job::Write(flows, epoch)) => (flows, epoch),
-            Ok(Job::Tell(tell)) => {
+        let (flows, epoch) = match jobs.recv_timeout(FLOW_LOG_RETRY) {
+            Ok(FlowLogJob::Write(flows, epoch)) => (flows, epoch),
+            Ok(FlowLogJob::Flush(tell)) => {
                 let _ = tell.send(());
                 continue;
             }
@@ -104,7 +104,7 @@ fn work(path: &Path, jobs: &mpsc::Receiver<Job>, state: &State) {
             Err(mpsc::RecvTimeoutError::Disconnected) => return,
         };
         let lines = flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
-        let failure = append(path, LARGEST, lines).err().map(|e| e.to_string());
+        let failure = append(path, FLOW_LOG_ROTATE_BYTES, lines).err().map(|e| e.to_string());
         let mut known = locked(&state.failure);
         // A full disk still lets the file be opened, so an empty batch does not prove that the failure is over.
         if !flows.is_empty() || failure.is_some() || !path.metadata().is_ok_and(|file| file.len() > 0) {
@@ -144,9 +144,9 @@ fn check_own(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         Ok(file) if !file.is_file() => beginning.push(0),
-        _ => drop(File::open(path)?.take(BEGINNING.len() as u64).read_to_end(&mut beginning)?),
+        _ => drop(File::open(path)?.take(FLOW_LOG_PREFIX.len() as u64).read_to_end(&mut beginning)?),
     }
-    match BEGINNING.starts_with(&beginning) {
+    match FLOW_LOG_PREFIX.starts_with(&beginning) {
         true => Ok(()),
         false => Err(io::Error::other(format!("vxmesh has not made {}", path.display()))),
     }

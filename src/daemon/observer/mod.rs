@@ -25,12 +25,12 @@ use tokio::sync::mpsc::Receiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
-use self::captures::Captures;
-use self::directory::Census;
-use self::history::History;
+use self::captures::CaptureRegistry;
+use self::directory::NameSnapshot;
+use self::history::TrafficHistory;
 use self::log::FlowLog;
-use self::parties::{NamedFlow, Sieve};
-use super::state::{Fault, Shared, generation, locked};
+use self::parties::{FlowMatcher, NamedFlow};
+use super::state::{ActiveProblem, DaemonShared, generation, locked};
 use crate::api;
 use crate::core::connections::{ConnectionReport, ConnectionStage, MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
 use crate::core::plan::Plan;
@@ -38,11 +38,11 @@ use crate::core::tables::listed;
 use crate::host::error::Error;
 
 /// A name snapshot holds the state lock, so the next one waits this many times as long as the last one took.
-const REST: u32 = 30;
+const SNAPSHOT_BACKOFF_FACTOR: u32 = 30;
 /// How often old links and abandoned captures are removed.
-const TIDY: Duration = Duration::from_secs(2);
+const HISTORY_EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit on a node's forwarded links, and separately on its failed ones.
-const LINKS: usize = 500;
+const MAX_NODE_LINKS: usize = 500;
 
 /// One host's part of [`api::Flows`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,26 +55,26 @@ pub(super) struct HostFlows {
 
 /// Keeps the reports about connections, and runs captures.
 #[derive(Debug)]
-pub(super) struct Observer {
-    shared: Arc<Shared>,
-    history: Mutex<History>,
+pub(super) struct TrafficObserver {
+    shared: Arc<DaemonShared>,
+    history: Mutex<TrafficHistory>,
     /// The plan at the last name snapshot, and the earliest time for the next. Held while a snapshot is taken.
-    counted: Mutex<(Weak<Plan>, Instant)>,
+    last_snapshot: Mutex<(Weak<Plan>, Instant)>,
     /// The containers that overflow the connection table. A copy, because `status` reads it under the state lock.
     crowded: Mutex<Vec<String>>,
     log: Option<FlowLog>,
-    pub(super) captures: Captures,
+    pub(super) captures: CaptureRegistry,
 }
 
-impl Observer {
-    pub(super) fn new(shared: Arc<Shared>) -> Result<Observer, Error> {
-        Ok(Observer {
+impl TrafficObserver {
+    pub(super) fn new(shared: Arc<DaemonShared>) -> Result<TrafficObserver, Error> {
+        Ok(TrafficObserver {
             // Numbers rise across restarts, so a client's cursor stays valid.
-            history: Mutex::new(History::new(generation())),
-            counted: Mutex::new((Weak::new(), Instant::now())),
+            history: Mutex::new(TrafficHistory::new(generation())),
+            last_snapshot: Mutex::new((Weak::new(), Instant::now())),
             crowded: Mutex::default(),
             log: shared.options.flow_log.clone().map(FlowLog::start).transpose()?,
-            captures: Captures::default(),
+            captures: CaptureRegistry::default(),
             shared,
         })
     }
@@ -83,7 +83,7 @@ impl Observer {
     /// reported.
     pub(super) async fn follow_names(self: Arc<Self>) {
         loop {
-            match self.take_census() {
+            match self.snapshot_names() {
                 Some(later) => sleep_until(later).await,
                 None => self.shared.names_changed.notified().await,
             }
@@ -93,18 +93,18 @@ impl Observer {
     /// Consumes the shards' reports. Short work stays on the runtime's thread, because each additional blocking thread
     /// keeps memory of its own.
     pub(super) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<ConnectionReport>>) {
-        let mut tidy = interval(TIDY);
+        let mut tidy = interval(HISTORY_EXPIRY_INTERVAL);
         tidy.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let observer = self.clone();
             let work = tokio::select! {
                 Some(taken) = reports.recv() => spawn_blocking(move || observer.take(taken)),
                 _ = tidy.tick() => {
-                    self.tidy();
+                    self.expire();
                     if !self.captures.end_abandoned() {
                         continue;
                     }
-                    spawn_blocking(move || observer.captures.tell(&observer.shared))
+                    spawn_blocking(move || observer.captures.sync_workers(&observer.shared))
                 }
             };
             if work.await.is_err() {
@@ -114,8 +114,8 @@ impl Observer {
     }
 
     /// Takes a name snapshot if the tables have changed. If the rate limit forbids that, returns when to retry.
-    fn take_census(&self) -> Option<Instant> {
-        let mut counted = locked(&self.counted);
+    fn snapshot_names(&self) -> Option<Instant> {
+        let mut counted = locked(&self.last_snapshot);
         let plan = Arc::downgrade(&self.shared.plan.load());
         match &*counted {
             (known, _) if known.ptr_eq(&plan) => return None,
@@ -123,15 +123,15 @@ impl Observer {
             _ => {}
         }
         let (state, began) = (self.shared.lock(), Instant::now());
-        let census = Census::take(&state.host, &self.shared.options.name);
+        let census = NameSnapshot::take(&state.host, &self.shared.options.name);
         drop(state);
-        *counted = (plan, Instant::now() + began.elapsed() * REST);
+        *counted = (plan, Instant::now() + began.elapsed() * SNAPSHOT_BACKOFF_FACTOR);
         locked(&self.history).directory.follow(census, self.shared.dataplane.now());
         None
     }
 
     fn take(&self, reports: Vec<ConnectionReport>) {
-        self.take_census();
+        self.snapshot_names();
         let (now, mut ended) = (self.shared.dataplane.now(), Vec::new());
         let left_out = reports.iter().map(|report| report.left_out).sum();
         let mut keep = |flow: &NamedFlow| ended.extend(self.log.as_ref().map(|_| flow.clone()));
@@ -141,9 +141,9 @@ impl Observer {
         }
     }
 
-    fn tidy(&self) {
+    fn expire(&self) {
         let now = self.shared.dataplane.now();
-        locked(&self.history).tidy(now);
+        locked(&self.history).expire(now);
         let crowded = locked(&self.history).crowded(now);
         *locked(&self.crowded) = crowded;
     }
@@ -155,23 +155,23 @@ impl Observer {
 
     /// This host's containers, and their links.
     pub(super) fn traffic(&self) -> api::Traffic {
-        self.take_census();
+        self.snapshot_names();
         let history = locked(&self.history);
         let containers = history.containers(self.shared.dataplane.now()).map(|(shown, _)| shown);
-        api::Traffic { containers: containers.collect(), links: history.links(LINKS), missing: Vec::new() }
+        api::Traffic { containers: containers.collect(), links: history.links(MAX_NODE_LINKS), missing: Vec::new() }
     }
 
     /// The `most` oldest containers, each with its total of failed outgoing connections.
-    pub(super) fn oldest(&self, most: usize) -> Vec<(api::ContainerTraffic, u64)> {
-        locked(&self.history).containers(self.shared.dataplane.now()).take(most).collect()
+    pub(super) fn oldest(&self, max: usize) -> Vec<(api::ContainerTraffic, u64)> {
+        locked(&self.history).containers(self.shared.dataplane.now()).take(max).collect()
     }
 
     /// This host's open and latest connections. With `after`, only connections with a higher number.
     /// Waits for the workers.
     pub(super) fn flows(&self, filter: &api::FlowFilter, after: Option<u64>) -> HostFlows {
-        self.take_census();
-        let sieve = Sieve::new(filter);
-        let mut latest = Latest::new(filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS));
+        self.snapshot_names();
+        let sieve = FlowMatcher::new(filter);
+        let mut latest = LatestFlows::new(filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS));
         let history = locked(&self.history);
         // Without a cursor, open connections come from the shards, below. With one, the client has already seen all
         // there is of a `Faded` connection.
@@ -214,16 +214,16 @@ impl Observer {
 
     /// At shutdown, writes the open connections to the flow log, since the next daemon counts from zero. Waits for the
     /// workers, and then at most `patience` for the disk.
-    pub(super) fn finish(&self, patience: Duration) {
+    pub(super) fn finish(&self, timeout: Duration) {
         let Some(log) = &self.log else { return };
         let mut open = Vec::new();
         self.each_present(&mut |flow| open.push(flow));
         log.add(open, 0, self.epoch());
-        log.finish(patience);
+        log.finish(timeout);
     }
 
     /// Why connections are missing in `flows` or in the log.
-    pub(super) fn problems(&self) -> impl Iterator<Item = Fault> {
+    pub(super) fn problems(&self) -> impl Iterator<Item = ActiveProblem> {
         let names = locked(&self.crowded).clone();
         let crowded = (!names.is_empty()).then(|| {
             let what = format!(
@@ -231,35 +231,35 @@ impl Observer {
                  and a host {MAX_RECORDS_PER_HOST}; they work, and `vxmesh top` shows who has so many",
                 listed(&names)
             );
-            Fault::of("traffic", &names.join(","), what)
+            ActiveProblem::of("traffic", &names.join(","), what)
         });
-        crowded.into_iter().chain(Fault::about("traffic", self.log.as_ref().and_then(FlowLog::problem)))
+        crowded.into_iter().chain(ActiveProblem::about("traffic", self.log.as_ref().and_then(FlowLog::problem)))
     }
 }
 
 /// Keeps the `most` connections that began last.
-struct Latest {
+struct LatestFlows {
     flows: Vec<NamedFlow>,
-    most: usize,
+    max: usize,
     left_out: u64,
 }
 
-impl Latest {
-    fn new(most: usize) -> Latest {
-        Latest { flows: Vec::new(), most, left_out: 0 }
+impl LatestFlows {
+    fn new(max: usize) -> LatestFlows {
+        LatestFlows { flows: Vec::new(), max, left_out: 0 }
     }
 
     fn add(&mut self, flow: NamedFlow) {
         self.flows.push(flow);
-        if self.flows.len() > 2 * self.most {
+        if self.flows.len() > 2 * self.max {
             self.trim();
         }
     }
 
     fn trim(&mut self) {
-        if self.flows.len() > self.most {
-            self.flows.select_nth_unstable_by_key(self.most, |flow| std::cmp::Reverse(flow.connection.began));
-            self.left_out += self.flows.drain(self.most..).count() as u64;
+        if self.flows.len() > self.max {
+            self.flows.select_nth_unstable_by_key(self.max, |flow| std::cmp::Reverse(flow.connection.began));
+            self.left_out += self.flows.drain(self.max..).count() as u64;
         }
     }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::directory::{Directory, Named, bare};
+use super::directory::{NameDirectory, NamedParty, bare};
 use crate::api::{self, Fate, Party, PartyKind, Verdict};
 use crate::core::Now;
 use crate::core::connections::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, TrafficLink};
@@ -15,40 +15,46 @@ use crate::wire::vxlan::Vni;
 
 /// The other end of a container's connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Other {
-    Named(Arc<Named>),
+enum RemoteParty {
+    Named(Arc<NamedParty>),
     Address(PartyKind, IpAddr),
     Many,
 }
 
 /// The ends of a link or a connection, with their names.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Parties {
-    own: Arc<Named>,
-    peer: Other,
-    backend: Option<Other>,
+pub(super) struct FlowParties {
+    own: Arc<NamedParty>,
+    peer: RemoteParty,
+    backend: Option<RemoteParty>,
     outgoing: bool,
 }
 
-impl Parties {
+impl FlowParties {
     /// The ends of a link of the container `own`, as they were at a time.
-    pub(super) fn find(directory: &Directory, own: &Arc<Named>, vni: Vni, link: &TrafficLink, at: Now) -> Parties {
+    pub(super) fn find(
+        directory: &NameDirectory,
+        own: &Arc<NamedParty>,
+        vni: Vni,
+        link: &TrafficLink,
+        at: Now,
+    ) -> FlowParties {
         let other = |ip| match directory.find(vni, ip, at) {
-            Ok(named) => Other::Named(named.clone()),
-            Err(kind) => Other::Address(kind, ip),
+            Ok(named) => RemoteParty::Named(named.clone()),
+            Err(kind) => RemoteParty::Address(kind, ip),
         };
-        let (peer, backend) = (link.peer.map_or(Other::Many, other), link.backend.map(other));
-        Parties { own: own.clone(), peer, backend, outgoing: link.outgoing }
+        let (peer, backend) = (link.peer.map_or(RemoteParty::Many, other), link.backend.map(other));
+        FlowParties { own: own.clone(), peer, backend, outgoing: link.outgoing }
     }
 
     /// The same container, with the peer replaced by the aggregate "others".
-    pub(super) fn with_others(self) -> Parties {
-        Parties { peer: Other::Many, backend: None, ..self }
+    pub(super) fn with_others(self) -> FlowParties {
+        FlowParties { peer: RemoteParty::Many, backend: None, ..self }
     }
 
     /// Whether this is the server's record of a connection that the client's node reports too.
-    pub(super) fn is_second(&self) -> bool {
-        !self.outgoing && matches!(&self.peer, Other::Named(named) if named.is_watched)
+    pub(super) fn is_duplicate(&self) -> bool {
+        !self.outgoing && matches!(&self.peer, RemoteParty::Named(named) if named.is_watched)
     }
 
     fn client_and_server(&self) -> (Party, Party) {
@@ -59,9 +65,9 @@ impl Parties {
     /// The service that the client has called, by its virtual IP or by a published port.
     fn service(&self) -> Option<api::CalledService> {
         let name = match (&self.peer, &self.backend) {
-            (Other::Named(called), _) if called.party.kind == PartyKind::Service => Some(&called.party.name),
-            (_, Some(Other::Named(backend))) => backend.party.service.as_ref(),
-            (Other::Address(PartyKind::Outside, _), _) if !self.outgoing => self.own.party.service.as_ref(),
+            (RemoteParty::Named(called), _) if called.party.kind == PartyKind::Service => Some(&called.party.name),
+            (_, Some(RemoteParty::Named(backend))) => backend.party.service.as_ref(),
+            (RemoteParty::Address(PartyKind::Outside, _), _) if !self.outgoing => self.own.party.service.as_ref(),
             _ => None,
         };
         name.map(|name| api::CalledService { name: name.clone() })
@@ -75,7 +81,7 @@ impl Parties {
             destination,
             destination_service: self.service(),
             destination_ip: link.peer.filter(|_| self.outgoing),
-            protocol: (self.peer != Other::Many).then(|| protocol_name(link.protocol)),
+            protocol: (self.peer != RemoteParty::Many).then(|| protocol_name(link.protocol)),
             destination_port: Some(link.port).filter(|port| *port != 0),
             fate: fate(link.outcome),
             connections: share.connections,
@@ -84,20 +90,20 @@ impl Parties {
     }
 }
 
-impl Other {
+impl RemoteParty {
     fn party(&self) -> Party {
         match self {
-            Other::Named(named) => named.party.clone(),
-            Other::Address(kind, ip) => bare(*kind, ip.to_string()),
-            Other::Many => bare(PartyKind::Others, "others".to_owned()),
+            RemoteParty::Named(named) => named.party.clone(),
+            RemoteParty::Address(kind, ip) => bare(*kind, ip.to_string()),
+            RemoteParty::Many => bare(PartyKind::Others, "others".to_owned()),
         }
     }
 
-    fn is(&self, wanted: &Wanted) -> bool {
+    fn is(&self, wanted: &PartyPattern) -> bool {
         match self {
-            Other::Named(named) => wanted.names(&named.party),
-            Other::Address(kind, _) => kind.name() == wanted.text,
-            Other::Many => false,
+            RemoteParty::Named(named) => wanted.names(&named.party),
+            RemoteParty::Address(kind, _) => kind.name() == wanted.text,
+            RemoteParty::Many => false,
         }
     }
 }
@@ -106,15 +112,19 @@ impl Other {
 #[derive(Clone, Debug)]
 pub(super) struct NamedFlow {
     pub(super) connection: ConnectionSnapshot,
-    parties: Parties,
+    parties: FlowParties,
 }
 
 impl NamedFlow {
     /// `None` if another host reports the connection.
-    pub(super) fn new(directory: &Directory, own: &Arc<Named>, connection: ConnectionSnapshot) -> Option<NamedFlow> {
+    pub(super) fn new(
+        directory: &NameDirectory,
+        own: &Arc<NamedParty>,
+        connection: ConnectionSnapshot,
+    ) -> Option<NamedFlow> {
         let (vni, link) = (connection.owner.vni, connection.link());
-        let parties = Parties::find(directory, own, vni, &link, connection.last);
-        (!parties.is_second()).then_some(NamedFlow { connection, parties })
+        let parties = FlowParties::find(directory, own, vni, &link, connection.last);
+        (!parties.is_duplicate()).then_some(NamedFlow { connection, parties })
     }
 
     /// Converts to the API form. `epoch` is the zero of the data plane's clock.
@@ -147,12 +157,12 @@ impl NamedFlow {
 }
 
 /// The value of `--from` or `--to`.
-struct Wanted {
+struct PartyPattern {
     text: String,
     address: Option<IpAddr>,
 }
 
-impl Wanted {
+impl PartyPattern {
     fn names(&self, party: &Party) -> bool {
         let names = [Some(&party.name), party.service.as_ref(), party.node_name.as_ref()];
         // Require 12 digits: a shorter id prefix could be a name, such as `db`.
@@ -163,22 +173,23 @@ impl Wanted {
 }
 
 /// A parsed [`api::FlowFilter`].
-pub(super) struct Sieve {
-    from: Option<Wanted>,
-    to: Option<Wanted>,
+pub(super) struct FlowMatcher {
+    from: Option<PartyPattern>,
+    to: Option<PartyPattern>,
     refused: bool,
 }
 
-impl Sieve {
-    pub(super) fn new(filter: &api::FlowFilter) -> Sieve {
-        let wanted = |text: &String| Wanted { text: text.to_ascii_lowercase(), address: text.parse().ok() };
+impl FlowMatcher {
+    pub(super) fn new(filter: &api::FlowFilter) -> FlowMatcher {
+        let wanted = |text: &String| PartyPattern { text: text.to_ascii_lowercase(), address: text.parse().ok() };
         let (from, to) = (filter.from.as_ref().map(wanted), filter.to.as_ref().map(wanted));
-        Sieve { from, to, refused: filter.refused }
+        FlowMatcher { from, to, refused: filter.refused }
     }
 
     pub(super) fn passes(&self, NamedFlow { connection, parties }: &NamedFlow) -> bool {
-        let is_own = |wanted: &Wanted| wanted.names(&parties.own.party) || wanted.address == Some(connection.own.ip());
-        let is_other = |wanted: &Wanted| {
+        let is_own =
+            |wanted: &PartyPattern| wanted.names(&parties.own.party) || wanted.address == Some(connection.own.ip());
+        let is_other = |wanted: &PartyPattern| {
             let addresses = [Some(connection.peer.ip()), connection.backend];
             [Some(&parties.peer), parties.backend.as_ref()].iter().flatten().any(|end| end.is(wanted))
                 || wanted.address.is_some() && addresses.contains(&wanted.address)

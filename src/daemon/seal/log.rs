@@ -1,8 +1,8 @@
 //! Logs Noise handshakes at debug level, for `-v`.
 
-use crate::daemon::state::Shared;
+use crate::daemon::state::DaemonShared;
 
-impl Shared {
+impl DaemonShared {
     /// Logs handshakes since the last call.
     pub(in crate::daemon) fn log_handshakes(&self) {
         if !tracing::enabled!(tracing::Level::DEBUG) {

@@ -13,16 +13,16 @@ pub(super) mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::state::{LastPeerConfig, Shared, State};
+use super::state::{DaemonShared, DaemonState, LastPeerConfig};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::NodeState;
 use crate::core::seal::{SealConfig, SealPeer};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
 
-impl Shared {
+impl DaemonShared {
     /// Sends the peer list and the keys to the data plane, if they have changed.
-    pub(super) fn tell_peers(&self, state: &mut State) {
+    pub(super) fn sync_peer_config(&self, state: &mut DaemonState) {
         let NodeState { machine, tables, remote_nodes, .. } = &state.host;
         let config = config(machine, tables, remote_nodes, self.options.data_port);
         if !state.told.is(&config) {
@@ -31,10 +31,10 @@ impl Shared {
         }
     }
 
-    /// A cheaper [`Shared::tell_peers`], for when only the key ring may have changed. Keys rotate without a command.
-    pub(super) fn tell_keys(&self, state: &mut State) {
+    /// A cheaper [`DaemonShared::sync_peer_config`], for when only the key ring may have changed. Keys rotate without a command.
+    pub(super) fn sync_key_ring(&self, state: &mut DaemonState) {
         if !state.told.has_keys_of(&state.host.machine) {
-            self.tell_peers(state);
+            self.sync_peer_config(state);
         }
     }
 }

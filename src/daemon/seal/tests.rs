@@ -1,7 +1,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
-use super::view::Sessions;
+use super::view::SessionViews;
 use super::*;
 use crate::api;
 use crate::core::Now;
@@ -208,9 +208,9 @@ fn report(n: u8, sealed_with: Option<CipherSuite>, trouble: Option<&str>) -> Ses
 }
 
 impl Lab {
-    fn sessions(&self, reports: &[SessionReport]) -> Sessions {
+    fn sessions(&self, reports: &[SessionReport]) -> SessionViews {
         let told = LastPeerConfig(Some(self.config()));
-        Sessions::of(reports, |node| self.machine.name_of(node), |node| told.wants(node))
+        SessionViews::of(reports, |node| self.machine.name_of(node), |node| told.wants(node))
     }
 
     /// The hosts that a network does not reach, with the reasons.
@@ -274,13 +274,13 @@ fn a_ledger_is_shown_and_what_it_must_not_say_is_a_warning() {
     let here = lab.tables.endpoints().next().unwrap().id;
     lab.tables.bind(&here, PortId(0));
     let plan = lab.tables.plan();
-    let ledger = plan.port(PortId(0)).unwrap().0.encrypted.clone().unwrap();
-    ledger.count_sealed(ShardId::numbered(1), 1);
-    ledger.count_opened(ShardId::numbered(2), 2);
-    ledger.count_clear_refused(ShardId::numbered(3), 3);
+    let counters = plan.port(PortId(0)).unwrap().0.encrypted.clone().unwrap();
+    counters.count_sealed(ShardId::numbered(1), 1);
+    counters.count_opened(ShardId::numbered(2), 2);
+    counters.count_clear_refused(ShardId::numbered(3), 3);
     assert_eq!(view::warnings(&lab.tables).count(), 0);
-    ledger.count_clear_sent(ShardId::numbered(4), 4);
-    ledger.count_clear_accepted(ShardId::numbered(5), 5);
+    counters.count_clear_sent(ShardId::numbered(4), 4);
+    counters.count_clear_accepted(ShardId::numbered(5), 5);
     let network = lab.tables.get_network(&red).unwrap();
     let shown = view::network(&lab.tables, &lab.nodes, &lab.sessions(&[]), network, |_| panic!());
     let counts = (shown.sealed, shown.opened, shown.clear_refused);

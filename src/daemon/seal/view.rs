@@ -6,31 +6,31 @@ use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::core::seal::SessionReport;
 use crate::core::tables::{EndpointLocation, Id, NetworkRecord, Tables};
-use crate::daemon::state::{Fault, State};
+use crate::daemon::state::{ActiveProblem, DaemonState};
 use crate::host::ciphers::CipherRanking;
 
 /// The sessions with other hosts.
-pub(in crate::daemon) struct Sessions(BTreeMap<NodeId, api::Session>);
+pub(in crate::daemon) struct SessionViews(BTreeMap<NodeId, api::Session>);
 
-impl Sessions {
+impl SessionViews {
     /// The sessions that the data plane has reported.
-    pub(in crate::daemon) fn new(reports: &[SessionReport], state: &State) -> Sessions {
+    pub(in crate::daemon) fn new(reports: &[SessionReport], state: &DaemonState) -> SessionViews {
         let name = |node: &NodeId| state.host.machine.name_of(node);
         let wanted = |node: &NodeId| state.told.wants(node);
-        Sessions::of(reports, name, wanted)
+        SessionViews::of(reports, name, wanted)
     }
 
     pub(super) fn of(
         reports: &[SessionReport],
         name: impl Fn(&NodeId) -> String,
         wanted: impl Fn(&NodeId) -> bool,
-    ) -> Sessions {
+    ) -> SessionViews {
         let sessions = reports.iter().map(|report| {
             let node = report.node;
             (node, session(report, name(&node), wanted(&node)))
         });
         // Omit sessions with nothing to report, of which a large cluster has many.
-        Sessions(sessions.filter(|(_, session)| is_of_interest(session)).collect())
+        SessionViews(sessions.filter(|(_, session)| is_of_interest(session)).collect())
     }
 
     /// The session with a host, if there is something to report.
@@ -76,10 +76,10 @@ fn is_of_interest(s: &api::Session) -> bool {
 /// The `encrypted` section of `status`.
 pub(in crate::daemon) fn encrypted(
     ability: &CipherRanking,
-    state: &State,
+    state: &DaemonState,
     reports: &[SessionReport],
 ) -> api::Encrypted {
-    let sessions = Sessions::new(reports, state);
+    let sessions = SessionViews::new(reports, state);
     let name = |node: &NodeId| state.host.machine.name_of(node);
     let all = state.host.tables.networks().filter(|n| n.encrypted());
     let of = |n| network(&state.host.tables, &state.host.remote_nodes, &sessions, n, name);
@@ -102,7 +102,7 @@ fn ciphers(ability: &CipherRanking) -> Vec<api::Cipher> {
 pub(super) fn network(
     tables: &Tables,
     nodes: &BTreeMap<Id, NodeId>,
-    sessions: &Sessions,
+    sessions: &SessionViews,
     network: &NetworkRecord,
     name: impl Fn(&NodeId) -> String,
 ) -> api::EncryptedNetwork {
@@ -129,7 +129,7 @@ pub(super) fn network(
 }
 
 /// Problems for encrypted networks on which the last-line checks have caught plaintext frames. That is always a bug.
-pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = Fault> {
+pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
     let leaky = |network: &NetworkRecord| {
         let read = tables.ledger(&network.id)?;
         let (sent, accepted) = (read.clear_sent, read.clear_accepted);
@@ -139,7 +139,7 @@ pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = Fault
                  frames to arrive so; they were dropped, but this is a fault of vxmesh: please report it",
                 network.name
             );
-            Fault::of("network", &network.name, what)
+            ActiveProblem::of("network", &network.name, what)
         })
     };
     tables.networks().filter_map(leaky)

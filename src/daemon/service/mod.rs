@@ -12,7 +12,7 @@ pub(super) mod view;
 
 use std::time::SystemTime;
 
-use self::view::Survey;
+use self::view::ServiceIndex;
 use super::Control;
 use super::state::new_id;
 use crate::api;
@@ -24,7 +24,7 @@ impl Control {
     /// All services, by name.
     pub fn services(&self) -> Vec<api::Service> {
         let state = self.lock();
-        let survey = Survey::new(self, &state);
+        let survey = ServiceIndex::new(self, &state);
         let shown = state.host.tables.shown_services();
         let mut all: Vec<_> = shown.map(|s| survey.show(s)).collect();
         all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
@@ -34,7 +34,7 @@ impl Control {
     /// Looks up a service by name, id or id prefix.
     pub fn service(&self, reference: &str) -> Result<api::Service, Error> {
         let (state, service) = self.find_service(reference, None)?;
-        Ok(Survey::new(self, &state).show(&service))
+        Ok(ServiceIndex::new(self, &state).show(&service))
     }
 
     pub fn create_service(&self, request: &api::ServiceCreate) -> Result<api::Service, Error> {
@@ -45,9 +45,9 @@ impl Control {
         let created = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let service = request.clone().record(new_id()?, created, networks);
         let service = self.decide(|host, now| host.create_service(now, &service))?;
-        self.edge.tend();
+        self.edge.reconcile();
         tracing::info!(service = service.name, "service created");
-        Ok(Survey::new(self, &self.lock()).show(&service))
+        Ok(ServiceIndex::new(self, &self.lock()).show(&service))
     }
 
     pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {
@@ -57,16 +57,16 @@ impl Control {
             rm: self.network_ids(&request.networks_rm)?,
         };
         let service = self.decide(|host, now| host.update_service(now, &id, &networks, request))?;
-        self.edge.tend();
+        self.edge.reconcile();
         tracing::info!(service = service.name, "service changed");
-        Ok(Survey::new(self, &self.lock()).show(&service))
+        Ok(ServiceIndex::new(self, &self.lock()).show(&service))
     }
 
     /// Removes a service. The service's endpoints stay attached.
     pub fn remove_service(&self, reference: &str) -> Result<(), Error> {
         let service = self.find_service(reference, None)?.1;
         self.change(|state| Ok(state.host.remove_service(self.now(), &service.id)?))?;
-        self.edge.tend();
+        self.edge.reconcile();
         tracing::info!(service = service.name, "service removed");
         Ok(())
     }

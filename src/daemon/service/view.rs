@@ -10,17 +10,17 @@ use crate::core::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceRecord, UnreachableReason, listed,
 };
 use crate::daemon::Control;
-use crate::daemon::state::{Fault, State};
+use crate::daemon::state::{ActiveProblem, DaemonState};
 
 /// Node, network id, endpoint id and entry of an endpoint whose node is down.
-type Away<'a> = (NodeId, Id, Id, &'a EndpointBody);
+type HiddenBackend<'a> = (NodeId, Id, Id, &'a EndpointBody);
 
 /// Indexes over services, virtual IPs and hidden backends. Built once for all services of a response.
-pub(in crate::daemon) struct Survey<'a> {
+pub(in crate::daemon) struct ServiceIndex<'a> {
     control: &'a Control,
-    state: &'a State,
+    state: &'a DaemonState,
     /// Backends on nodes that are down, by service. The tables hide them.
-    away: BTreeMap<&'a Id, Vec<Away<'a>>>,
+    away: BTreeMap<&'a Id, Vec<HiddenBackend<'a>>>,
     /// Services by name, in lower case.
     names: BTreeMap<String, Vec<&'a ServiceRecord>>,
     /// Services by network and virtual IP.
@@ -29,8 +29,8 @@ pub(in crate::daemon) struct Survey<'a> {
     taken: BTreeMap<(&'a Id, IpAddr), &'a EndpointRecord>,
 }
 
-impl<'a> Survey<'a> {
-    pub(in crate::daemon) fn new(control: &'a Control, state: &'a State) -> Survey<'a> {
+impl<'a> ServiceIndex<'a> {
+    pub(in crate::daemon) fn new(control: &'a Control, state: &'a DaemonState) -> ServiceIndex<'a> {
         let (mut names, mut vips) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
         for service in state.host.tables.services() {
             names.entry(service.name.to_ascii_lowercase()).or_default().push(service);
@@ -56,7 +56,7 @@ impl<'a> Survey<'a> {
                 away.entry(&backing.service).or_default().push((node, network, id, body));
             }
         }
-        Survey { control, state, away, names, vips, taken }
+        ServiceIndex { control, state, away, names, vips, taken }
     }
 
     pub(in crate::daemon) fn show(&self, service: &ServiceRecord) -> api::Service {
@@ -134,7 +134,7 @@ impl<'a> Survey<'a> {
     }
 
     /// A backend whose node is down.
-    fn absent(&self, service: &ServiceRecord, (node, network, id, body): Away) -> Option<api::Backend> {
+    fn absent(&self, service: &ServiceRecord, (node, network, id, body): HiddenBackend) -> Option<api::Backend> {
         let host = &self.state.host;
         let node = host.machine.name_of(&node);
         Some(api::Backend {
@@ -224,7 +224,7 @@ fn why_unreachable(why: UnreachableReason, node: &str) -> String {
 }
 
 /// The service of an endpoint, if there is such a service.
-pub(in crate::daemon) fn membership(state: &State, endpoint: &EndpointRecord) -> Option<api::Membership> {
+pub(in crate::daemon) fn membership(state: &DaemonState, endpoint: &EndpointRecord) -> Option<api::Membership> {
     let backing = endpoint.service.as_ref()?;
     let service = state.host.tables.get_service(&backing.service)?;
     let backend_state = match state.host.tables.unreachable(endpoint) {
@@ -242,8 +242,8 @@ pub(in crate::daemon) fn membership(state: &State, endpoint: &EndpointRecord) ->
 
 /// The problems of services, for `status`. One sentence names all services without a usable
 /// endpoint, because there may be many.
-pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<Fault> {
-    let survey = Survey::new(control, state);
+pub(in crate::daemon) fn all_warnings(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
+    let survey = ServiceIndex::new(control, state);
     let idle = state.host.tables.shown_services().filter(|s| is_idle(state, s));
     let idle: Vec<&str> = idle.map(|s| s.name.as_str()).collect();
     let services = if idle.len() == 1 { "service" } else { "services" };
@@ -251,18 +251,18 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &State) -> Vec<F
         let object = idle.join(",");
         let what =
             format!("no endpoint of {services} {} takes traffic: `vxmesh service inspect` says why", listed(idle));
-        Fault::of("service", &object, what)
+        ActiveProblem::of("service", &object, what)
     });
     let conflicts = state
         .host
         .tables
         .services()
-        .flat_map(|s| survey.conflicts(s).into_iter().map(|what| Fault::of("service", &s.name, what)));
+        .flat_map(|s| survey.conflicts(s).into_iter().map(|what| ActiveProblem::of("service", &s.name, what)));
     idle.into_iter().chain(conflicts).collect()
 }
 
 /// The services that have, or ever had, an endpoint on any node, even one that is down.
-pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
+pub(in crate::daemon) fn served(state: &DaemonState) -> BTreeSet<Id> {
     let endpoints = state.host.machine.endpoints();
     let mut served: BTreeSet<Id> = endpoints.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
     served.extend(&state.problems.served);
@@ -272,7 +272,7 @@ pub(in crate::daemon) fn served(state: &State) -> BTreeSet<Id> {
 
 /// Whether a service has no usable backend, and that is a problem. It is none while a new service waits for its first
 /// endpoint, or all endpoints for their first health check.
-fn is_idle(state: &State, service: &ServiceRecord) -> bool {
+fn is_idle(state: &DaemonState, service: &ServiceRecord) -> bool {
     let mut backends = state.host.tables.backends_of(&service.id).peekable();
     let starting =
         |e: &EndpointRecord| e.service.as_ref().is_some_and(|backing| backing.standing == BackendHealth::Starting);
@@ -284,7 +284,7 @@ fn is_idle(state: &State, service: &ServiceRecord) -> bool {
 }
 
 /// Whether any backend accepts new flows.
-fn is_usable(state: &State, service: &ServiceRecord) -> bool {
+fn is_usable(state: &DaemonState, service: &ServiceRecord) -> bool {
     let tables = &state.host.tables;
     let mut backends = tables.backends_of(&service.id).filter(|e| tables.unreachable(e).is_none());
     backends.any(|e| e.takes_flows(service) && service.is_on(&e.network) && tables.is_made(e))

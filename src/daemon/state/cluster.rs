@@ -11,8 +11,8 @@ use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::diagnoses::Diagnoses;
-use super::news::LastLogged;
+use super::cluster_log::LoggedCluster;
+use super::diagnoses::PeerDiagnoses;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody, SignedEntry};
 use crate::core::cluster::secret::identity::NodeIdentity;
@@ -27,7 +27,7 @@ use crate::host::underlay::HostUnderlay;
 
 /// This host's identity, and the callers that wait for other hosts. Under the state's lock.
 #[derive(Debug)]
-pub(in crate::daemon) struct Cluster {
+pub(in crate::daemon) struct ClusterRuntime {
     pub(in crate::daemon) identity: Arc<NodeIdentity>,
     pub(in crate::daemon) tag: ClusterTag,
     pub(in crate::daemon) stored_identity: StoredIdentity,
@@ -40,14 +40,14 @@ pub(in crate::daemon) struct Cluster {
     /// The frame counters of each peer at the last check for one-way traffic.
     pub(in crate::daemon) traffic: BTreeMap<IpAddr, TrafficTotals>,
     /// Why members do not answer.
-    pub(in crate::daemon) diagnoses: Diagnoses,
+    pub(in crate::daemon) diagnoses: PeerDiagnoses,
     /// Inbound connections without a valid key or token, or beyond the limit.
     pub(in crate::daemon) refused_connections: u64,
     /// The state of the cluster that was logged last.
-    pub(in crate::daemon) logged: LastLogged,
+    pub(in crate::daemon) logged: LoggedCluster,
 }
 
-impl Cluster {
+impl ClusterRuntime {
     /// Starts a state machine with these entries. It does not gossip its own entries before they are stored.
     pub(in crate::daemon) fn start(
         mut stored_identity: StoredIdentity,
@@ -55,14 +55,14 @@ impl Cluster {
         entries: Vec<SignedEntry>,
         node: NodeBody,
         now: Now,
-    ) -> Result<(Cluster, ClusterState), Error> {
+    ) -> Result<(ClusterRuntime, ClusterState), Error> {
         stored_identity.generation += 1;
         let identity = NodeIdentity::from_seed(&stored_identity.seed);
         let start = ClusterStart { identity, origin, node, generation: stored_identity.generation, entries };
         let mut machine = ClusterState::new(now, start, random()?, random()?);
         machine.stored(now, EntryVersion::default());
-        let cluster = Cluster {
-            logged: LastLogged::new(&machine),
+        let cluster = ClusterRuntime {
+            logged: LoggedCluster::new(&machine),
             identity: Arc::new(NodeIdentity::from_seed(&stored_identity.seed)),
             tag: ClusterTag(stored_identity.tag),
             stored_identity,
@@ -70,7 +70,7 @@ impl Cluster {
             newcomer: None,
             pings: BTreeMap::new(),
             traffic: BTreeMap::new(),
-            diagnoses: Diagnoses::default(),
+            diagnoses: PeerDiagnoses::default(),
             refused_connections: 0,
         };
         Ok((cluster, machine))
@@ -138,18 +138,18 @@ fn machine_id() -> Option<[u8; 32]> {
     (!id.is_empty() && id != "uninitialized").then(|| digest.into())
 }
 
-impl Cluster {
+impl ClusterRuntime {
     /// Loads this host's part of the cluster from the disk, or starts a cluster of one.
     pub(in crate::daemon) fn open(
         store: &Store,
         options: &DaemonOptions,
         underlay: &HostUnderlay,
         now: Now,
-    ) -> Result<(Cluster, ClusterState), Error> {
+    ) -> Result<(ClusterRuntime, ClusterState), Error> {
         let node = describe(options, underlay)?;
         let stored: Option<StoredIdentity> = store.all(store::NODE)?.pop().map(|(_, stored_identity)| stored_identity);
         let Some(mut stored_identity) = stored else {
-            return Cluster::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now);
+            return ClusterRuntime::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now);
         };
         let entries = store.entries()?;
         let machine = machine_id();
@@ -159,10 +159,10 @@ impl Cluster {
                 "the data directory comes from another machine and has no networks: this host is a new node with a \
                  new token"
             );
-            return Cluster::start_unused(&entries, node, now);
+            return ClusterRuntime::start_unused(&entries, node, now);
         }
         stored_identity.machine = machine;
-        Cluster::start(stored_identity, IdentityOrigin::Disk { same_machine }, entries, node, now)
+        ClusterRuntime::start(stored_identity, IdentityOrigin::Disk { same_machine }, entries, node, now)
     }
 
     /// Replaces an unused node (see [`is_unused`]) with a new one. The address pools stay.
@@ -170,9 +170,9 @@ impl Cluster {
         entries: &[SignedEntry],
         node: NodeBody,
         now: Now,
-    ) -> Result<(Cluster, ClusterState), Error> {
+    ) -> Result<(ClusterRuntime, ClusterState), Error> {
         let (cluster, mut machine) =
-            Cluster::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now)?;
+            ClusterRuntime::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now)?;
         let pools = entries.iter().find(|entry| entry.key == EntryKey::Pools);
         if let Some(EntryBody::Pools(pools)) = pools.and_then(|entry| entry.body.clone()) {
             machine.write(now, EntryKey::Pools, Some(EntryBody::Pools(pools)));
@@ -218,14 +218,14 @@ pub(in crate::daemon) fn describe(options: &DaemonOptions, underlay: &HostUnderl
 
 /// A container that has lost its endpoint.
 #[derive(Clone, Debug)]
-pub(in crate::daemon) struct CutOff {
+pub(in crate::daemon) struct CutOffContainer {
     pub(in crate::daemon) attachment: Attachment,
     pub(in crate::daemon) sentence: String,
 }
 
 /// Why this host belongs to no cluster yet.
 #[derive(Debug)]
-pub(in crate::daemon) struct Wait {
+pub(in crate::daemon) struct BootstrapWait {
     pub(in crate::daemon) since: Instant,
     pub(in crate::daemon) why: String,
     pub(in crate::daemon) logged: bool,

@@ -8,7 +8,7 @@ use crate::core::cluster::entry::NodeId;
 
 /// What is wrong between this host and a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::daemon) enum Cause {
+pub(in crate::daemon) enum UnreachableCause {
     /// Control traffic passes, and the data ports are not known to differ.
     None,
     /// No sign of life. Only such a member may be lost for good.
@@ -33,8 +33,8 @@ pub(in crate::daemon) enum Cause {
 
 /// The result of one round of tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::daemon) struct Diagnosis {
-    pub(in crate::daemon) cause: Cause,
+pub(in crate::daemon) struct PeerDiagnosis {
+    pub(in crate::daemon) cause: UnreachableCause,
     /// When the tests began.
     pub(in crate::daemon) at: Now,
     /// The start of the member's daemon, as in its entry. Its options are the same until the next one.
@@ -45,8 +45,8 @@ pub(in crate::daemon) struct Diagnosis {
 
 /// What is known about each member.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Diagnoses {
-    pub(in crate::daemon) latest: BTreeMap<NodeId, Diagnosis>,
+pub(in crate::daemon) struct PeerDiagnoses {
+    pub(in crate::daemon) latest: BTreeMap<NodeId, PeerDiagnosis>,
     /// The source address and the time of each member's last request.
     pub(in crate::daemon) callers: BTreeMap<NodeId, (IpAddr, Now)>,
 }

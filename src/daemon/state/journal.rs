@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use tokio::sync::{Notify, watch};
 
-use super::{Cluster, StoredIdentity};
+use super::{ClusterRuntime, StoredIdentity};
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
 use crate::core::node::{self, Attachment, EndpointOwner, NodeState};
 use crate::core::tables::Id;
@@ -15,24 +15,24 @@ use crate::host::store::{self, StoreTransaction};
 
 /// The old values of everything that a change has touched.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Before {
+pub(in crate::daemon) struct JournalUndo {
     pub(in crate::daemon) host: node::UndoLog,
     /// The identity that a join or a leave has replaced.
-    pub(in crate::daemon) cluster: Option<Box<Cluster>>,
+    pub(in crate::daemon) cluster: Option<Box<ClusterRuntime>>,
 }
 
 /// The order of writes, and their progress.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Writer {
+pub(in crate::daemon) struct JournalWriter {
     /// Held over disk I/O by the thread that writes. Never taken while the state is locked.
     pub(in crate::daemon) turn: Mutex<()>,
-    pub(in crate::daemon) progress: watch::Sender<Progress>,
+    pub(in crate::daemon) progress: watch::Sender<JournalProgress>,
     /// Wakes [`change::run`](crate::daemon::change::run) for a change that no thread waits for.
     pub(in crate::daemon) changed: Notify,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::daemon) struct Progress {
+pub(in crate::daemon) struct JournalProgress {
     /// All changes up to this number are on the disk.
     pub(in crate::daemon) stored: u64,
     /// Writes that the disk refused.
@@ -51,9 +51,9 @@ pub(in crate::daemon) struct Journal {
     /// Whether to replace all entries on the disk.
     anew: bool,
     /// The identity that the current change has replaced.
-    pub(in crate::daemon) replaced: Option<Box<Cluster>>,
+    pub(in crate::daemon) replaced: Option<Box<ClusterRuntime>>,
     /// Changes whose callers wait, by number.
-    waiting: BTreeMap<u64, Before>,
+    waiting: BTreeMap<u64, JournalUndo>,
     /// Why changes were undone, by number, until their callers have the reason.
     refused: BTreeMap<u64, String>,
 }
@@ -83,7 +83,7 @@ impl Journal {
 
     /// Makes the last change wait for the disk, and returns its number. `None` if there is nothing
     /// to write.
-    pub(in crate::daemon) fn await_disk(&mut self, before: Before) -> Option<u64> {
+    pub(in crate::daemon) fn await_disk(&mut self, before: JournalUndo) -> Option<u64> {
         (self.own == self.last).then(|| {
             self.waiting.insert(self.last, before);
             self.last
@@ -102,7 +102,7 @@ impl Journal {
 
     /// Refuses all changes that wait. Returns the old values, in the order in which to put them
     /// back.
-    pub(in crate::daemon) fn refuse(&mut self, why: &str) -> Vec<Before> {
+    pub(in crate::daemon) fn refuse(&mut self, why: &str) -> Vec<JournalUndo> {
         let waiting = std::mem::take(&mut self.waiting);
         self.refused.extend(waiting.keys().map(|number| (*number, why.to_owned())));
         waiting.into_values().rev().collect()
@@ -124,7 +124,7 @@ impl Journal {
     }
 
     /// Marks a refused batch as unwritten.
-    pub(in crate::daemon) fn mark_unsaved(&mut self, batch: Batch) {
+    pub(in crate::daemon) fn mark_unsaved(&mut self, batch: JournalBatch) {
         self.anew |= batch.anew.is_some();
         self.add(node::DirtyRecords {
             entries: batch.entries.into_iter().map(|(key, _)| key).collect(),
@@ -135,7 +135,7 @@ impl Journal {
     }
 
     /// Takes all unwritten records with their present values; `None` if there are none.
-    pub(in crate::daemon) fn take_batch(&mut self, host: &NodeState, cluster: &Cluster) -> Option<Batch> {
+    pub(in crate::daemon) fn take_batch(&mut self, host: &NodeState, cluster: &ClusterRuntime) -> Option<JournalBatch> {
         let replica = host.machine.replica();
         let changes = std::mem::take(&mut self.changes);
         let anew = std::mem::take(&mut self.anew).then(|| cluster.stored_identity.clone());
@@ -149,7 +149,7 @@ impl Journal {
         let attachment = |id: Id| (id, host.attachments.get(&id).cloned());
         let vteps = |id: Id| (id, host.tables.foreign(&id));
         let owners = |id: Id| (id, host.endpoint_owners.of(&id).to_vec());
-        let batch = Batch {
+        let batch = JournalBatch {
             number: self.last,
             node: replica.me(),
             generation: cluster.stored_identity.generation,
@@ -165,7 +165,7 @@ impl Journal {
 }
 
 /// Records for one transaction.
-pub(in crate::daemon) struct Batch {
+pub(in crate::daemon) struct JournalBatch {
     /// The number of the last change in it.
     pub(in crate::daemon) number: u64,
     /// This host's id, and the number of its start.
@@ -180,7 +180,7 @@ pub(in crate::daemon) struct Batch {
     endpoint_owners: Vec<(Id, Vec<EndpointOwner>)>,
 }
 
-impl Batch {
+impl JournalBatch {
     fn is_empty(&self) -> bool {
         let records = self.attachments.len() + self.vteps.len() + self.endpoint_owners.len();
         self.anew.is_none() && self.entries.is_empty() && records == 0

@@ -2,18 +2,18 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `mod` | [`Shared`], and the state under its lock |
+//! | `mod` | [`DaemonShared`], and the state under its lock |
 //! | `cluster` | this host's identity, and the callers that wait for other hosts |
 //! | `diagnoses` | why this host and other members do not reach each other |
 //! | `journal` | changes that wait for the disk, and their rollback |
-//! | `news`, `problems`, `sessions` | what the log and `status` have named |
+//! | `cluster_log`, `problems`, `sessions` | what the log and `status` have named |
 //!
-//! All that changes the state goes through `Shared::change`.
+//! All that changes the state goes through `DaemonShared::change`.
 
 mod cluster;
+mod cluster_log;
 mod diagnoses;
 mod journal;
-mod news;
 mod problems;
 mod sessions;
 
@@ -26,10 +26,12 @@ use arc_swap::ArcSwap;
 use ipnet::IpNet;
 use tokio::sync::Notify;
 
-pub(super) use self::cluster::{Cluster, CutOff, StoredIdentity, Wait, describe, generation, is_unused, random};
-pub(super) use self::diagnoses::{Cause, Diagnosis};
-pub(super) use self::journal::{Batch, Before, Journal, Progress, Writer};
-pub(super) use self::problems::{Fault, Problems};
+pub(super) use self::cluster::{
+    BootstrapWait, ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, random,
+};
+pub(super) use self::diagnoses::{PeerDiagnosis, UnreachableCause};
+pub(super) use self::journal::{Journal, JournalBatch, JournalProgress, JournalUndo, JournalWriter};
+pub(super) use self::problems::{ActiveProblem, ProblemTracker};
 pub(super) use self::sessions::LastPeerConfig;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeBody;
@@ -48,14 +50,14 @@ use crate::host::underlay::HostUnderlay;
 
 /// The daemon's shared parts: the locked state, the disk and the data plane.
 #[derive(Debug)]
-pub struct Shared {
+pub struct DaemonShared {
     /// The options of the start. See [`reload`](super::reload) for those that change later.
     pub(super) options: DaemonOptions,
     /// The namespace that the daemon runs in.
     pub(super) own: Namespace,
     pub(super) started: Instant,
     pub(super) store: Store,
-    pub(super) writer: Writer,
+    pub(super) writer: JournalWriter,
     pub(super) dataplane: Dataplane,
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// DNS in the sandboxes.
@@ -74,17 +76,17 @@ pub struct Shared {
     pub(super) engine_changed: Notify,
     /// Wakes the task that keeps names for connections, after the tables have changed.
     pub(super) names_changed: Notify,
-    state: Mutex<State>,
+    state: Mutex<DaemonState>,
 }
 
 /// The state that changes while the daemon runs.
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct DaemonState {
     pub(super) underlay: HostUnderlay,
     /// This node's control plane.
     pub(super) host: NodeState,
     /// This host's identity, and the callers that wait for other hosts.
-    pub(super) cluster: Cluster,
+    pub(super) cluster: ClusterRuntime,
     /// The other hosts as the data plane knows them.
     pub(super) told: LastPeerConfig,
     /// The encrypted sessions that were logged last.
@@ -92,11 +94,11 @@ pub(super) struct State {
     /// The daemon's start as Unix time, recomputed from the current wall clock. It moves when the clock is stepped.
     pub(super) started_at: Option<Duration>,
     /// The reason why this host has not joined its configured cluster.
-    pub(super) wait: Option<Wait>,
+    pub(super) wait: Option<BootstrapWait>,
     /// The problems that tasks have found, and those that `status` and the log have named.
-    pub(super) problems: Problems,
+    pub(super) problems: ProblemTracker,
     /// Containers that lost their endpoints while this host was away.
-    pub(super) cut_off: Vec<CutOff>,
+    pub(super) cut_off: Vec<CutOffContainer>,
     /// Endpoints whose interfaces are still to be opened, and why the last attempt has failed.
     pub(super) unopened: BTreeMap<Id, Option<String>>,
     /// Endpoints that were released because their sandbox was gone.
@@ -107,9 +109,9 @@ pub(super) struct State {
     pub(super) journal: Journal,
 }
 
-impl State {
+impl DaemonState {
     /// Replaces this host's identity and machine.
-    pub(super) fn replace_cluster(&mut self, (cluster, machine): (Cluster, ClusterState)) {
+    pub(super) fn replace_cluster(&mut self, (cluster, machine): (ClusterRuntime, ClusterState)) {
         let before = std::mem::replace(&mut self.cluster, cluster);
         self.host.replace_machine(machine);
         self.journal.write_anew();
@@ -151,7 +153,7 @@ impl State {
     }
 }
 
-impl Shared {
+impl DaemonShared {
     /// Loads the stored records. Panics outside the runtime.
     pub(super) fn open(
         options: DaemonOptions,
@@ -160,16 +162,16 @@ impl Shared {
         store: Store,
         (dataplane, plan): (Dataplane, Arc<ArcSwap<Plan>>),
         mut tables: Tables,
-    ) -> Result<Shared, Error> {
+    ) -> Result<DaemonShared, Error> {
         let keyed = |(_, record): (String, (Id, _))| record;
         tables.restore(store.all(store::VTEPS)?.into_iter().map(keyed));
         let started = Instant::now();
-        let (cluster, machine) = Cluster::open(&store, &options, &underlay, started.elapsed())?;
+        let (cluster, machine) = ClusterRuntime::open(&store, &options, &underlay, started.elapsed())?;
         let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).collect();
         let dns = DnsServer::open(&store, &options.dns)?;
         let mut host = NodeState::new(machine, tables, attachments);
         host.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
-        let state = State {
+        let state = DaemonState {
             underlay,
             host,
             cluster,
@@ -177,19 +179,19 @@ impl Shared {
             logged_sessions: sessions::LoggedSessions::default(),
             started_at: None,
             wait: None,
-            problems: Problems::default(),
+            problems: ProblemTracker::default(),
             unopened: BTreeMap::new(),
             released: 0,
             allow_egress: options.allow_egress.clone(),
             cut_off: Vec::new(),
             journal: Journal::default(),
         };
-        Ok(Shared {
+        Ok(DaemonShared {
             options,
             own,
             started,
             store,
-            writer: Writer::default(),
+            writer: JournalWriter::default(),
             dataplane,
             plan,
             dns,
@@ -206,8 +208,8 @@ impl Shared {
 
     /// Locks the state. Hold the lock only briefly: never over disk or network I/O, nor over work
     /// in a namespace, nor over an answer of the data plane.
-    pub(super) fn lock(&self) -> Locked<'_> {
-        Locked { state: locked(&self.state), _rule: NoWaiting::begin() }
+    pub(super) fn lock(&self) -> DaemonStateGuard<'_> {
+        DaemonStateGuard { state: locked(&self.state), _rule: NoWaiting::begin() }
     }
 
     /// The state machine's clock: monotonic time since the daemon's start.
@@ -217,21 +219,21 @@ impl Shared {
 }
 
 /// The locked state. The thread cannot wait for the data plane meanwhile.
-pub(super) struct Locked<'a> {
-    state: MutexGuard<'a, State>,
+pub(super) struct DaemonStateGuard<'a> {
+    state: MutexGuard<'a, DaemonState>,
     _rule: NoWaiting,
 }
 
-impl Deref for Locked<'_> {
-    type Target = State;
+impl Deref for DaemonStateGuard<'_> {
+    type Target = DaemonState;
 
-    fn deref(&self) -> &State {
+    fn deref(&self) -> &DaemonState {
         &self.state
     }
 }
 
-impl DerefMut for Locked<'_> {
-    fn deref_mut(&mut self) -> &mut State {
+impl DerefMut for DaemonStateGuard<'_> {
+    fn deref_mut(&mut self) -> &mut DaemonState {
         &mut self.state
     }
 }

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use crate::core::tables::Id;
 
 /// The time between two scans for problems to log.
-const INTERVAL: Duration = Duration::from_secs(1);
+const PROBLEM_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a problem lasts before it is logged. Shorter problems heal by themselves, such as a
 /// service whose only endpoint is replaced.
-pub(in crate::daemon) const LASTING: Duration = Duration::from_millis(1500);
+pub(in crate::daemon) const PROBLEM_LOG_DELAY: Duration = Duration::from_millis(1500);
 
 /// How long `status` names a fault that the daemons have resolved themselves.
-const MENDED: Duration = Duration::from_secs(10);
+const RESOLVED_FAULT_LIFETIME: Duration = Duration::from_secs(10);
 /// The most such faults that are remembered.
-const MENDED_FAULTS: usize = 16;
+const MAX_RESOLVED_FAULTS: usize = 16;
 
 /// A problem of this moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::daemon) struct Fault {
+pub(in crate::daemon) struct ActiveProblem {
     /// What the problem is about, as in [`Problem::kind`](crate::api::Problem::kind).
     pub(in crate::daemon) kind: &'static str,
     /// The name of the object, if there is one.
@@ -27,19 +27,23 @@ pub(in crate::daemon) struct Fault {
     pub(in crate::daemon) what: String,
 }
 
-impl Fault {
+impl ActiveProblem {
     /// How many objects `status` names for one kind of problem.
-    pub(in crate::daemon) const NAMED: usize = 10;
+    pub(in crate::daemon) const MAX_LISTED_OBJECTS: usize = 10;
 
-    pub(in crate::daemon) fn of(kind: &'static str, object: &str, what: String) -> Fault {
-        Fault { kind, object: Some(object.to_owned()), what }
+    pub(in crate::daemon) fn of(kind: &'static str, object: &str, what: String) -> ActiveProblem {
+        ActiveProblem { kind, object: Some(object.to_owned()), what }
     }
 
     /// Keeps the first problems of many. A last sentence counts the rest: "3 more", followed by `others`.
-    pub(in crate::daemon) fn few(kind: &'static str, mut all: impl Iterator<Item = Fault>, others: &str) -> Vec<Fault> {
-        let mut named: Vec<Fault> = all.by_ref().take(Fault::NAMED).collect();
+    pub(in crate::daemon) fn few(
+        kind: &'static str,
+        mut all: impl Iterator<Item = ActiveProblem>,
+        others: &str,
+    ) -> Vec<ActiveProblem> {
+        let mut named: Vec<ActiveProblem> = all.by_ref().take(ActiveProblem::MAX_LISTED_OBJECTS).collect();
         let more = all.count();
-        named.extend(Fault::about(kind, (more > 0).then(|| format!("{more} more {others}"))));
+        named.extend(ActiveProblem::about(kind, (more > 0).then(|| format!("{more} more {others}"))));
         named
     }
 
@@ -47,14 +51,14 @@ impl Fault {
     pub(in crate::daemon) fn about(
         kind: &'static str,
         sentences: impl IntoIterator<Item = String>,
-    ) -> impl Iterator<Item = Fault> {
-        sentences.into_iter().map(move |what| Fault { kind, object: None, what })
+    ) -> impl Iterator<Item = ActiveProblem> {
+        sentences.into_iter().map(move |what| ActiveProblem { kind, object: None, what })
     }
 }
 
 /// The problems that tasks have reported, and those that the last scan has found.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct Problems {
+pub(in crate::daemon) struct ProblemTracker {
     /// The reason why other hosts cannot reach this host.
     pub(in crate::daemon) address: Option<String>,
     /// Whether the disk has no space for changes.
@@ -66,13 +70,13 @@ pub(in crate::daemon) struct Problems {
     /// The reason why metrics cannot be read over TCP.
     pub(in crate::daemon) metrics: Option<String>,
     /// Limits and errors that cost traffic at present.
-    pub(in crate::daemon) losses: Vec<Fault>,
+    pub(in crate::daemon) losses: Vec<ActiveProblem>,
     /// Containers that send more than their worker reads.
-    pub(in crate::daemon) tap_queue_losses: Vec<Fault>,
+    pub(in crate::daemon) tap_queue_losses: Vec<ActiveProblem>,
     /// Endpoints whose namespaces this daemon cannot see.
-    pub(in crate::daemon) unseen: Vec<Fault>,
+    pub(in crate::daemon) unseen: Vec<ActiveProblem>,
     /// Containers in which routes to the other subnets of their networks cannot be added.
-    pub(in crate::daemon) subnet_routes: Vec<Fault>,
+    pub(in crate::daemon) subnet_routes: Vec<ActiveProblem>,
     /// Why the last SIGHUP has kept the old settings.
     pub(in crate::daemon) config: Option<String>,
     /// Resolved faults, with the time of each, the latest last.
@@ -86,23 +90,23 @@ pub(in crate::daemon) struct Problems {
 
 /// Problems that have begun or ended, for the log.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(in crate::daemon) struct News {
+pub(in crate::daemon) struct ProblemChanges {
     pub(in crate::daemon) begun: Vec<String>,
     pub(in crate::daemon) ended: Vec<String>,
 }
 
-impl Problems {
+impl ProblemTracker {
     pub(in crate::daemon) fn is_due(&self, now: Instant) -> bool {
-        self.looked.is_none_or(|looked| now.saturating_duration_since(looked) >= INTERVAL)
+        self.looked.is_none_or(|looked| now.saturating_duration_since(looked) >= PROBLEM_SCAN_INTERVAL)
     }
 
-    pub(in crate::daemon) fn follow(&mut self, found: Vec<String>, now: Instant) -> News {
+    pub(in crate::daemon) fn follow(&mut self, found: Vec<String>, now: Instant) -> ProblemChanges {
         let mut before = std::mem::take(&mut self.known);
-        let mut news = News::default();
+        let mut news = ProblemChanges::default();
         for sentence in found {
             let since = match before.remove(&sentence) {
                 Some((since, told)) => {
-                    let lasts = now.saturating_duration_since(since) >= LASTING;
+                    let lasts = now.saturating_duration_since(since) >= PROBLEM_LOG_DELAY;
                     if lasts && !told {
                         news.begun.push(sentence.clone());
                     }
@@ -119,7 +123,7 @@ impl Problems {
 
     /// Notes a fault that was already logged.
     pub(in crate::daemon) fn note_mended(&mut self, sentence: String, now: Instant) {
-        if self.mended.len() >= MENDED_FAULTS {
+        if self.mended.len() >= MAX_RESOLVED_FAULTS {
             self.mended.pop_front();
         }
         self.known.insert(sentence.clone(), (now, true));
@@ -127,7 +131,7 @@ impl Problems {
     }
 
     pub(in crate::daemon) fn mended(&self, now: Instant) -> impl Iterator<Item = String> {
-        let recent = move |at: &Instant| now.saturating_duration_since(*at) < MENDED;
+        let recent = move |at: &Instant| now.saturating_duration_since(*at) < RESOLVED_FAULT_LIFETIME;
         self.mended.iter().filter(move |(at, _)| recent(at)).map(|(_, sentence)| sentence.clone())
     }
 
@@ -146,19 +150,19 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let found = |sentences: &[&str]| sentences.iter().map(|s| (*s).to_owned()).collect();
-        let news = |begun: &[&str], ended: &[&str]| News { begun: found(begun), ended: found(ended) };
-        let mut problems = Problems::default();
+        let news = |begun: &[&str], ended: &[&str]| ProblemChanges { begun: found(begun), ended: found(ended) };
+        let mut problems = ProblemTracker::default();
         assert!(problems.is_due(start));
-        assert_eq!(problems.follow(found(&["short", "long"]), at(0)), News::default());
+        assert_eq!(problems.follow(found(&["short", "long"]), at(0)), ProblemChanges::default());
         assert!(!problems.is_due(start) && problems.is_due(at(1)));
-        assert_eq!(problems.follow(found(&["short", "long"]), at(1)), News::default());
+        assert_eq!(problems.follow(found(&["short", "long"]), at(1)), ProblemChanges::default());
         assert_eq!(problems.follow(found(&["long"]), at(2)), news(&["long"], &[]));
-        assert_eq!(problems.follow(found(&["long"]), at(6)), News::default());
+        assert_eq!(problems.follow(found(&["long"]), at(6)), ProblemChanges::default());
         assert_eq!((problems.seconds("long", at(7)), problems.seconds("short", at(7))), (7, 0));
         assert_eq!(problems.follow(found(&[]), at(9)), news(&[], &["long"]));
         problems.note_mended("mended".to_owned(), at(10));
         assert_eq!(problems.mended(at(19)).collect::<Vec<_>>(), ["mended"]);
-        assert_eq!(problems.follow(found(&["mended"]), at(19)), News::default());
+        assert_eq!(problems.follow(found(&["mended"]), at(19)), ProblemChanges::default());
         assert_eq!(problems.mended(at(20)).count(), 0);
     }
 }

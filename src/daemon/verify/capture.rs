@@ -13,41 +13,41 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::host::error::is_timeout_or_eintr;
 
 /// The socket's read timeout, after which the thread checks whether to stop.
-const TURN: Duration = Duration::from_millis(20);
+const UNDERLAY_READ_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long the thread keeps reading queued packets after it was told to stop.
-const DRAIN: Duration = Duration::from_secs(1);
+const UNDERLAY_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// SO_RCVBUF, in bytes.
-const BUFFER: usize = 16 << 20;
+const UNDERLAY_CAPTURE_RCVBUF: usize = 16 << 20;
 
 /// A captured UDP payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Heard {
+pub(super) struct CapturedPayload {
     /// Whether the other host has sent it.
     pub(super) inbound: bool,
     /// May hold several datagrams, if captured before GSO or after GRO.
     pub(super) bytes: Vec<u8>,
 }
 
-/// A running capture. [`Capture::finish`] ends it.
-pub(super) struct Capture {
+/// A running capture. [`UnderlayCapture::finish`] ends it.
+pub(super) struct UnderlayCapture {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<io::Result<Vec<Heard>>>,
+    thread: JoinHandle<io::Result<Vec<CapturedPayload>>>,
 }
 
-impl Capture {
+impl UnderlayCapture {
     /// Starts a capture in the calling thread's namespace. Keeps UDP payloads between the addresses
     /// of `here` and `there`, to one of their ports, if `keep` says so.
     pub(super) fn start(
         here: SocketAddr,
         there: SocketAddr,
         keep: impl Fn(&[u8]) -> bool + Send + 'static,
-    ) -> io::Result<Capture> {
+    ) -> io::Result<UnderlayCapture> {
         // SOCK_DGRAM strips the link-layer header, so packets start with the IP header on any link: see packet(7).
         let every = i32::from((libc::ETH_P_ALL as u16).to_be());
         let mut socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(Protocol::from(every)))?;
-        socket.set_read_timeout(Some(TURN))?;
+        socket.set_read_timeout(Some(UNDERLAY_READ_TIMEOUT))?;
         // Best effort: the kernel caps this at net.core.rmem_max.
-        let _ = socket.set_recv_buffer_size(BUFFER);
+        let _ = socket.set_recv_buffer_size(UNDERLAY_CAPTURE_RCVBUF);
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = stop.clone();
         let listen = move || {
@@ -57,7 +57,7 @@ impl Capture {
             let mut last = None;
             while last.is_none_or(|last| Instant::now() < last) {
                 if last.is_none() && stopped.load(Relaxed) {
-                    last = Some(Instant::now() + DRAIN);
+                    last = Some(Instant::now() + UNDERLAY_DRAIN_TIMEOUT);
                 }
                 match socket.read(&mut packet) {
                     Ok(len) => {
@@ -72,18 +72,18 @@ impl Capture {
             Ok(seen)
         };
         let thread = thread::Builder::new().name("vxmesh-capture".into()).spawn(listen)?;
-        Ok(Capture { stop, thread })
+        Ok(UnderlayCapture { stop, thread })
     }
 
     /// Ends the capture, and returns what it has kept, in order.
-    pub(super) fn finish(self) -> io::Result<Vec<Heard>> {
+    pub(super) fn finish(self) -> io::Result<Vec<CapturedPayload>> {
         self.stop.store(true, Relaxed);
         self.thread.join().unwrap_or_else(|_| Err(io::Error::other("the capture thread panicked")))
     }
 }
 
 /// The UDP payload of an IP packet between two hosts.
-fn between(packet: &[u8], here: SocketAddr, there: SocketAddr) -> Option<Heard> {
+fn between(packet: &[u8], here: SocketAddr, there: SocketAddr) -> Option<CapturedPayload> {
     let (source, destination, udp): (IpAddr, IpAddr, &[u8]) = match packet.first()? >> 4 {
         4 => {
             let ip = Ipv4Packet::new_checked(packet).ok()?;
@@ -104,5 +104,5 @@ fn between(packet: &[u8], here: SocketAddr, there: SocketAddr) -> Option<Heard> 
         (from, to) if from == there.ip() && to == here => true,
         _ => return None,
     };
-    Some(Heard { inbound, bytes: udp.payload().to_vec() })
+    Some(CapturedPayload { inbound, bytes: udp.payload().to_vec() })
 }

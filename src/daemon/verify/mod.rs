@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam::channel::Receiver;
 
-use self::capture::Capture;
+use self::capture::UnderlayCapture;
 use super::state::random;
 use super::{Control, cluster};
 use crate::api::{Check, PeerVerification, Verification, Verify};
@@ -26,13 +26,13 @@ use crate::wire::verify::{self, Kind};
 use crate::wire::{sealed, vxlan};
 
 /// Test frames per peer.
-const FRAMES: usize = 16;
+const VERIFY_FRAMES: usize = 16;
 /// The length of the mark that identifies a frame, in bytes.
-const MARK: usize = 32;
+const MARK_LEN: usize = 32;
 /// The limit on padding after the mark. Its length is random, so that this run's sealed datagrams can be recognized by
 /// their size.
-const FILL: usize = 512;
-const PATIENCE: Duration = Duration::from_secs(2);
+const MAX_MARK_PADDING: usize = 512;
+const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Control {
     /// Verifies an encrypted network with each host, or one, that has endpoints on it.
@@ -49,7 +49,7 @@ impl Control {
     }
 
     /// The network's name, and the hosts to verify it with.
-    fn to_verify(&self, reference: &str, node: Option<&str>) -> Result<(String, Vec<(String, Subject)>), Error> {
+    fn to_verify(&self, reference: &str, node: Option<&str>) -> Result<(String, Vec<(String, VerifyTarget)>), Error> {
         let state = self.lock();
         let network = state.host.tables.network(reference)?;
         let name = network.name.clone();
@@ -66,11 +66,11 @@ impl Control {
         };
         let only = node.map(|node| cluster::verbs::find_node(&state, node)).transpose()?;
         let members = state.host.machine.replica().members();
-        let peers: Vec<(String, Subject)> = members
+        let peers: Vec<(String, VerifyTarget)> = members
             .filter(|id| only.is_none_or(|only| only == *id))
             .filter_map(|id| {
                 let vtep = state.host.machine.replica().node(&id)?.vtep;
-                let subject = Subject { to: vtep, vni: network.vni, router: planned.router_mac };
+                let subject = VerifyTarget { to: vtep, vni: network.vni, router: planned.router_mac };
                 planned.is_member(vtep).then(|| (state.host.machine.name_of(&id), subject))
             })
             .collect();
@@ -84,17 +84,17 @@ impl Control {
     }
 
     /// All checks with one host, in the daemon's namespace.
-    fn examine(&self, subject: &Subject) -> Result<Vec<Check>, Error> {
+    fn examine(&self, subject: &VerifyTarget) -> Result<Vec<Check>, Error> {
         let vtep = self.lock().underlay.vtep;
         let here = SocketAddr::new(vtep, self.options.data_port);
         let there = SocketAddr::new(subject.to, self.options.data_port);
-        let marks = Marks::new()?;
+        let marks = FrameMarks::new()?;
         let known = marks.clone();
-        let capture = Capture::start(here, there, move |bytes| known.concerns(bytes))
+        let capture = UnderlayCapture::start(here, there, move |bytes| known.concerns(bytes))
             .map_err(failed("cannot open a packet socket on the underlay (is CAP_NET_RAW missing?)"))?;
         let socket = UdpSocket::bind((vtep, 0)).map_err(failed(format!("cannot bind a UDP socket to {vtep}")))?;
         let heard = self.dataplane.hear();
-        let mut trial = Trial { control: self, subject, heard, socket, fences: BTreeSet::new() };
+        let mut trial = VerifyRun { control: self, subject, heard, socket, fences: BTreeSet::new() };
 
         let answered = trial.ask(&marks.frames(subject.router));
         let seen = capture.finish().map_err(failed("cannot capture on the underlay"))?;
@@ -107,9 +107,13 @@ impl Control {
         // Retransmitted requests cause duplicate echoes, which would look like accepted replays. Wait until they have
         // arrived.
         trial.fence()?;
-        let all = |n: usize| n >= FRAMES;
+        let all = |n: usize| n >= VERIFY_FRAMES;
         Ok(vec![
-            check("frames go and come back", answered == FRAMES, format!("{answered} of {FRAMES} came back")),
+            check(
+                "frames go and come back",
+                answered == VERIFY_FRAMES,
+                format!("{answered} of {VERIFY_FRAMES} came back"),
+            ),
             check(
                 "the underlay shows no clear byte",
                 clear == 0 && all(out.len()) && all(back.len()),
@@ -129,7 +133,7 @@ impl Control {
 }
 
 /// A host and a network to verify.
-struct Subject {
+struct VerifyTarget {
     to: IpAddr,
     vni: vxlan::Vni,
     router: Mac,
@@ -141,16 +145,16 @@ fn check(name: &str, passed: bool, found: String) -> Check {
 
 /// The random payloads that identify one run's test frames.
 #[derive(Clone)]
-struct Marks(Vec<Vec<u8>>);
+struct FrameMarks(Vec<Vec<u8>>);
 
-impl Marks {
-    fn new() -> Result<Marks, Error> {
-        let fill = usize::from(u16::from_ne_bytes(random()?)) % FILL;
+impl FrameMarks {
+    fn new() -> Result<FrameMarks, Error> {
+        let fill = usize::from(u16::from_ne_bytes(random()?)) % MAX_MARK_PADDING;
         let mark = || -> Result<Vec<u8>, Error> {
-            let mark: [u8; MARK] = random()?;
-            Ok(mark.into_iter().cycle().take(MARK + fill).collect())
+            let mark: [u8; MARK_LEN] = random()?;
+            Ok(mark.into_iter().cycle().take(MARK_LEN + fill).collect())
         };
-        Ok(Marks((0..FRAMES).map(|_| mark()).collect::<Result<_, _>>()?))
+        Ok(FrameMarks((0..VERIFY_FRAMES).map(|_| mark()).collect::<Result<_, _>>()?))
     }
 
     fn frames(&self, router: Mac) -> Vec<Vec<u8>> {
@@ -158,7 +162,7 @@ impl Marks {
     }
 
     /// The frames as plaintext VXLAN datagrams.
-    fn clear(&self, subject: &Subject) -> Vec<Vec<u8>> {
+    fn clear(&self, subject: &VerifyTarget) -> Vec<Vec<u8>> {
         let frames = self.frames(subject.router);
         frames.iter().map(|frame| [&vxlan::header(subject.vni)[..], frame].concat()).collect()
     }
@@ -176,7 +180,7 @@ impl Marks {
 
     /// Whether `bytes` contain a mark in plaintext.
     fn shows(&self, bytes: &[u8]) -> bool {
-        let found = |mark: &Vec<u8>| bytes.windows(MARK).any(|window| *window == mark[..MARK]);
+        let found = |mark: &Vec<u8>| bytes.windows(MARK_LEN).any(|window| *window == mark[..MARK_LEN]);
         self.0.iter().any(found)
     }
 
@@ -206,25 +210,25 @@ fn forged(datagrams: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Error> {
 }
 
 /// Injects datagrams as an attacker on the underlay would.
-struct Trial<'a> {
+struct VerifyRun<'a> {
     control: &'a Control,
-    subject: &'a Subject,
+    subject: &'a VerifyTarget,
     heard: Receiver<Vec<u8>>,
     socket: UdpSocket,
     /// The marks of all fences so far, whose echoes may arrive late or twice.
     fences: BTreeSet<Vec<u8>>,
 }
 
-impl Trial<'_> {
+impl VerifyRun<'_> {
     /// Sends frames over the network, and retransmits lost ones. Returns how many were echoed.
     fn ask(&mut self, frames: &[Vec<u8>]) -> usize {
         let mut missing: BTreeSet<Vec<u8>> = frames.iter().map(|f| mark_of(f)).collect();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ECHO_TIMEOUT;
         while !missing.is_empty() && Instant::now() < deadline {
             for frame in frames.iter().filter(|frame| missing.contains(&mark_of(frame))) {
                 self.control.dataplane.send(self.subject.to, self.subject.vni, frame.clone());
             }
-            let again = Instant::now() + PATIENCE / 4;
+            let again = Instant::now() + ECHO_TIMEOUT / 4;
             while !missing.is_empty()
                 && let Ok(frame) = self.heard.recv_deadline(again)
             {
@@ -247,7 +251,7 @@ impl Trial<'_> {
         self.heard.try_iter().for_each(drop);
         self.play(here, datagrams)?;
         let wanted = datagrams.len() as u64;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ECHO_TIMEOUT;
         // The counters can only be polled.
         while dropped() - before < wanted && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
@@ -276,14 +280,14 @@ impl Trial<'_> {
     /// Sends a frame over the network until it is echoed. Any echo of an earlier frame arrives before that. Returns
     /// whether the fence was echoed, and how many other frames were.
     fn fence(&mut self) -> Result<(bool, usize), Error> {
-        let fence = Marks::new()?.frames(self.subject.router).swap_remove(0);
+        let fence = FrameMarks::new()?.frames(self.subject.router).swap_remove(0);
         let mark = mark_of(&fence);
         self.fences.insert(mark.clone());
         let mut heard = 0;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + ECHO_TIMEOUT;
         while Instant::now() < deadline {
             self.control.dataplane.send(self.subject.to, self.subject.vni, fence.clone());
-            while let Ok(frame) = self.heard.recv_timeout(PATIENCE / 4) {
+            while let Ok(frame) = self.heard.recv_timeout(ECHO_TIMEOUT / 4) {
                 let answered = mark_of(&frame);
                 if answered == mark {
                     return Ok((true, heard));

@@ -16,7 +16,7 @@ use super::api::Failure;
 use super::ids;
 use super::inspect::Listed;
 use super::state::Docker;
-use crate::daemon::engine::Description;
+use crate::daemon::engine::ContainerDescription;
 use crate::host::error::blocking;
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -139,7 +139,8 @@ impl Docker {
             }
             let mut aliases = joined.aliases.unwrap_or_default();
             aliases.extend(joined.names.unwrap_or_default());
-            let told = Description { name: name.to_owned(), aliases, container: container.id.clone(), service };
+            let told =
+                ContainerDescription { name: name.to_owned(), aliases, container: container.id.clone(), service };
             let (control, endpoint) = (self.control.clone(), ids::endpoint(&joined.endpoint));
             if let Err(e) = blocking(move || control.describe(&endpoint, &told)).await {
                 tracing::warn!("cannot update the DNS names of container {name}: {e}");

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::core::tables::{AddressAllocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
-use crate::daemon::engine::WantedPort;
+use crate::daemon::engine::HostPortRequest;
 use crate::engine::containers::{self, nullable};
 use crate::engine::misspelt;
 use crate::host::Error;
@@ -178,7 +178,7 @@ impl Endpoint {
     }
 
     /// The endpoint's published ports.
-    pub(super) fn published(&self) -> Vec<WantedPort> {
+    pub(super) fn published(&self) -> Vec<HostPortRequest> {
         let ports = self.options.get(PORTS).cloned().unwrap_or_default();
         let ports: Vec<Port> = serde_json::from_value(ports).unwrap_or_default();
         let published = |port: Port| {
@@ -190,11 +190,11 @@ impl Endpoint {
             };
             let (mode, bind) = (PublishMode::Host, bind.map(Bind::Address));
             let port = Published { mode, bind, ..Published::new(None, port.port, protocol) };
-            WantedPort { port, numbers }
+            HostPortRequest { port, numbers }
         };
         // dockerd may list a port for 0.0.0.0 and again for ::, and vxmesh binds both anyway.
         let mut seen = BTreeSet::new();
-        let is_new = |w: &WantedPort| seen.insert((w.port.clone(), w.numbers.clone().into_inner()));
+        let is_new = |w: &HostPortRequest| seen.insert((w.port.clone(), w.numbers.clone().into_inner()));
         ports.into_iter().map(published).filter(is_new).collect()
     }
 }

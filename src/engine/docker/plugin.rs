@@ -19,7 +19,7 @@ use super::state::{Docker, provide_network};
 use super::{ids, options};
 use crate::core::abridge::abridge;
 use crate::core::tables::{AddressAllocator, Id, NewNetwork, Refusal};
-use crate::daemon::engine::Plug;
+use crate::daemon::engine::EngineEndpoint;
 use crate::host::Error;
 use crate::host::error::{blocking, failed};
 
@@ -175,7 +175,7 @@ impl Docker {
         if scope == Scope::Swarm {
             addresses.iter().copied().try_for_each(options::check_family)?;
         }
-        let plug = Plug {
+        let plug = EngineEndpoint {
             id: ids::endpoint(&endpoint.id),
             network,
             sandbox: self.sandbox(&endpoint.sandbox_key),

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use self::record::Container;
-use super::state::{Fault, Shared, State, locked};
+use self::record::ReattachRecord;
+use super::state::{ActiveProblem, DaemonShared, DaemonState, locked};
 use crate::api;
 use crate::core::Now;
 use crate::core::tables::{EndpointRecord, Id};
@@ -20,16 +20,16 @@ use crate::host::store;
 
 /// The containers that were attached with `--follow`.
 #[derive(Debug)]
-pub(super) struct Followed {
-    shared: Arc<Shared>,
+pub(super) struct Reattacher {
+    shared: Arc<DaemonShared>,
     /// By the id of the container's latest endpoint.
-    all: Mutex<BTreeMap<Id, Container>>,
+    all: Mutex<BTreeMap<Id, ReattachRecord>>,
 }
 
-impl Followed {
-    pub(super) fn open(shared: Arc<Shared>) -> Result<Followed, Error> {
+impl Reattacher {
+    pub(super) fn open(shared: Arc<DaemonShared>) -> Result<Reattacher, Error> {
         let all = shared.store.all(store::FOLLOWED)?.into_iter().map(|(_, record)| record);
-        Ok(Followed { all: Mutex::new(all.collect()), shared })
+        Ok(Reattacher { all: Mutex::new(all.collect()), shared })
     }
 
     /// Stores the request, pinned to the endpoint's name, addresses and MAC.
@@ -47,7 +47,7 @@ impl Followed {
             descriptor: None,
             ..request
         };
-        let followed = Container { request, cgroup, refused: None };
+        let followed = ReattachRecord { request, cgroup, refused: None };
         let record = (endpoint.id, &followed);
         self.shared.store.commit(|changes| changes.put(store::FOLLOWED, &endpoint.id.to_string(), &record))?;
         locked(&self.all).insert(endpoint.id, followed);
@@ -72,7 +72,7 @@ impl Followed {
         let mut meant = self.away();
         meant.retain(|(id, followed)| followed.request.name.as_deref() == Some(reference) || id.begins_with(reference));
         let Some((_, first)) = meant.first() else { return Vec::new() };
-        let is_same = |other: &Container| match &first.cgroup {
+        let is_same = |other: &ReattachRecord| match &first.cgroup {
             Some(_) => other.cgroup == first.cgroup,
             None => other.request.sandbox == first.request.sandbox,
         };
@@ -80,21 +80,21 @@ impl Followed {
     }
 
     /// A problem for each container that has restarted but could not be reattached.
-    pub(super) fn problems(&self) -> Vec<Fault> {
+    pub(super) fn problems(&self) -> Vec<ActiveProblem> {
         let all = locked(&self.all);
         let refused = all.values().filter_map(|followed| {
             let name = followed.request.name.as_deref().unwrap_or_default();
             let why = followed.refused.as_ref()?;
             let what = format!("endpoint {name} cannot come back to its container: {why}");
-            Some(Fault::of("endpoint", name, what))
+            Some(ActiveProblem::of("endpoint", name, what))
         });
         refused.collect()
     }
 
     /// The containers that have no endpoint at present.
-    pub(super) fn away(&self) -> Vec<(Id, Container)> {
+    pub(super) fn away(&self) -> Vec<(Id, ReattachRecord)> {
         let (state, all) = (self.shared.lock(), locked(&self.all));
-        let is_away = |(id, _): &(&Id, &Container)| state.host.tables.get_endpoint(id).is_none();
+        let is_away = |(id, _): &(&Id, &ReattachRecord)| state.host.tables.get_endpoint(id).is_none();
         all.iter().filter(is_away).map(|(id, followed)| (*id, followed.clone())).collect()
     }
 
@@ -106,7 +106,7 @@ impl Followed {
     }
 
     /// The request to replay, if the container is running again. Forgets a container whose network is gone.
-    pub(super) fn find(&self, id: &Id, followed: &Container) -> Result<Option<api::Attach>, Error> {
+    pub(super) fn find(&self, id: &Id, followed: &ReattachRecord) -> Result<Option<api::Attach>, Error> {
         if self.shared.lock().host.tables.network(&followed.request.network).is_err() {
             return self.forget(id).map(|()| None);
         }
@@ -119,8 +119,8 @@ impl Followed {
     }
 
     /// Reserves the container's addresses, or releases them.
-    fn set_reserved(&self, followed: &Container, yes: bool) {
-        let state: &mut State = &mut self.shared.lock();
+    fn set_reserved(&self, followed: &ReattachRecord, yes: bool) {
+        let state: &mut DaemonState = &mut self.shared.lock();
         let network = state.host.tables.network(&followed.request.network).map(|n| n.id);
         let Ok(network) = network else { return };
         for ip in &followed.request.ips {

@@ -3,13 +3,13 @@
 use std::io;
 use std::net::SocketAddr;
 
-use super::state::Shared;
+use super::state::DaemonShared;
 use crate::core::cluster::entry::SignedEntry;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::token::JoinToken;
 use crate::host::peer_rpc;
 
-impl Shared {
+impl DaemonShared {
     /// The cluster's join token.
     pub(super) fn token(&self) -> Option<JoinToken> {
         self.lock().token()
@@ -26,7 +26,7 @@ impl Shared {
             let state = self.lock();
             (state.cluster.identity.clone(), state.cluster.tag)
         };
-        if !tells_nothing(request) {
+        if !reveals_no_entries(request) {
             self.stored().await.map_err(io::Error::other)?;
         }
         let joins = |entries: &[SignedEntry]| entries.first().is_some_and(|e| e.author == identity.id());
@@ -41,6 +41,6 @@ impl Shared {
 }
 
 /// Whether neither the request nor its response reveals this node's entries.
-pub(super) fn tells_nothing(request: &RpcRequest) -> bool {
+pub(super) fn reveals_no_entries(request: &RpcRequest) -> bool {
     request.is_without_entries() || matches!(request, RpcRequest::Digests { .. } | RpcRequest::Detach { .. })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::state::Shared;
+use super::state::DaemonShared;
 pub(super) use crate::api::{Question, UnderlayAnswer};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::release::Release;
@@ -26,7 +26,7 @@ impl Question {
     }
 
     /// The query's timeout. A slow node must not delay the results of all others.
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         Duration::from_secs(match self {
             Question::Traffic => 2,
             Question::Explain(_) => 25,
@@ -35,15 +35,15 @@ impl Question {
     }
 }
 
-impl Shared {
+impl DaemonShared {
     /// Queries another node. The error is that node's refusal, or says briefly why it did not answer.
-    pub(super) async fn inquire<T: DeserializeOwned>(&self, node: &NodeId, question: &Question) -> Result<T, Error> {
-        let json = self.inquire_for_json(node, question).await.map_err(Error::Failed)?;
+    pub(super) async fn query_peer<T: DeserializeOwned>(&self, node: &NodeId, query: &Question) -> Result<T, Error> {
+        let json = self.query_peer_json(node, query).await.map_err(Error::Failed)?;
         serde_json::from_slice(json.as_bytes())
             .map_err(|e| Error::Failed(format!("cannot decode the host's response: {e}")))
     }
 
-    async fn inquire_for_json(&self, node: &NodeId, question: &Question) -> Result<String, String> {
+    async fn query_peer_json(&self, node: &NodeId, query: &Question) -> Result<String, String> {
         let (name, release, contact) = {
             let machine = &self.lock().host.machine;
             let contact = machine.contact(node).filter(|_| machine.down_since(node).is_none());
@@ -54,8 +54,8 @@ impl Shared {
         if release == Release::FIRST {
             return Err(format!("host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"));
         }
-        let request = RpcRequest::Question(serde_json::to_string(question).map_err(|e| e.to_string())?);
-        match timeout(question.patience(), self.ask(&exchange, at, &request)).await {
+        let request = RpcRequest::Question(serde_json::to_string(query).map_err(|e| e.to_string())?);
+        match timeout(query.timeout(), self.ask(&exchange, at, &request)).await {
             Ok(Ok(RpcResponse::Answer(json))) => Ok(json),
             Ok(Ok(RpcResponse::Refused(why))) => Err(why),
             _ => Err(silent()),

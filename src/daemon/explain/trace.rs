@@ -10,62 +10,64 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::listener;
-use super::name::{self, Known};
-use super::route::{Lead, Map, Target};
-use super::source::Source;
-use super::story::{Stop, Story};
+use super::name::{self, UnresolvedTarget};
+use super::route::{NextHop, RouteLookup, TraceTarget};
+use super::source::TraceSource;
+use super::steps::{StepFailed, StepLog};
 use crate::api::{self, Destination, StepResult};
 use crate::core::cluster::entry::NodeId;
 use crate::core::tables::{Id, listed};
 use crate::daemon::Control;
-use crate::daemon::question::Question;
-use crate::daemon::service::view::Survey;
+use crate::daemon::peer_query::Question;
+use crate::daemon::service::view::ServiceIndex;
 use crate::host::dns::{DnsLookupError, look_up};
 use crate::host::error::{Error, blocking};
 use crate::host::sockets;
 use crate::wire::protocol::Protocol;
 
 /// At most this many containers behind one destination are checked.
-const TARGETS: usize = 8;
+const MAX_TRACE_TARGETS: usize = 8;
 /// Applies to the DNS lookup, and to the TCP connect.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TRACE_STEP_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// One explanation in progress.
-pub(super) struct Walk<'a> {
+pub(super) struct PathTrace<'a> {
     pub(super) control: &'a Arc<Control>,
-    pub(super) source: Source,
+    pub(super) source: TraceSource,
     pub(super) to: Destination,
-    pub(super) story: Story,
+    pub(super) steps: StepLog,
 }
 
-impl Walk<'_> {
+impl PathTrace<'_> {
     /// Runs the steps until one fails.
-    pub(super) async fn run(&mut self) -> Result<(), Stop> {
+    pub(super) async fn run(&mut self) -> Result<(), StepFailed> {
         let addresses =
-            self.source.legs.iter().map(|(e, network)| {
+            self.source.interfaces.iter().map(|(e, network)| {
                 format!("{} on {}", listed(e.addresses.iter().map(IpAddr::to_string)), network.name)
             });
         let addresses = addresses.collect::<Vec<_>>().join(", and ");
-        self.story.ok("source", format!("{} has {addresses}", self.source.name));
+        self.steps.ok("source", format!("{} has {addresses}", self.source.name));
         let (port, protocol) = self.to.port.unwrap_or((0, Protocol::Tcp));
         let (called, leads) = match self.resolve().await? {
             Ok(addresses) => (addresses.first().copied(), self.route(&addresses, port, protocol)?),
-            Err(Known::Away(ip)) => (None, self.route(&[ip], port, protocol)?),
-            Err(Known::Service(service, network)) => (None, vec![(Lead::Service(service, network), port)]),
+            Err(UnresolvedTarget::Away(ip)) => (None, self.route(&[ip], port, protocol)?),
+            Err(UnresolvedTarget::Service(service, network)) => {
+                (None, vec![(NextHop::Service(service, network), port)])
+            }
         };
         let mut targets = Vec::new();
         for (lead, port) in leads {
             targets.extend(self.targets(lead, called)?.into_iter().map(|target| (target, port)));
         }
-        targets.truncate(TARGETS);
+        targets.truncate(MAX_TRACE_TARGETS);
         self.paths(&targets).await?;
         let Some(called) = called else {
             let problem =
                 format!("DNS has no address for {} at present, but all else is well: try again", self.to.host);
-            return Err(self.story.fail("name", "no address in DNS", problem));
+            return Err(self.steps.fail("name", "no address in DNS", problem));
         };
         if port == 0 {
-            self.story.note("listener", StepResult::Untried, format!("name a port, as in {}:80", self.to.host));
+            self.steps.note("listener", StepResult::Untried, format!("name a port, as in {}:80", self.to.host));
             return Ok(());
         }
         let to = SocketAddr::new(called, port);
@@ -73,38 +75,43 @@ impl Walk<'_> {
         // Without a listener on the port, the connect can still succeed if the container's own firewall redirects it.
         let is_served = targets.len() == 1 && connected.is_ok();
         self.listeners(&targets, protocol, is_served).await?;
-        self.tell_connection(to, connected, targets.first().map(|(target, _)| &*target.name))
+        self.report_connect(to, connected, targets.first().map(|(target, _)| &*target.name))
     }
 
     /// The destination's addresses, or what the tables have under a name without addresses.
-    async fn resolve(&mut self) -> Result<Result<Vec<IpAddr>, Known>, Stop> {
+    async fn resolve(&mut self) -> Result<Result<Vec<IpAddr>, UnresolvedTarget>, StepFailed> {
         let (control, name) = (self.control, &self.to.host);
         if let Ok(ip) = name.parse() {
             return Ok(Ok(vec![ip]));
         }
-        let asker = self.source.asker();
-        let found = look_up(&control.dns.service, (&asker, self.source.place.engine), name);
-        match timeout(PATIENCE, found).await.unwrap_or(Err(DnsLookupError::UpstreamFailed)) {
+        let client = self.source.dns_client();
+        let found = look_up(&control.dns.service, (&client, self.source.attachment.engine), name);
+        match timeout(TRACE_STEP_TIMEOUT, found).await.unwrap_or(Err(DnsLookupError::UpstreamFailed)) {
             Ok(mut addresses) => {
                 addresses.sort_unstable();
-                self.story.ok("name", format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string))));
+                self.steps.ok("name", format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string))));
                 Ok(Ok(addresses))
             }
             Err(why) => {
                 let host = &control.lock().host;
-                name::look_closer(&mut self.story, (host, control.now()), &self.source, (name, why)).map(Err)
+                name::diagnose(&mut self.steps, (host, control.now()), &self.source, (name, why)).map(Err)
             }
         }
     }
 
     /// Routes each address. For an external name, only the first address is checked.
-    fn route(&mut self, addresses: &[IpAddr], port: u16, protocol: Protocol) -> Result<Vec<(Lead, u16)>, Stop> {
+    fn route(
+        &mut self,
+        addresses: &[IpAddr],
+        port: u16,
+        protocol: Protocol,
+    ) -> Result<Vec<(NextHop, u16)>, StepFailed> {
         let (state, plan) = (self.control.lock(), self.control.plan.load());
-        let map = Map { host: &state.host, plan: &plan, now: self.control.now(), source: &self.source };
+        let map = RouteLookup { host: &state.host, plan: &plan, now: self.control.now(), source: &self.source };
         let mut leads = Vec::new();
-        for ip in addresses.iter().take(TARGETS) {
-            leads.push(map.route(&mut self.story, (*ip, port).into(), protocol)?);
-            if matches!(leads.last(), Some((Lead::Elsewhere, _))) {
+        for ip in addresses.iter().take(MAX_TRACE_TARGETS) {
+            leads.push(map.route(&mut self.steps, (*ip, port).into(), protocol)?);
+            if matches!(leads.last(), Some((NextHop::Elsewhere, _))) {
                 break;
             }
         }
@@ -112,67 +119,67 @@ impl Walk<'_> {
     }
 
     /// The containers that `lead` stands for. A service's backends must have the address family of `called`.
-    fn targets(&mut self, lead: Lead, called: Option<IpAddr>) -> Result<Vec<Target>, Stop> {
+    fn targets(&mut self, lead: NextHop, called: Option<IpAddr>) -> Result<Vec<TraceTarget>, StepFailed> {
         let (service, network) = match lead {
-            Lead::Container(target) => return Ok(vec![target]),
-            Lead::Elsewhere => return Ok(Vec::new()),
-            Lead::Service(service, network) => (service, network),
+            NextHop::Container(target) => return Ok(vec![target]),
+            NextHop::Elsewhere => return Ok(Vec::new()),
+            NextHop::Service(service, network) => (service, network),
         };
         let state = self.control.lock();
         let tables = &state.host.tables;
-        let shown = tables.get_service(&service).map(|s| Survey::new(self.control, &state).show(s));
+        let shown = tables.get_service(&service).map(|s| ServiceIndex::new(self.control, &state).show(s));
         let (name, mut backends) = shown.map(|s| (s.name, s.backends)).unwrap_or_default();
         let network = tables.get_network(&network).map_or("", |network| &network.name);
         backends.retain(|backend| backend.network == network);
         let target = |backend: &api::Backend| {
             let endpoint = tables.endpoint(&backend.id).ok().filter(|_| backend.reason.is_none())?;
             let fits = |ip: &&IpAddr| called.is_none_or(|called| called.is_ipv4() == ip.is_ipv4());
-            Some(Target::new(&state.host, endpoint, *backend.addresses.iter().find(fits)?))
+            Some(TraceTarget::new(&state.host, endpoint, *backend.addresses.iter().find(fits)?))
         };
-        let ready: Vec<Target> = backends.iter().filter_map(target).take(TARGETS).collect();
+        let ready: Vec<TraceTarget> = backends.iter().filter_map(target).take(MAX_TRACE_TARGETS).collect();
         if ready.is_empty() {
             let found = format!("0 of {} take connections", backends.len());
-            return Err(self.story.fail("backend", found, no_backend(&name, network, &backends)));
+            return Err(self.steps.fail("backend", found, no_backend(&name, network, &backends)));
         }
         let count = backends.iter().filter(|backend| backend.reason.is_none()).count();
         let names = listed(ready.iter().map(|target| &target.name));
-        self.story.ok("backend", format!("{count} of {} take connections: {names}", backends.len()));
+        self.steps.ok("backend", format!("{count} of {} take connections: {names}", backends.len()));
         Ok(ready)
     }
 
     /// Pings the nodes of the targets.
-    async fn paths(&mut self, targets: &[(Target, u16)]) -> Result<(), Stop> {
+    async fn paths(&mut self, targets: &[(TraceTarget, u16)]) -> Result<(), StepFailed> {
         let nodes = targets.iter().filter_map(|(target, _)| Some((target.node?, target.network)));
         let nodes: BTreeMap<NodeId, Id> = nodes.collect();
         if nodes.is_empty() && !targets.is_empty() {
-            self.story.ok("path", "within this host");
+            self.steps.ok("path", "within this host");
         }
         let control = self.control;
         let pings = nodes.keys().map(async |node| control.ping(&node.to_string()).await);
         for (ping, network) in join_all(pings).await.into_iter().zip(nodes.values()) {
-            let ping = ping.map_err(|e| self.story.fail("path", "cannot be tried", e.to_string()))?;
-            self.tell_path(&ping, network).await?;
+            let ping = ping.map_err(|e| self.steps.fail("path", "cannot be tried", e.to_string()))?;
+            self.report_path(&ping, network).await?;
         }
         Ok(())
     }
 
-    async fn tell_path(&mut self, ping: &api::Ping, network: &Id) -> Result<(), Stop> {
-        let (node, advice) = (&ping.node, ping.advice(&self.story.here));
+    async fn report_path(&mut self, ping: &api::Ping, network: &Id) -> Result<(), StepFailed> {
+        let (node, advice) = (&ping.node, ping.advice(&self.steps.here));
         let (Some(time), Some(_)) = (ping.data_there, ping.data_back) else {
             let is_dead = ping.control_tcp.is_none() && ping.control_udp.is_none();
             let found =
                 if is_dead { format!("{node} does not answer") } else { format!("no frames to and from {node}") };
-            return Err(self.story.fail("path", found, advice.unwrap_or_default()));
+            return Err(self.steps.fail("path", found, advice.unwrap_or_default()));
         };
         if let Some(why) = self.lack_of_session(node, network).await {
             let problem = format!("the network is encrypted, and there is no session with {node}: {why}");
-            return Err(self.story.fail("path", format!("no encrypted session with {node}"), problem));
+            return Err(self.steps.fail("path", format!("no encrypted session with {node}"), problem));
         }
         let size = ping.packet.map_or("no".to_owned(), |size| size.to_string());
         let found =
             format!("to {node} and back in {:.1} ms, {size} of {} bytes", time as f64 / 1000.0, ping.packet_limit);
-        self.story.note("path", if advice.is_some() { StepResult::Impaired } else { StepResult::Ok }, found);
-        self.story.told.problem = self.story.told.problem.take().or(advice);
+        self.steps.note("path", if advice.is_some() { StepResult::Impaired } else { StepResult::Ok }, found);
+        self.steps.explanation.problem = self.steps.explanation.problem.take().or(advice);
         Ok(())
     }
 
@@ -185,7 +192,12 @@ impl Walk<'_> {
     }
 
     /// Queries the targets' nodes for their containers' listening sockets.
-    async fn listeners(&mut self, targets: &[(Target, u16)], protocol: Protocol, is_served: bool) -> Result<(), Stop> {
+    async fn listeners(
+        &mut self,
+        targets: &[(TraceTarget, u16)],
+        protocol: Protocol,
+        is_served: bool,
+    ) -> Result<(), StepFailed> {
         let control = self.control;
         let asked = targets.iter().map(|(target, _)| sockets_of(control, target, protocol));
         for ((target, port), sockets) in targets.iter().zip(join_all(asked).await) {
@@ -196,16 +208,16 @@ impl Walk<'_> {
                 Ok(Some(Ok(found))) => (StepResult::Ok, found),
                 Ok(Some(Err(_))) if is_served => (StepResult::Ok, format!("{} redirects port {port}", target.name)),
                 Ok(Some(Err((found, problem)))) => {
-                    self.story.told.problem = Some(problem);
+                    self.steps.explanation.problem = Some(problem);
                     (StepResult::Failed, found)
                 }
                 Ok(None) => (StepResult::Untried, format!("{} is a virtual machine", target.name)),
                 Err(why) => (StepResult::Untried, why.to_string()),
             };
-            let node = node.unwrap_or_else(|| self.story.here.clone());
-            self.story.add("listener", &node, result, found);
+            let node = node.unwrap_or_else(|| self.steps.here.clone());
+            self.steps.add("listener", &node, result, found);
             if result == StepResult::Failed {
-                return Err(Stop);
+                return Err(StepFailed);
             }
         }
         Ok(())
@@ -214,36 +226,36 @@ impl Walk<'_> {
     /// Opens a TCP connection from the container's namespace, and closes it at once. Returns the handshake's duration.
     /// Fails with `Unsupported` if it cannot even try.
     async fn connect(&self, to: SocketAddr, protocol: Protocol) -> Result<Duration, ErrorKind> {
-        if protocol != Protocol::Tcp || self.source.is_machine() {
+        if protocol != Protocol::Tcp || self.source.is_vm() {
             return Err(ErrorKind::Unsupported);
         }
-        let place = self.source.place.clone();
+        let place = self.source.attachment.clone();
         let socket = blocking(move || sockets::tcp_in(&place, to.ip())).await;
         let (socket, start) = (socket.map_err(|_| ErrorKind::Unsupported)?, Instant::now());
-        let connected = timeout(PATIENCE, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?;
+        let connected = timeout(TRACE_STEP_TIMEOUT, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?;
         connected.map(|_| start.elapsed()).map_err(|e| e.kind())
     }
 
-    fn tell_connection(
+    fn report_connect(
         &mut self,
         to: SocketAddr,
         connected: Result<Duration, ErrorKind>,
         container: Option<&str>,
-    ) -> Result<(), Stop> {
-        let (story, from) = (&mut self.story, &self.source.name);
+    ) -> Result<(), StepFailed> {
+        let (steps, from) = (&mut self.steps, &self.source.name);
         let found = match connected {
             Ok(time) => {
                 let milliseconds = time.as_secs_f64() * 1000.0;
-                story.ok("connect", format!("{to} accepts in {milliseconds:.1} ms"));
+                steps.ok("connect", format!("{to} accepts in {milliseconds:.1} ms"));
                 return Ok(());
             }
             Err(ErrorKind::Unsupported) => {
-                story.note("connect", StepResult::Untried, "only TCP from a container is tried");
+                steps.note("connect", StepResult::Untried, "only TCP from a container is tried");
                 return Ok(());
             }
             Err(ErrorKind::ConnectionRefused) => format!("{to} refuses the connection"),
             Err(ErrorKind::TimedOut) => {
-                format!("{to} does not answer within {} s", PATIENCE.as_secs())
+                format!("{to} does not answer within {} s", TRACE_STEP_TIMEOUT.as_secs())
             }
             Err(kind) => format!("{to} cannot be reached ({kind})"),
         };
@@ -251,21 +263,21 @@ impl Walk<'_> {
             (Some(to), _) => format!("look at the firewalls and routes inside {from} and {to}"),
             (None, Err(ErrorKind::ConnectionRefused)) => "start the server there, or call another port".to_owned(),
             (None, _) => {
-                format!("see whether host {} itself reaches it, and look at the firewalls on the way", story.here)
+                format!("see whether host {} itself reaches it, and look at the firewalls on the way", steps.here)
             }
         };
-        Err(story.fail("connect", &found, format!("{found}: {advice}")))
+        Err(steps.fail("connect", &found, format!("{found}: {advice}")))
     }
 }
 
 async fn sockets_of(
     control: &Arc<Control>,
-    target: &Target,
+    target: &TraceTarget,
     protocol: Protocol,
 ) -> Result<Option<Vec<SocketAddr>>, Error> {
     let endpoint = target.id;
     match &target.node {
-        Some(node) => control.inquire(node, &Question::Listeners { endpoint, protocol }).await,
+        Some(node) => control.query_peer(node, &Question::Listeners { endpoint, protocol }).await,
         None => {
             let control = control.clone();
             blocking(move || control.listeners(&endpoint, protocol)).await

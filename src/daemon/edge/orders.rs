@@ -13,18 +13,18 @@ use crate::core::edge::message::{self, EdgeOrder};
 
 /// Sends an order, with a socket if it is about one. `false` if the edge does not take it now; a change of ports is
 /// retried every second.
-pub(super) fn order(line: &Socket, order: &EdgeOrder, socket: Option<&Socket>) -> bool {
+pub(super) fn order(control: &Socket, order: &EdgeOrder, socket: Option<&Socket>) -> bool {
     loop {
-        match try_order(line, order, socket.map(AsFd::as_fd)) {
+        match try_order(control, order, socket.map(AsFd::as_fd)) {
             // The socket buffer holds hundreds of orders, and a range of ports can bring thousands.
-            Err(Errno::AGAIN) if socket.is_some() && becomes_writable(line) => {}
+            Err(Errno::AGAIN) if socket.is_some() && becomes_writable(control) => {}
             sent => return sent.is_ok(),
         }
     }
 }
 
 /// One `sendmsg`, with the descriptor as SCM_RIGHTS.
-pub(super) fn try_order(line: &Socket, order: &EdgeOrder, descriptor: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
+pub(super) fn try_order(control: &Socket, order: &EdgeOrder, descriptor: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
     let mut message = Vec::new();
     message::encode(order, &mut message);
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -32,11 +32,11 @@ pub(super) fn try_order(line: &Socket, order: &EdgeOrder, descriptor: Option<Bor
     if descriptor.is_some() {
         ancillary.push(SendAncillaryMessage::ScmRights(descriptor.as_slice()));
     }
-    sendmsg(line, &[IoSlice::new(&message)], &mut ancillary, SendFlags::NOSIGNAL).map(drop)
+    sendmsg(control, &[IoSlice::new(&message)], &mut ancillary, SendFlags::NOSIGNAL).map(drop)
 }
 
 /// Waits until the edge has read some orders. `false` if that takes too long.
-fn becomes_writable(line: &Socket) -> bool {
-    let mut fds = [PollFd::new(line.as_fd(), PollFlags::POLLOUT)];
+fn becomes_writable(control: &Socket) -> bool {
+    let mut fds = [PollFd::new(control.as_fd(), PollFlags::POLLOUT)];
     poll(&mut fds, PollTimeout::from(1000u16)).is_ok_and(|ready| ready > 0)
 }

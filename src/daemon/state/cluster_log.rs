@@ -8,8 +8,8 @@ use crate::core::cluster::voting::RemovalReason;
 
 /// The state of the cluster that was logged last.
 #[derive(Debug)]
-pub(in crate::daemon) struct LastLogged {
-    members: BTreeMap<NodeId, Known>,
+pub(in crate::daemon) struct LoggedCluster {
+    members: BTreeMap<NodeId, LoggedMember>,
     /// The newest key of the control traffic.
     key: Option<u32>,
     /// The fingerprint of the token's entry.
@@ -21,14 +21,14 @@ pub(in crate::daemon) struct LastLogged {
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct LoggedMember {
     name: String,
     failed: bool,
 }
 
 /// A line for the log.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::daemon) enum News {
+pub(in crate::daemon) enum ClusterLogEvent {
     Joined { node: String },
     Failed { node: String },
     Back { node: String },
@@ -39,25 +39,25 @@ pub(in crate::daemon) enum News {
     Entries { node: String, changed: String },
 }
 
-impl News {
+impl ClusterLogEvent {
     pub(in crate::daemon) fn log(&self) {
         match self {
-            News::Joined { node } => tracing::info!(node, "node joined"),
-            News::Failed { node } => tracing::info!(node, "node failed"),
-            News::Back { node } => tracing::info!(node, "node came back"),
-            News::Left { node } => tracing::info!(node, "node left"),
-            News::Removed { node, by } => tracing::info!(node, by, "node removed"),
-            News::Key { number, by } => tracing::info!(number, by, "new key for control traffic"),
-            News::Token { by } => tracing::info!(by, "new token to join"),
-            News::Entries { node, changed } => tracing::debug!(node, "changed entries: {changed}"),
+            ClusterLogEvent::Joined { node } => tracing::info!(node, "node joined"),
+            ClusterLogEvent::Failed { node } => tracing::info!(node, "node failed"),
+            ClusterLogEvent::Back { node } => tracing::info!(node, "node came back"),
+            ClusterLogEvent::Left { node } => tracing::info!(node, "node left"),
+            ClusterLogEvent::Removed { node, by } => tracing::info!(node, by, "node removed"),
+            ClusterLogEvent::Key { number, by } => tracing::info!(number, by, "new key for control traffic"),
+            ClusterLogEvent::Token { by } => tracing::info!(by, "new token to join"),
+            ClusterLogEvent::Entries { node, changed } => tracing::debug!(node, "changed entries: {changed}"),
         }
     }
 }
 
-impl LastLogged {
+impl LoggedCluster {
     /// Starts with the present state, so nothing of it is logged.
-    pub(in crate::daemon) fn new(machine: &ClusterState) -> LastLogged {
-        LastLogged {
+    pub(in crate::daemon) fn new(machine: &ClusterState) -> LoggedCluster {
+        LoggedCluster {
             members: members(machine),
             key: machine.newest_key(),
             token: fingerprint(machine, &EntryKey::Token),
@@ -86,7 +86,7 @@ impl LastLogged {
         }
     }
 
-    pub(in crate::daemon) fn news(&mut self, machine: &ClusterState) -> Vec<News> {
+    pub(in crate::daemon) fn news(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
         let mut news = self.changed_entries(machine);
         // A removed host gets no more updates about the others; `status` says so.
         if std::mem::take(&mut self.stale) && machine.removed_by().is_none() {
@@ -96,16 +96,16 @@ impl LastLogged {
         news
     }
 
-    fn member_news(&mut self, machine: &ClusterState) -> Vec<News> {
+    fn member_news(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
         let now = members(machine);
         let before = std::mem::replace(&mut self.members, now.clone());
         let mut news = Vec::new();
-        for (id, Known { name, failed }) in &now {
+        for (id, LoggedMember { name, failed }) in &now {
             let node = name.clone();
             match before.get(id).map(|known| known.failed) {
-                None => news.push(News::Joined { node }),
-                Some(false) if *failed => news.push(News::Failed { node }),
-                Some(true) if !failed => news.push(News::Back { node }),
+                None => news.push(ClusterLogEvent::Joined { node }),
+                Some(false) if *failed => news.push(ClusterLogEvent::Failed { node }),
+                Some(true) if !failed => news.push(ClusterLogEvent::Back { node }),
                 Some(_) => {}
             }
         }
@@ -114,7 +114,7 @@ impl LastLogged {
         news
     }
 
-    fn secret_news(&mut self, machine: &ClusterState) -> Vec<News> {
+    fn secret_news(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
         let author = |key: &EntryKey| {
             let entry = machine.replica().entry(key);
             entry.map(|entry| machine.name_of(&entry.author)).unwrap_or_default()
@@ -122,22 +122,22 @@ impl LastLogged {
         let mut news = Vec::new();
         let (key, token) = (machine.newest_key(), fingerprint(machine, &EntryKey::Token));
         if let Some(number) = key.filter(|_| key > self.key) {
-            news.push(News::Key { number, by: author(&EntryKey::Secret(number)) });
+            news.push(ClusterLogEvent::Key { number, by: author(&EntryKey::Secret(number)) });
         }
         if token != self.token {
-            news.push(News::Token { by: author(&EntryKey::Token) });
+            news.push(ClusterLogEvent::Token { by: author(&EntryKey::Token) });
         }
         (self.key, self.token) = (key, token);
         news
     }
 
     /// One line for each author.
-    fn changed_entries(&mut self, machine: &ClusterState) -> Vec<News> {
+    fn changed_entries(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
         let mut lines: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for ((author, kind), count) in std::mem::take(&mut self.entries) {
             lines.entry(author).or_default().push(format!("{kind} {count}"));
         }
-        let line = |(author, counts): (NodeId, Vec<String>)| News::Entries {
+        let line = |(author, counts): (NodeId, Vec<String>)| ClusterLogEvent::Entries {
             node: machine.name_of(&author),
             changed: counts.join(", "),
         };
@@ -146,21 +146,21 @@ impl LastLogged {
 }
 
 /// The other members whose names are known.
-fn members(machine: &ClusterState) -> BTreeMap<NodeId, Known> {
+fn members(machine: &ClusterState) -> BTreeMap<NodeId, LoggedMember> {
     let known = machine.replica().others().filter_map(|id| {
         let name = machine.replica().node(&id)?.name.clone();
-        Some((id, Known { name, failed: machine.down_since(&id).is_some() }))
+        Some((id, LoggedMember { name, failed: machine.down_since(&id).is_some() }))
     });
     known.collect()
 }
 
-fn departure(machine: &ClusterState, id: &NodeId, node: String) -> News {
+fn departure(machine: &ClusterState, id: &NodeId, node: String) -> ClusterLogEvent {
     let decisions = machine.replica().decisions().map(|(_, decision)| &decision.change);
     match decisions.into_iter().find(|change| change.removed.contains(id)) {
-        Some(change) if change.reason == RemovalReason::Left => News::Left { node },
+        Some(change) if change.reason == RemovalReason::Left => ClusterLogEvent::Left { node },
         change => {
             let by = change.map(|change| machine.name_of(&change.successor));
-            News::Removed { node, by: by.unwrap_or_default() }
+            ClusterLogEvent::Removed { node, by: by.unwrap_or_default() }
         }
     }
 }

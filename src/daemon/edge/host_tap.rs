@@ -5,38 +5,38 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::exit::{outside_mtus, setup};
-use super::hidden;
+use super::egress::{outside_mtus, setup};
+use super::shadowed;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
-use crate::daemon::state::Shared;
+use crate::daemon::state::DaemonShared;
 use crate::host::error::{Error, failed};
 use crate::host::interface::open_tap;
 use crate::host::netlink::{KernelLink, KernelRoute, Netlink, usable};
 use crate::host::underlay::HOST_TAP_NAME as IFNAME;
 
-const ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
+const HOST_TAP_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
 
 /// The interface, while a network here can be reached.
 #[derive(Debug)]
-pub(super) struct HostPort {
+pub(super) struct HostTap {
     /// Subnets that get no route, each with the reason.
     pub(super) left_out: BTreeMap<IpNet, String>,
     /// Why the routes could not be updated the last time.
     pub(super) failure: Option<String>,
 }
 
-impl HostPort {
+impl HostTap {
     /// Creates the interface, or reopens the one of an earlier daemon.
-    pub(super) fn open(shared: &Shared) -> Result<HostPort, Error> {
+    pub(super) fn open(shared: &DaemonShared) -> Result<HostTap, Error> {
         let made = shared.own.run(|| {
             let netlink = Netlink::open()?;
             let there = netlink.link(IFNAME)?.is_some();
             let made = open_tap(IFNAME, shared.options.offload)?;
             if !there {
                 let [_, mtu] = outside_mtus(shared);
-                netlink.configure(&setup(IFNAME, HOST_MAC, mtu, ADDRESSES), made.tap.queue())?;
+                netlink.configure(&setup(IFNAME, HOST_MAC, mtu, HOST_TAP_ADDRESSES), made.tap.queue())?;
                 netlink.without_neighbours(IFNAME)?;
                 if let Some(link) = netlink.link(IFNAME)? {
                     netlink.add_local_route(&link, HOST_V6);
@@ -46,23 +46,23 @@ impl HostPort {
             Ok(made)
         })?;
         shared.dataplane.add_port(PortId::HOST, ShardId::COMMON, made.tap);
-        Ok(HostPort { left_out: BTreeMap::new(), failure: None })
+        Ok(HostTap { left_out: BTreeMap::new(), failure: None })
     }
 
     /// Returns whether the interface is as it was made. Removes it if a network manager has deleted it, set it down,
     /// given it another MAC, or taken an address away.
-    pub(super) fn keep(shared: &Shared) -> bool {
+    pub(super) fn keep(shared: &DaemonShared) -> bool {
         // If netlink fails, assume that the interface is intact.
-        let keep = shared.own.run(is_whole).unwrap_or(true);
+        let keep = shared.own.run(is_intact).unwrap_or(true);
         if !keep {
             tracing::warn!("another program has deleted or changed interface {IFNAME}: it is made anew");
-            HostPort::close(shared);
+            HostTap::close(shared);
         }
         keep
     }
 
     /// Deletes the interface, and with it all routes.
-    pub(super) fn close(shared: &Shared) {
+    pub(super) fn close(shared: &DaemonShared) {
         drop(shared.dataplane.remove_port(PortId::HOST));
         let deleted = shared.own.run(|| {
             let netlink = Netlink::open()?;
@@ -75,9 +75,9 @@ impl HostPort {
     }
 
     /// Updates the host's routes to the networks that have containers here.
-    pub(super) fn tend_routes(&mut self, shared: &Shared) -> Result<(), Error> {
+    pub(super) fn reconcile_routes(&mut self, shared: &DaemonShared) -> Result<(), Error> {
         let wanted = usable(shared.lock().host.tables.host_subnets());
-        let hidden = hidden::find(shared, &wanted)?;
+        let hidden = shadowed::find(shared, &wanted)?;
         let [mtu, _] = outside_mtus(shared);
         self.left_out = shared.own.run(|| {
             let netlink = Netlink::open()?;
@@ -96,12 +96,12 @@ impl HostPort {
 }
 
 /// Whether the interface is up, and has its MAC and its addresses.
-fn is_whole() -> Result<bool, Error> {
+fn is_intact() -> Result<bool, Error> {
     let netlink = Netlink::open()?;
     let Some(link) = netlink.link(IFNAME)? else { return Ok(false) };
     let addresses = netlink.addresses()?;
     let has = |net: &IpNet| addresses.iter().any(|a| a.index == link.index && a.net == *net);
-    Ok(link.up && link.mac == Some(HOST_MAC) && usable(ADDRESSES).iter().all(has))
+    Ok(link.up && link.mac == Some(HOST_MAC) && usable(HOST_TAP_ADDRESSES).iter().all(has))
 }
 
 /// Whether the host may have a route to a subnet. Any member of the cluster can create a network,

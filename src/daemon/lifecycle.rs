@@ -11,14 +11,14 @@ use tokio::sync::mpsc::Receiver;
 use tokio::time::MissedTickBehavior;
 use zeroize::Zeroizing;
 
-use super::cluster::driver::Sockets;
-use super::cluster::{diagnose, fleet};
-use super::health::Health;
-use super::manager::{self, notify};
+use super::cluster::driver::ControlSockets;
+use super::cluster::{bootstrap, diagnose};
+use super::health::HealthChecker;
 use super::reload::{self, LoadOptions};
-use super::server::Socket;
-use super::state::{self, Shared};
-use super::{Control, address, change, metrics, names};
+use super::server::ApiSocket;
+use super::state::{self, DaemonShared};
+use super::systemd::{self, notify};
+use super::{Control, address, change, dns, metrics};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Tables};
 use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
@@ -33,7 +33,7 @@ use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
 
 /// The limit for each step of the shutdown, such as finishing pending requests.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often [`Control::sweep`] runs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -67,9 +67,9 @@ pub fn run_reloadable(
         .thread_name("control")
         .build()
         .map_err(failed("cannot start the runtime"))?;
-    let ended = runtime.block_on(live(options, load, engines));
+    let ended = runtime.block_on(run_until_signal(options, load, engines));
     // Do not wait for all blocking threads: a hostname lookup can hang for half a minute.
-    runtime.shutdown_timeout(PATIENCE);
+    runtime.shutdown_timeout(SHUTDOWN_STEP_TIMEOUT);
     ended
 }
 
@@ -83,12 +83,12 @@ fn abort_on_panic() {
             return;
         }
         report(panic);
-        manager::give_up(started, "a fault in vxmesh has ended it: see the log");
+        systemd::give_up(started, "a fault in vxmesh has ended it: see the log");
         std::process::abort();
     }));
 }
 
-async fn live(
+async fn run_until_signal(
     options: DaemonOptions,
     load: LoadOptions,
     engines: fn(&Arc<Control>) -> Result<(), Error>,
@@ -99,28 +99,28 @@ async fn live(
     let hangup = signal(SignalKind::hangup()).map_err(failed("cannot handle SIGHUP"))?;
     let store = Store::open(&options.data_dir)?;
     // Bind early: clients wait in the listen backlog until the daemon is ready.
-    let socket = Socket::bind(&options.socket)?;
+    let socket = ApiSocket::bind(&options.socket)?;
     let (control, events) = start(options, store)?;
     let control = Arc::new(control);
     control.dataplane.vacate_ports(&|port| port == control.options.gossip_port);
-    let sockets = Sockets::bind(control.lock().host.machine.own().control)?;
-    fleet::start(&control)?;
+    let sockets = ControlSockets::bind(control.lock().host.machine.own().control)?;
+    bootstrap::start(&control)?;
     tokio::spawn(address::run(control.clone(), sockets));
     tokio::spawn(diagnose::run(control.clone()));
     tokio::spawn(change::run(control.shared.clone()));
-    tokio::spawn(watch(control.clone(), events));
-    tokio::spawn(Health::new(control.shared.clone()).run());
-    tokio::spawn(tend_edge(control.clone()));
+    tokio::spawn(event_loop(control.clone(), events));
+    tokio::spawn(HealthChecker::new(control.shared.clone()).run());
+    tokio::spawn(reconcile_edge(control.clone()));
     tokio::spawn(reload::run(control.clone(), hangup, load));
     let (stop_checkpoints, checkpoints_stopped) = tokio::sync::oneshot::channel::<()>();
-    let checkpoints = tokio::spawn(tend_disk(control.clone(), checkpoints_stopped));
+    let checkpoints = tokio::spawn(checkpoint_loop(control.clone(), checkpoints_stopped));
     tokio::spawn(super::watchdog::run(control.clone()));
     tokio::spawn(super::losses::run(control.shared.clone()));
     tokio::spawn(metrics::listener::run(control.clone()));
     tokio::spawn(control.observer.clone().follow_names());
     tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
-    let questions = control.dataplane.questions();
-    tokio::spawn(names::gateway::run(control.shared.clone(), questions));
+    let queries = control.dataplane.questions();
+    tokio::spawn(dns::gateway::run(control.shared.clone(), queries));
 
     // Serve clients once clone detection has finished, or after some seconds.
     control.identity_decided().await;
@@ -143,22 +143,22 @@ async fn live(
     // Log only after the server was told to stop. This event wakes the long-polling `events` requests, and their
     // clients cannot send new ones.
     tracing::info!("ending; endpoints stay for the next start");
-    let served = match tokio::time::timeout(PATIENCE, serving).await {
+    let served = match tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, serving).await {
         Ok(served) => served.map_err(failed("the API server failed"))?,
         // The daemon does not wait for a client that stays connected.
         Err(_) => Ok(()),
     };
     // Wait for the checkpoint task: a checkpoint taken after the workers have stopped is empty, and must not overwrite
     // the final one.
-    let _ = tokio::time::timeout(PATIENCE, checkpoints).await;
-    control.write_the_rest();
+    let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, checkpoints).await;
+    control.final_flush();
     control.save_netns_paths();
-    control.observer.finish(PATIENCE);
-    let handover = control.start_handover();
+    control.observer.finish(SHUTDOWN_STEP_TIMEOUT);
+    let handover = control.start_fd_store();
     // From here on, no frames are forwarded until the next start.
     let (flows, taps) = control.dataplane.end();
     if let Some(handover) = handover {
-        control.leave_open(handover, taps);
+        control.store_taps(handover, taps);
     }
     let left = flows::save(&control.options.data_dir, &flows, Fsync::Yes);
     left.map_err(failed("cannot save the flows of services for the next start"))?;
@@ -170,7 +170,7 @@ async fn live(
 pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Receiver<DataplaneEvent>), Error> {
     let ability = CipherRanking::find(options.cipher).map_err(Error::of_setup)?;
     let own = Namespace::own()?;
-    let (underlay, no_address) = address::at_start(&own, &options, &store)?;
+    let (underlay, no_address) = address::initial_underlay(&own, &options, &store)?;
     let seed = u64::from_ne_bytes(state::random()?);
     let mut secret = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *secret).map_err(failed("the system has no random bytes"))?;
@@ -194,7 +194,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     };
     let (dataplane, events) = Dataplane::start(config, plan.clone()).map_err(|e| Error::Failed(e.to_string()))?;
     let held = fd_store::take(&options.data_dir);
-    let shared = Shared::open(options, own, underlay, store, (dataplane, plan), tables)?;
+    let shared = DaemonShared::open(options, own, underlay, store, (dataplane, plan), tables)?;
     shared.lock().problems.address = no_address;
     let control = Control::new(Arc::new(shared), ability)?;
     restore_flows(&control);
@@ -207,7 +207,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
 }
 
 /// Restores the previous daemon's conntrack entries, each into its client's shard.
-fn restore_flows(shared: &Shared) {
+fn restore_flows(shared: &DaemonShared) {
     let clients = shared.lock().host.tables.clients();
     let saved = flows::read(&shared.options.data_dir);
     match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.group_of(vni, ip)) {
@@ -220,18 +220,18 @@ fn restore_flows(shared: &Shared) {
 }
 
 /// Reconciles the edge process after each change of the tables.
-async fn tend_edge(control: Arc<Control>) {
+async fn reconcile_edge(control: Arc<Control>) {
     loop {
         control.edge_changed.notified().await;
         let control = control.clone();
-        if tokio::task::spawn_blocking(move || control.edge.tend()).await.is_err() {
+        if tokio::task::spawn_blocking(move || control.edge.reconcile()).await.is_err() {
             return; // the daemon ends
         }
     }
 }
 
 /// Periodically checkpoints the flows for the next daemon, and checks the data directory's free space and permissions.
-async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Receiver<()>) {
+async fn checkpoint_loop(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Receiver<()>) {
     let mut keeper = FlowCheckpointer::default();
     let mut tick = tokio::time::interval(flows::FLOW_CHECKPOINT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -259,7 +259,7 @@ async fn tend_disk(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Rec
 }
 
 /// Handles the data plane's events, and runs the sweep.
-async fn watch(control: Arc<Control>, mut events: Receiver<DataplaneEvent>) {
+async fn event_loop(control: Arc<Control>, mut events: Receiver<DataplaneEvent>) {
     let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut listening = true;
@@ -274,8 +274,8 @@ async fn watch(control: Arc<Control>, mut events: Receiver<DataplaneEvent>) {
         let control = control.clone();
         let look = move || match event {
             Some(DataplaneEvent::PortGone(port)) => control.port_gone(port),
-            Some(DataplaneEvent::PortSlow(port)) => control.port_slow(port),
-            Some(DataplaneEvent::EdgeGone) => control.edge.tend(),
+            Some(DataplaneEvent::PortSlow(port)) => control.enable_threaded_napi(port),
+            Some(DataplaneEvent::EdgeGone) => control.edge.reconcile(),
             Some(DataplaneEvent::EdgeFull(full)) => control.edge.limit_reached(&full),
             Some(DataplaneEvent::Refused(refusal)) => control.edge.container_refused(refusal),
             None => control.sweep(),

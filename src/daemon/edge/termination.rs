@@ -12,36 +12,36 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use socket2::Socket;
 
-use super::line::order;
+use super::orders::order;
 use crate::core::edge::message::EdgeOrder;
 use crate::host::error::Error;
 use crate::host::netns::{self, Namespace};
 use crate::host::socket_file;
 
 /// How long an edge process may take to end.
-const PATIENCE: Duration = Duration::from_secs(5);
+const EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether the other end of a socket or pipe is closed.
-pub(super) fn has_ended(line: &impl AsFd) -> bool {
+pub(super) fn is_hung_up(line: &impl AsFd) -> bool {
     is_closed(line, PollTimeout::ZERO)
 }
 
 /// Waits until the edge process has closed the connection.
-pub(super) fn wait_end(line: &Socket) {
-    is_closed(line, PollTimeout::try_from(PATIENCE).unwrap_or(PollTimeout::MAX));
+pub(super) fn wait_for_hangup(control: &Socket) {
+    is_closed(control, PollTimeout::try_from(EDGE_EXIT_TIMEOUT).unwrap_or(PollTimeout::MAX));
 }
 
-fn is_closed(line: &impl AsFd, patience: PollTimeout) -> bool {
+fn is_closed(line: &impl AsFd, timeout: PollTimeout) -> bool {
     // poll(2) reports POLLHUP even if no events are requested.
     let mut lines = [PollFd::new(line.as_fd(), PollFlags::empty())];
-    poll(&mut lines, patience).is_ok_and(|closed| closed > 0)
+    poll(&mut lines, timeout).is_ok_and(|closed| closed > 0)
 }
 
 /// Stops the process that listens at `path`, with SIGKILL if it ignores the order.
-pub(super) fn end(path: &Path, line: &Socket) -> Result<(), Error> {
-    order(line, &EdgeOrder::Stop, None);
-    wait_end(line);
-    end_all_but(None, path)?;
+pub(super) fn end(path: &Path, control: &Socket) -> Result<(), Error> {
+    order(control, &EdgeOrder::Stop, None);
+    wait_for_hangup(control);
+    kill_all_but(None, path)?;
     // The process may not do this itself, for lack of privileges.
     socket_file::remove(path);
     Ok(())
@@ -49,8 +49,8 @@ pub(super) fn end(path: &Path, line: &Socket) -> Result<(), Error> {
 
 /// Kills the edge processes of this daemon, except one. A process whose socket is gone would keep
 /// the published ports.
-pub(super) fn end_all_but(kept: Option<Pid>, path: &Path) -> Result<(), Error> {
-    let until = Instant::now() + PATIENCE;
+pub(super) fn kill_all_but(kept: Option<Pid>, path: &Path) -> Result<(), Error> {
+    let until = Instant::now() + EDGE_EXIT_TIMEOUT;
     loop {
         let others = find(path)?;
         let Some(other) = others.into_iter().find(|pid| Some(*pid) != kept) else { return Ok(()) };
@@ -97,7 +97,7 @@ fn is_stopped(pid: Pid) -> bool {
 }
 
 /// The problem that the process is stopped by a signal such as SIGSTOP.
-pub(super) fn stopped(pid: Option<i32>) -> Option<String> {
+pub(super) fn stopped_problem(pid: Option<i32>) -> Option<String> {
     let pid = pid.filter(|pid| is_stopped(Pid::from_raw(*pid)))?;
     Some(format!(
         "connections between containers and the outside stand still, because the edge process is stopped: \"kill \

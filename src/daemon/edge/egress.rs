@@ -6,19 +6,19 @@ use std::sync::Arc;
 
 use crate::core::plan::{Egress, EgressDenyList, IngressTarget, PortId};
 use crate::core::tables::{InterfaceAddress, PublishedPortState};
-use crate::daemon::state::{Shared, State};
+use crate::daemon::state::{DaemonShared, DaemonState};
 use crate::host::interface::gso_max_size;
 use crate::host::netlink::{InterfaceSetup, usable};
 use crate::wire::mac::Mac;
 
 /// The MAC of the interface in the edge's namespace.
-pub(super) const MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 1]);
+pub(super) const EDGE_TAP_MAC: Mac = Mac([0x02, 0x76, 0x78, 0x6d, 0, 1]);
 
 /// The port of other hosts' metrics if this host serves none, as in the documentation.
-const METRICS_PORT: u16 = 9105;
+const DEFAULT_PEER_METRICS_PORT: u16 = 9105;
 
 /// The MTUs for IPv4 and for IPv6 with which packets from outside reach containers on all hosts.
-pub(super) fn outside_mtus(shared: &Shared) -> [u16; 2] {
+pub(super) fn outside_mtus(shared: &DaemonShared) -> [u16; 2] {
     let underlay = shared.lock().host.tables.underlay();
     [false, true].map(|ipv6| underlay.largest_mtu(true, ipv6))
 }
@@ -31,7 +31,7 @@ pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) ->
 
 /// Enables egress and ingress. `host` is the port of `vxmesh0`, `entrances` are by listener.
 pub(super) fn open(
-    shared: &Shared,
+    shared: &DaemonShared,
     host: Option<PortId>,
     entrances: BTreeMap<u32, IngressTarget>,
     (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
@@ -42,22 +42,22 @@ pub(super) fn open(
     let replica = state.host.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
     let (node_ids, hosts) = nodes.unzip();
-    let exit = Egress { port: PortId::EDGE, host, mac: MAC, rules, entrances, bindings, hosts, node_ids };
-    if state.host.tables.set_exit(Some(Arc::new(exit))) {
+    let egress = Egress { port: PortId::EDGE, host, mac: EDGE_TAP_MAC, rules, entrances, bindings, hosts, node_ids };
+    if state.host.tables.set_exit(Some(Arc::new(egress))) {
         shared.publish(&mut state);
     }
 }
 
 /// Disables egress and ingress.
-pub(super) fn close(shared: &Shared) {
+pub(super) fn close(shared: &DaemonShared) {
     let mut state = shared.lock();
     if state.host.tables.set_exit(None) {
         shared.publish(&mut state);
     }
 }
 
-fn rules(shared: &Shared, state: &State, own: Vec<IpAddr>) -> EgressDenyList {
-    let metrics = shared.options.metrics.map_or(METRICS_PORT, |at| at.port());
+fn rules(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>) -> EgressDenyList {
+    let metrics = shared.options.metrics.map_or(DEFAULT_PEER_METRICS_PORT, |at| at.port());
     let metrics = state.nodes().map(|node| SocketAddr::new(node.vtep, metrics)).collect();
     let data = |ip| SocketAddr::new(ip, shared.options.data_port);
     let mut underlay: Vec<_> = state.nodes().flat_map(|node| [node.control, data(node.vtep)]).collect();

@@ -1,4 +1,4 @@
-//! Keeps a DNS server at 127.0.0.11 in each container. [`Names::serve`] reconciles the sockets with the attachments
+//! Keeps a DNS server at 127.0.0.11 in each container. [`ContainerDns::serve`] reconciles the sockets with the attachments
 //! after every change and in every sweep, so a failed step is retried.
 
 pub(super) mod gateway;
@@ -6,27 +6,27 @@ pub(super) mod gateway;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use super::state::{Shared, State, locked};
+use super::state::{DaemonShared, DaemonState, locked};
 use crate::core::node::{NamespaceId, Sandbox};
 use crate::core::tables::{AddressAllocator, Id};
 use crate::host::dns::SandboxDnsSpec;
 
 #[derive(Debug)]
-pub(super) struct Names {
-    shared: Arc<Shared>,
+pub(super) struct ContainerDns {
+    shared: Arc<DaemonShared>,
     /// The sandboxes in which DNS setup has failed, with the reason.
     unserved: Mutex<BTreeMap<NamespaceId, String>>,
 }
 
-impl Names {
-    pub(super) fn new(shared: Arc<Shared>) -> Names {
-        Names { shared, unserved: Mutex::default() }
+impl ContainerDns {
+    pub(super) fn new(shared: Arc<DaemonShared>) -> ContainerDns {
+        ContainerDns { shared, unserved: Mutex::default() }
     }
 
     /// Sets up DNS in every sandbox that needs it, removes it from all others, and records failures. Blocks, in the
     /// sandboxes' namespaces.
     pub(super) fn serve(&self) {
-        let Shared { dns, store, runtime, .. } = &*self.shared;
+        let DaemonShared { dns, store, runtime, .. } = &*self.shared;
         let unserved = dns.serve(store, runtime, || self.wanted());
         let mut known = locked(&self.unserved);
         for (sandbox, why) in &unserved {
@@ -67,7 +67,7 @@ impl Names {
 }
 
 /// Whether a container engine allocates the addresses of an endpoint's network.
-fn is_of_engine(state: &State, endpoint: &Id) -> bool {
+fn is_of_engine(state: &DaemonState, endpoint: &Id) -> bool {
     let endpoint = state.host.tables.get_endpoint(endpoint);
     let network = endpoint.and_then(|endpoint| state.host.tables.network_of(endpoint));
     network.is_some_and(|network| network.allocator == AddressAllocator::Engine)

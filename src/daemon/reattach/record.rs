@@ -1,7 +1,7 @@
 //! The reattach record of a container, in memory and on disk.
 //!
-//! [`Stored`] and [`Request`] are the on-disk format of all versions. Version 0.1 rejects unknown fields inside the
-//! request, but ignores them next to it. Add new fields to [`Stored`], with a default.
+//! [`StoredReattach`] and [`StoredAttachRequest`] are the on-disk format of all versions. Version 0.1 rejects unknown fields inside the
+//! request, but ignores them next to it. Add new fields to [`StoredReattach`], with a default.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,8 +13,8 @@ use crate::api::{self, GuestAddress, Published, Sandbox};
 use crate::wire::mac::Mac;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(from = "Stored", into = "Stored")]
-pub(in crate::daemon) struct Container {
+#[serde(from = "StoredReattach", into = "StoredReattach")]
+pub(in crate::daemon) struct ReattachRecord {
     /// Reattaches the container with its original name and addresses.
     pub(super) request: api::Attach,
     /// The container's cgroup. `None` if its namespace is found by path.
@@ -24,8 +24,8 @@ pub(in crate::daemon) struct Container {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
-    request: Request,
+struct StoredReattach {
+    request: StoredAttachRequest,
     cgroup: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     allowed: Vec<IpNet>,
@@ -33,7 +33,7 @@ struct Stored {
 
 /// The attach request as version 0.1 defined it. Frozen.
 #[derive(Serialize, Deserialize)]
-struct Request {
+struct StoredAttachRequest {
     network: String,
     sandbox: Sandbox,
     #[serde(default)]
@@ -64,8 +64,8 @@ struct Request {
     follow: bool,
 }
 
-impl From<Stored> for Container {
-    fn from(Stored { request, cgroup, allowed }: Stored) -> Container {
+impl From<StoredReattach> for ReattachRecord {
+    fn from(StoredReattach { request, cgroup, allowed }: StoredReattach) -> ReattachRecord {
         // Not stored: `descriptor` was only valid in the caller's process, and `owner` applies only to VMs.
         let request = api::Attach {
             network: request.network,
@@ -86,12 +86,12 @@ impl From<Stored> for Container {
             allowed,
             ..Default::default()
         };
-        Container { request, cgroup, refused: None }
+        ReattachRecord { request, cgroup, refused: None }
     }
 }
 
-impl From<Container> for Stored {
-    fn from(Container { request, cgroup, refused: _ }: Container) -> Stored {
+impl From<ReattachRecord> for StoredReattach {
+    fn from(ReattachRecord { request, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
         let api::Attach {
             network,
             sandbox,
@@ -115,8 +115,8 @@ impl From<Container> for Stored {
             origin: _,
             backing: _,
         } = request;
-        Stored {
-            request: Request {
+        StoredReattach {
+            request: StoredAttachRequest {
                 network,
                 sandbox,
                 name,
@@ -150,11 +150,11 @@ mod tests {
             r#""ips":["10.0.0.2"],"mac":"02:42:0a:00:00:02","aliases":[],"resolv_conf":null,"#,
             r#""published":[],"follow":true},"cgroup":null}"#,
         );
-        let followed: Container = serde_json::from_str(text).unwrap();
+        let followed: ReattachRecord = serde_json::from_str(text).unwrap();
         assert_eq!(followed.request.name.as_deref(), Some("job"));
         assert!(followed.request.follow);
         assert_eq!(serde_json::to_string(&followed).unwrap(), text);
         let later = text.replace(r#""follow":true"#, r#""follow":true,"speed":9"#);
-        assert_eq!(serde_json::from_str::<Container>(&later).unwrap().request, followed.request);
+        assert_eq!(serde_json::from_str::<ReattachRecord>(&later).unwrap().request, followed.request);
     }
 }

@@ -8,27 +8,27 @@ use tokio::sync::Semaphore;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::daemon::Control;
-use crate::daemon::question::{Question, UnderlayAnswer};
+use crate::daemon::peer_query::{Question, UnderlayAnswer};
 use crate::host::error::{Error, blocking, failed};
 
 /// Limits concurrent queries, which share the blocking thread pool with users' commands.
-static TURNS: Semaphore = Semaphore::const_new(16);
+static PEER_QUERY_PERMITS: Semaphore = Semaphore::const_new(16);
 
 impl Control {
     /// Answers a member.
-    pub(super) async fn answer_question(self: &Arc<Self>, peer: NodeId, question: &str) -> RpcResponse {
+    pub(super) async fn answer_question(self: &Arc<Self>, peer: NodeId, query: &str) -> RpcResponse {
         let name = &self.options.name;
-        let Ok(_turn) = TURNS.try_acquire() else {
+        let Ok(_turn) = PEER_QUERY_PERMITS.try_acquire() else {
             return RpcResponse::Refused(format!("host {name} has too many questions: try again"));
         };
-        let Ok(question) = serde_json::from_slice(question.as_bytes()) else {
+        let Ok(query) = serde_json::from_slice(query.as_bytes()) else {
             let version = env!("CARGO_PKG_VERSION");
             return RpcResponse::Refused(format!(
                 "host {name} runs vxmesh {version}, and does not know this question: upgrade it"
             ));
         };
         let control = self.clone();
-        let answer = match question {
+        let answer = match query {
             Question::Explain(request) => self.explain_here(&request).await.and_then(json),
             Question::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
             Question::Traffic => blocking(move || json(control.observer.traffic())).await,
@@ -44,8 +44,8 @@ impl Control {
     }
 
     /// Answers a host that has the token, and has not joined yet.
-    pub(super) fn answer_newcomer(&self, question: &str) -> Option<RpcResponse> {
-        let Ok(Question::Underlay { .. }) = serde_json::from_slice(question.as_bytes()) else {
+    pub(super) fn answer_newcomer(&self, query: &str) -> Option<RpcResponse> {
+        let Ok(Question::Underlay { .. }) = serde_json::from_slice(query.as_bytes()) else {
             return None;
         };
         let answer = UnderlayAnswer { data_port: self.options.data_port, source: None, unreached: None };
@@ -59,7 +59,7 @@ impl Control {
             (source, state.host.machine.replica().node(peer).filter(|_| call_back).cloned())
         };
         let unreached = match node {
-            Some(node) if self.ping_by_stream(&node).await.is_none() => Some(node.control),
+            Some(node) if self.ping_by_tcp(&node).await.is_none() => Some(node.control),
             _ => None,
         };
         UnderlayAnswer { data_port: self.options.data_port, source, unreached }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::core::dns::forward;
-use crate::daemon::state::Shared;
+use crate::daemon::state::DaemonShared;
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
 use crate::host::sockets::listening_in;
@@ -15,7 +15,7 @@ use crate::wire::protocol::Protocol;
 
 /// The subnets that contain a member, a foreign VTEP, a gateway or a DNS server of this host, each with the reason
 /// why it gets no route. Blocks.
-pub(super) fn find(shared: &Shared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet, String>, Error> {
+pub(super) fn find(shared: &DaemonShared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet, String>, Error> {
     let is_inside = |ip: &IpAddr| subnets.iter().any(|net| net.contains(ip));
     let mut upstream = shared.own.run(|| upstream::find(&Netlink::open()?, &shared.dns.resolvers()))?;
     upstream.retain(|ip, kind| is_inside(ip) && !(*kind == UpstreamRole::Resolver && answers_dns(shared, *ip)));
@@ -39,7 +39,7 @@ pub(super) fn find(shared: &Shared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet,
 
 /// Whether the host means a DNS server of the network itself: the gateway's, or a container here such as Pi-hole. That
 /// a container has the address says nothing, because the first one of 10.0.0.0/24 gets that of a cloud's resolver.
-fn answers_dns(shared: &Shared, ip: IpAddr) -> bool {
+fn answers_dns(shared: &DaemonShared, ip: IpAddr) -> bool {
     let attachment = {
         let state = shared.lock();
         let mut pools = state.host.tables.networks().flat_map(|network| &network.pools);

@@ -9,7 +9,7 @@ use nix::poll::{PollTimeout, poll};
 
 /// Under a service manager, a failing daemon stays alive this long. systemd restarts it almost at once and without a
 /// limit, so it would otherwise crash-loop many times a second.
-const LEAST_LIFE: Duration = Duration::from_secs(2);
+const MIN_UPTIME_BEFORE_EXIT: Duration = Duration::from_secs(2);
 
 /// Sends `state`, such as `READY=1`, to `$NOTIFY_SOCKET` if that is set.
 pub(super) fn notify(state: &str) {
@@ -42,12 +42,12 @@ pub(super) fn watchdog_timeout() -> Option<Duration> {
     number("WATCHDOG_USEC").filter(|usec| is_ours && *usec > 0).map(Duration::from_micros)
 }
 
-/// Reports why the daemon exits, for `systemctl status`. Then waits until `LEAST_LIFE` has passed since `started`, or a
+/// Reports why the daemon exits, for `systemctl status`. Then waits until `MIN_UPTIME_BEFORE_EXIT` has passed since `started`, or a
 /// signal arrives.
 pub fn give_up(started: Instant, why: &str) {
     // A newline would start another assignment in the message.
     notify(&format!("STATUS={}", why.replace('\n', " ")));
-    let left = LEAST_LIFE.saturating_sub(started.elapsed());
+    let left = MIN_UPTIME_BEFORE_EXIT.saturating_sub(started.elapsed());
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
         // Unlike `thread::sleep`, poll(2) is not resumed after a signal handler has run.
         let _ = poll(&mut [], PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO));

@@ -4,20 +4,20 @@ use crate::api::{Explanation, Step, StepResult};
 
 /// A step has failed, so the later ones are skipped.
 #[derive(Debug)]
-pub(super) struct Stop;
+pub(super) struct StepFailed;
 
 #[derive(Debug)]
-pub(super) struct Story {
+pub(super) struct StepLog {
     /// This host's name.
     pub(super) here: String,
-    pub(super) told: Explanation,
+    pub(super) explanation: Explanation,
 }
 
-impl Story {
+impl StepLog {
     /// Adds a step that `node` has performed.
     pub(super) fn add(&mut self, step: &str, node: &str, result: StepResult, found: String) {
         let (step, node_name) = (step.to_owned(), node.to_owned());
-        self.told.steps.push(Step { step, node_name, result, found });
+        self.explanation.steps.push(Step { step, node_name, result, found });
     }
 
     /// Adds a step that this node has performed.
@@ -30,9 +30,9 @@ impl Story {
     }
 
     /// Adds a failed step, which ends the explanation. `problem` gives the cause and its remedy.
-    pub(super) fn fail(&mut self, step: &str, found: impl Into<String>, problem: String) -> Stop {
+    pub(super) fn fail(&mut self, step: &str, found: impl Into<String>, problem: String) -> StepFailed {
         self.note(step, StepResult::Failed, found);
-        self.told.problem = Some(problem);
-        Stop
+        self.explanation.problem = Some(problem);
+        StepFailed
     }
 }

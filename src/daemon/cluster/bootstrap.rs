@@ -20,19 +20,19 @@ use crate::core::cluster::entry::ClusterSecret;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
-use crate::daemon::state::{State, Wait, random};
+use crate::daemon::state::{BootstrapWait, DaemonState, random};
 use crate::host::config::AutoJoinConfig;
 use crate::host::error::{Error, blocking, failed};
 use crate::host::{peer_rpc, text};
 
 /// The limit of concurrent DNS lookups. Each blocks a thread while the resolver does not answer.
-const LOOKUPS: usize = 8;
+const MAX_BOOTSTRAP_LOOKUPS: usize = 8;
 /// Longer waits are logged.
-const PATIENCE: Duration = Duration::from_secs(3);
+const BOOTSTRAP_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// How many unreachable hosts a message lists.
-const NAMED: usize = 5;
+const MAX_LISTED_SILENT_HOSTS: usize = 5;
 /// The most that is read of a token file, in bytes: more than a token has.
-const TOKEN_FILE: u64 = 4096;
+const MAX_TOKEN_FILE_LEN: u64 = 4096;
 
 /// Starts the search for the configured cluster, unless this host is a member already. Call this
 /// function before other hosts can connect.
@@ -55,9 +55,9 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
         return Ok(());
     }
     drop(state);
-    control.take_in(|state| {
+    control.change_nowait(|state| {
         let why = "this host looks for its cluster".to_owned();
-        state.wait = Some(Wait { since: Instant::now(), why, logged: false });
+        state.wait = Some(BootstrapWait { since: Instant::now(), why, logged: false });
         control.begin_to_wait(state)
     })?;
     tokio::spawn(run(control.clone(), fleet));
@@ -83,7 +83,7 @@ async fn attempt(control: &Arc<Control>, fleet: &AutoJoinConfig, round: u32) -> 
     let path = fleet.token_file.clone();
     let token = blocking(move || read_token(&path)).await?;
     control.expect_token(&token);
-    let lookups = Semaphore::new(LOOKUPS);
+    let lookups = Semaphore::new(MAX_BOOTSTRAP_LOOKUPS);
     let answers = join_all(fleet.join.iter().map(|host| ask(control, &token, host, &lookups))).await;
     let said: Vec<BootstrapAnswer> =
         answers.iter().map(|answer| *answer.as_ref().unwrap_or(&BootstrapAnswer::Nothing)).collect();
@@ -146,11 +146,11 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<BootstrapAnswer, String
         let first = hosts.first().map_or("", |host| host);
         return format!("this host waits for its cluster: {first} is about to set it up");
     }
-    let more = match silent.len().saturating_sub(NAMED) {
+    let more = match silent.len().saturating_sub(MAX_LISTED_SILENT_HOSTS) {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
-    let named = silent[..silent.len().min(NAMED)].join(", ");
+    let named = silent[..silent.len().min(MAX_LISTED_SILENT_HOSTS)].join(", ");
     format!(
         "this host waits for its cluster: {named}{more}; start the daemons there with the same token, see that they \
          --advertise these addresses, and open UDP and TCP port {port}"
@@ -159,7 +159,7 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<BootstrapAnswer, String
 
 fn read_token(path: &Path) -> Result<JoinToken, Error> {
     let mut saved = Zeroizing::new(Vec::new());
-    let read = File::open(path).and_then(|file| file.take(TOKEN_FILE).read_to_end(&mut saved));
+    let read = File::open(path).and_then(|file| file.take(MAX_TOKEN_FILE_LEN).read_to_end(&mut saved));
     let path = path.display();
     read.map_err(failed(format!("this host cannot join its cluster without the token in {path}")))?;
     let wrong = |why| Error::invalid(format!("this host cannot join its cluster by {path}: {why}"));
@@ -179,14 +179,14 @@ fn warn_if_exposed(path: &Path) {
 }
 
 /// The wait as `status` shows it.
-pub(in crate::daemon) fn problem(state: &State) -> Option<api::Problem> {
+pub(in crate::daemon) fn problem(state: &DaemonState) -> Option<api::Problem> {
     let wait = state.wait.as_ref().filter(|_| state.host.machine.is_waiting())?;
     let (what, seconds) = (wait.why.clone(), wait.since.elapsed().as_secs());
     Some(api::Problem { what, seconds, kind: "cluster".to_owned(), object: None })
 }
 
 /// Refuses the first network of a host that waits: the network would keep the host from joining.
-pub(in crate::daemon) fn check_settled(state: &State) -> Result<(), Error> {
+pub(in crate::daemon) fn check_settled(state: &DaemonState) -> Result<(), Error> {
     match problem(state).filter(|_| state.host.tables.networks().next().is_none()) {
         None => Ok(()),
         Some(wait) => Err(Error::conflict(format!("no network can be created yet: {}", wait.what))),
@@ -197,7 +197,7 @@ impl Control {
     fn still_waits(&self, why: String) {
         let mut state = self.lock();
         let Some(wait) = &mut state.wait else { return };
-        if !wait.logged && wait.since.elapsed() >= PATIENCE {
+        if !wait.logged && wait.since.elapsed() >= BOOTSTRAP_WARNING_DELAY {
             wait.logged = true;
             tracing::warn!("{why}");
         }
@@ -206,7 +206,7 @@ impl Control {
 
     /// Answers hosts that have this token from now on.
     fn expect_token(&self, token: &JoinToken) {
-        self.take_in(|state| {
+        self.change_nowait(|state| {
             if state.host.machine.is_waiting() {
                 state.cluster.tag = token.tag();
                 state.host.machine.set_token(self.now(), ClusterSecret(*token.psk()));
@@ -217,7 +217,7 @@ impl Control {
     /// Founds the configured cluster, with this host as its first member. The host keeps its networks.
     pub(super) fn found_cluster(&self) -> Result<(), Error> {
         // No undo after a disk error: the host admits no members until the state is written.
-        self.change_for_good(|state| {
+        self.change_without_rollback(|state| {
             let cluster = &mut state.cluster;
             if cluster.stored_identity.tag == cluster.tag.0 {
                 let why = problem(state).map_or_else(String::new, |wait| wait.what);

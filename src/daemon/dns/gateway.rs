@@ -10,21 +10,21 @@ use tokio::sync::mpsc::Receiver;
 
 use crate::core::dns::{DnsTransport, DnsVerdict, gateway, nxdomain_after_refusal};
 use crate::core::plan::PortId;
-use crate::daemon::state::Shared;
+use crate::daemon::state::DaemonShared;
 use crate::host::dns::DnsClient;
 use crate::wire::frame::View;
 
 /// How long a VM's other resolvers have for a name that an internal network's gateway has refused.
 const NXDOMAIN_DELAY: Duration = Duration::from_millis(500);
 /// Beyond this many pending NXDOMAIN responses, clients only get REFUSED.
-const MAX_DELAYED: usize = 4096;
+const MAX_DELAYED_NXDOMAINS: usize = 4096;
 
 /// Serves queries until the data plane stops.
-pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<(PortId, Vec<u8>)>) {
+pub(in crate::daemon) async fn run(shared: Arc<DaemonShared>, mut queries: Receiver<(PortId, Vec<u8>)>) {
     let mut waiting = FuturesUnordered::new();
     let mut delayed = FuturesUnordered::new();
     loop {
-        let question = tokio::select! {
+        let query = tokio::select! {
             // `waiting` is bounded by the forwarder's limit on pending queries.
             Some(answered) = waiting.next() => {
                 let (port, view, answer): (PortId, View, Vec<u8>) = answered;
@@ -32,37 +32,37 @@ pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<
                 continue;
             }
             Some(due) = delayed.next() => {
-                let (asker, port, view, answer): (DnsClient, PortId, View, Vec<u8>) = due;
+                let (client, port, view, answer): (DnsClient, PortId, View, Vec<u8>) = due;
                 // The port may belong to another endpoint by now.
-                if shared.dns.client_at(port, view.destination).is_some_and(|(now, _)| now == asker) {
+                if shared.dns.client_at(port, view.destination).is_some_and(|(now, _)| now == client) {
                     reply(&shared, port, &view, &answer);
                 }
                 continue;
             }
-            question = questions.recv() => question,
+            query = queries.recv() => query,
         };
-        let Some((port, frame)) = question else { return };
+        let Some((port, frame)) = query else { return };
         let Ok(view) = View::parse(&frame) else { continue };
         let service = shared.dns.service.clone();
         // The endpoint may have been detached meanwhile.
-        let Some((asker, mtu)) = shared.dns.client_at(port, view.destination) else { continue };
+        let Some((client, mtu)) = shared.dns.client_at(port, view.destination) else { continue };
         let transport = DnsTransport::DatagramOnly(gateway::room(&view, mtu));
         let message = gateway::message(&frame, &view);
-        match service.decide(&asker, transport, message) {
+        match service.decide(&client, transport, message) {
             DnsVerdict::Answer(answer) => {
                 reply(&shared, port, &view, &answer);
-                if matches!(asker, DnsClient::Endpoint(_))
-                    && delayed.len() < MAX_DELAYED
+                if matches!(client, DnsClient::Endpoint(_))
+                    && delayed.len() < MAX_DELAYED_NXDOMAINS
                     && let Some(nxdomain) = nxdomain_after_refusal(message, &answer)
                 {
                     delayed.push(async move {
                         tokio::time::sleep(NXDOMAIN_DELAY).await;
-                        (asker, port, view, nxdomain)
+                        (client, port, view, nxdomain)
                     });
                 }
             }
-            DnsVerdict::Forward(question) => waiting.push(async move {
-                let answer = match service.begin(asker, question) {
+            DnsVerdict::Forward(query) => waiting.push(async move {
+                let answer = match service.begin(client, query) {
                     Ok(pending) => pending.forward(transport).await,
                     Err(refusal) => refusal,
                 };
@@ -73,7 +73,7 @@ pub(in crate::daemon) async fn run(shared: Arc<Shared>, mut questions: Receiver<
     }
 }
 
-fn reply(shared: &Shared, port: PortId, view: &View, answer: &[u8]) {
+fn reply(shared: &DaemonShared, port: PortId, view: &View, answer: &[u8]) {
     if let Some(frame) = gateway::answer(view, answer) {
         shared.dataplane.answer(port, frame);
     }

@@ -7,10 +7,10 @@ use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, NodeId, SignedEntry};
 use crate::core::tables::Id;
 use crate::daemon::Control;
-use crate::daemon::state::{State, StoredIdentity};
+use crate::daemon::state::{DaemonState, StoredIdentity};
 
 /// A sentence for each problem.
-pub(super) fn find(state: &State, now: Now) -> Vec<String> {
+pub(super) fn find(state: &DaemonState, now: Now) -> Vec<String> {
     let machine = &state.host.machine;
     let own = machine.own();
     let identity = machine.check_sole().err().filter(|_| !machine.is_deciding());

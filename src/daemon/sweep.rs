@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::Control;
-use super::state::Fault;
+use super::state::ActiveProblem;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{EndpointRecord, Id};
 use crate::host::netns;
@@ -21,10 +21,10 @@ impl Control {
             tracing::debug!("cannot check for vanished sandboxes: {e}");
         }
         self.open_interfaces();
-        self.attach_returned();
+        self.reattach_restarted();
         self.subnet_routes.refresh();
-        self.names.serve();
-        self.edge.tend();
+        self.container_dns.serve();
+        self.edge.reconcile();
         self.check_unheard();
         self.follow_reachability();
         self.remove_absent();
@@ -43,13 +43,13 @@ impl Control {
     }
 
     /// Reattaches followed containers that have restarted.
-    fn attach_returned(&self) {
-        for (id, container) in self.followed.away() {
-            let attached = self.followed.find(&id, &container).and_then(|request| match request {
-                Some(request) => self.attach(request, None).and_then(|_| self.followed.forget(&id)),
+    fn reattach_restarted(&self) {
+        for (id, container) in self.reattacher.away() {
+            let attached = self.reattacher.find(&id, &container).and_then(|request| match request {
+                Some(request) => self.attach(request, None).and_then(|_| self.reattacher.forget(&id)),
                 None => Ok(()),
             });
-            self.followed.set_refused(&id, attached.err());
+            self.reattacher.set_refused(&id, attached.err());
         }
     }
 
@@ -71,7 +71,7 @@ impl Control {
         }
         let kept = netns::all_kept();
         if missing.is_empty() && kept.is_empty() {
-            self.name_unseen(Vec::new());
+            self.report_unseen(Vec::new());
             return Ok(());
         }
         let held: BTreeSet<NamespaceId> = netns::of_processes()?.into_iter().map(|(id, _)| id).collect();
@@ -83,20 +83,20 @@ impl Control {
                 None => self.release(id, "its sandbox is gone"),
             }
         }
-        self.name_unseen(unseen);
+        self.report_unseen(unseen);
         let in_use: BTreeSet<NamespaceId> = self.lock().host.attachments.values().map(|a| a.namespace).collect();
         netns::keep_only(|id| in_use.contains(id) && !held.contains(id));
         Ok(())
     }
 
     /// Reports endpoints whose TAPs are open, but whose namespace paths the daemon cannot see.
-    fn name_unseen(&self, unseen: Vec<(Id, String)>) {
+    fn report_unseen(&self, unseen: Vec<(Id, String)>) {
         let mut state = self.lock();
         let faults = unseen.into_iter().filter_map(|(id, why)| {
             let name = &state.host.tables.get_endpoint(&id)?.name;
-            Some(Fault::of("endpoint", name, format!("endpoint {name} is kept, but {why}")))
+            Some(ActiveProblem::of("endpoint", name, format!("endpoint {name} is kept, but {why}")))
         });
-        let faults = Fault::few("endpoint", faults, "endpoints are kept for the same reason");
+        let faults = ActiveProblem::few("endpoint", faults, "endpoints are kept for the same reason");
         state.problems.unseen = faults;
     }
 
