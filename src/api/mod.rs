@@ -5,7 +5,7 @@
 //!
 //! # Getting started
 //!
-//! In Rust, look up a route in the table below, and send its request type with [`Client`](crate::client::Client).
+//! In Rust, look up a route in the table below, and send its request type with [`Client`](crate::client::ProxyClient).
 //! [`crate::client`] has a short example, and `examples/attach.rs` is a whole program that creates a network and
 //! attaches a network namespace. Where a request type implements `Default`, fill it up with `..Default::default()`,
 //! since later versions add fields.

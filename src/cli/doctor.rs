@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::output::{self, FormatArg};
 use crate::api;
 use crate::client::{Client, path};
-use crate::engine::features::{self, Engine, Failure};
+use crate::engine::features::{self, BrokenEngineFeature, Engine};
 use crate::host::config::{DaemonSettings, default_ports};
 use crate::host::doctor::fallbacks::{self, FallbackFinding};
 use crate::host::doctor::ports::{self, PortFinding};
@@ -47,7 +47,7 @@ struct Findings {
     obstacles: Vec<String>,
     kernel: Vec<KernelFinding>,
     engines: Vec<Engine>,
-    failures: Vec<Failure>,
+    failures: Vec<BrokenEngineFeature>,
     fallbacks: Vec<FallbackFinding>,
     ports: Vec<PortFinding>,
 }
@@ -130,11 +130,11 @@ fn kernel(findings: &[KernelFinding]) -> String {
     output::table(&["KERNEL", "WORKS", "WHY NOT"], findings.iter().map(row))
 }
 
-fn failures(failures: &[Failure]) -> String {
+fn failures(failures: &[BrokenEngineFeature]) -> String {
     if failures.is_empty() {
         return "No feature of an installed container engine is known to fail here.\n".to_owned();
     }
-    let row = |f: &Failure| {
+    let row = |f: &BrokenEngineFeature| {
         let instead = f.instead.unwrap_or("-").to_owned();
         vec![f.feature.to_owned(), name(f.lacks).to_owned(), answer(Some(f.silent)), instead]
     };

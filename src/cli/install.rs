@@ -6,9 +6,9 @@ use super::{cluster, output, parse};
 use crate::api;
 use crate::client::{Client, path};
 use crate::engine::cni::install as cni;
-use crate::engine::docker::install::{self, Target};
+use crate::engine::docker::install::{self, DockerInstallTarget};
 use crate::engine::podman;
-use crate::engine::steps::Steps;
+use crate::engine::steps::InstallSteps;
 use crate::engine::wireshark;
 
 /// Make vxmesh the network of a container engine, or show containers in Wireshark
@@ -141,9 +141,9 @@ pub(super) struct How {
 }
 
 impl How {
-    fn steps(&self) -> Steps<'static> {
+    fn steps(&self) -> InstallSteps<'static> {
         // A closed output does not stop the steps.
-        Steps { dry_run: self.dry_run, say: &|line| drop(output::print(&format!("{line}\n"))) }
+        InstallSteps { dry_run: self.dry_run, say: &|line| drop(output::print(&format!("{line}\n"))) }
     }
 }
 
@@ -183,9 +183,9 @@ impl Docker {
     }
 }
 
-fn host(daemon: &Client) -> Target<'_> {
+fn host(daemon: &Client) -> DockerInstallTarget<'_> {
     let docker = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
-    Target { daemon, docker }
+    DockerInstallTarget { daemon, docker }
 }
 
 /// The commands that come next.

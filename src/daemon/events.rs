@@ -24,7 +24,7 @@ use crate::host::error::Error;
 const MAX_LOGGED_EVENTS: usize = 1000;
 /// Counts messages and fields only.
 const MAX_EVENT_LOG_BYTES: usize = 256 << 10;
-/// The long-poll timeout for API clients. Shorter than the request timeout of `client::Client`.
+/// The long-poll timeout for API clients. Shorter than the request timeout of `client::ProxyClient`.
 const EVENT_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The long-poll timeout for peers.
 const PEER_EVENT_POLL_TIMEOUT: Duration = Duration::from_secs(5);

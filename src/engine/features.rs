@@ -20,7 +20,7 @@ pub enum Engine {
 
 /// A feature that does not work on this kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Failure {
+pub struct BrokenEngineFeature {
     pub engine: Engine,
     /// The feature, as users know it.
     pub feature: &'static str,
@@ -32,7 +32,7 @@ pub struct Failure {
     pub instead: Option<&'static str>,
 }
 
-struct Feature {
+struct EngineFeature {
     engine: Engine,
     name: &'static str,
     needs: &'static [KernelPart],
@@ -44,16 +44,16 @@ const fn feature(
     name: &'static str,
     needs: &'static [KernelPart],
     instead: Option<&'static str>,
-) -> Feature {
-    Feature { engine, name, needs, instead }
+) -> EngineFeature {
+    EngineFeature { engine, name, needs, instead }
 }
 
-const PUBLISH: &str = "docker service: --publish";
-const SWARM: Option<&str> = Some("-d vxmesh:swarm");
-const ATTACH: Option<&str> = Some("vxmesh attach --pid");
+const SWARM_PUBLISH_FEATURE: &str = "docker service: --publish";
+const SWARM_DRIVER_WORKAROUND: Option<&str> = Some("-d vxmesh:swarm");
+const ATTACH_WORKAROUND: Option<&str> = Some("vxmesh attach --pid");
 
 /// vxmesh must be the first entry: [`failures`] relies on that.
-const FEATURES: &[Feature] = &[
+const ENGINE_FEATURES: &[EngineFeature] = &[
     feature(Engine::Vxmesh, "vxmesh: all networks", &[KernelPart::Namespaces, KernelPart::Tun], None),
     feature(
         Engine::Docker,
@@ -61,17 +61,27 @@ const FEATURES: &[Feature] = &[
         &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat],
         Some("-d vxmesh"),
     ),
-    feature(Engine::Docker, "docker network: -d overlay", &[KernelPart::Vxlan], SWARM),
-    feature(Engine::Docker, "docker network: --opt encrypted", &[KernelPart::Vxlan, KernelPart::Esp], SWARM),
-    feature(Engine::Docker, "docker service: virtual IPs", &[KernelPart::Vxlan, KernelPart::IpVs], SWARM),
+    feature(Engine::Docker, "docker network: -d overlay", &[KernelPart::Vxlan], SWARM_DRIVER_WORKAROUND),
+    feature(
+        Engine::Docker,
+        "docker network: --opt encrypted",
+        &[KernelPart::Vxlan, KernelPart::Esp],
+        SWARM_DRIVER_WORKAROUND,
+    ),
+    feature(
+        Engine::Docker,
+        "docker service: virtual IPs",
+        &[KernelPart::Vxlan, KernelPart::IpVs],
+        SWARM_DRIVER_WORKAROUND,
+    ),
     // Docker's `ingress` network needs the vxlan module; the Docker context `vxmesh` replaces that network.
-    feature(Engine::Docker, PUBLISH, &[KernelPart::Vxlan], Some("docker context vxmesh")),
-    feature(Engine::Docker, PUBLISH, &[KernelPart::IpVs], SWARM),
+    feature(Engine::Docker, SWARM_PUBLISH_FEATURE, &[KernelPart::Vxlan], Some("docker context vxmesh")),
+    feature(Engine::Docker, SWARM_PUBLISH_FEATURE, &[KernelPart::IpVs], SWARM_DRIVER_WORKAROUND),
     feature(
         Engine::Podman,
         "podman run: Podman's bridge",
         &[KernelPart::Namespaces, KernelPart::Veth, KernelPart::Bridge, KernelPart::Nat],
-        ATTACH,
+        ATTACH_WORKAROUND,
     ),
     feature(Engine::Podman, "podman run, not as root", &[KernelPart::Namespaces, KernelPart::Tun], None),
     feature(
@@ -104,19 +114,19 @@ fn is_program(name: &str) -> bool {
 }
 
 /// The features of these engines that fail, by what was found in the kernel.
-pub fn failures(engines: &[Engine], findings: &[KernelFinding]) -> Vec<Failure> {
+pub fn failures(engines: &[Engine], findings: &[KernelFinding]) -> Vec<BrokenEngineFeature> {
     let is_missing = |part: &&KernelPart| findings.iter().any(|f| f.part == **part && f.works == Some(false));
-    let vxmesh_works = !FEATURES[0].needs.iter().any(|part| is_missing(&part));
-    let failure = |feature: &Feature| {
+    let vxmesh_works = !ENGINE_FEATURES[0].needs.iter().any(|part| is_missing(&part));
+    let failure = |feature: &EngineFeature| {
         let lacks = *feature.needs.iter().find(is_missing)?;
-        let Feature { engine, name, .. } = *feature;
+        let EngineFeature { engine, name, .. } = *feature;
         let instead = feature.instead.filter(|_| vxmesh_works);
         // Without IPVS or ESP, Docker still starts a service's containers and reports success.
         let silent = engine == Engine::Docker && matches!(lacks, KernelPart::IpVs | KernelPart::Esp);
-        Some(Failure { engine, feature: name, lacks, silent, instead })
+        Some(BrokenEngineFeature { engine, feature: name, lacks, silent, instead })
     };
-    let features = FEATURES.iter().filter(|f| engines.contains(&f.engine));
-    let mut failures: Vec<Failure> = features.filter_map(failure).collect();
+    let features = ENGINE_FEATURES.iter().filter(|f| engines.contains(&f.engine));
+    let mut failures: Vec<BrokenEngineFeature> = features.filter_map(failure).collect();
     failures.dedup_by_key(|failure| failure.feature);
     failures
 }

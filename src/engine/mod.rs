@@ -6,10 +6,10 @@ mod containers;
 pub mod docker;
 pub(crate) mod dual_stack;
 pub mod features;
-mod misspelt;
 pub mod netavark;
 pub mod podman;
 pub mod steps;
+mod typos;
 pub mod wireshark;
 
 use std::sync::Arc;

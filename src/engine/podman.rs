@@ -9,23 +9,23 @@ use anyhow::{Context, bail, ensure};
 use super::{cni, netavark};
 use crate::api;
 use crate::client::{Client, path};
-use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
+use crate::engine::steps::{InstallSteps, has_mark, is_own_link, link, remove, write};
 
 /// vxmesh's drop-in for containers.conf.
-const SETTINGS: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
+const PODMAN_DROP_IN: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
 /// By default, Podman binds each published port to reserve it, which would keep vxmesh from listening there.
-const NO_RESERVATION: &str =
+const PODMAN_DROP_IN_TEXT: &str =
     "# vxmesh opens the published ports, on all hosts.\n[engine]\nenable_port_reservation = false\n";
 /// Identifies a drop-in that vxmesh has written.
-const MARK: &str = "# vxmesh opens the published ports";
+const PODMAN_DROP_IN_MARKER: &str = "# vxmesh opens the published ports";
 /// Where netavark looks for plug-ins.
-const PLUGINS: [&str; 4] =
+const NETAVARK_PLUGIN_DIRS: [&str; 4] =
     ["/usr/local/libexec/netavark", "/usr/libexec/netavark", "/usr/local/lib/netavark", "/usr/lib/netavark"];
 /// The first version in which netavark runs plug-ins.
-const WITH_PLUGINS: (u32, u32) = (4, 5);
+const FIRST_PODMAN_WITH_PLUGINS: (u32, u32) = (4, 5);
 
 /// Makes vxmesh available to Podman, and a network, if one is named. Idempotent.
-pub fn install(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn install(daemon: &Client, network: Option<&str>, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let (version, backend) = version()?;
     match (backend.as_str(), network) {
         ("cni", None) => bail!(
@@ -38,25 +38,25 @@ pub fn install(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> any
         ),
         _ => install_netavark(daemon, network, steps)?,
     }
-    write(Path::new(SETTINGS), NO_RESERVATION, MARK, steps)
+    write(Path::new(PODMAN_DROP_IN), PODMAN_DROP_IN_TEXT, PODMAN_DROP_IN_MARKER, steps)
 }
 
 /// Removes the plug-ins, and Podman's settings for vxmesh.
-pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     cni::install::uninstall(steps)?;
-    let plugins = PLUGINS.iter().map(|directory| Path::new(directory).join(netavark::DRIVER));
-    let settings = Some(PathBuf::from(SETTINGS)).filter(|file| has_mark(file, MARK));
+    let plugins = NETAVARK_PLUGIN_DIRS.iter().map(|directory| Path::new(directory).join(netavark::NETAVARK_DRIVER));
+    let settings = Some(PathBuf::from(PODMAN_DROP_IN)).filter(|file| has_mark(file, PODMAN_DROP_IN_MARKER));
     let mut files = plugins.filter(|link| is_own_link(link)).chain(settings);
     files.try_for_each(|file| remove(&file, steps))
 }
 
-fn install_netavark(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<()> {
+fn install_netavark(daemon: &Client, network: Option<&str>, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let is_there = |directory: &&&str| Path::new(directory).is_dir();
-    let directory = PLUGINS.iter().find(is_there).unwrap_or(&PLUGINS[0]);
-    link(&Path::new(directory).join(netavark::DRIVER), steps)?;
+    let directory = NETAVARK_PLUGIN_DIRS.iter().find(is_there).unwrap_or(&NETAVARK_PLUGIN_DIRS[0]);
+    link(&Path::new(directory).join(netavark::NETAVARK_DRIVER), steps)?;
     let Some(network) = network else { return Ok(()) };
     let driver = podman(&["network", "inspect", "--format", "{{.Driver}}", network]).ok();
-    if let Some(other) = driver.as_deref().map(str::trim).filter(|name| *name != netavark::DRIVER) {
+    if let Some(other) = driver.as_deref().map(str::trim).filter(|name| *name != netavark::NETAVARK_DRIVER) {
         bail!("Podman has a network {network} with the driver {other}: choose another name");
     }
     let networks: Vec<api::Network> = daemon.get(&path(&["networks"]))?;
@@ -66,7 +66,7 @@ fn install_netavark(daemon: &Client, network: Option<&str>, steps: &Steps<'_>) -
         if driver.is_some() {
             podman(&["network", "rm", network])?;
         }
-        podman(&["network", "create", "--driver", netavark::DRIVER, network]).map(drop)
+        podman(&["network", "create", "--driver", netavark::NETAVARK_DRIVER, network]).map(drop)
     })
 }
 
@@ -79,7 +79,7 @@ fn version() -> anyhow::Result<(String, String)> {
 
 fn has_plugins(version: &str) -> bool {
     let mut numbers = version.split('.').map(|part| part.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= WITH_PLUGINS
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= FIRST_PODMAN_WITH_PLUGINS
 }
 
 fn podman(arguments: &[&str]) -> anyhow::Result<String> {

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 
 /// Runs and reports installation steps.
-pub struct Steps<'a> {
+pub struct InstallSteps<'a> {
     /// Only tell what would be done.
     pub dry_run: bool,
     /// Prints one line of the report.
@@ -16,7 +16,7 @@ pub struct Steps<'a> {
 }
 
 /// Creates a symlink to this binary, unless it exists.
-pub(super) fn link(link: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub(super) fn link(link: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let program = std::env::current_exe().context("cannot find the path of the vxmesh binary")?;
     check_own(link, is_own_link(link))?;
     let is_there = fs::read_link(link).is_ok_and(|to| to == program);
@@ -37,7 +37,7 @@ pub(super) fn is_own_link(link: &Path) -> bool {
 }
 
 /// Writes a file, unless the file has this text. Replaces only a file that has `mark` in it.
-pub(super) fn write(file: &Path, text: &str, mark: &str, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub(super) fn write(file: &Path, text: &str, mark: &str, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let before = fs::read_to_string(file).ok();
     // A full disk leaves an empty file.
     check_own(file, before.as_deref() == Some("") || has_mark(file, mark))?;
@@ -64,7 +64,7 @@ fn check_own(file: &Path, is_own: bool) -> anyhow::Result<()> {
 }
 
 /// Removes a file that vxmesh has made.
-pub(super) fn remove(file: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub(super) fn remove(file: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     steps.take(&format!("{} removed", file.display()), false, || clear(file))
 }
 
@@ -78,7 +78,7 @@ fn clear(file: &Path) -> anyhow::Result<()> {
     }
 }
 
-impl Steps<'_> {
+impl InstallSteps<'_> {
     /// Does `work` unless its result is there already.
     pub(super) fn take(
         &self,

@@ -5,17 +5,17 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use super::steps::{Steps, is_own_link, link, remove};
+use super::steps::{InstallSteps, is_own_link, link, remove};
 
 /// The binary acts as an extcap if it is invoked under this name.
-pub const LINK: &str = "vxmesh-extcap";
+pub const EXTCAP_LINK_NAME: &str = "vxmesh-extcap";
 
 /// Makes the link, unless it is there.
-pub fn install(steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn install(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     link(&place()?, steps)
 }
 
-pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let link = place()?;
     if is_own_link(&link) {
         remove(&link, steps)?;
@@ -28,7 +28,9 @@ fn place() -> anyhow::Result<PathBuf> {
     let said = Command::new("tshark").args(["-G", "folders"]).output();
     let said = said.context("cannot run tshark, which knows Wireshark's directories: install it first")?;
     let directory = directory(&String::from_utf8_lossy(&said.stdout));
-    Ok(directory.context("`tshark -G folders` names no extcap path: this Wireshark cannot capture")?.join(LINK))
+    Ok(directory
+        .context("`tshark -G folders` names no extcap path: this Wireshark cannot capture")?
+        .join(EXTCAP_LINK_NAME))
 }
 
 fn directory(folders: &str) -> Option<PathBuf> {

@@ -9,7 +9,7 @@ use super::{Reader, open};
 use crate::api;
 use crate::cli::output;
 use crate::client::{Client, path};
-use crate::engine::wireshark::LINK;
+use crate::engine::wireshark::EXTCAP_LINK_NAME;
 
 /// An interface's name is this prefix and an endpoint's short id.
 const PREFIX: &str = "vxmesh-";
@@ -40,7 +40,7 @@ struct Call {
 
 /// Whether the binary was started through Wireshark's link.
 pub(in crate::cli) fn is_called(program: &Path) -> bool {
-    program.file_name().is_some_and(|name| name == LINK)
+    program.file_name().is_some_and(|name| name == EXTCAP_LINK_NAME)
 }
 
 /// Handles one invocation by Wireshark.

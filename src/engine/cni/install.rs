@@ -7,21 +7,21 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::{NAME, keys, loopback};
+use super::{CNI_PLUGIN_NAME, keys, loopback};
 use crate::api;
 use crate::client::{Client, path};
-use crate::engine::steps::{Steps, has_mark, is_own_link, link, remove, write};
+use crate::engine::steps::{InstallSteps, has_mark, is_own_link, link, remove, write};
 
 /// CNI binary directories. The first is the specification's.
-const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+const CNI_BIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 /// CNI configuration directories. The second is Nomad's.
-const CONFIGURATIONS: [&str; 2] = ["/etc/cni/net.d", "/opt/cni/config"];
+const CNI_CONF_DIRS: [&str; 2] = ["/etc/cni/net.d", "/opt/cni/config"];
 
 /// Makes a network available to container engines, and says if another one comes before it. Pods may choose this
 /// network, and those in `allow`.
-pub fn install(daemon: &Client, network: &str, allow: &[String], steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn install(daemon: &Client, network: &str, allow: &[String], steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     provide(daemon, network, allow, steps)?;
-    if let Some(first) = first_before(Path::new(CONFIGURATIONS[0]), &file_of(network)) {
+    if let Some(first) = first_before(Path::new(CNI_CONF_DIRS[0]), &file_of(network)) {
         steps.note(&first);
     }
     Ok(())
@@ -33,9 +33,9 @@ pub(in crate::engine) fn provide(
     daemon: &Client,
     network: &str,
     allow: &[String],
-    steps: &Steps<'_>,
+    steps: &InstallSteps<'_>,
 ) -> anyhow::Result<()> {
-    let file = Path::new(CONFIGURATIONS[0]).join(file_of(network));
+    let file = Path::new(CNI_CONF_DIRS[0]).join(file_of(network));
     let known = fs::read_to_string(&file).ok();
     let checked = known.as_deref().map_or(Ok(()), check_edited);
     checked.map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
@@ -46,16 +46,16 @@ pub(in crate::engine) fn provide(
         daemon.post::<api::Network>(&path(&["networks"]), &new).map(drop)
     })?;
     for directory in directories() {
-        link(&directory.join(NAME), steps)?;
-        let loopback = directory.join(loopback::NAME);
+        link(&directory.join(CNI_PLUGIN_NAME), steps)?;
+        let loopback = directory.join(loopback::LOOPBACK_PLUGIN_NAME);
         // Our own symlink dangles after the binary has moved.
         if !loopback.exists() && (!loopback.is_symlink() || is_own_link(&loopback)) {
             link(&loopback, steps)?;
         }
     }
     let text = conflist(network, allowed(network, allow, known.as_deref()), daemon.socket());
-    for directory in CONFIGURATIONS {
-        write(&Path::new(directory).join(file_of(network)), &text, NAME, steps)?;
+    for directory in CNI_CONF_DIRS {
+        write(&Path::new(directory).join(file_of(network)), &text, CNI_PLUGIN_NAME, steps)?;
     }
     Ok(())
 }
@@ -82,30 +82,31 @@ fn first_before(directory: &Path, own: &str) -> Option<String> {
 }
 
 /// Removes the plug-in and all configurations of vxmesh.
-pub fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
-    let both = |directory| [NAME, loopback::NAME].map(|name| Path::new(directory).join(name));
-    let links = PLUGINS.iter().flat_map(both);
+pub fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    let both =
+        |directory| [CNI_PLUGIN_NAME, loopback::LOOPBACK_PLUGIN_NAME].map(|name| Path::new(directory).join(name));
+    let links = CNI_BIN_DIRS.iter().flat_map(both);
     let links = links.filter(|link| is_own_link(link));
-    let files = CONFIGURATIONS.iter().flat_map(fs::read_dir).flatten().flatten();
+    let files = CNI_CONF_DIRS.iter().flat_map(fs::read_dir).flatten().flatten();
     let files = files.map(|file| file.path());
     let ours = |file: &PathBuf| {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with(PREFIX) && name.ends_with(".conflist") && has_mark(file, NAME)
+        name.starts_with(CONFLIST_PREFIX) && name.ends_with(".conflist") && has_mark(file, CNI_PLUGIN_NAME)
     };
     files.filter(ours).chain(links).try_for_each(|file| remove(&file, steps))
 }
 
 /// The directory of the specification, and existing directories of distributions.
 fn directories() -> impl Iterator<Item = PathBuf> {
-    let all = PLUGINS.iter().map(PathBuf::from).enumerate();
+    let all = CNI_BIN_DIRS.iter().map(PathBuf::from).enumerate();
     all.filter(|(n, directory)| *n == 0 || directory.is_dir()).map(|(_, directory)| directory)
 }
 
 /// Engines that want a single network, such as containerd, take the first file.
-const PREFIX: &str = "10-vxmesh-";
+const CONFLIST_PREFIX: &str = "10-vxmesh-";
 
 fn file_of(network: &str) -> String {
-    format!("{PREFIX}{network}.conflist")
+    format!("{CONFLIST_PREFIX}{network}.conflist")
 }
 
 /// Refuses a file with a misspelt or misplaced list of networks. The new file would have no list, and allow all.
@@ -114,7 +115,7 @@ fn check_edited(text: &str) -> Result<(), String> {
     let mut outer = list.as_object().into_iter().flatten();
     if let Some((key, _)) = outer.find(|(key, value)| keys::is_list_of_networks(key, value)) {
         return Err(format!(
-            "engines do not pass {key:?} on from there: write {:?} beside \"type\": \"{NAME}\"",
+            "engines do not pass {key:?} on from there: write {:?} beside \"type\": \"{CNI_PLUGIN_NAME}\"",
             keys::ALLOWED_NETWORKS
         ));
     }
@@ -137,7 +138,7 @@ fn allowed(network: &str, allow: &[String], before: Option<&str>) -> Option<Valu
 /// A network's conflist. Engines fill `runtimeConfig` only for the keys under `capabilities`.
 fn conflist(network: &str, allowed: Option<Value>, socket: &Path) -> String {
     let mut plugin = json!({
-        "type": NAME,
+        "type": CNI_PLUGIN_NAME,
         "network": network,
         "capabilities": {
             "portMappings": true, "ips": true, "mac": true, "aliases": true, "dns": true, "bandwidth": true,
@@ -192,7 +193,7 @@ mod tests {
         assert_eq!(check_edited(&text), Ok(()));
         let why = check_edited(&text.replace("allowedNetworks", "allowed_networks")).unwrap_err();
         assert!(why.contains("\"allowed_networks\": write \"allowedNetworks\""), "{why}");
-        let outside = json!({ "allowedNetworks": ["web"], "plugins": [{ "type": NAME }] });
+        let outside = json!({ "allowedNetworks": ["web"], "plugins": [{ "type": CNI_PLUGIN_NAME }] });
         assert!(check_edited(&outside.to_string()).unwrap_err().contains("beside \"type\""));
     }
 

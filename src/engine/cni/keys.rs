@@ -5,21 +5,21 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::engine::misspelt;
+use crate::engine::typos;
 
 pub(super) const ALLOWED_NETWORKS: &str = "allowedNetworks";
-const KEYS: [&str; 3] = [ALLOWED_NETWORKS, "network", "socket"];
+const CNI_CONFIG_KEYS: [&str; 3] = [ALLOWED_NETWORKS, "network", "socket"];
 /// Pod annotations, without the prefix `vxmesh/`.
-const ANNOTATIONS: [&str; 4] = ["network", "service", "aliases", "allow-address"];
+const POD_ANNOTATIONS: [&str; 4] = ["network", "service", "aliases", "allow-address"];
 
 /// Checks the keys of the plug-in's configuration.
 pub(super) fn check<'a>(keys: impl IntoIterator<Item = (&'a String, &'a Value)>) -> Result<(), String> {
     let meant = |key: &str, value: &Value| match is_list_of_networks(key, value) {
         true => Some(ALLOWED_NETWORKS).filter(|right| key != *right),
-        false => misspelt::meant(key, &KEYS),
+        false => typos::meant(key, &CNI_CONFIG_KEYS),
     };
     match keys.into_iter().find_map(|(key, value)| Some((key, meant(key, value)?))) {
-        Some((key, meant)) => Err(misspelt::sentence("CNI key", key, meant)),
+        Some((key, meant)) => Err(typos::sentence("CNI key", key, meant)),
         None => Ok(()),
     }
 }
@@ -27,7 +27,7 @@ pub(super) fn check<'a>(keys: impl IntoIterator<Item = (&'a String, &'a Value)>)
 /// Whether a key is `allowedNetworks`, or other words for it, such as `networks` or `allowList`. Keys of the
 /// specification and of other tools have a domain before a slash.
 pub(super) fn is_list_of_networks(key: &str, value: &Value) -> bool {
-    let letters = misspelt::letters(key);
+    let letters = typos::letters(key);
     let is_named = letters.contains("allow") || letters.contains("network");
     value.is_array() && is_named && !key.contains('/')
 }
@@ -35,13 +35,13 @@ pub(super) fn is_list_of_networks(key: &str, value: &Value) -> bool {
 /// Checks the annotations that begin with `vxmesh`.
 pub(super) fn check_annotations(annotations: &BTreeMap<String, String>) -> Result<(), String> {
     for key in annotations.keys() {
-        let letters = misspelt::letters(key);
+        let letters = typos::letters(key);
         let Some(rest) = letters.strip_prefix("vxmesh") else { continue };
         let name = key.split_once('/').map_or(rest, |(_, name)| name);
-        let exact = ANNOTATIONS.into_iter().find(|known| *known == name);
-        let meant = exact.or_else(|| misspelt::meant(name, &ANNOTATIONS));
+        let exact = POD_ANNOTATIONS.into_iter().find(|known| *known == name);
+        let meant = exact.or_else(|| typos::meant(name, &POD_ANNOTATIONS));
         if let Some(meant) = meant.map(|name| format!("vxmesh/{name}")).filter(|meant| meant != key) {
-            return Err(misspelt::sentence("annotation", key, &meant));
+            return Err(typos::sentence("annotation", key, &meant));
         }
     }
     Ok(())

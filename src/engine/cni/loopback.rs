@@ -5,22 +5,22 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::answer;
-use super::error::{self, Problem};
-use super::request::{Command, Environment};
+use super::error::{self, CniError};
+use super::request::{CniCommand, CniEnv};
+use super::result;
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 
-pub(super) const NAME: &str = "loopback";
+pub(super) const LOOPBACK_PLUGIN_NAME: &str = "loopback";
 
-pub(super) fn run(variable: &dyn Fn(&str) -> Option<String>, version: &str) -> Result<Option<Value>, Problem> {
-    match Command::of(variable)? {
-        Command::Version => Ok(Some(answer::versions(version))),
-        Command::Add => {
-            let call = Environment::of(variable)?;
+pub(super) fn run(variable: &dyn Fn(&str) -> Option<String>, version: &str) -> Result<Option<Value>, CniError> {
+    match CniCommand::of(variable)? {
+        CniCommand::Version => Ok(Some(result::versions(version))),
+        CniCommand::Add => {
+            let call = CniEnv::of(variable)?;
             let up = Namespace::open(Path::new(&call.netns))
                 .and_then(|namespace| namespace.run(|| Netlink::open()?.set_up("lo")));
-            up.map_err(|e| Problem::new(error::OTHER, e.to_string()))?;
+            up.map_err(|e| CniError::new(error::CNI_ERR_OTHER, e.to_string()))?;
             let mut ip = json!({ "address": "127.0.0.1/8", "interface": 0 });
             if version.starts_with("0.") {
                 ip["version"] = json!("4");

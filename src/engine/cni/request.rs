@@ -10,18 +10,18 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::error::{self, Problem};
+use super::error::{self, CniError};
 use super::keys;
 use crate::api::{self, Bind, Origin, Published, Sandbox};
 use crate::engine::containers::{self, nullable};
 use crate::wire::mac::Mac;
 
 /// The supported CNI versions, oldest first.
-pub(super) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+pub(super) const CNI_VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// `CNI_COMMAND`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Command {
+pub(super) enum CniCommand {
     Add,
     Del,
     Check,
@@ -30,17 +30,17 @@ pub(super) enum Command {
     Version,
 }
 
-impl Command {
-    pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>) -> Result<Command, Problem> {
+impl CniCommand {
+    pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>) -> Result<CniCommand, CniError> {
         match variable("CNI_COMMAND").as_deref() {
-            Some("ADD") => Ok(Command::Add),
-            Some("DEL") => Ok(Command::Del),
-            Some("CHECK") => Ok(Command::Check),
-            Some("STATUS") => Ok(Command::Status),
-            Some("GC") => Ok(Command::Gc),
-            Some("VERSION") => Ok(Command::Version),
-            other => Err(Problem::new(
-                error::ENVIRONMENT,
+            Some("ADD") => Ok(CniCommand::Add),
+            Some("DEL") => Ok(CniCommand::Del),
+            Some("CHECK") => Ok(CniCommand::Check),
+            Some("STATUS") => Ok(CniCommand::Status),
+            Some("GC") => Ok(CniCommand::Gc),
+            Some("VERSION") => Ok(CniCommand::Version),
+            other => Err(CniError::new(
+                error::CNI_ERR_INVALID_ENV,
                 format!(
                     "CNI_COMMAND is {:?}: container engines run this program, see `vxmesh install cni`",
                     other.unwrap_or_default()
@@ -51,11 +51,11 @@ impl Command {
 }
 
 /// The longest DNS label (RFC 1035). The ids that engines generate are longer.
-const MAX_NAME: usize = 63;
+const MAX_POD_NAME_LEN: usize = 63;
 
 /// The container that an invocation is about, from the environment.
 #[derive(Debug)]
-pub(super) struct Environment {
+pub(super) struct CniEnv {
     pub(super) container: String,
     pub(super) ifname: String,
     /// The path of the container's namespace. Empty if the namespace is gone.
@@ -64,15 +64,15 @@ pub(super) struct Environment {
     args: BTreeMap<String, String>,
 }
 
-impl Environment {
-    pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>) -> Result<Environment, Problem> {
+impl CniEnv {
+    pub(super) fn of(variable: &dyn Fn(&str) -> Option<String>) -> Result<CniEnv, CniError> {
         let needed = |name: &str| {
             let value = variable(name).filter(|value| !value.is_empty());
-            value.ok_or_else(|| Problem::new(error::ENVIRONMENT, format!("{name} is missing")))
+            value.ok_or_else(|| CniError::new(error::CNI_ERR_INVALID_ENV, format!("{name} is missing")))
         };
         let args = variable("CNI_ARGS").unwrap_or_default();
         let pairs = args.split(';').filter_map(|pair| pair.split_once('='));
-        Ok(Environment {
+        Ok(CniEnv {
             container: needed("CNI_CONTAINERID")?,
             ifname: needed("CNI_IFNAME")?,
             netns: variable("CNI_NETNS").unwrap_or_default(),
@@ -97,7 +97,7 @@ impl Environment {
     /// `POD.NAMESPACE`, which is unique. `None` if it is too long.
     fn full_name(&self) -> Option<String> {
         let full = format!("{}.{}", self.arg("K8S_POD_NAME")?, self.pod_namespace()?);
-        Some(full).filter(|name| name.len() <= MAX_NAME)
+        Some(full).filter(|name| name.len() <= MAX_POD_NAME_LEN)
     }
 
     /// The name of the pod, allocation or container.
@@ -105,7 +105,7 @@ impl Environment {
         let group = self.arg("NOMAD_GROUP_NAME").zip(self.arg("NOMAD_ALLOC_ID"));
         let group = group.map(|(group, id)| format!("{group}-{}", id.get(..8).unwrap_or(id)));
         // `ctr` has only an id, made of containerd's namespace and the name that the user has given.
-        let id = Some(&self.container).filter(|id| id.len() <= MAX_NAME);
+        let id = Some(&self.container).filter(|id| id.len() <= MAX_POD_NAME_LEN);
         self.arg("K8S_POD_NAME").cloned().or(group).or(id.cloned())
     }
 }
@@ -113,7 +113,7 @@ impl Environment {
 /// The configuration of a network, as `vxmesh install cni` writes it, with what the engine has added.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Config {
+pub(super) struct CniConfig {
     #[serde(rename = "cniVersion")]
     pub(super) version: String,
     /// The network's name in the engine, which is the key of the aliases.
@@ -126,10 +126,10 @@ pub(super) struct Config {
     allowed_networks: Option<Vec<String>>,
     socket: Option<PathBuf>,
     #[serde(default, rename = "runtimeConfig", deserialize_with = "nullable")]
-    runtime: Runtime,
-    prev_result: Option<Previous>,
+    runtime: CniRuntimeConfig,
+    prev_result: Option<CniPrevResult>,
     #[serde(default, rename = "cni.dev/valid-attachments", deserialize_with = "nullable")]
-    valid: Vec<Valid>,
+    valid: Vec<CniValidAttachment>,
     /// The container's network: the pod's choice, or else the configuration's.
     #[serde(skip)]
     pub(super) network: String,
@@ -141,7 +141,7 @@ pub(super) struct Config {
 /// The engine's data about a container. Engines send only capabilities that the configuration declares.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Runtime {
+struct CniRuntimeConfig {
     #[serde(deserialize_with = "nullable")]
     port_mappings: Vec<BTreeMap<String, Value>>,
     #[serde(deserialize_with = "nullable")]
@@ -159,18 +159,18 @@ struct Runtime {
 }
 
 #[derive(Debug, Deserialize)]
-struct Previous {
+struct CniPrevResult {
     #[serde(default, deserialize_with = "nullable")]
-    ips: Vec<PreviousIp>,
+    ips: Vec<CniPrevResultIp>,
 }
 
 #[derive(Debug, Deserialize)]
-struct PreviousIp {
+struct CniPrevResultIp {
     address: String,
 }
 
 #[derive(Debug, Deserialize)]
-struct Valid {
+struct CniValidAttachment {
     #[serde(rename = "containerID")]
     container: String,
     ifname: String,
@@ -179,28 +179,31 @@ struct Valid {
 /// The `cniVersion` that the result must have.
 pub(super) fn version(text: &str) -> String {
     let value: Value = serde_json::from_str(text).unwrap_or_default();
-    value["cniVersion"].as_str().unwrap_or(VERSIONS[VERSIONS.len() - 1]).to_owned()
+    value["cniVersion"].as_str().unwrap_or(CNI_VERSIONS[CNI_VERSIONS.len() - 1]).to_owned()
 }
 
-impl Config {
-    pub(super) fn parse(text: &str) -> Result<Config, Problem> {
-        let config: Config = serde_json::from_str(text)
-            .map_err(|e| Problem::new(error::UNREADABLE, format!("the configuration cannot be read: {e}")))?;
-        if !VERSIONS.contains(&config.version.as_str()) {
-            return Err(Problem::new(
-                error::VERSION,
+impl CniConfig {
+    pub(super) fn parse(text: &str) -> Result<CniConfig, CniError> {
+        let config: CniConfig = serde_json::from_str(text)
+            .map_err(|e| CniError::new(error::CNI_ERR_DECODE, format!("the configuration cannot be read: {e}")))?;
+        if !CNI_VERSIONS.contains(&config.version.as_str()) {
+            return Err(CniError::new(
+                error::CNI_ERR_INCOMPATIBLE_VERSION,
                 format!(
                     "vxmesh does not know version {:?} of CNI: write one of {}",
                     config.version,
-                    VERSIONS.join(", ")
+                    CNI_VERSIONS.join(", ")
                 ),
             ));
         }
         let annotated = config.runtime.annotations.get("vxmesh/network").cloned();
         let Some(network) = annotated.or_else(|| config.own_network.clone()) else {
-            return Err(Problem::new(error::CONFIG, "the configuration names no network: add \"network\": \"NAME\""));
+            return Err(CniError::new(
+                error::CNI_ERR_INVALID_CONFIG,
+                "the configuration names no network: add \"network\": \"NAME\"",
+            ));
         };
-        Ok(Config { network, ..config })
+        Ok(CniConfig { network, ..config })
     }
 
     /// The daemon's socket.
@@ -209,9 +212,9 @@ impl Config {
     }
 
     /// The request to the daemon for a new container.
-    pub(super) fn attach(&self, call: &Environment) -> Result<api::Attach, Problem> {
+    pub(super) fn attach(&self, call: &CniEnv) -> Result<api::Attach, CniError> {
         let spelling = self.check_keys().and_then(|()| keys::check_annotations(&self.runtime.annotations));
-        spelling.map_err(|why| Problem::new(error::CONFIG, why))?;
+        spelling.map_err(|why| CniError::new(error::CNI_ERR_INVALID_CONFIG, why))?;
         self.check_allowed()?;
         self.check_unlimited()?;
         let annotation = |name: &str| self.runtime.annotations.get(name);
@@ -251,40 +254,40 @@ impl Config {
         found.and_then(|(_, list)| list.clone()).unwrap_or_default()
     }
 
-    /// Refuses a misspelt key. Not a part of [`Config::parse`], because existing pods must remain removable.
+    /// Refuses a misspelt key. Not a part of [`CniConfig::parse`], because existing pods must remain removable.
     pub(super) fn check_keys(&self) -> Result<(), String> {
         keys::check(&self.others).map_err(|why| format!("configuration {}: {why}", self.name))
     }
 
     /// Refuses a pod that asks for a bandwidth limit, which vxmesh does not implement.
-    fn check_unlimited(&self) -> Result<(), Problem> {
+    fn check_unlimited(&self) -> Result<(), CniError> {
         if self.runtime.bandwidth.values().all(|limit| *limit == 0) {
             return Ok(());
         }
-        Err(Problem::new(
-            error::CONFIG,
+        Err(CniError::new(
+            error::CNI_ERR_INVALID_CONFIG,
             "vxmesh limits no pod's bandwidth: take the annotations kubernetes.io/ingress-bandwidth and \
              kubernetes.io/egress-bandwidth off the pod",
         ))
     }
 
     /// The addresses that the container may use besides its own.
-    fn allowed(&self) -> Result<Vec<IpNet>, Problem> {
+    fn allowed(&self) -> Result<Vec<IpNet>, CniError> {
         let text = self.runtime.annotations.get("vxmesh/allow-address");
         let allowed = containers::allowed(text.map_or("", String::as_str));
-        allowed.map_err(|why| Problem::new(error::CONFIG, format!("vxmesh/allow-address: {why}")))
+        allowed.map_err(|why| CniError::new(error::CNI_ERR_INVALID_CONFIG, format!("vxmesh/allow-address: {why}")))
     }
 
     /// Refuses a pod's network that this host does not allow. Existing pods stay, and can be removed.
-    fn check_allowed(&self) -> Result<(), Problem> {
-        let Config { network, own_network, allowed_networks, .. } = self;
+    fn check_allowed(&self) -> Result<(), CniError> {
+        let CniConfig { network, own_network, allowed_networks, .. } = self;
         let is_own = own_network.as_ref() == Some(network);
         if is_own || allowed_networks.as_ref().is_none_or(|allowed| allowed.contains(network)) {
             return Ok(());
         }
         let own = own_network.as_deref().unwrap_or("NETWORK");
-        Err(Problem::new(
-            error::CONFIG,
+        Err(CniError::new(
+            error::CNI_ERR_INVALID_CONFIG,
             format!(
                 "pods of this host may not choose network {network}: \
                  an administrator can allow it with `vxmesh install cni {own} --allow {network}`"
@@ -293,7 +296,7 @@ impl Config {
     }
 
     /// The addresses that the user has chosen, with a prefix or without.
-    fn ips(&self, call: &Environment) -> Result<Vec<IpAddr>, Problem> {
+    fn ips(&self, call: &CniEnv) -> Result<Vec<IpAddr>, CniError> {
         let given = self.runtime.ips.iter().chain(call.arg("IP"));
         let address = |text: &String| {
             let net = text.parse::<IpNet>().map(|net| net.addr());
@@ -303,7 +306,7 @@ impl Config {
     }
 
     /// containerd capitalizes the keys, so they are matched in any case.
-    fn ports(&self) -> Result<Vec<Published>, Problem> {
+    fn ports(&self) -> Result<Vec<Published>, CniError> {
         let port = |mapping: &BTreeMap<String, Value>| {
             let get = |key: &str| mapping.iter().find(|(k, _)| k.eq_ignore_ascii_case(key)).map(|(_, value)| value);
             let number = |key: &str| {
@@ -338,10 +341,10 @@ impl Config {
     }
 }
 
-fn parsed<T: std::str::FromStr>(text: Option<&String>, what: &str) -> Result<Option<T>, Problem> {
+fn parsed<T: std::str::FromStr>(text: Option<&String>, what: &str) -> Result<Option<T>, CniError> {
     text.map(|text| text.parse().map_err(|_| wrong(what, text))).transpose()
 }
 
-fn wrong(what: &str, value: &str) -> Problem {
-    Problem::new(error::CONFIG, format!("{what} {value:?} is invalid"))
+fn wrong(what: &str, value: &str) -> CniError {
+    CniError::new(error::CNI_ERR_INVALID_CONFIG, format!("{what} {value:?} is invalid"))
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::error::{CONFIG, ENVIRONMENT, VERSION};
+use super::error::{CNI_ERR_INCOMPATIBLE_VERSION, CNI_ERR_INVALID_CONFIG, CNI_ERR_INVALID_ENV};
 use super::*;
 use crate::api::{Bind, Protocol};
 
@@ -21,13 +21,13 @@ fn variables(command: &'static str, args: &'static str) -> impl Fn(&str) -> Opti
     }
 }
 
-fn attach(args: &'static str, runtime: Value) -> Result<api::Attach, Problem> {
+fn attach(args: &'static str, runtime: Value) -> Result<api::Attach, CniError> {
     let config = json!({
-        "cniVersion": "0.4.0", "name": "web", "type": NAME, "network": "blue",
+        "cniVersion": "0.4.0", "name": "web", "type": CNI_PLUGIN_NAME, "network": "blue",
         "capabilities": { "portMappings": true }, "runtimeConfig": runtime,
     });
-    let call = Environment::of(&variables("ADD", args))?;
-    Config::parse(&config.to_string())?.attach(&call)
+    let call = CniEnv::of(&variables("ADD", args))?;
+    CniConfig::parse(&config.to_string())?.attach(&call)
 }
 
 /// Podman 4.3 passes the address and the MAC as arguments.
@@ -95,7 +95,7 @@ fn containerd_is_understood() {
 fn the_engines_choice_of_a_resolver_is_passed_on() {
     let dns = |runtime: Value| {
         let config = json!({ "cniVersion": "1.1.0", "network": "a", "runtimeConfig": runtime });
-        answer::dns(&Config::parse(&config.to_string()).unwrap())
+        result::dns(&CniConfig::parse(&config.to_string()).unwrap())
     };
     assert_eq!(dns(json!({ "dns": null })), json!({ "nameservers": ["127.0.0.11"] }));
     let given = json!({ "dns": { "Servers": ["10.96.0.10"], "Searches": ["a.b"], "Options": null } });
@@ -120,8 +120,8 @@ fn a_pod_chooses_only_networks_that_its_host_allows() {
             },
         });
         // DEL must succeed for a pod that has the network from before.
-        let config = Config::parse(&config.to_string()).unwrap();
-        config.attach(&Environment::of(&variables("ADD", ""))?).map(|request| request.network)
+        let config = CniConfig::parse(&config.to_string()).unwrap();
+        config.attach(&CniEnv::of(&variables("ADD", ""))?).map(|request| request.network)
     };
     assert_eq!(network("inner", Value::Null).unwrap(), "inner", "a file of version 0.1");
     assert_eq!(network("blue", json!(["blue", "web"])).unwrap(), "blue");
@@ -131,14 +131,14 @@ fn a_pod_chooses_only_networks_that_its_host_allows() {
 }
 
 /// The request for a pod that asks for network `vault`, with one more key in the configuration.
-fn with_key(key: &str, value: Value) -> Result<api::Attach, Problem> {
+fn with_key(key: &str, value: Value) -> Result<api::Attach, CniError> {
     let config = json!({
-        "cniVersion": "1.0.0", "name": "web", "type": NAME, "network": "web", key: value,
+        "cniVersion": "1.0.0", "name": "web", "type": CNI_PLUGIN_NAME, "network": "web", key: value,
         "runtimeConfig": { "io.kubernetes.cri.pod-annotations": { "vxmesh/network": "vault" } },
     });
     // DEL needs only this step, and must succeed.
-    let config = Config::parse(&config.to_string()).unwrap();
-    config.attach(&Environment::of(&variables("ADD", ""))?)
+    let config = CniConfig::parse(&config.to_string()).unwrap();
+    config.attach(&CniEnv::of(&variables("ADD", ""))?)
 }
 
 #[test]
@@ -153,10 +153,10 @@ fn a_misspelt_key_is_refused_by_name() {
         ("netwrok", json!("blue"), "network"),
     ];
     for (key, value, meant) in lists.chain(others) {
-        let page = with_key(key, value).unwrap_err().page("1.0.0");
+        let page = with_key(key, value).unwrap_err().to_json("1.0.0");
         let why = page["msg"].as_str().unwrap();
         assert!(why.contains(&format!("{key:?}: write {meant:?}")), "{why}");
-        assert_eq!(page["code"], CONFIG);
+        assert_eq!(page["code"], CNI_ERR_INVALID_CONFIG);
     }
 }
 
@@ -181,7 +181,7 @@ fn a_misspelt_annotation_is_refused_by_name() {
         ("vxmesh/alias", "vxmesh/aliases"),
         ("vxmesh/allow_address", "vxmesh/allow-address"),
     ] {
-        let page = annotated(key).unwrap_err().page("1.0.0");
+        let page = annotated(key).unwrap_err().to_json("1.0.0");
         assert!(page["msg"].as_str().unwrap().contains(&format!("{key:?}: write {meant:?}")));
     }
     for key in ["appmesh/service", "k8s.v1.cni.cncf.io/networks", "vxmesh/team", "network"] {
@@ -191,11 +191,14 @@ fn a_misspelt_annotation_is_refused_by_name() {
 
 #[test]
 fn mistakes_have_the_codes_of_the_specification() {
-    let code = |done: Result<Option<Value>, Problem>| done.unwrap_err().page("1.0.0")["code"].clone();
+    let code = |done: Result<Option<Value>, CniError>| done.unwrap_err().to_json("1.0.0")["code"].clone();
     let none = |_: &str| None;
-    assert_eq!(code(run(&none, "{}")), ENVIRONMENT);
-    assert_eq!(code(run(&variables("ADD", ""), r#"{"cniVersion": "9.0", "network": "a"}"#)), VERSION);
-    assert_eq!(code(run(&variables("ADD", ""), r#"{"cniVersion": "1.0.0"}"#)), CONFIG);
+    assert_eq!(code(run(&none, "{}")), CNI_ERR_INVALID_ENV);
+    assert_eq!(
+        code(run(&variables("ADD", ""), r#"{"cniVersion": "9.0", "network": "a"}"#)),
+        CNI_ERR_INCOMPATIBLE_VERSION
+    );
+    assert_eq!(code(run(&variables("ADD", ""), r#"{"cniVersion": "1.0.0"}"#)), CNI_ERR_INVALID_CONFIG);
     let away = r#"{"cniVersion": "1.0.0", "network": "a", "socket": "/no/vxmesh.sock"}"#;
     assert_eq!(code(run(&variables("ADD", ""), away)), 11, "try again when the daemon runs");
     let port = json!({ "portMappings": [{ "hostPort": 99999, "containerPort": 80 }] });

@@ -15,16 +15,16 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 /// The size limit of a response body, in bytes.
-const LARGEST: usize = 64 << 20;
+const MAX_DOCKER_RESPONSE_SIZE: usize = 64 << 20;
 /// Applies to the response's head, and again to its body.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DOCKER_API_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest version of the API that this code was tested with: 1.51, of Docker 28.
-const TESTED: u32 = 51;
+const TESTED_API_VERSION: u32 = 51;
 
 /// Why a request to dockerd failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum DockerApiError {
     /// The connection failed, broke or timed out.
     #[error("Docker's API at {0} does not answer: {1}")]
     Away(PathBuf, String),
@@ -38,28 +38,28 @@ pub enum Failure {
 
 /// The body of an error response.
 #[derive(Deserialize)]
-struct Message {
+struct DockerErrorBody {
     message: String,
 }
 
 #[derive(Deserialize)]
-struct Versions {
+struct DockerVersionInfo {
     #[serde(rename = "MinAPIVersion")]
     oldest: String,
 }
 
 /// Opens a new connection for each request.
 #[derive(Clone, Debug)]
-pub struct Api {
+pub struct DockerApi {
     socket: PathBuf,
     /// The minor API version of requests; 0 until it has been negotiated.
     version: Arc<AtomicU32>,
 }
 
-impl Api {
+impl DockerApi {
     /// Does not connect yet.
-    pub fn new(socket: &Path) -> Api {
-        Api { socket: socket.to_owned(), version: Arc::default() }
+    pub fn new(socket: &Path) -> DockerApi {
+        DockerApi { socket: socket.to_owned(), version: Arc::default() }
     }
 
     pub fn socket(&self) -> &Path {
@@ -67,37 +67,37 @@ impl Api {
     }
 
     /// GETs a JSON object.
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, DockerApiError> {
         let body = self.ask(Method::GET, path, "application/json", Bytes::new()).await?;
-        serde_json::from_slice(&body).map_err(|e| Failure::Unread(path.to_owned(), e.to_string()))
+        serde_json::from_slice(&body).map_err(|e| DockerApiError::Unread(path.to_owned(), e.to_string()))
     }
 
-    /// As [`Api::get`], with `None` for status 404.
-    pub(super) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+    /// As [`DockerApi::get`], with `None` for status 404.
+    pub(super) async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, DockerApiError> {
         match self.get(path).await {
-            Err(Failure::Refused(404, _)) => Ok(None),
+            Err(DockerApiError::Refused(404, _)) => Ok(None),
             found => found.map(Some),
         }
     }
 
     /// Sends a request, and reads the whole response body. `kind` is the Content-Type.
-    pub async fn ask(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Bytes, Failure> {
+    pub async fn ask(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Bytes, DockerApiError> {
         self.read(self.open(method, path, kind, body)).await
     }
 
     /// Posts a call to a plug-in, whose paths have no version, and reads the whole answer.
-    pub async fn call(&self, path: &str, kind: &str, body: Bytes) -> Result<Bytes, Failure> {
+    pub async fn call(&self, path: &str, kind: &str, body: Bytes) -> Result<Bytes, DockerApiError> {
         self.read(self.send(Method::POST, path, kind, body)).await
     }
 
     async fn read(
         &self,
-        response: impl Future<Output = Result<Response<Incoming>, Failure>>,
-    ) -> Result<Bytes, Failure> {
-        let response = timeout(PATIENCE, response).await;
+        response: impl Future<Output = Result<Response<Incoming>, DockerApiError>>,
+    ) -> Result<Bytes, DockerApiError> {
+        let response = timeout(DOCKER_API_TIMEOUT, response).await;
         let response = response.map_err(|_| self.away("no answer within 30 s"))??;
-        let body = Limited::new(response.into_body(), LARGEST).collect();
-        let body = timeout(PATIENCE, body).await.map_err(|_| self.away("it stopped answering"))?;
+        let body = Limited::new(response.into_body(), MAX_DOCKER_RESPONSE_SIZE).collect();
+        let body = timeout(DOCKER_API_TIMEOUT, body).await.map_err(|_| self.away("it stopped answering"))?;
         Ok(body.map_err(|e| self.away(e))?.to_bytes())
     }
 
@@ -108,34 +108,40 @@ impl Api {
         path: &str,
         kind: &str,
         body: Bytes,
-    ) -> Result<Response<Incoming>, Failure> {
+    ) -> Result<Response<Incoming>, DockerApiError> {
         let version = match self.version.load(Relaxed) {
             0 => self.negotiate().await?,
             known => known,
         };
         let response = self.send(method, &format!("/v1.{version}{path}"), kind, body).await;
         // dockerd may restart as another version: negotiate again.
-        let is_stale = matches!(response, Err(Failure::Away(..) | Failure::Refused(400, _)));
+        let is_stale = matches!(response, Err(DockerApiError::Away(..) | DockerApiError::Refused(400, _)));
         self.version.store(if is_stale { 0 } else { version }, Relaxed);
         response
     }
 
-    /// Of the versions that dockerd speaks, returns the nearest to [`TESTED`].
-    async fn negotiate(&self) -> Result<u32, Failure> {
+    /// Of the versions that dockerd speaks, returns the nearest to [`TESTED_API_VERSION`].
+    async fn negotiate(&self) -> Result<u32, DockerApiError> {
         let number = |version: &str| version.strip_prefix("1.")?.parse::<u32>().ok();
         let pong = self.send(Method::GET, "/_ping", "", Bytes::new()).await?;
         let newest = pong.headers().get("api-version").and_then(|v| number(v.to_str().ok()?));
-        let newest = newest.unwrap_or(TESTED);
-        if newest <= TESTED {
+        let newest = newest.unwrap_or(TESTED_API_VERSION);
+        if newest <= TESTED_API_VERSION {
             return Ok(newest);
         }
         let path = format!("/v1.{newest}/version");
         let versions = self.read(self.send(Method::GET, &path, "", Bytes::new())).await?;
-        let oldest = serde_json::from_slice(&versions).ok().and_then(|v: Versions| number(&v.oldest));
-        Ok(oldest.map_or(newest, |oldest| oldest.max(TESTED)))
+        let oldest = serde_json::from_slice(&versions).ok().and_then(|v: DockerVersionInfo| number(&v.oldest));
+        Ok(oldest.map_or(newest, |oldest| oldest.max(TESTED_API_VERSION)))
     }
 
-    async fn send(&self, method: Method, path: &str, kind: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        kind: &str,
+        body: Bytes,
+    ) -> Result<Response<Incoming>, DockerApiError> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.away(e))?;
         let shaken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = shaken.map_err(|e| self.away(e))?;
@@ -153,14 +159,14 @@ impl Api {
         if status.is_success() {
             return Ok(response);
         }
-        let body = Limited::new(response.into_body(), LARGEST).collect().await;
+        let body = Limited::new(response.into_body(), MAX_DOCKER_RESPONSE_SIZE).collect().await;
         let body = body.map_err(|e| self.away(e))?.to_bytes();
         let said = serde_json::from_slice(&body)
-            .map_or_else(|_| String::from_utf8_lossy(&body).trim().to_owned(), |Message { message }| message);
-        Err(Failure::Refused(status.as_u16(), said))
+            .map_or_else(|_| String::from_utf8_lossy(&body).trim().to_owned(), |DockerErrorBody { message }| message);
+        Err(DockerApiError::Refused(status.as_u16(), said))
     }
 
-    fn away(&self, why: impl std::fmt::Display) -> Failure {
-        Failure::Away(self.socket.clone(), why.to_string())
+    fn away(&self, why: impl std::fmt::Display) -> DockerApiError {
+        DockerApiError::Away(self.socket.clone(), why.to_string())
     }
 }

@@ -12,35 +12,36 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use tokio::time::sleep;
 
-use super::api::Failure;
+use super::api::DockerApiError;
 use super::ids;
-use super::inspect::Listed;
-use super::state::Docker;
+use super::inspect::ContainerListItem;
+use super::state::DockerDriver;
 use crate::daemon::engine::ContainerDescription;
 use crate::host::error::blocking;
 
-const PAUSE: Duration = Duration::from_secs(1);
+const EVENTS_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// A container that still runs this long after a stop signal has ignored it.
-const STOPPING: Duration = Duration::from_secs(15);
+const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// In bytes.
-const LONGEST: usize = 1 << 20;
+const MAX_DOCKER_EVENT_SIZE: usize = 1 << 20;
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
-const STOPS: [i32; 4] = [2, 3, 9, 15];
+const CONTAINER_STOP_SIGNALS: [i32; 4] = [2, 3, 9, 15];
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
-const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
+const DOCKER_EVENTS_PATH: &str =
+    "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Event {
+struct DockerEvent {
     #[serde(rename = "Type")]
     kind: String,
     action: String,
-    actor: Actor,
+    actor: DockerEventActor,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Actor {
+struct DockerEventActor {
     #[serde(rename = "ID")]
     id: String,
     #[serde(default)]
@@ -49,21 +50,21 @@ struct Actor {
 
 /// Follows dockerd's events until the runtime shuts down. After an interruption, dockerd's lists show the missed
 /// changes.
-pub(super) async fn run(docker: Arc<Docker>) {
+pub(super) async fn run(docker: Arc<DockerDriver>) {
     loop {
         if let Err(e) = docker.follow_events().await {
             tracing::debug!("{e}");
         }
-        sleep(PAUSE).await;
+        sleep(EVENTS_RECONNECT_DELAY).await;
     }
 }
 
-impl Docker {
-    async fn follow_events(self: &Arc<Docker>) -> Result<(), Failure> {
+impl DockerDriver {
+    async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
-        let events = self.api.open(Method::GET, EVENTS, "", Bytes::new()).await?.into_body();
-        for Listed { id } in self.api.get::<Vec<Listed>>("/containers/json").await? {
-            self.learn(&id).await;
+        let events = self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?.into_body();
+        for ContainerListItem { id } in self.api.get::<Vec<ContainerListItem>>("/containers/json").await? {
+            self.sync_container(&id).await;
         }
         self.changed.notify_one();
         let docker = self.clone();
@@ -76,39 +77,39 @@ impl Docker {
         Ok(())
     }
 
-    async fn each_event(self: &Arc<Docker>, mut events: Incoming) {
+    async fn each_event(self: &Arc<DockerDriver>, mut events: Incoming) {
         let mut read = Vec::new();
         while let Some(Ok(frame)) = events.frame().await {
             read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
             while let Some(end) = read.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = read.drain(..=end).collect();
-                if let Ok(event) = serde_json::from_slice::<Event>(&line) {
+                if let Ok(event) = serde_json::from_slice::<DockerEvent>(&line) {
                     self.take_event(event).await;
                 }
             }
-            if read.len() > LONGEST {
+            if read.len() > MAX_DOCKER_EVENT_SIZE {
                 return;
             }
         }
     }
 
-    async fn take_event(self: &Arc<Docker>, event: Event) {
-        let Actor { id, attributes } = event.actor;
+    async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
+        let DockerEventActor { id, attributes } = event.actor;
         match (event.kind.as_str(), event.action.as_str()) {
             ("container", "kill") => {
                 if let Some(signal) = attributes.get("signal").and_then(|s| signal_number(s))
-                    && (STOPS.contains(&signal) || self.stop_signal(&id).await == Some(signal))
+                    && (CONTAINER_STOP_SIGNALS.contains(&signal) || self.stop_signal(&id).await == Some(signal))
                 {
                     let name = attributes.get("name").unwrap_or(&id).clone();
-                    self.container_stops(id, &name).await;
+                    self.drain_container(id, &name).await;
                 }
             }
             ("container", action) if action == "start" || action.starts_with("health_status") => {
-                self.learn(&id).await;
+                self.sync_container(&id).await;
             }
             ("network", "connect") => {
                 if let Some(container) = attributes.get("container") {
-                    self.learn(container).await;
+                    self.sync_container(container).await;
                 }
                 self.changed.notify_one();
             }
@@ -126,7 +127,7 @@ impl Docker {
     }
 
     /// Tells the cluster what dockerd knows of a container.
-    async fn learn(&self, id: &str) {
+    async fn sync_container(&self, id: &str) {
         let container = match self.container(id).await {
             Ok(container) => container,
             Err(e) => return tracing::debug!("cannot inspect container {id:.12}: {e}"),
@@ -149,8 +150,8 @@ impl Docker {
     }
 
     /// Drains a container that got a stop signal: its service sends it no new connections. If it still runs after
-    /// [`STOPPING`], it gets them again.
-    async fn container_stops(self: &Arc<Docker>, id: String, name: &str) {
+    /// [`STOP_SIGNAL_TIMEOUT`], it gets them again.
+    async fn drain_container(self: &Arc<DockerDriver>, id: String, name: &str) {
         let control = self.control.clone();
         let container = id.clone();
         let stopping = blocking(move || {
@@ -162,8 +163,8 @@ impl Docker {
         }
         let docker = self.clone();
         tokio::spawn(async move {
-            sleep(STOPPING).await;
-            docker.learn(&id).await;
+            sleep(STOP_SIGNAL_TIMEOUT).await;
+            docker.sync_container(&id).await;
         });
     }
 }

@@ -7,10 +7,10 @@ use data_encoding::HEXLOWER;
 use crate::core::tables::Id;
 
 /// The name of the managed plug-in, which is also the network driver's name in Swarm.
-pub const DRIVER: &str = "vxmesh:swarm";
+pub const SWARM_DRIVER: &str = "vxmesh:swarm";
 
 /// The suffix that marks the id of a Swarm service.
-const SERVICE: [u8; 6] = *b"docker";
+const SERVICE_ID_SUFFIX: [u8; 6] = *b"docker";
 
 /// The seed of a network's id.
 pub(super) fn network(id: &str) -> [u8; 32] {
@@ -24,13 +24,13 @@ pub(super) fn networks(id: &str) -> [Id; 2] {
 
 pub(super) fn service(id: &str) -> Id {
     let mut bytes: [u8; 32] = Blake2s256::digest(format!("docker service {id}")).into();
-    bytes[32 - SERVICE.len()..].copy_from_slice(&SERVICE);
+    bytes[32 - SERVICE_ID_SUFFIX.len()..].copy_from_slice(&SERVICE_ID_SUFFIX);
     Id(bytes)
 }
 
 /// Whether a service is one of Docker's.
 pub(super) fn is_service(id: &Id) -> bool {
-    id.0.ends_with(&SERVICE)
+    id.0.ends_with(&SERVICE_ID_SUFFIX)
 }
 
 /// Docker's endpoint ids are 32 bytes in hex, like ours, and are used as they are.

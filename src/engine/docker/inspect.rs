@@ -4,32 +4,32 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::api::Failure;
+use super::api::DockerApiError;
 use super::ids;
-use super::state::Docker;
+use super::state::DockerDriver;
 use crate::core::balance::BackendHealth;
 
 /// Restart policies by which a container runs whenever dockerd does.
-const LASTING: [&str; 2] = ["always", "unless-stopped"];
+const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
 /// The label with the id of a container's Swarm service.
-const SERVICE_ID: &str = "com.docker.swarm.service.id";
+const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Listed {
+pub(super) struct ContainerListItem {
     pub(super) id: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Container {
+pub(super) struct ContainerInspect {
     pub(super) id: String,
     pub(super) name: String,
     state: ContainerState,
-    pub(super) config: Config,
+    pub(super) config: ContainerConfig,
     #[serde(default)]
-    host_config: HostConfig,
-    pub(super) network_settings: Settings,
+    host_config: ContainerHostConfig,
+    pub(super) network_settings: ContainerNetworkSettings,
 }
 
 #[derive(Deserialize)]
@@ -40,18 +40,18 @@ struct ContainerState {
     /// later.
     #[serde(default)]
     error: String,
-    health: Option<Health>,
+    health: Option<ContainerHealth>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Health {
+struct ContainerHealth {
     status: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Config {
+pub(super) struct ContainerConfig {
     labels: Option<BTreeMap<String, String>>,
     #[serde(default)]
     pub(super) stop_signal: String,
@@ -59,25 +59,25 @@ pub(super) struct Config {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct HostConfig {
-    restart_policy: Policy,
+struct ContainerHostConfig {
+    restart_policy: RestartPolicy,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Policy {
+struct RestartPolicy {
     name: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Settings {
-    pub(super) networks: BTreeMap<String, Joined>,
+pub(super) struct ContainerNetworkSettings {
+    pub(super) networks: BTreeMap<String, DockerEndpointSettings>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Joined {
+pub(super) struct DockerEndpointSettings {
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
     #[serde(rename = "EndpointID")]
@@ -87,26 +87,26 @@ pub(super) struct Joined {
     pub(super) names: Option<Vec<String>>,
 }
 
-impl Docker {
-    pub(super) async fn container(&self, id: &str) -> Result<Container, Failure> {
+impl DockerDriver {
+    pub(super) async fn container(&self, id: &str) -> Result<ContainerInspect, DockerApiError> {
         self.api.get(&format!("/containers/{id}/json")).await
     }
 }
 
-impl Container {
+impl ContainerInspect {
     /// Docker's ids of the container's networks.
     pub(super) fn networks(&self) -> impl Iterator<Item = &str> {
         self.network_settings.networks.values().map(|joined| joined.network.as_str())
     }
 
     /// Whether the restart policy asks for the container to run, but dockerd failed to start it.
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(super) fn failed_to_restart(&self) -> bool {
         let policy = self.host_config.restart_policy.name.as_str();
-        LASTING.contains(&policy) && !self.state.error.is_empty()
+        PERSISTENT_RESTART_POLICIES.contains(&policy) && !self.state.error.is_empty()
     }
 
     pub(super) fn service(&self) -> Option<crate::core::tables::Id> {
-        let label = self.config.labels.as_ref()?.get(SERVICE_ID)?;
+        let label = self.config.labels.as_ref()?.get(SERVICE_ID_LABEL)?;
         Some(ids::service(label))
     }
 

@@ -6,37 +6,37 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::messages::{AddressRequest, PoolRequest, read};
-use super::state::Docker;
+use super::messages::{IpamAddressRequest, IpamPoolRequest, read};
+use super::state::DockerDriver;
 use crate::core::ipam::default_gateway;
 use crate::core::tables::Refusal;
 use crate::host::Error;
 
 /// The name of this allocator's address space in Docker.
-pub(super) const ADDRESS_SPACE: &str = "vxmesh";
+pub(super) const IPAM_ADDRESS_SPACE: &str = "vxmesh";
 /// The option and value that mark a RequestAddress as one for the gateway.
-const KIND: &str = "RequestAddressType";
-const GATEWAY: &str = "com.docker.network.gateway";
+const ADDRESS_TYPE_OPTION: &str = "RequestAddressType";
+const ADDRESS_TYPE_GATEWAY: &str = "com.docker.network.gateway";
 /// How many allocated pools are remembered until their networks are created.
-const MOST_SUBNETS: usize = 64;
+const MAX_PENDING_POOLS: usize = 64;
 
-impl Docker {
+impl DockerDriver {
     pub(super) fn answer_ipam(&self, path: &str, body: &[u8]) -> Result<Value, Error> {
         match path {
             "IpamDriver.GetCapabilities" => Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false })),
             "IpamDriver.GetDefaultAddressSpaces" => Ok(json!({
-                "LocalDefaultAddressSpace": ADDRESS_SPACE,
-                "GlobalDefaultAddressSpace": ADDRESS_SPACE,
+                "LocalDefaultAddressSpace": IPAM_ADDRESS_SPACE,
+                "GlobalDefaultAddressSpace": IPAM_ADDRESS_SPACE,
             })),
             "IpamDriver.RequestPool" => self.request_pool(&read(body)?),
             "IpamDriver.ReleasePool" => {
-                let request: AddressRequest = read(body)?;
+                let request: IpamAddressRequest = read(body)?;
                 self.known().subnets.retain(|(net, _)| *net != request.pool);
                 Ok(json!({}))
             }
             "IpamDriver.RequestAddress" => self.request_address(&read(body)?),
             "IpamDriver.ReleaseAddress" => {
-                let request: AddressRequest = read(body)?;
+                let request: IpamAddressRequest = read(body)?;
                 if let Ok(ip) = request.address.parse() {
                     self.control.take_back_address(ip);
                 }
@@ -47,7 +47,7 @@ impl Docker {
     }
 
     /// Returns a subnet for a network that dockerd creates next. The request has no network name.
-    fn request_pool(&self, request: &PoolRequest) -> Result<Value, Error> {
+    fn request_pool(&self, request: &IpamPoolRequest) -> Result<Value, Error> {
         let pool: IpNet = match request.pool.as_str() {
             "" if request.ipv6 => {
                 return Err(Error::invalid("vxmesh has no IPv6 subnet of its own to give: choose one with --subnet"));
@@ -71,17 +71,17 @@ impl Docker {
             }
         };
         let mut known = self.known();
-        if known.subnets.len() >= MOST_SUBNETS {
+        if known.subnets.len() >= MAX_PENDING_POOLS {
             known.subnets.remove(0);
         }
         known.subnets.push((pool, range));
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
     }
 
-    fn request_address(&self, request: &AddressRequest) -> Result<Value, Error> {
+    fn request_address(&self, request: &IpamAddressRequest) -> Result<Value, Error> {
         let pool = request.pool;
         let wanted: Option<IpAddr> = request.address.parse().ok();
-        let is_gateway = request.options.get(KIND).is_some_and(|kind| kind == GATEWAY);
+        let is_gateway = request.options.get(ADDRESS_TYPE_OPTION).is_some_and(|kind| kind == ADDRESS_TYPE_GATEWAY);
         let has_network = self.control.all_networks().iter().any(|n| n.pools.iter().any(|p| p.net == pool));
         let ip = match (is_gateway, wanted) {
             (true, wanted) => wanted.unwrap_or_else(|| default_gateway(pool)),

@@ -12,37 +12,37 @@ use serde_json::Value;
 use crate::core::tables::{AddressAllocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
 use crate::daemon::engine::HostPortRequest;
 use crate::engine::containers::{self, nullable};
-use crate::engine::misspelt;
+use crate::engine::typos;
 use crate::host::Error;
 use crate::wire::mac::Mac;
 
 /// The key under which dockerd passes the user's `--opt`s.
-const GENERIC: &str = "com.docker.network.generic";
-const INTERNAL: &str = "com.docker.network.internal";
-const PORTS: &str = "com.docker.network.portmap";
-const ALLOWED: &str = "allow-address";
+const GENERIC_OPTIONS_KEY: &str = "com.docker.network.generic";
+const INTERNAL_OPTION_KEY: &str = "com.docker.network.internal";
+const PORTMAP_OPTION_KEY: &str = "com.docker.network.portmap";
+const ALLOW_DRIVER_OPT: &str = "allow-address";
 /// Host ports for `-p` without a host port: the ephemeral range, as on Docker's bridges. Swarm allocates below it.
-const ANY_PORT: RangeInclusive<u16> = 32_768..=60_999;
+const DOCKER_EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// The body of AllocateNetwork and CreateNetwork.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Network {
+pub(super) struct DriverNetworkRequest {
     /// Docker's id.
     #[serde(rename = "NetworkID")]
     pub(super) id: String,
     #[serde(default, deserialize_with = "nullable")]
     options: BTreeMap<String, Value>,
     #[serde(default, rename = "IPv4Data", deserialize_with = "nullable")]
-    ipv4: Vec<Pool>,
+    ipv4: Vec<DriverIpamData>,
     #[serde(default, rename = "IPv6Data", deserialize_with = "nullable")]
-    ipv6: Vec<Pool>,
+    ipv6: Vec<DriverIpamData>,
 }
 
 /// A subnet of a network.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Pool {
+pub(super) struct DriverIpamData {
     /// Identifies the IPAM driver that chose the subnet.
     #[serde(default)]
     pub(super) address_space: String,
@@ -57,7 +57,7 @@ pub(super) struct Pool {
 /// The body of RequestPool.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct PoolRequest {
+pub(super) struct IpamPoolRequest {
     /// The subnet that the user chose, or nothing.
     pub(super) pool: String,
     /// The user's `--ip-range`, or nothing.
@@ -69,7 +69,7 @@ pub(super) struct PoolRequest {
 /// The body of RequestAddress, ReleaseAddress and ReleasePool.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct AddressRequest {
+pub(super) struct IpamAddressRequest {
     /// The pool's id, from the reply to RequestPool.
     #[serde(rename = "PoolID")]
     pub(super) pool: IpNet,
@@ -83,7 +83,7 @@ pub(super) struct AddressRequest {
 /// The body of all calls about an endpoint.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Endpoint {
+pub(super) struct DriverEndpointRequest {
     /// Docker's id of the network.
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
@@ -91,7 +91,7 @@ pub(super) struct Endpoint {
     #[serde(rename = "EndpointID")]
     pub(super) id: String,
     /// Only in CreateEndpoint.
-    pub(super) interface: Option<Interface>,
+    pub(super) interface: Option<DriverEndpointInterface>,
     /// Only in Join: the path of the container's network namespace, as dockerd sees it.
     #[serde(default)]
     pub(super) sandbox_key: String,
@@ -102,7 +102,7 @@ pub(super) struct Endpoint {
 /// The addresses that dockerd has chosen for an endpoint.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct Interface {
+pub(super) struct DriverEndpointInterface {
     address: String,
     #[serde(rename = "AddressIPv6")]
     address_ipv6: String,
@@ -114,7 +114,7 @@ pub(super) struct Interface {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Port {
+struct DockerPortBinding {
     proto: u8,
     port: u16,
     #[serde(default)]
@@ -125,10 +125,10 @@ struct Port {
     host_ip: String,
 }
 
-impl Network {
+impl DriverNetworkRequest {
     /// The options that the user gave.
     pub(super) fn options(&self) -> BTreeMap<String, String> {
-        let given = match self.options.get(GENERIC) {
+        let given = match self.options.get(GENERIC_OPTIONS_KEY) {
             Some(Value::Object(generic)) => generic.clone().into_iter().collect(),
             _ => self.options.clone(),
         };
@@ -159,33 +159,33 @@ impl Network {
 
     /// Whether the user gave `--internal`.
     pub(super) fn internal(&self) -> bool {
-        self.options.get(INTERNAL) == Some(&Value::Bool(true))
+        self.options.get(INTERNAL_OPTION_KEY) == Some(&Value::Bool(true))
     }
 
     /// The network's subnets, IPv4 first.
-    pub(super) fn pools(&self) -> impl Iterator<Item = &Pool> {
+    pub(super) fn pools(&self) -> impl Iterator<Item = &DriverIpamData> {
         self.ipv4.iter().chain(&self.ipv6)
     }
 }
 
-impl Endpoint {
+impl DriverEndpointRequest {
     /// The addresses that the endpoint may use besides its own. dockerd sends endpoints' options in
     /// CreateEndpoint only.
     pub(super) fn allowed(&self) -> Result<Vec<IpNet>, String> {
-        misspelt::check("driver-opt", self.options.keys(), &[ALLOWED])?;
-        let text = self.options.get(ALLOWED).and_then(Value::as_str).unwrap_or_default();
-        containers::allowed(text).map_err(|why| format!("driver-opt {ALLOWED}: {why}"))
+        typos::check("driver-opt", self.options.keys(), &[ALLOW_DRIVER_OPT])?;
+        let text = self.options.get(ALLOW_DRIVER_OPT).and_then(Value::as_str).unwrap_or_default();
+        containers::allowed(text).map_err(|why| format!("driver-opt {ALLOW_DRIVER_OPT}: {why}"))
     }
 
     /// The endpoint's published ports.
     pub(super) fn published(&self) -> Vec<HostPortRequest> {
-        let ports = self.options.get(PORTS).cloned().unwrap_or_default();
-        let ports: Vec<Port> = serde_json::from_value(ports).unwrap_or_default();
-        let published = |port: Port| {
+        let ports = self.options.get(PORTMAP_OPTION_KEY).cloned().unwrap_or_default();
+        let ports: Vec<DockerPortBinding> = serde_json::from_value(ports).unwrap_or_default();
+        let published = |port: DockerPortBinding| {
             let protocol = Protocol::numbered(port.proto).unwrap_or_default();
             let bind = port.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
             let numbers = match port.host_port {
-                0 => ANY_PORT,
+                0 => DOCKER_EPHEMERAL_PORTS,
                 first => first..=port.host_port_end.max(first),
             };
             let (mode, bind) = (PublishMode::Host, bind.map(Bind::Address));
@@ -199,7 +199,7 @@ impl Endpoint {
     }
 }
 
-impl Interface {
+impl DriverEndpointInterface {
     /// The endpoint's addresses, IPv4 first.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let given = [&self.address, &self.address_ipv6];
@@ -231,7 +231,7 @@ mod tests {
     fn an_endpoint_may_use_the_addresses_of_its_driver_options() {
         let allowed = |options: Value| {
             let message = json!({ "NetworkID": "n", "EndpointID": "e", "Options": options });
-            serde_json::from_value::<Endpoint>(message).unwrap().allowed()
+            serde_json::from_value::<DriverEndpointRequest>(message).unwrap().allowed()
         };
         let address: IpNet = "10.1.0.200/32".parse().unwrap();
         assert_eq!(allowed(json!({ "allow-address": "10.1.0.200" })), Ok(vec![address]));
@@ -239,6 +239,6 @@ mod tests {
         assert!(allowed(json!({ "allow-address": "x" })).unwrap_err().contains("driver-opt"));
         let why = allowed(json!({ "allowed-address": "10.1.0.200" })).unwrap_err();
         assert!(why.contains("\"allowed-address\": write \"allow-address\""), "{why}");
-        assert_eq!(allowed(json!({ PORTS: [] })), Ok(Vec::new()));
+        assert_eq!(allowed(json!({ PORTMAP_OPTION_KEY: [] })), Ok(Vec::new()));
     }
 }

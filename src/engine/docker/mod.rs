@@ -15,7 +15,7 @@
 //! | `ids` | our ids for Docker's objects |
 //! | `options` | the options of networks |
 //! | `ipam` | the IPAM driver, for standalone Docker |
-//! | `offer` | reconciles networks with a standalone dockerd |
+//! | `standalone` | reconciles networks with a standalone dockerd |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `inspect` | what dockerd reports about one container |
 //! | `revive` | restarts containers that dockerd failed to restore |
@@ -35,7 +35,6 @@ pub mod install;
 mod ipam;
 mod messages;
 mod networks;
-mod offer;
 mod options;
 mod paths;
 mod plugin;
@@ -45,6 +44,7 @@ pub mod relay;
 mod replies;
 mod revive;
 mod sockets;
+mod standalone;
 mod state;
 mod swarm;
 mod swarm_role;
@@ -52,16 +52,16 @@ mod swarm_role;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use self::state::Docker;
+use self::state::DockerDriver;
 use crate::daemon::Control;
 use crate::host::Error;
 
 /// Binds the plug-in's sockets, and spawns the background tasks. Call this inside the tokio runtime.
 pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error> {
-    let docker = Arc::new(Docker::new(control, &socket)?);
+    let docker = Arc::new(DockerDriver::new(control, &socket)?);
     sockets::serve(&docker);
     tokio::spawn(containers::run(docker.clone()));
-    tokio::spawn(offer::run(docker.clone()));
+    tokio::spawn(standalone::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
     tokio::spawn(swarm::run(docker));
     Ok(())

@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use serde::Deserialize;
 
-use super::api::Failure;
-use super::ids::DRIVER;
-use super::state::{Docker, provide_network};
+use super::api::DockerApiError;
+use super::ids::SWARM_DRIVER;
+use super::state::{DockerDriver, provide_network};
 use crate::core::tables::{AddressAllocator, Id, NewNetwork};
 use crate::host::Error;
 use crate::host::error::blocking;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Network {
+struct SwarmNetwork {
     name: String,
     id: String,
     created: String,
@@ -23,25 +23,25 @@ struct Network {
     labels: Option<BTreeMap<String, String>>,
     options: Option<BTreeMap<String, String>>,
     #[serde(rename = "IPAM")]
-    ipam: Ipam,
+    ipam: SwarmIpam,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Ipam {
-    config: Option<Vec<Subnet>>,
+struct SwarmIpam {
+    config: Option<Vec<SwarmIpamConfig>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Subnet {
+struct SwarmIpamConfig {
     subnet: IpNet,
     #[serde(default)]
     gateway: String,
 }
 
-impl Docker {
-    pub(super) async fn follow_networks(&self) -> Result<(), Failure> {
+impl DockerDriver {
+    pub(super) async fn follow_networks(&self) -> Result<(), DockerApiError> {
         // Snapshot ours before listing Docker's, so that a network that Swarm creates meanwhile is not taken for
         // removed.
         let mut gone: BTreeSet<Id> = self
@@ -51,7 +51,7 @@ impl Docker {
             .filter(|network| network.allocator == AddressAllocator::Engine)
             .map(|network| network.id)
             .collect();
-        let listed: Vec<Network> = self.api.get("/networks").await?;
+        let listed: Vec<SwarmNetwork> = self.api.get("/networks").await?;
         for id in listed.iter().filter_map(|network| self.find_network(&network.id)) {
             gone.remove(&id);
         }
@@ -65,7 +65,7 @@ impl Docker {
         let mut untaken = Vec::new();
         for network in listed {
             let (id, name) = (network.id.clone(), network.name.clone());
-            if let Err(why) = self.take_network(network).await {
+            if let Err(why) = self.sync_network(network).await {
                 untaken.push(match self.find_network(&id) {
                     Some(_) => format!("network {name} of Docker has another name here: {why}"),
                     None => format!("network {name} of Docker carries no containers: {why}"),
@@ -73,7 +73,7 @@ impl Docker {
             }
             self.drop_if_freed(&id).await;
         }
-        self.known().untaken = untaken;
+        self.known().network_problems = untaken;
         Ok(())
     }
 
@@ -94,7 +94,7 @@ impl Docker {
     }
 
     /// Copies a network's name, labels and `internal` flag from Docker's list: plug-in calls do not carry the name.
-    async fn take_network(&self, network: Network) -> Result<(), Error> {
+    async fn sync_network(&self, network: SwarmNetwork) -> Result<(), Error> {
         let found = self.find_network(&network.id);
         let is_freed = self.known().freed.contains(&network.id);
         if found.is_none() && (is_freed || !network.is_allocated()) {
@@ -118,11 +118,11 @@ impl Docker {
     }
 }
 
-impl Network {
+impl SwarmNetwork {
     /// Whether Swarm has told our driver of the network. Before that, subnets have no gateways.
     fn is_allocated(&self) -> bool {
         let mut subnets = self.ipam.config.iter().flatten();
-        self.driver == DRIVER && subnets.next().is_some_and(|config| !config.gateway.is_empty())
+        self.driver == SWARM_DRIVER && subnets.next().is_some_and(|config| !config.gateway.is_empty())
     }
 
     fn as_new(&self) -> NewNetwork {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 /// dockerd's plug-in discovery directory, and our socket's name there.
-const PLUGINS: &str = "/run/docker/plugins";
-pub(super) const NAME: &str = "vxmesh.sock";
+const DOCKER_PLUGIN_DIR: &str = "/run/docker/plugins";
+pub(super) const PLUGIN_SOCKET: &str = "vxmesh.sock";
 
 /// The directory of the managed plug-in's socket, in the daemon's data directory: dockerd crashes
 /// at its start if the directory is missing.
@@ -26,7 +26,7 @@ pub(super) fn proxy(api: &Path, dockerd: &Path) -> PathBuf {
 
 /// The socket of the driver for standalone Docker.
 pub(super) fn plain(dockerd: &Path) -> PathBuf {
-    root_of_dockerd(dockerd).join(PLUGINS.trim_start_matches('/')).join(NAME)
+    root_of_dockerd(dockerd).join(DOCKER_PLUGIN_DIR.trim_start_matches('/')).join(PLUGIN_SOCKET)
 }
 
 /// The root directory as dockerd sees it: `/proc/PID/root` if dockerd has its own mount namespace. `/` otherwise, or if

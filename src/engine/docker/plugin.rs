@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::messages::{self, read};
 use super::paths::root_of_dockerd;
-use super::replies::{self, Scope};
-use super::state::{Docker, provide_network};
+use super::replies::{self, DriverScope};
+use super::state::{DockerDriver, provide_network};
 use super::{ids, options};
 use crate::core::abridge::abridge;
 use crate::core::tables::{AddressAllocator, Id, NewNetwork, Refusal};
@@ -24,20 +24,20 @@ use crate::host::Error;
 use crate::host::error::{blocking, failed};
 
 /// How long CreateNetwork waits for gossip to bring a network from the Swarm leader.
-const PATIENCE: Duration = Duration::from_secs(8);
+const NETWORK_GOSSIP_TIMEOUT: Duration = Duration::from_secs(8);
 /// The limit of endpoints between CreateEndpoint and Join.
-const MOST_CREATED: usize = 4096;
+const MAX_UNJOINED_ENDPOINTS: usize = 4096;
 
 /// Docker's default bridge. It is missing if the kernel has no bridge support, or dockerd's configuration disables it.
 const DOCKER_BRIDGE: &str = "docker0";
 
-type Shared = State<(Arc<Docker>, Scope)>;
+type DriverHandlerState = State<(Arc<DockerDriver>, DriverScope)>;
 
-pub(super) fn router(docker: Arc<Docker>, scope: Scope) -> Router {
-    Router::new().fallback(call).layer(DefaultBodyLimit::max(replies::LARGEST)).with_state((docker, scope))
+pub(super) fn router(docker: Arc<DockerDriver>, scope: DriverScope) -> Router {
+    Router::new().fallback(call).layer(DefaultBodyLimit::max(replies::MAX_PLUGIN_CALL_SIZE)).with_state((docker, scope))
 }
 
-async fn call(State((docker, scope)): Shared, uri: Uri, body: Bytes) -> Response {
+async fn call(State((docker, scope)): DriverHandlerState, uri: Uri, body: Bytes) -> Response {
     let path = uri.path().trim_start_matches('/').to_owned();
     let answer = {
         let path = path.clone();
@@ -50,8 +50,8 @@ async fn call(State((docker, scope)): Shared, uri: Uri, body: Bytes) -> Response
     replies::respond(answer.to_string())
 }
 
-impl Docker {
-    fn answer(&self, scope: Scope, path: &str, body: &[u8]) -> Result<Value, Error> {
+impl DockerDriver {
+    fn answer(&self, scope: DriverScope, path: &str, body: &[u8]) -> Result<Value, Error> {
         if let Some(reply) = replies::constant(scope, path) {
             return Ok(reply);
         }
@@ -63,8 +63,8 @@ impl Docker {
             "NetworkDriver.EndpointOperInfo" => return Ok(json!({ "Value": {} })),
             // The other calls have an empty reply.
             "NetworkDriver.FreeNetwork" => self.free_network(&read(body)?),
-            "NetworkDriver.CreateNetwork" if scope == Scope::Host => self.create_plain_network(&read(body)?),
-            "NetworkDriver.DeleteNetwork" if scope == Scope::Host => self.delete_plain_network(&read(body)?),
+            "NetworkDriver.CreateNetwork" if scope == DriverScope::Host => self.create_plain_network(&read(body)?),
+            "NetworkDriver.DeleteNetwork" if scope == DriverScope::Host => self.delete_plain_network(&read(body)?),
             "NetworkDriver.CreateNetwork" => self.create_network(&read(body)?),
             "NetworkDriver.DeleteNetwork" => self.delete_network(&read(body)?),
             "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => self.leave(&read(body)?),
@@ -77,19 +77,19 @@ impl Docker {
 
     /// Called on the Swarm leader, once for all hosts. The call carries neither the name nor `--internal`, so the
     /// network stays internal until Swarm's list of networks says otherwise.
-    fn allocate_network(&self, network: &messages::Network) -> Value {
+    fn allocate_network(&self, network: &messages::DriverNetworkRequest) -> Value {
         self.known().freed.remove(&network.id);
         let request = network.request(network.id.clone(), AddressAllocator::Engine);
         let new = NewNetwork { internal: true, ..request };
         let mut reply = replies::allocated(network);
         if let Err(why) = provide_network(&self.control, &network.id, new) {
-            reply["Options"][options::REFUSED] = json!(why.to_string());
+            reply["Options"][options::REFUSED_OPTION] = json!(why.to_string());
         }
         self.changed.notify_one();
         reply
     }
 
-    fn free_network(&self, network: &messages::Network) -> Result<(), Error> {
+    fn free_network(&self, network: &messages::DriverNetworkRequest) -> Result<(), Error> {
         // First of all: `drop_if_freed` looks for networks that come back later.
         self.known().freed.insert(network.id.clone());
         if let Some(id) = self.find_network(&network.id) {
@@ -99,12 +99,12 @@ impl Docker {
     }
 
     /// dockerd calls this on each host before the network's first container there. Swarm prints no
-    /// error here, so [`Docker::join`] reports an unknown network.
-    fn create_network(&self, network: &messages::Network) -> Result<(), Error> {
+    /// error here, so [`DockerDriver::join`] reports an unknown network.
+    fn create_network(&self, network: &messages::DriverNetworkRequest) -> Result<(), Error> {
         let mut until = Instant::now();
-        match network.options().remove(options::REFUSED) {
+        match network.options().remove(options::REFUSED_OPTION) {
             Some(why) => drop(self.known().refused.insert(network.id.clone(), why)),
-            None => until += PATIENCE,
+            None => until += NETWORK_GOSSIP_TIMEOUT,
         }
         let id = loop {
             match self.find_network(&network.id) {
@@ -117,18 +117,18 @@ impl Docker {
         self.remember_network(&network.id, id)
     }
 
-    fn delete_network(&self, network: &messages::Network) -> Result<(), Error> {
+    fn delete_network(&self, network: &messages::DriverNetworkRequest) -> Result<(), Error> {
         self.known().refused.remove(&network.id);
         self.forget_network(&network.id)
     }
 
-    fn create_endpoint(&self, endpoint: &messages::Endpoint) -> Result<Value, Error> {
+    fn create_endpoint(&self, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
         let mut interface = endpoint.interface.clone().unwrap_or_default();
         interface.allowed = endpoint.allowed().map_err(Error::invalid)?;
         let given = interface.chosen_mac().is_some();
         let mac = interface.mac();
         let mut known = self.known();
-        if known.created.len() >= MOST_CREATED {
+        if known.created.len() >= MAX_UNJOINED_ENDPOINTS {
             known.created.pop_first();
         }
         known.created.insert(endpoint.id.clone(), interface);
@@ -140,23 +140,23 @@ impl Docker {
 
     /// Whether Docker's own bridge provides egress and published ports. Never in a swarm: replies to a service's
     /// clients would leave through that bridge.
-    fn has_bridge(&self, scope: Scope) -> bool {
-        scope == Scope::Host && self.control.has_interface(DOCKER_BRIDGE)
+    fn has_bridge(&self, scope: DriverScope) -> bool {
+        scope == DriverScope::Host && self.control.has_interface(DOCKER_BRIDGE)
     }
 
     /// dockerd calls this for the endpoint that gets the container's default route.
-    fn open_gateway(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<(), Error> {
+    fn open_gateway(&self, scope: DriverScope, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
         if !self.has_bridge(scope) {
             self.control.open_gateway(&ids::endpoint(&endpoint.id), &endpoint.published())?;
         }
         Ok(())
     }
 
-    fn close_gateway(&self, endpoint: &messages::Endpoint) -> Result<(), Error> {
+    fn close_gateway(&self, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
         self.control.close_gateway(&ids::endpoint(&endpoint.id))
     }
 
-    fn join(&self, scope: Scope, endpoint: &messages::Endpoint) -> Result<Value, Error> {
+    fn join(&self, scope: DriverScope, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
         let Some(network) = self.find_network(&endpoint.network) else {
             return Err(match self.known().refused.get(&endpoint.network) {
                 Some(why) => Error::invalid(format!("vxmesh has refused this network: {why}")),
@@ -172,7 +172,7 @@ impl Docker {
         };
         let by_docker = self.has_bridge(scope);
         let addresses = interface.addresses();
-        if scope == Scope::Swarm {
+        if scope == DriverScope::Swarm {
             addresses.iter().copied().try_for_each(options::check_family)?;
         }
         let plug = EngineEndpoint {
@@ -184,7 +184,7 @@ impl Docker {
             allowed: interface.allowed.clone(),
         };
         let plugged = self.control.plug_in(&plug)?;
-        self.look_after(plug.id);
+        self.record_interface_later(plug.id);
         let mut answer = json!({
             "InterfaceName": { "SrcName": plugged.ifname, "DstPrefix": "eth" },
         });
@@ -199,7 +199,7 @@ impl Docker {
     }
 
     /// Records the interface, on a new thread, once dockerd has moved it into the container.
-    fn look_after(&self, id: Id) {
+    fn record_interface_later(&self, id: Id) {
         let control = self.control.clone();
         let noted = thread::Builder::new().name("docker".to_owned()).spawn(move || {
             if let Err(e) = control.note_interface(&id) {
@@ -221,7 +221,7 @@ impl Docker {
     }
 
     /// Handles Leave and DeleteEndpoint. After a crash, dockerd calls only DeleteEndpoint.
-    fn leave(&self, endpoint: &messages::Endpoint) -> Result<(), Error> {
+    fn leave(&self, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
         self.known().created.remove(&endpoint.id);
         self.control.unplug_endpoint(&ids::endpoint(&endpoint.id))
     }

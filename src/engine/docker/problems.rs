@@ -7,49 +7,49 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio::time::sleep;
 
-use super::api::Failure;
-use super::ids::DRIVER;
+use super::api::DockerApiError;
+use super::ids::SWARM_DRIVER;
 use super::sockets;
-use super::state::Docker;
+use super::state::DockerDriver;
 use crate::core::tables::AddressAllocator;
 
 /// At boot, this is also dockerd's grace period to start after the daemon.
-const INTERVAL: Duration = Duration::from_secs(5);
+const DOCKER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How many Swarm nodes one problem names, and how many services are reported.
-const NAMED: usize = 5;
+const MAX_NAMES_PER_PROBLEM: usize = 5;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Plugin {
+struct PluginInspect {
     enabled: bool,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Node {
+struct SwarmNode {
     #[serde(rename = "ID")]
     id: String,
     #[serde(default)]
-    description: Description,
+    description: SwarmNodeDescription,
     #[serde(default)]
-    status: Status,
+    status: SwarmNodeStatus,
 }
 
 /// Docker leaves out a name that it does not know: the host has none, or joins right now.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Description {
+struct SwarmNodeDescription {
     hostname: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Status {
+struct SwarmNodeStatus {
     state: String,
     addr: String,
 }
 
-impl Node {
+impl SwarmNode {
     /// The hostname, or else the address, or else the id.
     fn name(self) -> String {
         let names = [self.description.hostname, self.status.addr];
@@ -58,9 +58,9 @@ impl Node {
 }
 
 /// Polls until the runtime shuts down.
-pub(super) async fn run(docker: Arc<Docker>) {
+pub(super) async fn run(docker: Arc<DockerDriver>) {
     loop {
-        sleep(INTERVAL).await;
+        sleep(DOCKER_CHECK_INTERVAL).await;
         let mut problems = docker.problems().await.unwrap_or_else(|e| unanswered(&e));
         problems.extend(sockets::problems(&docker));
         docker.control.set_engine_problems(problems);
@@ -68,35 +68,37 @@ pub(super) async fn run(docker: Arc<Docker>) {
 }
 
 /// The problems to report for a failed request to dockerd.
-fn unanswered(failure: &Failure) -> Vec<String> {
+fn unanswered(failure: &DockerApiError) -> Vec<String> {
     match failure {
-        Failure::Away(..) => {
+        DockerApiError::Away(..) => {
             vec![format!("{failure}: containers cannot start until it does; start dockerd")]
         }
         // For example, the swarm has no leader.
-        Failure::Refused(..) => vec![failure.to_string()],
+        DockerApiError::Refused(..) => vec![failure.to_string()],
         // dockerd runs, and no container suffers.
-        Failure::Unread(..) => {
+        DockerApiError::Unread(..) => {
             tracing::debug!("{failure}");
             Vec::new()
         }
     }
 }
 
-impl Docker {
-    async fn problems(&self) -> Result<Vec<String>, Failure> {
+impl DockerDriver {
+    async fn problems(&self) -> Result<Vec<String>, DockerApiError> {
         let swarm = self.swarm().await?;
         if swarm.local_node_state != "active" {
-            return Ok(self.known().cut_off.iter().map(|name| cut_off(name)).collect());
+            return Ok(self.known().conflicting_names.iter().map(|name| cut_off(name)).collect());
         }
-        let mut problems = self.known().untaken.clone();
-        problems.extend(self.known().unbalanced.iter().take(NAMED).cloned());
-        let plugin: Option<Plugin> = self.api.find(&format!("/plugins/{DRIVER}/json")).await?;
+        let mut problems = self.known().network_problems.clone();
+        problems.extend(self.known().service_problems.iter().take(MAX_NAMES_PER_PROBLEM).cloned());
+        let plugin: Option<PluginInspect> = self.api.find(&format!("/plugins/{SWARM_DRIVER}/json")).await?;
         if !plugin.is_some_and(|plugin| plugin.enabled) {
-            problems.push(format!("Docker's Swarm has no plug-in {DRIVER} on this host: run `vxmesh install docker`"));
+            problems.push(format!(
+                "Docker's Swarm has no plug-in {SWARM_DRIVER} on this host: run `vxmesh install docker`"
+            ));
         }
         if swarm.control_available && self.has_swarm_networks() {
-            let strangers = strangers(self.api.get("/nodes").await?, &self.control.member_names());
+            let strangers = non_members(self.api.get("/nodes").await?, &self.control.member_names());
             problems.extend(sentence(&strangers));
         }
         Ok(problems)
@@ -115,21 +117,21 @@ fn cut_off(network: &str) -> String {
 }
 
 /// The Swarm nodes that are ready, but no members of the vxmesh cluster.
-fn strangers(swarm: Vec<Node>, members: &BTreeSet<String>) -> Vec<String> {
+fn non_members(swarm: Vec<SwarmNode>, members: &BTreeSet<String>) -> Vec<String> {
     swarm
         .into_iter()
         .filter(|node| node.status.state == "ready")
         .filter(|node| !members.contains(&node.description.hostname))
         .filter(|node| !members.contains(&node.status.addr))
-        .map(Node::name)
+        .map(SwarmNode::name)
         .collect()
 }
 
 fn sentence(strangers: &[String]) -> Option<String> {
-    let named = strangers.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ");
+    let named = strangers.iter().take(MAX_NAMES_PER_PROBLEM).cloned().collect::<Vec<_>>().join(", ");
     let more = match strangers.len() {
         0 => return None,
-        count if count > NAMED => format!(" and {} more", count - NAMED),
+        count if count > MAX_NAMES_PER_PROBLEM => format!(" and {} more", count - MAX_NAMES_PER_PROBLEM),
         _ => String::new(),
     };
     Some(format!(
@@ -144,10 +146,10 @@ mod tests {
 
     #[test]
     fn hosts_are_known_by_name_or_address() {
-        let node = |name: &str, addr: &str, state: &str| Node {
+        let node = |name: &str, addr: &str, state: &str| SwarmNode {
             id: "n1".to_owned(),
-            description: Description { hostname: name.to_owned() },
-            status: Status { state: state.to_owned(), addr: addr.to_owned() },
+            description: SwarmNodeDescription { hostname: name.to_owned() },
+            status: SwarmNodeStatus { state: state.to_owned(), addr: addr.to_owned() },
         };
         let swarm = vec![
             node("", "192.0.2.1", "ready"),
@@ -158,7 +160,7 @@ mod tests {
             node("gone", "192.0.2.4", "down"),
         ];
         let members = ["a", "192.0.2.1", "b", "192.0.2.2"].map(str::to_owned).into();
-        assert_eq!(strangers(swarm, &members), ["192.0.2.9", "stranger"]);
+        assert_eq!(non_members(swarm, &members), ["192.0.2.9", "stranger"]);
     }
 
     #[test]
@@ -169,16 +171,16 @@ mod tests {
             {"ID": "n3"}
         ]"#;
         let members = ["192.0.2.1".to_owned()].into();
-        assert!(strangers(serde_json::from_str(nodes).unwrap(), &members).is_empty());
+        assert!(non_members(serde_json::from_str(nodes).unwrap(), &members).is_empty());
     }
 
     #[test]
     fn only_a_silent_dockerd_stops_containers() {
-        let away = unanswered(&Failure::Away("/run/docker.sock".into(), "refused".into()));
+        let away = unanswered(&DockerApiError::Away("/run/docker.sock".into(), "refused".into()));
         assert!(away[0].ends_with("start dockerd"), "{away:?}");
-        let refused = unanswered(&Failure::Refused(503, "The swarm does not have a leader".into()));
+        let refused = unanswered(&DockerApiError::Refused(503, "The swarm does not have a leader".into()));
         assert_eq!(refused, ["Docker says: The swarm does not have a leader"]);
-        assert!(unanswered(&Failure::Unread("/nodes".into(), "no JSON".into())).is_empty());
+        assert!(unanswered(&DockerApiError::Unread("/nodes".into(), "no JSON".into())).is_empty());
     }
 
     #[test]

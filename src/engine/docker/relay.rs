@@ -20,23 +20,23 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
-use super::api::{Api, Failure};
-use super::replies::{self, KIND, Scope};
+use super::api::{DockerApi, DockerApiError};
+use super::replies::{self, DriverScope, PLUGIN_MEDIA_TYPE};
 use super::sockets;
 use crate::host::unix_http;
 
 /// How long a call waits for a daemon that is down. dockerd gives up after 30 seconds.
-const PATIENCE: Duration = Duration::from_secs(8);
+const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// After a call has timed out, further calls do not wait for the daemon during this time.
-const IMPATIENCE: Duration = Duration::from_secs(8);
-const PAUSE: Duration = Duration::from_millis(50);
+const RELAY_FAIL_FAST_PERIOD: Duration = Duration::from_secs(8);
+const RELAY_CONNECT_INTERVAL: Duration = Duration::from_millis(50);
 /// The error that `docker` then prints.
-const AWAY: &str = "vxmesh does not run on this host: start it with `systemctl start vxmesh`, or \
+const DAEMON_DOWN_MESSAGE: &str = "vxmesh does not run on this host: start it with `systemctl start vxmesh`, or \
     with `vxmesh daemon --docker` where there is no systemd";
 
 #[derive(Clone)]
-struct Daemon {
-    api: Api,
+struct RelayUpstream {
+    api: DockerApi,
     /// When a call last timed out waiting for the daemon.
     missed: Arc<Mutex<Option<Instant>>>,
 }
@@ -52,19 +52,19 @@ pub fn run(listen: &Path, daemon: &Path) -> anyhow::Result<()> {
         let mut terminate = signal(SignalKind::terminate())?;
         let router = Router::new()
             .fallback(call)
-            .layer(DefaultBodyLimit::max(replies::LARGEST))
-            .with_state(Daemon { api: Api::new(daemon), missed: Arc::default() });
+            .layer(DefaultBodyLimit::max(replies::MAX_PLUGIN_CALL_SIZE))
+            .with_state(RelayUpstream { api: DockerApi::new(daemon), missed: Arc::default() });
         let (listener, _file) = sockets::listen(listen)?;
         tokio::select! {
-            () = unix_http::serve(listener, router, replies::LARGEST, pending()) => Ok(()),
+            () = unix_http::serve(listener, router, replies::MAX_PLUGIN_CALL_SIZE, pending()) => Ok(()),
             _ = terminate.recv() => Ok(()),
         }
     })
 }
 
-async fn call(State(daemon): State<Daemon>, uri: Uri, body: Bytes) -> Response {
+async fn call(State(daemon): State<RelayUpstream>, uri: Uri, body: Bytes) -> Response {
     let name = uri.path().trim_start_matches('/');
-    if let Some(reply) = replies::constant(Scope::Swarm, name) {
+    if let Some(reply) = replies::constant(DriverScope::Swarm, name) {
         return replies::respond(reply.to_string());
     }
     match daemon.pass_on(uri.path(), body.clone()).await {
@@ -82,27 +82,27 @@ fn without_daemon(call: &str, body: &[u8]) -> Value {
         "NetworkDriver.CreateNetwork" => return json!({}),
         _ => None,
     };
-    network.map_or_else(|| replies::refusal(AWAY), |network| replies::allocated(&network))
+    network.map_or_else(|| replies::refusal(DAEMON_DOWN_MESSAGE), |network| replies::allocated(&network))
 }
 
-impl Daemon {
+impl RelayUpstream {
     /// Never retries: the daemon may have begun the call when the connection breaks.
-    async fn pass_on(&self, path: &str, body: Bytes) -> Result<Bytes, Failure> {
+    async fn pass_on(&self, path: &str, body: Bytes) -> Result<Bytes, DockerApiError> {
         self.wait().await;
-        self.api.call(path, KIND, body).await
+        self.api.call(path, PLUGIN_MEDIA_TYPE, body).await
     }
 
-    /// Waits until the daemon listens, or for [`PATIENCE`].
+    /// Waits until the daemon listens, or for [`RELAY_WAIT_TIMEOUT`].
     async fn wait(&self) {
         let missed = || self.missed.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_missed = missed().is_some_and(|at| at.elapsed() < IMPATIENCE);
-        let deadline = Instant::now() + if is_missed { Duration::ZERO } else { PATIENCE };
+        let is_missed = missed().is_some_and(|at| at.elapsed() < RELAY_FAIL_FAST_PERIOD);
+        let deadline = Instant::now() + if is_missed { Duration::ZERO } else { RELAY_WAIT_TIMEOUT };
         while UnixStream::connect(self.api.socket()).await.is_err() {
             if Instant::now() >= deadline {
                 *missed() = Some(Instant::now());
                 return;
             }
-            sleep(PAUSE).await;
+            sleep(RELAY_CONNECT_INTERVAL).await;
         }
     }
 }

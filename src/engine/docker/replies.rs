@@ -5,19 +5,19 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use super::messages::Network;
+use super::messages::DriverNetworkRequest;
 use crate::core::abridge::abridge;
 
 /// The media type of calls and replies.
-pub(super) const KIND: &str = "application/vnd.docker.plugins.v1.2+json";
+pub(super) const PLUGIN_MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
 /// The size limit of a call's body, in bytes. `docker run -p 1-65535:1-65535` sends 7 MB, and must get the error about
 /// too many ports.
-pub(super) const LARGEST: usize = 8 << 20;
+pub(super) const MAX_PLUGIN_CALL_SIZE: usize = 8 << 20;
 
 /// The networks that a socket serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Scope {
+pub(super) enum DriverScope {
     /// Networks of a swarm.
     Swarm,
     /// Networks of a standalone dockerd.
@@ -26,16 +26,16 @@ pub(super) enum Scope {
 
 /// The reply to a call that concerns no network. dockerd makes these calls when it starts, and
 /// crashes or loses the driver without a reply. The managed plug-in therefore replies by itself.
-pub(super) fn constant(scope: Scope, call: &str) -> Option<Value> {
+pub(super) fn constant(scope: DriverScope, call: &str) -> Option<Value> {
     Some(match call {
         // Swarm has its own IPAM.
         "Plugin.Activate" => match scope {
-            Scope::Swarm => json!({ "Implements": ["NetworkDriver"] }),
-            Scope::Host => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
+            DriverScope::Swarm => json!({ "Implements": ["NetworkDriver"] }),
+            DriverScope::Host => json!({ "Implements": ["NetworkDriver", "IpamDriver"] }),
         },
         "NetworkDriver.GetCapabilities" => match scope {
-            Scope::Swarm => json!({ "Scope": "global", "ConnectivityScope": "global" }),
-            Scope::Host => json!({ "Scope": "local", "ConnectivityScope": "global" }),
+            DriverScope::Swarm => json!({ "Scope": "global", "ConnectivityScope": "global" }),
+            DriverScope::Host => json!({ "Scope": "local", "ConnectivityScope": "global" }),
         },
         "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => json!({}),
         _ => return None,
@@ -43,7 +43,7 @@ pub(super) fn constant(scope: Scope, call: &str) -> Option<Value> {
 }
 
 /// The reply to AllocateNetwork. Swarm keeps these options, and gives them to all hosts.
-pub(super) fn allocated(network: &Network) -> Value {
+pub(super) fn allocated(network: &DriverNetworkRequest) -> Value {
     json!({ "Options": network.options() })
 }
 
@@ -54,5 +54,5 @@ pub(super) fn refusal(why: &str) -> Value {
 }
 
 pub(super) fn respond(reply: impl Into<Body>) -> Response {
-    ([(CONTENT_TYPE, KIND)], reply.into()).into_response()
+    ([(CONTENT_TYPE, PLUGIN_MEDIA_TYPE)], reply.into()).into_response()
 }

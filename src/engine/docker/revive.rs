@@ -4,21 +4,21 @@
 use hyper::Method;
 use hyper::body::Bytes;
 
-use super::api::Failure;
-use super::inspect::Listed;
-use super::state::Docker;
+use super::api::DockerApiError;
+use super::inspect::ContainerListItem;
+use super::state::DockerDriver;
 
 /// All stopped containers: `{"status":["exited"]}`.
-const STOPPED: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
+const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
 
-impl Docker {
+impl DockerDriver {
     /// Starts the containers on our networks that dockerd was to start, and could not.
-    pub(super) async fn revive(&self) -> Result<(), Failure> {
-        for Listed { id } in self.api.get::<Vec<Listed>>(STOPPED).await? {
+    pub(super) async fn revive(&self) -> Result<(), DockerApiError> {
+        for ContainerListItem { id } in self.api.get::<Vec<ContainerListItem>>(EXITED_CONTAINERS_PATH).await? {
             // Others may remove a container meanwhile.
             let Ok(container) = self.container(&id).await else { continue };
             let ours = container.networks().any(|id| self.find_network(id).is_some());
-            if !ours || !container.is_given_up() {
+            if !ours || !container.failed_to_restart() {
                 continue;
             }
             let name = container.name.trim_start_matches('/');

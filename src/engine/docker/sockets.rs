@@ -13,18 +13,22 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 
-use super::replies::{LARGEST, Scope};
-use super::state::{Caller, Docker};
+use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
+use super::state::{DockerDriver, DockerSocketRole};
 use super::{paths, plugin, proxy};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http;
 
-const RETRY: Duration = Duration::from_secs(5);
+const PLUGIN_BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves all sockets until the runtime shuts down. The daemon can run without them: `status` reports a missing socket,
 /// and a task retries the bind.
-pub(super) fn serve(docker: &Arc<Docker>) {
-    for caller in [Caller::Dockerd(Scope::Swarm), Caller::Dockerd(Scope::Host), Caller::Clients] {
+pub(super) fn serve(docker: &Arc<DockerDriver>) {
+    for caller in [
+        DockerSocketRole::Dockerd(DriverScope::Swarm),
+        DockerSocketRole::Dockerd(DriverScope::Host),
+        DockerSocketRole::Clients,
+    ] {
         // The first attempt is made here: dockerd may start as soon as the daemon is ready.
         let listener = caller.listen(docker);
         tokio::spawn(caller.serve(docker.clone(), listener));
@@ -32,22 +36,24 @@ pub(super) fn serve(docker: &Arc<Docker>) {
     docker.control.set_engine_problems(problems(docker));
 }
 
-impl Caller {
-    fn path(self, docker: &Docker) -> PathBuf {
+impl DockerSocketRole {
+    fn path(self, docker: &DockerDriver) -> PathBuf {
         match self {
-            Caller::Dockerd(Scope::Swarm) => paths::managed(docker.control.data_dir()).join(paths::NAME),
-            Caller::Dockerd(Scope::Host) => paths::plain(docker.api.socket()),
-            Caller::Clients => paths::proxy(docker.control.api_socket(), docker.api.socket()),
+            DockerSocketRole::Dockerd(DriverScope::Swarm) => {
+                paths::managed(docker.control.data_dir()).join(paths::PLUGIN_SOCKET)
+            }
+            DockerSocketRole::Dockerd(DriverScope::Host) => paths::plain(docker.api.socket()),
+            DockerSocketRole::Clients => paths::proxy(docker.control.api_socket(), docker.api.socket()),
         }
     }
 
     /// Binds the socket, or records the problem.
-    fn listen(self, docker: &Docker) -> Option<(UnixListener, SocketFile)> {
+    fn listen(self, docker: &DockerDriver) -> Option<(UnixListener, SocketFile)> {
         let path = self.path(docker);
         let listener = listen(&path);
         let without = match self {
-            Caller::Dockerd(_) => "Docker has no networks of vxmesh",
-            Caller::Clients => "Docker's context vxmesh does not work",
+            DockerSocketRole::Dockerd(_) => "Docker has no networks of vxmesh",
+            DockerSocketRole::Clients => "Docker's context vxmesh does not work",
         };
         let problem = listener.as_ref().err().map(|why| {
             let path = path.display();
@@ -59,34 +65,34 @@ impl Caller {
             format!("{without}: the daemon cannot listen at {path}: {why}; {remedy}")
         });
         let mut known = docker.known();
-        known.unserved.remove(&self);
-        known.unserved.extend(problem.map(|problem| (self, problem)));
+        known.socket_problems.remove(&self);
+        known.socket_problems.extend(problem.map(|problem| (self, problem)));
         listener.ok()
     }
 
-    async fn serve(self, docker: Arc<Docker>, mut listener: Option<(UnixListener, SocketFile)>) {
+    async fn serve(self, docker: Arc<DockerDriver>, mut listener: Option<(UnixListener, SocketFile)>) {
         let (listener, _file) = loop {
             if let Some(listener) = listener {
                 break listener;
             }
-            sleep(RETRY).await;
+            sleep(PLUGIN_BIND_RETRY_INTERVAL).await;
             listener = self.listen(&docker);
         };
-        let Caller::Dockerd(scope) = self else {
+        let DockerSocketRole::Dockerd(scope) = self else {
             let control = docker.control.clone();
             let find = Box::new(move |ids: &BTreeSet<String>| control.ports_of_containers(ids));
             return proxy::serve(listener, docker.api.socket().to_owned(), find).await;
         };
-        unix_http::serve(listener, plugin::router(docker, scope), LARGEST, pending()).await;
+        unix_http::serve(listener, plugin::router(docker, scope), MAX_PLUGIN_CALL_SIZE, pending()).await;
     }
 }
 
 /// Problems with the sockets, a sentence each. Call this periodically: dockerd may create its own socket later, and
 /// [`share`] copies its permissions.
-pub(super) fn problems(docker: &Docker) -> Vec<String> {
-    let mut problems: Vec<String> = docker.known().unserved.values().cloned().collect();
-    let (path, dockerd) = (Caller::Clients.path(docker), docker.api.socket());
-    let is_ours = !docker.known().unserved.contains_key(&Caller::Clients);
+pub(super) fn problems(docker: &DockerDriver) -> Vec<String> {
+    let mut problems: Vec<String> = docker.known().socket_problems.values().cloned().collect();
+    let (path, dockerd) = (DockerSocketRole::Clients.path(docker), docker.api.socket());
+    let is_ours = !docker.known().socket_problems.contains_key(&DockerSocketRole::Clients);
     if is_ours && let Err(why) = share(&path, dockerd) {
         problems.push(format!(
             "only root can use Docker's context vxmesh: {} cannot have the group of {}: {why}; \

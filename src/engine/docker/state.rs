@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ipnet::IpNet;
 use tokio::sync::Notify;
 
-use super::api::Api;
-use super::messages::Interface;
-use super::replies::Scope;
+use super::api::DockerApi;
+use super::messages::DriverEndpointInterface;
+use super::replies::DriverScope;
 use super::{ids, options};
 use crate::core::tables::{Id, NetworkRecord, NewNetwork};
 use crate::daemon::Control;
@@ -17,10 +17,10 @@ use crate::host::Error;
 
 /// The plug-in's shared state.
 #[derive(Debug)]
-pub(super) struct Docker {
+pub(super) struct DockerDriver {
     pub(super) control: Arc<Control>,
-    pub(super) api: Api,
-    known: Mutex<Known>,
+    pub(super) api: DockerApi,
+    known: Mutex<DockerDriverState>,
     /// Wakes the task that asks Swarm about networks and services.
     pub(super) changed: Notify,
     /// Wakes the task that reconciles networks with a standalone dockerd.
@@ -28,11 +28,11 @@ pub(super) struct Docker {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct DockerDriverState {
     /// Our ids of networks, by Docker's.
     pub(super) networks: BTreeMap<String, Id>,
     /// Endpoints between CreateEndpoint and Join.
-    pub(super) created: BTreeMap<String, Interface>,
+    pub(super) created: BTreeMap<String, DriverEndpointInterface>,
     /// Docker's ids of networks that Swarm has removed.
     pub(super) freed: BTreeSet<String>,
     /// Pools from RequestPool whose networks do not exist yet, each with its `--ip-range`.
@@ -40,21 +40,21 @@ pub(super) struct Known {
     /// Why the cluster has refused networks that containers here need, by Docker's ids.
     pub(super) refused: BTreeMap<String, String>,
     /// On the Swarm leader: a problem for each network that the cluster has refused.
-    pub(super) untaken: Vec<String>,
+    pub(super) network_problems: Vec<String>,
     /// The same for services.
-    pub(super) unbalanced: Vec<String>,
+    pub(super) service_problems: Vec<String>,
     /// Names that mean different networks here and on other hosts.
-    pub(super) cut_off: BTreeSet<String>,
+    pub(super) conflicting_names: BTreeSet<String>,
     /// The cluster's network that is being created in dockerd.
     pub(super) offered: Option<Id>,
     /// Why sockets are missing, a sentence each.
-    pub(super) unserved: BTreeMap<Caller, String>,
+    pub(super) socket_problems: BTreeMap<DockerSocketRole, String>,
 }
 
 /// Who connects to a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Caller {
-    Dockerd(Scope),
+pub(super) enum DockerSocketRole {
+    Dockerd(DriverScope),
     Clients,
 }
 
@@ -67,20 +67,20 @@ pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) 
     preferred.map_or_else(|| provide(&new), Ok)
 }
 
-impl Docker {
+impl DockerDriver {
     /// Loads the stored network ids. `socket` is dockerd's.
-    pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<Docker, Error> {
+    pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
         let networks = control.engine_networks()?.into_iter().collect();
-        Ok(Docker {
-            api: Api::new(socket),
-            known: Mutex::new(Known { networks, ..Known::default() }),
+        Ok(DockerDriver {
+            api: DockerApi::new(socket),
+            known: Mutex::new(DockerDriverState { networks, ..DockerDriverState::default() }),
             changed: Notify::new(),
             networks_changed: Notify::new(),
             control,
         })
     }
 
-    pub(super) fn known(&self) -> MutexGuard<'_, Known> {
+    pub(super) fn known(&self) -> MutexGuard<'_, DockerDriverState> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

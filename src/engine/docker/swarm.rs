@@ -11,78 +11,78 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use super::api::Failure;
+use super::api::DockerApiError;
 use super::ids;
-use super::proxy::{self, LABEL};
-use super::state::Docker;
+use super::proxy::{self, PUBLISH_LABEL};
+use super::state::DockerDriver;
 use crate::core::tables::{Id, Mode, Protocol, PublishMode, Published, ServiceCreate, ServiceRecord};
 use crate::host::Error;
 use crate::host::error::blocking;
 
 /// The polling interval, for changes without an event.
-const INTERVAL: Duration = Duration::from_secs(5);
+const SWARM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The polling interval during a rolling update. A task gets its signal two seconds after Swarm decides to stop it, and
 /// no event announces that decision.
-const BUSY: Duration = Duration::from_millis(500);
+const SWARM_FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long fast polling lasts after a change.
-const SETTLING: Duration = Duration::from_secs(20);
+const SWARM_FAST_POLL_PERIOD: Duration = Duration::from_secs(20);
 /// Tasks that are to stop: `{"desired-state":["shutdown","remove"]}`.
-const STOPPING: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
+const STOPPING_TASKS_PATH: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
 /// The most weights that a service's record can have.
-const MOST_WEIGHTS: usize = 64;
+const MAX_DRAINING_TASKS: usize = 64;
 /// If the kernel has IPVS, dockerd's own routing mesh opens the ports of services.
 const IP_VS: &str = "/proc/net/ip_vs";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Record {
+struct SwarmService {
     #[serde(rename = "ID")]
     id: String,
     created_at: String,
-    spec: Spec,
+    spec: SwarmServiceSpec,
     #[serde(default)]
-    endpoint: Endpoint,
-    update_status: Option<UpdateStatus>,
+    endpoint: SwarmEndpoint,
+    update_status: Option<SwarmUpdateStatus>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct UpdateStatus {
+struct SwarmUpdateStatus {
     #[serde(default)]
     state: String,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Spec {
+struct SwarmServiceSpec {
     name: String,
     labels: Option<BTreeMap<String, String>>,
-    task_template: Template,
+    task_template: SwarmTaskTemplate,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Template {
-    networks: Option<Vec<Attachment>>,
+struct SwarmTaskTemplate {
+    networks: Option<Vec<SwarmNetworkAttachment>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Attachment {
+struct SwarmNetworkAttachment {
     target: String,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Endpoint {
-    ports: Option<Vec<Port>>,
+struct SwarmEndpoint {
+    ports: Option<Vec<SwarmPortConfig>>,
     #[serde(rename = "VirtualIPs")]
-    vips: Option<Vec<VirtualIp>>,
+    vips: Option<Vec<SwarmVirtualIp>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Port {
+struct SwarmPortConfig {
     #[serde(default)]
     protocol: Protocol,
     target_port: u16,
@@ -94,7 +94,7 @@ struct Port {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct VirtualIp {
+struct SwarmVirtualIp {
     #[serde(rename = "NetworkID")]
     network: String,
     #[serde(default)]
@@ -103,76 +103,76 @@ struct VirtualIp {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Task {
+struct SwarmTask {
     #[serde(rename = "ServiceID", default)]
     service: String,
-    status: TaskStatus,
+    status: SwarmTaskStatus,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct TaskStatus {
+struct SwarmTaskStatus {
     state: String,
-    container_status: Option<ContainerStatus>,
+    container_status: Option<SwarmContainerStatus>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ContainerStatus {
+struct SwarmContainerStatus {
     #[serde(rename = "ContainerID", default)]
     container: String,
 }
 
 /// Follows Swarm until the runtime shuts down.
-pub(super) async fn run(docker: Arc<Docker>) {
+pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut busy_until = Instant::now();
     loop {
-        let interval = if Instant::now() < busy_until { BUSY } else { INTERVAL };
+        let interval = if Instant::now() < busy_until { SWARM_FAST_POLL_INTERVAL } else { SWARM_POLL_INTERVAL };
         // Also without a change: an event may have been lost with a connection.
         if timeout(interval, docker.changed.notified()).await.is_ok() {
-            busy_until = Instant::now() + SETTLING;
+            busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD;
         }
         match docker.follow_swarm().await {
-            Ok(Progress::Changing) => busy_until = Instant::now() + SETTLING,
-            Ok(Progress::Quiet) => {}
+            Ok(SwarmActivity::Changing) => busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD,
+            Ok(SwarmActivity::Quiet) => {}
             Err(e) => tracing::debug!("{e}"),
         }
     }
 }
 
 /// Whether an update is in progress.
-enum Progress {
+enum SwarmActivity {
     Changing,
     Quiet,
 }
 
-impl Docker {
-    async fn follow_swarm(&self) -> Result<Progress, Failure> {
+impl DockerDriver {
+    async fn follow_swarm(&self) -> Result<SwarmActivity, DockerApiError> {
         if !self.is_leader().await? {
-            self.known().untaken.clear();
-            self.known().unbalanced.clear();
-            return Ok(Progress::Quiet);
+            self.known().network_problems.clear();
+            self.known().service_problems.clear();
+            return Ok(SwarmActivity::Quiet);
         }
         self.follow_networks().await?;
-        let tasks: Vec<Task> = self.api.get(STOPPING).await?;
-        let stopping: Vec<&Task> = tasks.iter().filter(|t| t.status.state == "running").collect();
-        let mut progress = Progress::Quiet;
+        let tasks: Vec<SwarmTask> = self.api.get(STOPPING_TASKS_PATH).await?;
+        let stopping: Vec<&SwarmTask> = tasks.iter().filter(|t| t.status.state == "running").collect();
+        let mut progress = SwarmActivity::Quiet;
         let mut listed = BTreeSet::new();
         let mut unbalanced = Vec::new();
-        for record in self.api.get::<Vec<Record>>("/services").await? {
+        for record in self.api.get::<Vec<SwarmService>>("/services").await? {
             if record.is_changing() || stopping.iter().any(|task| task.service == record.id) {
-                progress = Progress::Changing;
+                progress = SwarmActivity::Changing;
             }
-            if let Err(e) = self.take_service(&record, &stopping).await {
+            if let Err(e) = self.sync_service(&record, &stopping).await {
                 let problem = format!("service {} of Docker is not balanced: {e}", record.spec.name);
-                if !self.known().unbalanced.contains(&problem) {
+                if !self.known().service_problems.contains(&problem) {
                     tracing::warn!("{problem}");
                 }
                 unbalanced.push(problem);
             }
             listed.insert(ids::service(&record.id));
         }
-        self.known().unbalanced = unbalanced;
+        self.known().service_problems = unbalanced;
         let control = self.control.clone();
         let removed = blocking(move || -> Result<(), Error> {
             let names = control.service_names().into_iter();
@@ -187,7 +187,7 @@ impl Docker {
 
     /// Writes a service into the cluster. Endpoints of tasks that are about to stop get weight 0, and so no new
     /// connections.
-    async fn take_service(&self, record: &Record, stopping: &[&Task]) -> Result<(), Error> {
+    async fn sync_service(&self, record: &SwarmService, stopping: &[&SwarmTask]) -> Result<(), Error> {
         let (mut service, vips) = self.service(record);
         if service.networks.is_empty() {
             if !self.control.service_names().iter().any(|(id, _)| *id == service.id) {
@@ -199,13 +199,13 @@ impl Docker {
         let stopping = stopping.iter().filter(|task| task.service == record.id);
         let containers = stopping.filter_map(|task| task.status.container_status.as_ref());
         let endpoints = containers.flat_map(|status| self.control.endpoints_of_container(&status.container));
-        service.weights = endpoints.take(MOST_WEIGHTS).map(|endpoint| (endpoint, 0)).collect();
+        service.weights = endpoints.take(MAX_DRAINING_TASKS).map(|endpoint| (endpoint, 0)).collect();
         let control = self.control.clone();
         blocking(move || control.provide_service(&service, &vips)).await
     }
 
     /// The service, and its virtual IPs by network.
-    fn service(&self, record: &Record) -> (ServiceRecord, BTreeMap<Id, BTreeSet<IpAddr>>) {
+    fn service(&self, record: &SwarmService) -> (ServiceRecord, BTreeMap<Id, BTreeSet<IpAddr>>) {
         let targets = record.spec.task_template.networks.iter().flatten();
         let mut networks: Vec<Id> = targets.filter_map(|to| self.find_network(&to.target)).collect();
         let mut vips: BTreeMap<Id, BTreeSet<IpAddr>> = BTreeMap::new();
@@ -235,7 +235,7 @@ impl Docker {
     }
 }
 
-impl Record {
+impl SwarmService {
     fn is_changing(&self) -> bool {
         self.update_status
             .as_ref()
@@ -250,7 +250,7 @@ impl Record {
             let published = Some(port.published_port).filter(|number| *number != 0);
             Published::new(published, port.target_port, port.protocol)
         });
-        let label = self.spec.labels.as_ref().and_then(|labels| labels.get(LABEL));
+        let label = self.spec.labels.as_ref().and_then(|labels| labels.get(PUBLISH_LABEL));
         let of_label = label.and_then(|label| proxy::published(label)).unwrap_or_default();
         of_spec.chain(of_label).collect()
     }

@@ -2,18 +2,18 @@
 
 use serde::Deserialize;
 
-use super::api::Failure;
-use super::state::Docker;
+use super::api::DockerApiError;
+use super::state::DockerDriver;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Info {
-    swarm: Swarm,
+struct DockerInfo {
+    swarm: SwarmInfo,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Swarm {
+pub(super) struct SwarmInfo {
     #[serde(rename = "NodeID")]
     node: String,
     /// `inactive` on a host without Swarm, and `active` on a member.
@@ -24,29 +24,29 @@ pub(super) struct Swarm {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Node {
-    manager_status: Option<ManagerStatus>,
+struct SwarmNodeRole {
+    manager_status: Option<SwarmManagerStatus>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ManagerStatus {
+struct SwarmManagerStatus {
     #[serde(default)]
     leader: bool,
 }
 
-impl Docker {
+impl DockerDriver {
     /// How this host takes part in a swarm.
-    pub(super) async fn swarm(&self) -> Result<Swarm, Failure> {
-        Ok(self.api.get::<Info>("/info").await?.swarm)
+    pub(super) async fn swarm(&self) -> Result<SwarmInfo, DockerApiError> {
+        Ok(self.api.get::<DockerInfo>("/info").await?.swarm)
     }
 
-    pub(super) async fn is_leader(&self) -> Result<bool, Failure> {
+    pub(super) async fn is_leader(&self) -> Result<bool, DockerApiError> {
         let swarm = self.swarm().await?;
         if !swarm.control_available {
             return Ok(false);
         }
-        let node: Node = self.api.get(&format!("/nodes/{}", swarm.node)).await?;
+        let node: SwarmNodeRole = self.api.get(&format!("/nodes/{}", swarm.node)).await?;
         Ok(node.manager_status.is_some_and(|status| status.leader))
     }
 }

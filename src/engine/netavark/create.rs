@@ -2,16 +2,16 @@
 
 use anyhow::bail;
 
-use super::request::Network;
+use super::request::NetavarkNetwork;
 use crate::api::{self, NetworkCreate};
 use crate::client::{Client, path};
 use crate::engine::dual_stack;
 
 /// Docker's name for the option `mtu`.
-const MTU: &str = "com.docker.network.driver.mtu";
+const DOCKER_MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// Returns the network that Podman asks for. Another host may have created it.
-pub(super) fn provide(daemon: &Client, asked: &Network) -> anyhow::Result<api::Network> {
+pub(super) fn provide(daemon: &Client, asked: &NetavarkNetwork) -> anyhow::Result<api::Network> {
     let request = asked.request()?;
     let known = daemon.get::<Vec<api::Network>>(&path(&["networks"]))?;
     let Some(network) = known.into_iter().find(|network| network.name == asked.name) else {
@@ -27,7 +27,7 @@ pub(super) fn provide(daemon: &Client, asked: &Network) -> anyhow::Result<api::N
 }
 
 /// Finds a requested option that the existing network lacks. Returns the network's actual setting, and the flag.
-fn difference(asked: &Network, request: &NetworkCreate, network: &api::Network) -> Option<(String, String)> {
+fn difference(asked: &NetavarkNetwork, request: &NetworkCreate, network: &api::Network) -> Option<(String, String)> {
     for subnet in asked.subnets.iter().flatten() {
         let net = subnet.subnet;
         let Some(pool) = network.ipam.config.iter().find(|pool| pool.subnet == net) else {
@@ -62,7 +62,7 @@ fn has(network: &api::Network, key: &str, value: &str) -> bool {
     };
     let own = network.options.get(key).map_or("false", String::as_str);
     match key {
-        MTU => value == network.mtu.to_string(),
+        DOCKER_MTU_OPTION => value == network.mtu.to_string(),
         "encrypted" | "multicast" => is_on(value).is_some_and(|on| is_on(own) == Some(on)),
         _ => false,
     }

@@ -16,22 +16,22 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-use self::request::{Call, Network};
+use self::request::{NetavarkExec, NetavarkNetwork};
 use super::containers;
 use crate::api;
 use crate::client::Client;
 use crate::core::abridge::abridge;
 
 /// The name of the driver, and of the plug-in's file.
-pub const DRIVER: &str = "vxmesh";
+pub const NETAVARK_DRIVER: &str = "vxmesh";
 /// The name of the directory with netavark's plug-ins.
-pub const DIRECTORY: &str = "netavark";
+pub const NETAVARK_DIR_NAME: &str = "netavark";
 /// The size limit of the request on stdin, in bytes.
-const REQUEST: u64 = 1 << 20;
+const MAX_NETAVARK_REQUEST_SIZE: u64 = 1 << 20;
 
 /// Whether this binary was invoked as a netavark plug-in. `program` is `argv[0]`.
 pub fn is_called(program: &Path) -> bool {
-    program.parent().and_then(Path::file_name) == Some(OsStr::new(DIRECTORY))
+    program.parent().and_then(Path::file_name) == Some(OsStr::new(NETAVARK_DIR_NAME))
 }
 
 /// Runs one plug-in command: `info`, `create`, `setup` or `teardown`.
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
     let mut text = String::new();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let read = std::io::stdin().take(REQUEST).read_to_string(&mut text);
+    let read = std::io::stdin().take(MAX_NETAVARK_REQUEST_SIZE).read_to_string(&mut text);
     let done = read.context("the request cannot be read").and_then(|_| run(&arguments, &text));
     let (page, status) = match done {
         Ok(None) => return ExitCode::SUCCESS,
@@ -60,7 +60,7 @@ fn run(arguments: &[&str], text: &str) -> anyhow::Result<Option<Value>> {
             Ok(Some(json!({ "version": version, "api_version": "1.0.0" })))
         }
         ["create"] => {
-            let mut network: Network = parse(text)?;
+            let mut network: NetavarkNetwork = parse(text)?;
             let created = create::provide(&daemon()?, &network)?;
             network.describe(&created);
             Ok(Some(serde_json::to_value(network)?))
@@ -75,7 +75,7 @@ fn parse<T: serde::de::DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     serde_json::from_str(text).context("the request cannot be read")
 }
 
-fn setup(daemon: &Client, netns: &str, call: &Call) -> anyhow::Result<Value> {
+fn setup(daemon: &Client, netns: &str, call: &NetavarkExec) -> anyhow::Result<Value> {
     let endpoint = containers::attach(daemon, call.attach(netns)?).context("vxmesh")?;
     let subnet = |ip: &ipnet::IpNet| {
         let same = |gateway: &&std::net::IpAddr| gateway.is_ipv4() == ip.addr().is_ipv4();
@@ -91,7 +91,7 @@ fn setup(daemon: &Client, netns: &str, call: &Call) -> anyhow::Result<Value> {
 }
 
 /// Succeeds also if there is nothing to remove.
-fn teardown(daemon: &Client, call: &Call) -> anyhow::Result<()> {
+fn teardown(daemon: &Client, call: &NetavarkExec) -> anyhow::Result<()> {
     let all = containers::endpoints(daemon)?;
     all.iter().filter(|e| call.is_of(e)).try_for_each(|e| containers::detach(daemon, e))
 }

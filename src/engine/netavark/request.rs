@@ -10,18 +10,18 @@ use serde_json::{Map, Value, json};
 
 use crate::api::{self, Bind, PublishMode, Published, Sandbox};
 use crate::engine::containers::{self, protocol};
-use crate::engine::misspelt;
+use crate::engine::typos;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 /// The only option of a container on a network.
-const ALLOWED: &str = "allow-address";
+const ALLOW_ADDRESS_OPTION: &str = "allow-address";
 
 /// Podman's network definition. `create` returns it with all fields that came in, and with the subnets filled in.
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Network {
+pub(super) struct NetavarkNetwork {
     pub(super) name: String,
-    pub(super) subnets: Option<Vec<Subnet>>,
+    pub(super) subnets: Option<Vec<NetavarkSubnet>>,
     #[serde(default)]
     pub(super) internal: bool,
     #[serde(default)]
@@ -32,7 +32,7 @@ pub(super) struct Network {
 }
 
 #[derive(Debug, Deserialize, Serialize)]
-pub(super) struct Subnet {
+pub(super) struct NetavarkSubnet {
     pub(super) subnet: IpNet,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) gateway: Option<IpAddr>,
@@ -40,7 +40,7 @@ pub(super) struct Subnet {
     lease_range: Option<Value>,
 }
 
-impl Network {
+impl NetavarkNetwork {
     /// The request to the daemon. `--opt vni=N` and `--opt mtu=N` are fields of their own there.
     pub(super) fn request(&self) -> anyhow::Result<api::NetworkCreate> {
         let mut options = self.options.clone().unwrap_or_default();
@@ -92,7 +92,8 @@ impl Network {
     /// addresses.
     pub(super) fn describe(&mut self, network: &api::Network) {
         let configs = network.ipam.config.iter();
-        let subnet = |c: &api::IpamConfig| Subnet { subnet: c.subnet, gateway: Some(c.gateway), lease_range: None };
+        let subnet =
+            |c: &api::IpamConfig| NetavarkSubnet { subnet: c.subnet, gateway: Some(c.gateway), lease_range: None };
         self.subnets = Some(configs.map(subnet).collect());
         self.ipv6_enabled = network.enable_ipv6;
         self.internal = network.internal;
@@ -104,21 +105,21 @@ impl Network {
 
 /// The input of `setup` and `teardown`.
 #[derive(Debug, Deserialize)]
-pub(super) struct Call {
+pub(super) struct NetavarkExec {
     container_id: String,
     container_name: String,
-    port_mappings: Option<Vec<PortMapping>>,
-    network: Named,
-    network_options: Options,
+    port_mappings: Option<Vec<NetavarkPortMapping>>,
+    network: NetavarkNetworkName,
+    network_options: NetavarkNetworkOptions,
 }
 
 #[derive(Debug, Deserialize)]
-struct Named {
+struct NetavarkNetworkName {
     name: String,
 }
 
 #[derive(Debug, Deserialize)]
-struct Options {
+struct NetavarkNetworkOptions {
     interface_name: String,
     aliases: Option<Vec<String>>,
     static_ips: Option<Vec<IpAddr>>,
@@ -128,7 +129,7 @@ struct Options {
 }
 
 #[derive(Debug, Deserialize)]
-struct PortMapping {
+struct NetavarkPortMapping {
     container_port: u16,
     host_port: u16,
     #[serde(default)]
@@ -139,7 +140,7 @@ struct PortMapping {
     range: u16,
 }
 
-impl Call {
+impl NetavarkExec {
     /// Whether an endpoint is the container's interface.
     pub(super) fn is_of(&self, endpoint: &api::Endpoint) -> bool {
         containers::is_of(endpoint, &self.container_id, self.ifname())
@@ -152,11 +153,11 @@ impl Call {
     /// The request to the daemon.
     pub(super) fn attach(&self, netns: &str) -> anyhow::Result<api::Attach> {
         let options = &self.network_options;
-        let ports = self.port_mappings.iter().flatten().map(PortMapping::published);
+        let ports = self.port_mappings.iter().flatten().map(NetavarkPortMapping::published);
         let ports = ports.collect::<anyhow::Result<Vec<_>>>()?;
         let keys = options.options.iter().flat_map(BTreeMap::keys);
-        misspelt::check("option", keys, &[ALLOWED]).map_err(anyhow::Error::msg)?;
-        let allowed = options.options.as_ref().and_then(|options| options.get(ALLOWED));
+        typos::check("option", keys, &[ALLOW_ADDRESS_OPTION]).map_err(anyhow::Error::msg)?;
+        let allowed = options.options.as_ref().and_then(|options| options.get(ALLOW_ADDRESS_OPTION));
         let allowed = allowed.map_or(Ok(Vec::new()), |text| containers::allowed(text));
         Ok(api::Attach {
             network: self.network.name.clone(),
@@ -174,7 +175,7 @@ impl Call {
     }
 }
 
-impl PortMapping {
+impl NetavarkPortMapping {
     fn published(&self) -> anyhow::Result<Vec<Published>> {
         let at = match self.host_ip.as_str() {
             "" => None,

@@ -4,7 +4,7 @@ use super::*;
 use crate::api::{Bind, Protocol};
 
 /// A request for a container with these ports.
-fn call(ports: Value) -> anyhow::Result<Call> {
+fn call(ports: Value) -> anyhow::Result<NetavarkExec> {
     let text = json!({
         "container_id": "86ddd186e10c", "container_name": "z1", "port_mappings": ports,
         "network": { "name": "blue", "driver": "vxmesh", "internal": false, "network_interface": null },
@@ -44,7 +44,7 @@ fn a_misspelt_option_of_a_container_is_refused_by_name() {
             "container_id": "86dd", "container_name": "z1", "network": { "name": "blue" },
             "network_options": { "interface_name": "eth0", "options": { key: "10.67.0.100" } },
         });
-        parse::<Call>(&text.to_string()).unwrap().attach("/n")
+        parse::<NetavarkExec>(&text.to_string()).unwrap().attach("/n")
     };
     let why = with("allow_address").unwrap_err().to_string();
     assert!(why.contains("\"allow_address\": write \"allow-address\""), "{why}");
@@ -70,7 +70,7 @@ fn a_new_network_has_the_options_that_the_user_gives() {
             "subnets": subnets, "ipv6_enabled": false, "internal": true, "dns_enabled": true,
             "options": options,
         });
-        parse::<Network>(&text.to_string())?.request()
+        parse::<NetavarkNetwork>(&text.to_string())?.request()
     };
     let made = network(json!({ "vni": "42", "encrypted": "true" }), json!(null)).unwrap();
     assert_eq!((made.vni.unwrap().get(), made.internal, made.subnets.len()), (42, true, 0));
@@ -85,7 +85,7 @@ fn options_that_vxmesh_does_not_have_are_refused() {
     let refused = |key: &str, value: Value| {
         let mut text = json!({ "name": "blue", "dns_enabled": true, "routes": [], "network_interface": null });
         text[key] = value;
-        parse::<Network>(&text.to_string()).unwrap().request().err().map(|e| e.to_string())
+        parse::<NetavarkNetwork>(&text.to_string()).unwrap().request().err().map(|e| e.to_string())
     };
     assert_eq!(refused("ipam_options", json!({ "driver": "host-local" })), None);
     let route = json!([{ "destination": "10.0.0.0/8", "gateway": "10.9.0.1" }]);

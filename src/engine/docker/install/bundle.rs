@@ -9,15 +9,15 @@ use blake2::{Blake2s256, Digest};
 use serde_json::{Value, json};
 use tar::{Builder, EntryType, Header};
 
-use crate::engine::docker::paths::NAME;
+use crate::engine::docker::paths::PLUGIN_SOCKET;
 
 /// This binary, even after its file was replaced.
-const PROGRAM: &str = "/proc/self/exe";
+const OWN_BINARY_PATH: &str = "/proc/self/exe";
 /// The variable in the plug-in's environment that has the binary's digest.
-pub(super) const DIGEST: &str = "VXMESH_DIGEST";
+pub(super) const DIGEST_ENV_VAR: &str = "VXMESH_DIGEST";
 
 pub(super) fn digest() -> anyhow::Result<String> {
-    let program = fs::read(PROGRAM).context("cannot read /proc/self/exe")?;
+    let program = fs::read(OWN_BINARY_PATH).context("cannot read /proc/self/exe")?;
     Ok(Blake2s256::digest(program)[..8].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -32,7 +32,7 @@ pub(super) fn archive(digest: &str, directory: &Path) -> anyhow::Result<Vec<u8>>
     for directory in ["rootfs", "rootfs/lib", "rootfs/lib64"] {
         append(&mut tar, directory, EntryType::Directory, &[])?;
     }
-    tar.append_file("rootfs/vxmesh", &mut File::open(PROGRAM)?)?;
+    tar.append_file("rootfs/vxmesh", &mut File::open(OWN_BINARY_PATH)?)?;
     for library in libraries()? {
         let mut file = File::open(&library).with_context(|| format!("cannot read {library}"))?;
         tar.append_file(place(&library), &mut file)?;
@@ -55,11 +55,11 @@ fn config(digest: &str, directory: &Path) -> Value {
         "entrypoint": [
             "/vxmesh",
             "docker-plugin",
-            format!("/run/docker/plugins/{NAME}"),
-            format!("/daemon/{NAME}"),
+            format!("/run/docker/plugins/{PLUGIN_SOCKET}"),
+            format!("/daemon/{PLUGIN_SOCKET}"),
         ],
-        "env": [variable(DIGEST, digest), variable("LD_LIBRARY_PATH", "/lib")],
-        "interface": { "types": ["docker.networkdriver/1.0"], "socket": NAME },
+        "env": [variable(DIGEST_ENV_VAR, digest), variable("LD_LIBRARY_PATH", "/lib")],
+        "interface": { "types": ["docker.networkdriver/1.0"], "socket": PLUGIN_SOCKET },
         "network": { "type": "host" },
         "mounts": [{
             "name": "daemon",
@@ -76,7 +76,7 @@ fn config(digest: &str, directory: &Path) -> Value {
 fn libraries() -> anyhow::Result<Vec<String>> {
     // LD_TRACE_LOADED_OBJECTS makes the loader list the libraries instead of running the binary; see ld.so(8). A static
     // binary prints its version.
-    let mut list = Command::new(PROGRAM);
+    let mut list = Command::new(OWN_BINARY_PATH);
     let list = list.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").output()?;
     Ok(files(&String::from_utf8_lossy(&list.stdout)))
 }

@@ -5,33 +5,34 @@ use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
 
-use crate::engine::steps::Steps;
+use crate::engine::steps::InstallSteps;
 
-const NAME: &str = "vxmesh";
+const CONTEXT_NAME: &str = "vxmesh";
 
 /// Makes the context for the user who runs this. `socket` is the daemon's proxy.
-pub(super) fn install(socket: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub(super) fn install(socket: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let host = format!("host=unix://{}", socket.display());
     let is_there = endpoint()?.is_some_and(|endpoint| host.ends_with(&endpoint));
-    steps.take(&format!("Docker context {NAME}"), is_there, || {
+    steps.take(&format!("Docker context {CONTEXT_NAME}"), is_there, || {
         let verb = if endpoint()?.is_some() { "update" } else { "create" };
-        succeed(&["context", verb, NAME, "--docker", &host])
+        succeed(&["context", verb, CONTEXT_NAME, "--docker", &host])
     })
 }
 
 /// Removes the context if this user has it.
-pub(super) fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
+pub(super) fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     // Without Docker's command line there is no context.
     if endpoint().is_ok_and(|endpoint| endpoint.is_some()) {
-        steps
-            .take(&format!("Docker context {NAME} removed"), false, || succeed(&["context", "rm", "--force", NAME]))?;
+        steps.take(&format!("Docker context {CONTEXT_NAME} removed"), false, || {
+            succeed(&["context", "rm", "--force", CONTEXT_NAME])
+        })?;
     }
     Ok(())
 }
 
 /// The context's endpoint, if the context exists.
 fn endpoint() -> anyhow::Result<Option<String>> {
-    let output = docker(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}", NAME])?;
+    let output = docker(&["context", "inspect", "--format", "{{.Endpoints.docker.Host}}", CONTEXT_NAME])?;
     let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     Ok(output.status.success().then_some(text))
 }

@@ -9,39 +9,39 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::client::encode;
-use crate::engine::docker::api::{Api, Failure};
+use crate::engine::docker::api::{DockerApi, DockerApiError};
 
-pub(super) struct Dockerd {
-    api: Api,
+pub(super) struct BlockingDockerApi {
+    api: DockerApi,
     runtime: Runtime,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Network {
+struct DockerNetworkName {
     name: String,
 }
 
-impl Dockerd {
-    pub(super) fn new(socket: &Path) -> anyhow::Result<Dockerd> {
+impl BlockingDockerApi {
+    pub(super) fn new(socket: &Path) -> anyhow::Result<BlockingDockerApi> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        Ok(Dockerd { api: Api::new(socket), runtime })
+        Ok(BlockingDockerApi { api: DockerApi::new(socket), runtime })
     }
 
     /// The object at a path of Docker's API, if it exists.
-    pub(super) fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Failure> {
+    pub(super) fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, DockerApiError> {
         self.runtime.block_on(self.api.find(path))
     }
 
-    pub(super) fn tell(&self, method: Method, path: &str, kind: &str, body: Vec<u8>) -> Result<(), Failure> {
+    pub(super) fn tell(&self, method: Method, path: &str, kind: &str, body: Vec<u8>) -> Result<(), DockerApiError> {
         let answer = self.api.ask(method, path, kind, Bytes::from(body));
         self.runtime.block_on(answer).map(drop)
     }
 
     /// The names of the networks of a driver.
-    pub(super) fn networks(&self, driver: &str) -> Result<Vec<String>, Failure> {
+    pub(super) fn networks(&self, driver: &str) -> Result<Vec<String>, DockerApiError> {
         let filters = encode(&format!(r#"{{"driver":["{driver}"]}}"#));
-        let networks: Option<Vec<Network>> = self.find(&format!("/networks?filters={filters}"))?;
+        let networks: Option<Vec<DockerNetworkName>> = self.find(&format!("/networks?filters={filters}"))?;
         Ok(networks.unwrap_or_default().into_iter().map(|network| network.name).collect())
     }
 }

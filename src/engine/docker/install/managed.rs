@@ -7,41 +7,41 @@ use axum::http::Method;
 use serde::Deserialize;
 
 use super::bundle;
-use super::dockerd::Dockerd;
-use crate::engine::docker::ids::DRIVER as NAME;
-use crate::engine::steps::Steps;
+use super::dockerd::BlockingDockerApi;
+use crate::engine::docker::ids::SWARM_DRIVER as NAME;
+use crate::engine::steps::InstallSteps;
 
 /// The driver's name for standalone Docker.
-const PLAIN: &str = "vxmesh";
+const STANDALONE_DRIVER: &str = "vxmesh";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Plugin {
+struct ManagedPlugin {
     enabled: bool,
-    settings: Settings,
+    settings: ManagedPluginSettings,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Settings {
+struct ManagedPluginSettings {
     env: Vec<String>,
-    mounts: Vec<Mount>,
+    mounts: Vec<ManagedPluginMount>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Mount {
+struct ManagedPluginMount {
     #[serde(default)]
     source: String,
 }
 
-impl Plugin {
-    fn find(dockerd: &Dockerd) -> anyhow::Result<Option<Plugin>> {
+impl ManagedPlugin {
+    fn find(dockerd: &BlockingDockerApi) -> anyhow::Result<Option<ManagedPlugin>> {
         Ok(dockerd.find(&format!("/plugins/{NAME}/json"))?)
     }
 
     fn has_program(&self, digest: &str) -> bool {
-        self.settings.env.iter().any(|variable| *variable == format!("{}={digest}", bundle::DIGEST))
+        self.settings.env.iter().any(|variable| *variable == format!("{}={digest}", bundle::DIGEST_ENV_VAR))
     }
 
     fn has_directory(&self, directory: &Path) -> bool {
@@ -51,9 +51,9 @@ impl Plugin {
 
 /// Creates and enables the plug-in, whose process finds the daemon's socket in `directory`. A plug-in with another
 /// binary or directory is replaced if no network uses it.
-pub(super) fn install(dockerd: &Dockerd, directory: &Path, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub(super) fn install(dockerd: &BlockingDockerApi, directory: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let digest = bundle::digest()?;
-    let mut plugin = Plugin::find(dockerd)?;
+    let mut plugin = ManagedPlugin::find(dockerd)?;
     if let Some(old) = &plugin
         && !(old.has_program(&digest) && old.has_directory(directory))
     {
@@ -90,8 +90,8 @@ pub(super) fn install(dockerd: &Dockerd, directory: &Path, steps: &Steps<'_>) ->
 }
 
 /// Removes the plug-in, unless Docker has vxmesh networks.
-pub(super) fn uninstall(dockerd: &Dockerd, steps: &Steps<'_>) -> anyhow::Result<()> {
-    let networks = dockerd.networks(PLAIN)?;
+pub(super) fn uninstall(dockerd: &BlockingDockerApi, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    let networks = dockerd.networks(STANDALONE_DRIVER)?;
     ensure!(
         networks.is_empty(),
         "Docker has networks of vxmesh: leave the cluster first with `vxmesh cluster leave`, or remove them on all \
@@ -104,12 +104,12 @@ pub(super) fn uninstall(dockerd: &Dockerd, steps: &Steps<'_>) -> anyhow::Result<
         "Docker has networks of vxmesh: remove them first with `docker network rm {}`",
         networks.join(" ")
     );
-    let plugin = Plugin::find(dockerd)?;
+    let plugin = ManagedPlugin::find(dockerd)?;
     let enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
     steps.take(&format!("plug-in {NAME} removed"), plugin.is_none(), || remove(dockerd, enabled))
 }
 
-fn remove(dockerd: &Dockerd, enabled: bool) -> anyhow::Result<()> {
+fn remove(dockerd: &BlockingDockerApi, enabled: bool) -> anyhow::Result<()> {
     let path = format!("/plugins/{NAME}");
     if enabled {
         let disable = format!("{path}/disable");

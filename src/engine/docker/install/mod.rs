@@ -22,23 +22,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
-use self::dockerd::Dockerd;
-use super::ids::DRIVER;
+use self::dockerd::BlockingDockerApi;
+use super::ids::SWARM_DRIVER;
 use super::paths;
 use crate::api;
 use crate::client::{Client, path};
 use crate::core::cluster::secret::token::JoinToken;
-pub use crate::engine::steps::Steps;
+pub use crate::engine::steps::InstallSteps;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
 use crate::host::socket_file;
 
 /// Swarm's own VXLAN and gossip ports.
-const PORTS_OF_SWARM: [u16; 2] = [4789, 7946];
+const SWARM_PORTS: [u16; 2] = [4789, 7946];
 /// How long Swarm may take to notice a plug-in.
-const NOTICED: Duration = Duration::from_secs(45);
+const PLUGIN_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The host that is set up.
-pub struct Target<'a> {
+pub struct DockerInstallTarget<'a> {
     /// A client of this host's daemon.
     pub daemon: &'a Client,
     /// Where Docker's API is, if the user says so: the value of DOCKER_HOST.
@@ -48,10 +48,10 @@ pub struct Target<'a> {
 /// Idempotent. With `join` this host joins a cluster. With `overlay`, the user gets a Docker context in which `overlay`
 /// means vxmesh.
 pub fn install(
-    host: &Target<'_>,
+    host: &DockerInstallTarget<'_>,
     join: Option<&api::ClusterJoin>,
     overlay: bool,
-    steps: &Steps<'_>,
+    steps: &InstallSteps<'_>,
 ) -> anyhow::Result<()> {
     let mut expected = None;
     if systemd::is_in_charge() {
@@ -73,7 +73,7 @@ pub fn install(
         }
     };
     let socket = host.socket(&docker)?;
-    let dockerd = Dockerd::new(&socket)?;
+    let dockerd = BlockingDockerApi::new(&socket)?;
     if let Some(request) = join {
         join_cluster(host.daemon, request, steps)?;
     }
@@ -88,18 +88,18 @@ pub fn install(
 }
 
 /// Waits until Swarm knows that this host has the plug-in. Swarm starts no task on its networks here before that.
-fn await_swarm(dockerd: &Dockerd, steps: &Steps<'_>) {
+fn await_swarm(dockerd: &BlockingDockerApi, steps: &InstallSteps<'_>) {
     // Only a manager can read its node.
     let is_missing = || {
         let info: Value = dockerd.find("/info").ok()??;
         let id = info["Swarm"]["NodeID"].as_str().filter(|id| !id.is_empty())?;
         let node: Value = dockerd.find(&format!("/nodes/{id}")).ok()??;
         let plugins = node["Description"]["Engine"]["Plugins"].as_array()?;
-        plugins.iter().all(|plugin| plugin["Name"] != DRIVER).then_some(())
+        plugins.iter().all(|plugin| plugin["Name"] != SWARM_DRIVER).then_some(())
     };
     if is_missing().is_some() {
         steps.note("waiting for Swarm, which looks for new plug-ins every 20 seconds");
-        let end = Instant::now() + NOTICED;
+        let end = Instant::now() + PLUGIN_DISCOVERY_TIMEOUT;
         while is_missing().is_some() && Instant::now() < end {
             thread::sleep(Duration::from_millis(250));
         }
@@ -107,11 +107,11 @@ fn await_swarm(dockerd: &Dockerd, steps: &Steps<'_>) {
 }
 
 /// Undoes what [`install`] has done. The host stays in its cluster.
-pub fn uninstall(host: &Target<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
+pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let status = host.daemon.get::<api::Status>(&path(&["status"]));
     let served = status.ok().and_then(|status| status.docker);
     let socket = host.socket(&served.unwrap_or_default())?;
-    let dockerd = Dockerd::new(&socket)?;
+    let dockerd = BlockingDockerApi::new(&socket)?;
     managed::uninstall(&dockerd, steps)?;
     context::uninstall(steps)?;
     if systemd::is_in_charge() {
@@ -126,7 +126,7 @@ pub fn uninstall(host: &Target<'_>, steps: &Steps<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Target<'_> {
+impl DockerInstallTarget<'_> {
     /// Returns dockerd's socket, or an error if DOCKER_HOST and the daemon disagree.
     fn socket(&self, served: &str) -> anyhow::Result<PathBuf> {
         let named = self.docker.as_deref().map(docker_socket).transpose()?;
@@ -147,9 +147,9 @@ impl Target<'_> {
     }
 }
 
-fn check_ports(status: &api::Status, steps: &Steps<'_>) {
+fn check_ports(status: &api::Status, steps: &InstallSteps<'_>) {
     let ports = [status.underlay.port, status.cluster.control.port()];
-    for port in ports.into_iter().filter(|port| PORTS_OF_SWARM.contains(port)) {
+    for port in ports.into_iter().filter(|port| SWARM_PORTS.contains(port)) {
         steps.note(&format!(
             "the daemon has port {port}, which Docker's Swarm needs: \
              leave out --data-port and --gossip-port, and it takes 4790 and 7947"
@@ -158,7 +158,7 @@ fn check_ports(status: &api::Status, steps: &Steps<'_>) {
 }
 
 /// Does nothing on a member of that cluster.
-fn join_cluster(daemon: &Client, request: &api::ClusterJoin, steps: &Steps<'_>) -> anyhow::Result<()> {
+fn join_cluster(daemon: &Client, request: &api::ClusterJoin, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let token = JoinToken::parse(&request.token)?;
     let id = token.tag().to_string();
     let is_member = match daemon.get::<api::Cluster>(&path(&["cluster"])) {

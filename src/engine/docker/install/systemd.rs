@@ -7,14 +7,14 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 
 use crate::engine::docker::paths;
-use crate::engine::steps::{Steps, put};
+use crate::engine::steps::{InstallSteps, put};
 use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, DaemonSettings, docker_socket};
 
 /// The configuration that the unit gives to the daemon.
-const CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
+const UNIT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
 /// Drop-ins for the units of Docker and of vxmesh.
-const DOCKER: &str = "/etc/systemd/system/docker.service.d/vxmesh.conf";
-const VXMESH: &str = "/etc/systemd/system/vxmesh.service.d/docker.conf";
+const DOCKER_DROP_IN: &str = "/etc/systemd/system/docker.service.d/vxmesh.conf";
+const VXMESH_DROP_IN: &str = "/etc/systemd/system/vxmesh.service.d/docker.conf";
 
 /// Whether systemd runs here, and has the daemon's unit.
 pub(super) fn is_in_charge() -> bool {
@@ -23,17 +23,17 @@ pub(super) fn is_in_charge() -> bool {
 
 /// Lets the daemon serve Docker, and start before it. Returns the daemon's data directory, and
 /// Docker's socket.
-pub(super) fn install(docker: Option<&str>, steps: &Steps<'_>) -> anyhow::Result<(PathBuf, String)> {
-    let exists = Path::new(CONFIG).exists();
-    let settings = if exists { DaemonSettings::load(Path::new(CONFIG))? } else { DaemonSettings::default() };
+pub(super) fn install(docker: Option<&str>, steps: &InstallSteps<'_>) -> anyhow::Result<(PathBuf, String)> {
+    let exists = Path::new(UNIT_CONFIG).exists();
+    let settings = if exists { DaemonSettings::load(Path::new(UNIT_CONFIG))? } else { DaemonSettings::default() };
     let data_dir = settings.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into());
     let key = docker.unwrap_or(DEFAULT_DOCKER);
     let mut changed = settings.docker.is_none();
-    steps.take(&format!("docker = {key:?} in {CONFIG}"), !changed, || {
-        let old = if exists { fs::read_to_string(CONFIG)? } else { String::new() };
-        put(Path::new(CONFIG), &with_key(&old, key))
+    steps.take(&format!("docker = {key:?} in {UNIT_CONFIG}"), !changed, || {
+        let old = if exists { fs::read_to_string(UNIT_CONFIG)? } else { String::new() };
+        put(Path::new(UNIT_CONFIG), &with_key(&old, key))
     })?;
-    for (path, text) in [(DOCKER, start_order(&data_dir)), (VXMESH, VXMESH_ADDITION.to_owned())] {
+    for (path, text) in [(DOCKER_DROP_IN, start_order(&data_dir)), (VXMESH_DROP_IN, VXMESH_DROP_IN_TEXT.to_owned())] {
         let is_there = fs::read_to_string(path).is_ok_and(|there| there == text);
         steps.take(path, is_there, || put(Path::new(path), &text))?;
         changed |= !is_there;
@@ -49,12 +49,12 @@ pub(super) fn install(docker: Option<&str>, steps: &Steps<'_>) -> anyhow::Result
 }
 
 /// Removes what [`install`] has written.
-pub(super) fn uninstall(steps: &Steps<'_>) -> anyhow::Result<()> {
-    let config = fs::read_to_string(CONFIG).unwrap_or_default();
+pub(super) fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    let config = fs::read_to_string(UNIT_CONFIG).unwrap_or_default();
     let rest = without_key(&config);
     let mut changed = rest != config;
-    steps.take(&format!("no docker in {CONFIG}"), !changed, || put(Path::new(CONFIG), &rest))?;
-    for path in [DOCKER, VXMESH] {
+    steps.take(&format!("no docker in {UNIT_CONFIG}"), !changed, || put(Path::new(UNIT_CONFIG), &rest))?;
+    for path in [DOCKER_DROP_IN, VXMESH_DROP_IN] {
         let exists = Path::new(path).exists();
         steps.take(&format!("no {path}"), !exists, || {
             fs::remove_file(path).with_context(|| format!("cannot remove {path}"))
@@ -83,7 +83,7 @@ fn start_order(data_dir: &Path) -> String {
 }
 
 /// The daemon's unit may not write to /run otherwise.
-const VXMESH_ADDITION: &str = "\
+const VXMESH_DROP_IN_TEXT: &str = "\
 # Written by `vxmesh install docker`.
 [Service]
 ExecStartPre=+/bin/mkdir -p /run/docker/plugins

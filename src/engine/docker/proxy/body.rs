@@ -9,24 +9,24 @@ use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderValue, TRANSF
 use hyper::{Response, StatusCode};
 use serde_json::Value;
 
-use super::refusal::ApiError;
+use super::error::ProxyError;
 use crate::core::abridge::abridge;
 
 /// The size limit of a response that is rewritten, in bytes. Other responses are streamed.
-pub(super) const ANSWER: usize = 16 << 20;
+pub(super) const MAX_REWRITTEN_RESPONSE: usize = 16 << 20;
 
-pub(super) type Body = UnsyncBoxBody<Bytes, hyper::Error>;
+pub(super) type ProxyBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
-pub(super) fn full(bytes: impl Into<Bytes>) -> Body {
+pub(super) fn full(bytes: impl Into<Bytes>) -> ProxyBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-pub(super) fn json(value: &Value) -> Body {
+pub(super) fn json(value: &Value) -> ProxyBody {
     full(value.to_string())
 }
 
 /// An error in the form that Docker's clients print.
-pub(super) fn error_response(ApiError(status, message): ApiError) -> Response<Body> {
+pub(super) fn error_response(ProxyError(status, message): ProxyError) -> Response<ProxyBody> {
     let mut response = Response::new(json(&serde_json::json!({ "message": abridge(&message) })));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -34,25 +34,25 @@ pub(super) fn error_response(ApiError(status, message): ApiError) -> Response<Bo
 }
 
 /// Reads JSON of at most `most` bytes. Errors begin with `whose`.
-pub(super) async fn read(body: Body, most: usize, whose: &str) -> Result<Value, ApiError> {
+pub(super) async fn read(body: ProxyBody, max: usize, whose: &str) -> Result<Value, ProxyError> {
     let failed = |error: Box<dyn Error + Send + Sync>| {
         if error.is::<LengthLimitError>() {
-            return too_long(whose, most);
+            return too_long(whose, max);
         }
-        ApiError(StatusCode::BAD_GATEWAY, format!("{whose} broke off: {error}"))
+        ProxyError(StatusCode::BAD_GATEWAY, format!("{whose} broke off: {error}"))
     };
-    let bytes = Limited::new(body, most).collect().await.map_err(failed)?.to_bytes();
+    let bytes = Limited::new(body, max).collect().await.map_err(failed)?.to_bytes();
     parse(&bytes, whose)
 }
 
-pub(super) fn too_long(whose: &str, most: usize) -> ApiError {
-    let message = format!("{whose} is longer than {} MB: use dockerd's own socket", most >> 20);
-    ApiError(StatusCode::PAYLOAD_TOO_LARGE, message)
+pub(super) fn too_long(whose: &str, max: usize) -> ProxyError {
+    let message = format!("{whose} is longer than {} MB: use dockerd's own socket", max >> 20);
+    ProxyError(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 
 /// Errors begin with `whose`.
-pub(super) fn parse(bytes: &[u8], whose: &str) -> Result<Value, ApiError> {
-    serde_json::from_slice(bytes).map_err(|e| ApiError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
+pub(super) fn parse(bytes: &[u8], whose: &str) -> Result<Value, ProxyError> {
+    serde_json::from_slice(bytes).map_err(|e| ProxyError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
 }
 
 /// Removes the framing headers of a body that has been replaced, so that hyper sets them again.

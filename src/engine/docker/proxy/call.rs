@@ -7,19 +7,19 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
-use super::body::{self, ANSWER, Body};
-use super::client::Client;
-use super::dockerd::Dockerd;
+use super::body::{self, MAX_REWRITTEN_RESPONSE, ProxyBody};
+use super::client::ProxyClient;
+use super::dockerd::DockerdUpstream;
+use super::error::ProxyError;
 use super::fields::each;
-use super::refusal::ApiError;
-use super::{early, ingress, networks, options, relay, services};
+use super::{early_response, ingress, networks, options, relay, services};
 use crate::host::bodies;
 
 /// The size limit of a request that is rewritten, in bytes. Other requests are streamed.
-const REQUEST: usize = 4 << 20;
+const MAX_REWRITTEN_REQUEST: usize = 4 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Call {
+enum ProxyRoute {
     CreateNetwork,
     ShowNetworks,
     ChangeService,
@@ -30,18 +30,18 @@ enum Call {
     Other,
 }
 
-impl Call {
-    fn of(method: &Method, path: &str) -> Call {
+impl ProxyRoute {
+    fn of(method: &Method, path: &str) -> ProxyRoute {
         let segments: Vec<&str> = without_version(path).split('/').skip(1).collect();
         match (method.as_str(), &segments[..]) {
-            ("POST", ["networks", "create"]) => Call::CreateNetwork,
-            ("GET", ["networks"] | ["networks", _]) => Call::ShowNetworks,
-            ("POST", ["services", "create"] | ["services", _, "update"]) => Call::ChangeService,
-            ("GET", ["services"] | ["services", _]) => Call::ShowServices,
-            ("GET", ["tasks"] | ["tasks", _]) => Call::ShowTasks,
-            ("GET", ["containers", "json"]) => Call::ListContainers,
-            ("GET", ["containers", _, "json"]) => Call::ShowContainer,
-            _ => Call::Other,
+            ("POST", ["networks", "create"]) => ProxyRoute::CreateNetwork,
+            ("GET", ["networks"] | ["networks", _]) => ProxyRoute::ShowNetworks,
+            ("POST", ["services", "create"] | ["services", _, "update"]) => ProxyRoute::ChangeService,
+            ("GET", ["services"] | ["services", _]) => ProxyRoute::ShowServices,
+            ("GET", ["tasks"] | ["tasks", _]) => ProxyRoute::ShowTasks,
+            ("GET", ["containers", "json"]) => ProxyRoute::ListContainers,
+            ("GET", ["containers", _, "json"]) => ProxyRoute::ShowContainer,
+            _ => ProxyRoute::Other,
         }
     }
 }
@@ -56,20 +56,23 @@ fn without_version(path: &str) -> &str {
 }
 
 /// Proxies a client's request to dockerd.
-pub(super) async fn answer(client: Arc<Client>, mut request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
+pub(super) async fn answer(
+    client: Arc<ProxyClient>,
+    mut request: Request<Incoming>,
+) -> Result<Response<ProxyBody>, ProxyError> {
     let dockerd = &client.dockerd;
-    let call = Call::of(request.method(), request.uri().path());
+    let call = ProxyRoute::of(request.method(), request.uri().path());
     match call {
-        Call::CreateNetwork => {
+        ProxyRoute::CreateNetwork => {
             let (head, mut network) = read(request).await?;
             networks::create(&mut network);
             options::check(&network)?;
             dockerd.ask(Request::from_parts(head, body::json(&network))).await
         }
-        Call::ChangeService => change_service(dockerd, request).await,
-        Call::Other => relay::pass_on(client, request).await,
+        ProxyRoute::ChangeService => change_service(dockerd, request).await,
+        ProxyRoute::Other => relay::pass_on(client, request).await,
         _ => {
-            if call == Call::ShowNetworks {
+            if call == ProxyRoute::ShowNetworks {
                 widen_filter(request.uri_mut());
             }
             show(&client, call, request).await
@@ -77,7 +80,10 @@ pub(super) async fn answer(client: Arc<Client>, mut request: Request<Incoming>) 
     }
 }
 
-async fn change_service(dockerd: &Dockerd, request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
+async fn change_service(
+    dockerd: &DockerdUpstream,
+    request: Request<Incoming>,
+) -> Result<Response<ProxyBody>, ProxyError> {
     let (head, typed) = read(request).await?;
     let mut spec = typed.clone();
     let ports = services::take_ports(&mut spec)?;
@@ -96,38 +102,42 @@ async fn change_service(dockerd: &Dockerd, request: Request<Incoming>) -> Result
 }
 
 /// Forwards a GET, and rewrites the response.
-async fn show(client: &Client, call: Call, request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
+async fn show(
+    client: &ProxyClient,
+    call: ProxyRoute,
+    request: Request<Incoming>,
+) -> Result<Response<ProxyBody>, ProxyError> {
     let version = version_of(request.uri().path()).to_owned();
-    let answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
+    let answer = client.dockerd.ask(request.map(early_response::DrainOnDropBody::boxed)).await?;
     if answer.status() != StatusCode::OK {
         return Ok(answer);
     }
     let (mut head, body) = answer.into_parts();
-    let mut shown = body::read(body, ANSWER, "dockerd's answer").await?;
+    let mut shown = body::read(body, MAX_REWRITTEN_RESPONSE, "dockerd's answer").await?;
     match call {
-        Call::ShowNetworks => each(&mut shown).iter_mut().for_each(networks::show),
-        Call::ShowServices => each(&mut shown).iter_mut().for_each(services::show),
-        Call::ShowTasks => {
+        ProxyRoute::ShowNetworks => each(&mut shown).iter_mut().for_each(networks::show),
+        ProxyRoute::ShowServices => each(&mut shown).iter_mut().for_each(services::show),
+        ProxyRoute::ShowTasks => {
             each(&mut shown).iter_mut().for_each(networks::show_attachments);
             client.containers.show_tasks(&mut shown);
         }
-        Call::ListContainers => {
+        ProxyRoute::ListContainers => {
             client.containers.show_list(&client.dockerd, &version, &mut shown).await;
         }
-        Call::ShowContainer => client.containers.show(&mut shown),
-        Call::CreateNetwork | Call::ChangeService | Call::Other => {}
+        ProxyRoute::ShowContainer => client.containers.show(&mut shown),
+        ProxyRoute::CreateNetwork | ProxyRoute::ChangeService | ProxyRoute::Other => {}
     }
     body::forget_length(&mut head.headers);
     Ok(Response::from_parts(head, body::json(&shown)))
 }
 
 /// Reads a request whose body is about to change.
-async fn read(request: Request<Incoming>) -> Result<(Parts, Value), ApiError> {
+async fn read(request: Request<Incoming>) -> Result<(Parts, Value), ProxyError> {
     let (mut head, body) = request.into_parts();
-    let read = bodies::read(early::Request::boxed(body), REQUEST).await;
+    let read = bodies::read(early_response::DrainOnDropBody::boxed(body), MAX_REWRITTEN_REQUEST).await;
     let read = read.map_err(|(status, why)| match status {
-        StatusCode::PAYLOAD_TOO_LARGE => body::too_long("the request", REQUEST),
-        _ => ApiError(status, why),
+        StatusCode::PAYLOAD_TOO_LARGE => body::too_long("the request", MAX_REWRITTEN_REQUEST),
+        _ => ProxyError(status, why),
     })?;
     let json = body::parse(&read.bytes, "the request")?;
     body::forget_length(&mut head.headers);
@@ -153,27 +163,27 @@ mod tests {
     #[test]
     fn calls_about_overlay_networks_are_found_in_every_version() {
         let cases = [
-            ("POST", "/networks/create", Call::CreateNetwork),
-            ("POST", "/v1.41/networks/create", Call::CreateNetwork),
-            ("GET", "/v1.41/networks", Call::ShowNetworks),
-            ("GET", "/v1.41/networks/my-net", Call::ShowNetworks),
-            ("DELETE", "/v1.41/networks/my-net", Call::Other),
-            ("POST", "/v1.50/services/create", Call::ChangeService),
-            ("POST", "/services/web/update", Call::ChangeService),
-            ("GET", "/v1.41/services", Call::ShowServices),
-            ("GET", "/v1.41/services/web", Call::ShowServices),
-            ("GET", "/v1.41/services/web/logs", Call::Other),
-            ("DELETE", "/v1.41/services/web", Call::Other),
-            ("POST", "/v1.41/containers/networks/create", Call::Other),
-            ("GET", "/v1.41/tasks", Call::ShowTasks),
-            ("GET", "/v1.41/containers/json", Call::ListContainers),
-            ("GET", "/v1.41/containers/web/json", Call::ShowContainer),
-            ("GET", "/v1.41/containers/web/logs", Call::Other),
-            ("GET", "/volumes/services", Call::Other),
-            ("GET", "*", Call::Other),
+            ("POST", "/networks/create", ProxyRoute::CreateNetwork),
+            ("POST", "/v1.41/networks/create", ProxyRoute::CreateNetwork),
+            ("GET", "/v1.41/networks", ProxyRoute::ShowNetworks),
+            ("GET", "/v1.41/networks/my-net", ProxyRoute::ShowNetworks),
+            ("DELETE", "/v1.41/networks/my-net", ProxyRoute::Other),
+            ("POST", "/v1.50/services/create", ProxyRoute::ChangeService),
+            ("POST", "/services/web/update", ProxyRoute::ChangeService),
+            ("GET", "/v1.41/services", ProxyRoute::ShowServices),
+            ("GET", "/v1.41/services/web", ProxyRoute::ShowServices),
+            ("GET", "/v1.41/services/web/logs", ProxyRoute::Other),
+            ("DELETE", "/v1.41/services/web", ProxyRoute::Other),
+            ("POST", "/v1.41/containers/networks/create", ProxyRoute::Other),
+            ("GET", "/v1.41/tasks", ProxyRoute::ShowTasks),
+            ("GET", "/v1.41/containers/json", ProxyRoute::ListContainers),
+            ("GET", "/v1.41/containers/web/json", ProxyRoute::ShowContainer),
+            ("GET", "/v1.41/containers/web/logs", ProxyRoute::Other),
+            ("GET", "/volumes/services", ProxyRoute::Other),
+            ("GET", "*", ProxyRoute::Other),
         ];
         for (method, path, call) in cases {
-            assert_eq!(Call::of(&method.parse().unwrap(), path), call, "{method} {path}");
+            assert_eq!(ProxyRoute::of(&method.parse().unwrap(), path), call, "{method} {path}");
         }
     }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::containers::Containers;
-use super::dockerd::Dockerd;
+use super::containers::ContainerPortCache;
+use super::dockerd::DockerdUpstream;
 
 /// A connected client, until its connection ends. An upgraded connection counts too.
-pub(super) struct Client {
-    pub(super) dockerd: Arc<Dockerd>,
-    pub(super) containers: Arc<Containers>,
+pub(super) struct ProxyClient {
+    pub(super) dockerd: Arc<DockerdUpstream>,
+    pub(super) containers: Arc<ContainerPortCache>,
     pub(super) socket: OwnedFd,
     pub(super) _place: OwnedSemaphorePermit,
 }

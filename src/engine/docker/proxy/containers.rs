@@ -8,37 +8,37 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::dockerd::Dockerd;
+use super::dockerd::DockerdUpstream;
 use super::fields::{at, each, object};
 use super::services::to_docker;
 use crate::core::tables::{Bind, Published};
 
 /// Returns the published ports of those containers, by id, that are on a vxmesh network.
-pub type Find = dyn Fn(&BTreeSet<String>) -> BTreeMap<String, Vec<Published>> + Send + Sync;
+pub type FindContainerPorts = dyn Fn(&BTreeSet<String>) -> BTreeMap<String, Vec<Published>> + Send + Sync;
 
 /// How long `docker ps` waits for the inspection of containers. dockerd does not answer while it starts one.
-const PATIENCE: Duration = Duration::from_secs(1);
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The size limit of the cache of exposed ports.
-const MOST: usize = 10_000;
+const MAX_CACHED_CONTAINERS: usize = 10_000;
 
 /// The containers of this host's dockerd, and tasks of all hosts.
-pub(super) struct Containers {
-    find: Box<Find>,
+pub(super) struct ContainerPortCache {
+    find: Box<FindContainerPorts>,
     /// Ports such as `80/tcp` from `EXPOSE` or `--expose`, by container id. They never change, so they are cached.
     exposed: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
-impl Containers {
-    pub(super) fn new(find: Box<Find>) -> Containers {
-        Containers { find, exposed: Mutex::default() }
+impl ContainerPortCache {
+    pub(super) fn new(find: Box<FindContainerPorts>) -> ContainerPortCache {
+        ContainerPortCache { find, exposed: Mutex::default() }
     }
 
     /// Adds ports to the answer for `docker ps`.
-    pub(super) async fn show_list(&self, dockerd: &Dockerd, version: &str, list: &mut Value) {
+    pub(super) async fn show_list(&self, dockerd: &DockerdUpstream, version: &str, list: &mut Value) {
         let Some(list) = list.as_array_mut() else { return };
         let found = (self.find)(&list.iter().map(|c| text(&c["Id"]).to_owned()).collect());
-        let _ = timeout(PATIENCE, self.learn(dockerd, version, found.keys())).await;
+        let _ = timeout(INSPECT_TIMEOUT, self.learn(dockerd, version, found.keys())).await;
         let exposed = self.exposed.lock().unwrap_or_else(PoisonError::into_inner);
         for container in list {
             let Some((id, ports)) = found.get_key_value(text(&container["Id"])) else { continue };
@@ -50,14 +50,14 @@ impl Containers {
     }
 
     /// Asks dockerd for the ports that containers expose.
-    async fn learn(&self, dockerd: &Dockerd, version: &str, ids: impl Iterator<Item = &String>) {
+    async fn learn(&self, dockerd: &DockerdUpstream, version: &str, ids: impl Iterator<Item = &String>) {
         for id in ids {
             if self.exposed.lock().unwrap_or_else(PoisonError::into_inner).contains_key(id) {
                 continue;
             }
             if let Ok(container) = dockerd.read(version, &format!("/containers/{id}/json")).await {
                 let mut known = self.exposed.lock().unwrap_or_else(PoisonError::into_inner);
-                if known.len() >= MOST {
+                if known.len() >= MAX_CACHED_CONTAINERS {
                     known.clear();
                 }
                 known.insert(id.clone(), exposed(&container));
@@ -150,7 +150,7 @@ mod tests {
     use crate::core::tables::{Protocol, PublishMode};
 
     /// The container `web` has port 8080, and `idle` has none. Others are on no network of vxmesh.
-    fn containers() -> Containers {
+    fn containers() -> ContainerPortCache {
         let port = Published {
             published: Some(8080),
             target: 80,
@@ -159,7 +159,7 @@ mod tests {
             bind: None,
         };
         let all = BTreeMap::from([("web", vec![port]), ("idle", Vec::new())]);
-        Containers::new(Box::new(move |ids| {
+        ContainerPortCache::new(Box::new(move |ids| {
             let found = all.iter().filter(|(id, _)| ids.contains(**id));
             found.map(|(id, ports)| ((*id).to_owned(), ports.clone())).collect()
         }))

@@ -14,27 +14,27 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
-use super::body::{self, ANSWER, Body};
-use super::early::Writer;
-use super::refusal::ApiError;
+use super::body::{self, MAX_REWRITTEN_RESPONSE, ProxyBody};
+use super::early_response::EpipeTolerantWriter;
+use super::error::ProxyError;
 
-pub(super) struct Dockerd {
+pub(super) struct DockerdUpstream {
     socket: PathBuf,
     /// Locked from the choice of port numbers until dockerd knows the service.
     pub(super) numbers: Mutex<()>,
 }
 
-impl Dockerd {
-    pub(super) fn new(socket: PathBuf) -> Dockerd {
-        Dockerd { socket, numbers: Mutex::new(()) }
+impl DockerdUpstream {
+    pub(super) fn new(socket: PathBuf) -> DockerdUpstream {
+        DockerdUpstream { socket, numbers: Mutex::new(()) }
     }
 
     /// Sends a request on a new connection. The connection is closed with the answer's body, so a
     /// client that goes away ends its call at dockerd too.
-    pub(super) async fn ask(&self, request: Request<Body>) -> Result<Response<Body>, ApiError> {
+    pub(super) async fn ask(&self, request: Request<ProxyBody>) -> Result<Response<ProxyBody>, ProxyError> {
         let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.unreachable(&e))?;
         let (from_dockerd, to_dockerd) = stream.into_split();
-        let stream = TokioIo::new(tokio::io::join(from_dockerd, Writer(to_dockerd)));
+        let stream = TokioIo::new(tokio::io::join(from_dockerd, EpipeTolerantWriter(to_dockerd)));
         let (mut sender, moving) = http1::handshake(stream).await.map_err(|e| self.lost(&e))?;
         let mut connection = JoinSet::new();
         connection.spawn(moving.with_upgrades());
@@ -50,30 +50,30 @@ impl Dockerd {
     }
 
     /// GETs a path. `version` is the API's prefix, such as `/v1.41`.
-    pub(super) async fn read(&self, version: &str, path: &str) -> Result<Value, ApiError> {
+    pub(super) async fn read(&self, version: &str, path: &str) -> Result<Value, ProxyError> {
         self.call(Request::get(format!("{version}{path}")), body::full("")).await
     }
 
     /// Posts JSON to a path.
-    pub(super) async fn post(&self, version: &str, path: &str, value: &Value) -> Result<Value, ApiError> {
+    pub(super) async fn post(&self, version: &str, path: &str, value: &Value) -> Result<Value, ProxyError> {
         let head = Request::post(format!("{version}{path}"));
         self.call(head.header(CONTENT_TYPE, "application/json"), body::json(value)).await
     }
 
     /// An error carries dockerd's status and message.
-    async fn call(&self, head: request::Builder, body: Body) -> Result<Value, ApiError> {
+    async fn call(&self, head: request::Builder, body: ProxyBody) -> Result<Value, ProxyError> {
         let request = head.header(HOST, "docker").body(body);
-        let request = request.map_err(|e| ApiError(StatusCode::BAD_REQUEST, e.to_string()))?;
+        let request = request.map_err(|e| ProxyError(StatusCode::BAD_REQUEST, e.to_string()))?;
         let answer = self.ask(request).await?;
         let status = answer.status();
-        let json = body::read(answer.into_body(), ANSWER, "dockerd's answer").await?;
+        let json = body::read(answer.into_body(), MAX_REWRITTEN_RESPONSE, "dockerd's answer").await?;
         if status.is_success() {
             return Ok(json);
         }
-        Err(ApiError(status, json["message"].as_str().unwrap_or_default().to_owned()))
+        Err(ProxyError(status, json["message"].as_str().unwrap_or_default().to_owned()))
     }
 
-    fn unreachable(&self, error: &io::Error) -> ApiError {
+    fn unreachable(&self, error: &io::Error) -> ProxyError {
         let socket = self.socket.display();
         let message = match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
@@ -81,12 +81,12 @@ impl Dockerd {
             }
             _ => format!("vxmesh cannot connect to dockerd at {socket}: {error}"),
         };
-        ApiError(StatusCode::SERVICE_UNAVAILABLE, message)
+        ProxyError(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
-    fn lost(&self, error: &hyper::Error) -> ApiError {
+    fn lost(&self, error: &hyper::Error) -> ProxyError {
         let socket = self.socket.display();
         let message = format!("dockerd at {socket} broke off ({error}): look at its log");
-        ApiError(StatusCode::BAD_GATEWAY, message)
+        ProxyError(StatusCode::BAD_GATEWAY, message)
     }
 }

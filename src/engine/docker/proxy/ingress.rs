@@ -6,22 +6,22 @@
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
-use super::dockerd::Dockerd;
+use super::dockerd::DockerdUpstream;
+use super::error::ProxyError;
 use super::fields::{at, remove_label, set_label};
 use super::networks;
-use super::refusal::ApiError;
-use crate::engine::docker::ids::DRIVER;
+use crate::engine::docker::ids::SWARM_DRIVER;
 
-const NAME: &str = "vxmesh-ingress";
+const INGRESS_NETWORK: &str = "vxmesh-ingress";
 /// The network that stands in for an encrypted `ingress`.
-const ENCRYPTED: &str = "vxmesh-ingress-encrypted";
+const ENCRYPTED_INGRESS_NETWORK: &str = "vxmesh-ingress-encrypted";
 
 /// The label of a service that the proxy has put on the network. Its value is the network's id.
-const JOINED: &str = "vxmesh.ingress";
+const INGRESS_LABEL: &str = "vxmesh.ingress";
 
 /// How clients from outside reach a service.
 #[derive(Debug, PartialEq, Eq)]
-enum Way {
+enum IngressReachability {
     /// Through a vxmesh network.
     Open,
     /// Not at all: the service has no network, or only some that no client can come through.
@@ -33,13 +33,13 @@ enum Way {
 
 /// Puts a service on the network, if clients from outside cannot reach the service otherwise.
 /// Returns whether vxmesh can open the service's ports.
-pub(super) async fn join(dockerd: &Dockerd, version: &str, spec: &mut Value) -> Result<bool, ApiError> {
+pub(super) async fn join(dockerd: &DockerdUpstream, version: &str, spec: &mut Value) -> Result<bool, ProxyError> {
     let known = dockerd.read(version, "/networks").await?;
     let known = known.as_array().map_or(&[][..], Vec::as_slice);
-    match way(spec, known) {
-        Way::Open => return Ok(true),
-        Way::OfDocker => return Ok(false),
-        Way::Missing => {}
+    match reachability(spec, known) {
+        IngressReachability::Open => return Ok(true),
+        IngressReachability::OfDocker => return Ok(false),
+        IngressReachability::Missing => {}
     }
     let wanted = stand_in(known);
     let id = match known.iter().find(|network| network["Name"] == wanted["Name"]) {
@@ -55,17 +55,17 @@ fn stand_in(known: &[Value]) -> Value {
     // Docker does not look at the option's value.
     let encrypts = |n: &Value| n["Ingress"] == true && n["Options"].get("encrypted").is_some();
     let (name, options) = match known.iter().any(encrypts) {
-        true => (ENCRYPTED, json!({ "encrypted": "" })),
-        false => (NAME, json!({})),
+        true => (ENCRYPTED_INGRESS_NETWORK, json!({ "encrypted": "" })),
+        false => (INGRESS_NETWORK, json!({})),
     };
     json!({ "Name": name, "Driver": "overlay", "CheckDuplicate": true, "Options": options })
 }
 
-async fn create(dockerd: &Dockerd, version: &str, mut network: Value) -> Result<Value, ApiError> {
+async fn create(dockerd: &DockerdUpstream, version: &str, mut network: Value) -> Result<Value, ProxyError> {
     networks::create(&mut network);
     match dockerd.post(version, "/networks/create", &network).await {
         // Another manager was faster.
-        Err(ApiError(StatusCode::CONFLICT, _)) => {
+        Err(ProxyError(StatusCode::CONFLICT, _)) => {
             let name = network["Name"].as_str().unwrap_or_default();
             Ok(dockerd.read(version, &format!("/networks/{name}")).await?["Id"].take())
         }
@@ -73,7 +73,7 @@ async fn create(dockerd: &Dockerd, version: &str, mut network: Value) -> Result<
     }
 }
 
-fn way(spec: &Value, known: &[Value]) -> Way {
+fn reachability(spec: &Value, known: &[Value]) -> IngressReachability {
     let attachments = spec.pointer(list(spec)).and_then(Value::as_array).into_iter().flatten();
     // Docker takes a name, an id, or an id's prefix.
     let is = |network: &Value, target: &str| {
@@ -81,12 +81,12 @@ fn way(spec: &Value, known: &[Value]) -> Way {
     };
     let find = |target: &str| known.iter().find(|network| is(network, target));
     let networks: Vec<Option<&Value>> = attachments.map(|attachment| find(attachment["Target"].as_str()?)).collect();
-    if networks.iter().flatten().any(|n| n["Driver"] == DRIVER && n["Internal"] != true) {
-        return Way::Open;
+    if networks.iter().flatten().any(|n| n["Driver"] == SWARM_DRIVER && n["Internal"] != true) {
+        return IngressReachability::Open;
     }
     // Swarm has ids of its own for the hosts' networks, which no list has.
     let is_of_swarm = |network: &Option<&Value>| network.is_some_and(|n| n["Scope"] == "swarm");
-    if networks.iter().all(is_of_swarm) { Way::Missing } else { Way::OfDocker }
+    if networks.iter().all(is_of_swarm) { IngressReachability::Missing } else { IngressReachability::OfDocker }
 }
 
 /// Where a specification has its networks. Older clients write them beside the template.
@@ -102,12 +102,12 @@ fn add(spec: &mut Value, id: &Value) {
         Some(networks @ Value::Null) => *networks = json!([{ "Target": id }]),
         _ => return,
     }
-    set_label(spec, JOINED, id.clone());
+    set_label(spec, INGRESS_LABEL, id.clone());
 }
 
 /// Takes the network out of a specification that is shown.
 pub(super) fn hide(spec: &mut Value) {
-    let Some(id) = remove_label(spec, JOINED) else { return };
+    let Some(id) = remove_label(spec, INGRESS_LABEL) else { return };
     for place in ["", "/TaskTemplate"] {
         let Some(Value::Object(fields)) = spec.pointer_mut(place) else { continue };
         let Some(Value::Array(networks)) = fields.get_mut("Networks") else { continue };
@@ -130,28 +130,28 @@ mod tests {
             })
         };
         let known = [
-            network("my-net", "abc123", DRIVER, false, "swarm"),
-            network("inner", "def456", DRIVER, true, "swarm"),
+            network("my-net", "abc123", SWARM_DRIVER, false, "swarm"),
+            network("inner", "def456", SWARM_DRIVER, true, "swarm"),
             network("stock", "ghi789", "overlay", false, "swarm"),
             network("bridge", "0123", "bridge", false, "local"),
         ];
         for (targets, expected) in [
-            (&["my-net"][..], Way::Open),
-            (&["inner", "abc123"], Way::Open),
-            (&["abc"], Way::Open),
-            (&[], Way::Missing),
-            (&["inner"], Way::Missing),
-            (&["stock", "def456"], Way::Missing),
-            (&["bridge"], Way::OfDocker),
-            (&["inner", "id-of-the-host"], Way::OfDocker),
+            (&["my-net"][..], IngressReachability::Open),
+            (&["inner", "abc123"], IngressReachability::Open),
+            (&["abc"], IngressReachability::Open),
+            (&[], IngressReachability::Missing),
+            (&["inner"], IngressReachability::Missing),
+            (&["stock", "def456"], IngressReachability::Missing),
+            (&["bridge"], IngressReachability::OfDocker),
+            (&["inner", "id-of-the-host"], IngressReachability::OfDocker),
         ] {
             let networks: Vec<Value> = targets.iter().map(|t| json!({ "Target": t })).collect();
             let spec = json!({"TaskTemplate": {"Networks": networks.clone()}});
-            assert_eq!(way(&spec, &known), expected, "{targets:?}");
+            assert_eq!(reachability(&spec, &known), expected, "{targets:?}");
             let old = json!({"Networks": networks, "TaskTemplate": {"Networks": null}});
-            assert_eq!(way(&old, &known), expected, "{targets:?} of an older client");
+            assert_eq!(reachability(&old, &known), expected, "{targets:?} of an older client");
         }
-        assert_eq!(way(&json!({"Name": "web"}), &known), Way::Missing);
+        assert_eq!(reachability(&json!({"Name": "web"}), &known), IngressReachability::Missing);
     }
 
     #[test]
@@ -164,7 +164,7 @@ mod tests {
         ] {
             let mut changed = spec.clone();
             add(&mut changed, &json!("id"));
-            assert_eq!(changed["Labels"][JOINED], "id");
+            assert_eq!(changed["Labels"][INGRESS_LABEL], "id");
             assert!(changed.to_string().contains(r#"{"Target":"id"}"#), "{changed}");
             hide(&mut changed);
             assert_eq!(changed, spec);

@@ -3,7 +3,7 @@
 use crate::core::tables::{Protocol, Published};
 
 /// A service's published ports, such as `8080:80/tcp,5353:53/udp`.
-pub const LABEL: &str = "vxmesh.publish";
+pub const PUBLISH_LABEL: &str = "vxmesh.publish";
 
 /// Parses the label's value.
 pub fn published(value: &str) -> Option<Vec<Published>> {

@@ -6,9 +6,9 @@
 //!
 //! | call | change |
 //! | --- | --- |
-//! | `POST /networks/create` | the driver `overlay` becomes [`DRIVER`] |
-//! | `GET /networks`, `/networks/ID` | [`DRIVER`] is shown as `overlay`, and matches a filter for it |
-//! | `POST /services/create`, `/services/ID/update` | routing mesh ports become [`LABEL`], on a vxmesh network |
+//! | `POST /networks/create` | the driver `overlay` becomes [`SWARM_DRIVER`] |
+//! | `GET /networks`, `/networks/ID` | [`SWARM_DRIVER`] is shown as `overlay`, and matches a filter for it |
+//! | `POST /services/create`, `/services/ID/update` | routing mesh ports become [`PUBLISH_LABEL`], on a vxmesh network |
 //! | `GET /services`, `/services/ID` | the label becomes ports again |
 //! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | vxmesh's host ports are added |
 
@@ -17,13 +17,13 @@ mod call;
 mod client;
 mod containers;
 mod dockerd;
-mod early;
+mod early_response;
+mod error;
 mod fields;
 mod ingress;
 mod label;
 mod networks;
 mod options;
-mod refusal;
 mod relay;
 mod services;
 
@@ -39,53 +39,53 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
-use client::Client;
-use containers::Containers;
-pub use containers::Find;
-use dockerd::Dockerd;
-pub use label::{LABEL, published};
+use client::ProxyClient;
+use containers::ContainerPortCache;
+pub use containers::FindContainerPorts;
+use dockerd::DockerdUpstream;
+pub use label::{PUBLISH_LABEL, published};
 
-pub use super::ids::DRIVER;
+pub use super::ids::SWARM_DRIVER;
 
 /// Each connection takes up to three file descriptors.
-const MOST: usize = 500;
+const MAX_PROXY_CLIENTS: usize = 500;
 
 /// The backoff after accept(2) has failed, as it does without free file descriptors.
-const PAUSE: Duration = Duration::from_millis(100);
+const PROXY_ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The answer to a client when [`MOST`] others are connected.
-const FULL: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
+/// The answer to a client when [`MAX_PROXY_CLIENTS`] others are connected.
+const TOO_MANY_CLIENTS_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
 Connection: close\r\n\r\n{\"message\": \"500 clients are connected to vxmesh's Docker socket: end some of them\"}\n";
 
 /// Serves Docker's API at `listener`; dockerd itself listens at the socket `docker`. `find` knows
 /// the ports that vxmesh opens for containers.
-pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<Find>) {
-    let dockerd = Arc::new(Dockerd::new(docker));
-    let containers = Arc::new(Containers::new(find));
-    let places = Arc::new(Semaphore::new(MOST));
+pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<FindContainerPorts>) {
+    let dockerd = Arc::new(DockerdUpstream::new(docker));
+    let containers = Arc::new(ContainerPortCache::new(find));
+    let places = Arc::new(Semaphore::new(MAX_PROXY_CLIENTS));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::warn!("cannot accept a connection on the Docker API proxy's socket: {error}");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(PROXY_ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let Ok(place) = places.clone().try_acquire_owned() else {
             // A new socket's buffer is empty, so the answer fits.
-            let _ = stream.try_write(FULL);
+            let _ = stream.try_write(TOO_MANY_CLIENTS_RESPONSE);
             continue;
         };
         if let Ok(socket) = stream.as_fd().try_clone_to_owned() {
             let (dockerd, containers) = (dockerd.clone(), containers.clone());
-            let client = Client { dockerd, containers, socket, _place: place };
+            let client = ProxyClient { dockerd, containers, socket, _place: place };
             tokio::spawn(client.serve(stream));
         }
     }
 }
 
-impl Client {
+impl ProxyClient {
     async fn serve(self, stream: UnixStream) {
         let client = Arc::new(self);
         let answer = service_fn(move |request| {

@@ -4,26 +4,26 @@ use form_urlencoded::Serializer;
 use serde_json::{Value, json};
 
 use super::fields::{remove_label, set_label};
-use crate::engine::docker::ids::DRIVER;
+use crate::engine::docker::ids::SWARM_DRIVER;
 
-const OVERLAY: &str = "overlay";
+const OVERLAY_DRIVER: &str = "overlay";
 
-/// The label of a network that has [`DRIVER`] instead of the driver that the user named. Its value
+/// The label of a network that has [`SWARM_DRIVER`] instead of the driver that the user named. Its value
 /// is that driver.
-const NAMED: &str = "vxmesh.driver";
+const ORIGINAL_DRIVER_LABEL: &str = "vxmesh.driver";
 
 /// Changes the driver of a network that is about to be created. The network `ingress` can only be
 /// Docker's own.
 pub(super) fn create(network: &mut Value) {
-    if network["Driver"] == OVERLAY && network["Ingress"] != true {
-        network["Driver"] = DRIVER.into();
-        set_label(network, NAMED, OVERLAY.into());
+    if network["Driver"] == OVERLAY_DRIVER && network["Ingress"] != true {
+        network["Driver"] = SWARM_DRIVER.into();
+        set_label(network, ORIGINAL_DRIVER_LABEL, OVERLAY_DRIVER.into());
     }
 }
 
 /// Shows a network with the driver that the user named.
 pub(super) fn show(network: &mut Value) {
-    if let Some(named) = remove_label(network, NAMED) {
+    if let Some(named) = remove_label(network, ORIGINAL_DRIVER_LABEL) {
         network["Driver"] = named;
     }
 }
@@ -34,7 +34,7 @@ pub(super) fn show_attachments(task: &mut Value) {
     for attachment in attachments.into_iter().flatten() {
         let Some(network) = attachment.get_mut("Network") else { continue };
         let Some(spec) = network.get_mut("Spec") else { continue };
-        let Some(named) = remove_label(spec, NAMED) else { continue };
+        let Some(named) = remove_label(spec, ORIGINAL_DRIVER_LABEL) else { continue };
         for driver in ["/Spec/DriverConfiguration/Name", "/DriverState/Name"] {
             if let Some(driver) = network.pointer_mut(driver) {
                 driver.clone_from(&named);
@@ -43,7 +43,7 @@ pub(super) fn show_attachments(task: &mut Value) {
     }
 }
 
-/// The query of `GET /networks` in which a filter for `overlay` finds [`DRIVER`] too.
+/// The query of `GET /networks` in which a filter for `overlay` finds [`SWARM_DRIVER`] too.
 pub(super) fn query(query: &str) -> String {
     let mut changed = Serializer::new(String::new());
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
@@ -57,11 +57,11 @@ pub(super) fn query(query: &str) -> String {
 fn filters(text: &str) -> String {
     let Ok(mut filters) = serde_json::from_str::<Value>(text) else { return text.to_owned() };
     match filters.get_mut("driver") {
-        Some(Value::Object(drivers)) if drivers.get(OVERLAY) == Some(&json!(true)) => {
-            drivers.insert(DRIVER.to_owned(), json!(true));
+        Some(Value::Object(drivers)) if drivers.get(OVERLAY_DRIVER) == Some(&json!(true)) => {
+            drivers.insert(SWARM_DRIVER.to_owned(), json!(true));
         }
-        Some(Value::Array(drivers)) if drivers.contains(&json!(OVERLAY)) => {
-            drivers.push(json!(DRIVER));
+        Some(Value::Array(drivers)) if drivers.contains(&json!(OVERLAY_DRIVER)) => {
+            drivers.push(json!(SWARM_DRIVER));
         }
         _ => return text.to_owned(),
     }
@@ -104,12 +104,12 @@ mod tests {
                 "DriverState": {"Name": driver, "Options": {}},
             }}]})
         };
-        let mut shown = task(DRIVER, json!({"a": "b", "vxmesh.driver": "overlay"}));
+        let mut shown = task(SWARM_DRIVER, json!({"a": "b", "vxmesh.driver": "overlay"}));
         show_attachments(&mut shown);
         assert_eq!(shown, task("overlay", json!({"a": "b"})));
-        let mut typed = task(DRIVER, json!({}));
+        let mut typed = task(SWARM_DRIVER, json!({}));
         show_attachments(&mut typed);
-        assert_eq!(typed, task(DRIVER, json!({})));
+        assert_eq!(typed, task(SWARM_DRIVER, json!({})));
     }
 
     #[test]

@@ -5,21 +5,21 @@ use hyper::StatusCode;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::refusal::ApiError;
+use super::error::ProxyError;
 use crate::core::tables;
-use crate::engine::docker::ids::DRIVER;
+use crate::engine::docker::ids::SWARM_DRIVER;
 use crate::engine::docker::options::{check_auxiliary, check_family, translate};
 
 /// Checks a network that is about to be created.
-pub(super) fn check(network: &Value) -> Result<(), ApiError> {
-    if network["Driver"] != DRIVER {
+pub(super) fn check(network: &Value) -> Result<(), ProxyError> {
+    if network["Driver"] != SWARM_DRIVER {
         return Ok(());
     }
     let mut options = serde_json::from_value(network["Options"].clone()).unwrap_or_default();
     let mut subnets = network["IPAM"]["Config"].as_array().into_iter().flatten();
     translate(&mut options)
         .and_then(|_| subnets.try_for_each(check_subnet))
-        .map_err(|why| ApiError(StatusCode::BAD_REQUEST, why.to_string()))
+        .map_err(|why| ProxyError(StatusCode::BAD_REQUEST, why.to_string()))
 }
 
 /// With every driver, Swarm forgets auxiliary addresses, and since Docker 29 cannot allocate a subnet of IPv6.

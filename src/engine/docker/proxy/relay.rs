@@ -11,18 +11,21 @@ use hyper_util::rt::TokioIo;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::io::{AsyncWriteExt, copy, split};
 
-use super::body::{self, Body};
-use super::client::Client;
-use super::early;
-use super::refusal::ApiError;
+use super::body::{self, ProxyBody};
+use super::client::ProxyClient;
+use super::early_response;
+use super::error::ProxyError;
 
 /// How often a half-closed client is polled for POLLHUP.
-const LOOK: Duration = Duration::from_secs(1);
+const HANGUP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Passes a request and its answer on as they come.
-pub(super) async fn pass_on(client: Arc<Client>, mut request: Request<Incoming>) -> Result<Response<Body>, ApiError> {
+pub(super) async fn pass_on(
+    client: Arc<ProxyClient>,
+    mut request: Request<Incoming>,
+) -> Result<Response<ProxyBody>, ProxyError> {
     let upgraded = upgrade::on(&mut request);
-    let mut answer = client.dockerd.ask(request.map(early::Request::boxed)).await?;
+    let mut answer = client.dockerd.ask(request.map(early_response::DrainOnDropBody::boxed)).await?;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(answer);
     }
@@ -68,6 +71,6 @@ async fn hung_up(socket: BorrowedFd<'_>) {
         if poll(&mut looked, PollTimeout::ZERO).is_err() || looked.iter().any(hung_up) {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(HANGUP_POLL_INTERVAL).await;
     }
 }

@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 
+use super::error::ProxyError;
 use super::fields::{at, remove_label, set_label};
 use super::ingress;
-use super::label::{self, LABEL, published};
-use super::refusal::ApiError;
+use super::label::{self, PUBLISH_LABEL, published};
 use crate::core::tables::{AUTO_PORT_RANGE, Protocol, Published};
 
 /// Takes the ports of the routing mesh out of a service's specification, and the ports of a label
 /// that the user wrote. Ports that dockerd will refuse stay where they are.
-pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, ApiError> {
+pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, ProxyError> {
     if spec["EndpointSpec"]["Mode"] == "dnsrr" {
         return Ok(Vec::new());
     }
     let mut taken = take_label(spec).unwrap_or_default();
-    if let Some(label) = spec["Labels"].get(LABEL) {
-        return Err(ApiError(
+    if let Some(label) = spec["Labels"].get(PUBLISH_LABEL) {
+        return Err(ProxyError(
             StatusCode::BAD_REQUEST,
-            format!("the label {LABEL}={label} has no ports: write it as in {LABEL}=8080:80/tcp"),
+            format!("the label {PUBLISH_LABEL}={label} has no ports: write it as in {PUBLISH_LABEL}=8080:80/tcp"),
         ));
     }
     if let Some(Value::Array(ports)) = spec.pointer_mut("/EndpointSpec/Ports") {
@@ -38,9 +38,9 @@ pub(super) fn take_ports(spec: &mut Value) -> Result<Vec<Published>, ApiError> {
 
 /// Puts ports into a specification as a label. Ports without a number get a free one. `services`
 /// are all services of the swarm, after [`show`].
-pub(super) fn put_label(spec: &mut Value, mut ports: Vec<Published>, services: &[Value]) -> Result<(), ApiError> {
-    settle(&mut ports, &spec["Name"], services)?;
-    set_label(spec, LABEL, label::value(&ports).into());
+pub(super) fn put_label(spec: &mut Value, mut ports: Vec<Published>, services: &[Value]) -> Result<(), ProxyError> {
+    allocate_ports(&mut ports, &spec["Name"], services)?;
+    set_label(spec, PUBLISH_LABEL, label::value(&ports).into());
     Ok(())
 }
 
@@ -61,7 +61,7 @@ pub(super) fn show(service: &mut Value) {
 }
 
 /// Allocates missing host ports, and checks the given ones for conflicts.
-fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(), ApiError> {
+fn allocate_ports(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(), ProxyError> {
     let (own, others): (Vec<&Value>, Vec<&Value>) =
         services.iter().partition(|service| service["Spec"]["Name"] == *name);
     let mut taken: BTreeMap<(Protocol, Option<u16>), &Value> = BTreeMap::new();
@@ -92,8 +92,8 @@ fn settle(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(
     Ok(())
 }
 
-fn conflict(message: String) -> ApiError {
-    ApiError(StatusCode::CONFLICT, message)
+fn conflict(message: String) -> ProxyError {
+    ProxyError(StatusCode::CONFLICT, message)
 }
 
 /// A service's ports of the routing mesh.
@@ -123,8 +123,8 @@ pub(super) fn to_docker(port: &Published) -> Value {
 
 /// Removes the label, if it has ports.
 fn take_label(spec: &mut Value) -> Option<Vec<Published>> {
-    let ports = published(spec["Labels"][LABEL].as_str()?)?;
-    remove_label(spec, LABEL);
+    let ports = published(spec["Labels"][PUBLISH_LABEL].as_str()?)?;
+    remove_label(spec, PUBLISH_LABEL);
     Some(ports)
 }
 

@@ -36,7 +36,7 @@ fn shown(spec: Value) -> Value {
 
 /// The label that a service with these ports gets.
 fn label_of(ports: &[Value], services: &[Value]) -> Value {
-    sent(spec("web", ports), services).unwrap()["Labels"][LABEL].clone()
+    sent(spec("web", ports), services).unwrap()["Labels"][PUBLISH_LABEL].clone()
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn ports_for_all_nodes_travel_as_a_label_and_nothing_else_changes() {
     let host = json!({"TargetPort": 22, "PublishedPort": 22, "PublishMode": "host"});
     let ports = [port(8080, 80, "tcp"), host.clone(), port(5353, 53, "udp")];
     let mut expected = spec("web", &[host]);
-    expected["Labels"][LABEL] = json!("8080:80/tcp,5353:53/udp");
+    expected["Labels"][PUBLISH_LABEL] = json!("8080:80/tcp,5353:53/udp");
     assert_eq!(sent(spec("web", &ports), &[]).unwrap(), expected);
 }
 
@@ -82,7 +82,7 @@ fn an_update_that_adds_or_removes_a_port_begins_with_what_was_shown() {
     let mut more = service["Spec"].clone();
     more["EndpointSpec"]["Ports"].as_array_mut().unwrap().push(ports[1].clone());
     let more = sent(more, &[service]).unwrap();
-    assert_eq!(more["Labels"][LABEL], "8080:80/tcp,9090:90/tcp");
+    assert_eq!(more["Labels"][PUBLISH_LABEL], "8080:80/tcp,9090:90/tcp");
     let mut none = shown(more)["Spec"].clone();
     none["EndpointSpec"]["Ports"] = json!([]);
     assert_eq!(sent(none, &[]).unwrap(), spec("web", &[]));
@@ -116,10 +116,10 @@ fn a_port_of_another_service_is_refused() {
 #[test]
 fn a_label_that_the_user_writes_counts_as_well() {
     let mut spec = spec("web", &[port(8080, 80, "tcp"), port(9090, 90, "tcp")]);
-    spec["Labels"][LABEL] = json!("8080:80,5353:53/udp");
-    let label = sent(spec.clone(), &[]).unwrap()["Labels"][LABEL].clone();
+    spec["Labels"][PUBLISH_LABEL] = json!("8080:80,5353:53/udp");
+    let label = sent(spec.clone(), &[]).unwrap()["Labels"][PUBLISH_LABEL].clone();
     assert_eq!(label, "8080:80/tcp,5353:53/udp,9090:90/tcp");
-    spec["Labels"][LABEL] = json!("eighty");
+    spec["Labels"][PUBLISH_LABEL] = json!("eighty");
     assert!(sent(spec, &[]).unwrap_err().starts_with("the label vxmesh.publish=\"eighty\" "));
 }
 

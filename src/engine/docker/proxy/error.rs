@@ -4,4 +4,4 @@ use hyper::StatusCode;
 
 /// An HTTP status and a message for the client.
 #[derive(Debug)]
-pub(super) struct ApiError(pub(super) StatusCode, pub(super) String);
+pub(super) struct ProxyError(pub(super) StatusCode, pub(super) String);

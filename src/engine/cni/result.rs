@@ -2,15 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::request::{Config, Environment, VERSIONS};
+use super::request::{CNI_VERSIONS, CniConfig, CniEnv};
 use crate::api;
 
 pub(super) fn versions(asked: &str) -> Value {
-    json!({ "cniVersion": asked, "supportedVersions": VERSIONS })
+    json!({ "cniVersion": asked, "supportedVersions": CNI_VERSIONS })
 }
 
 /// The result of ADD.
-pub(super) fn added(config: &Config, endpoint: &api::Endpoint, call: &Environment) -> Value {
+pub(super) fn added(config: &CniConfig, endpoint: &api::Endpoint, call: &CniEnv) -> Value {
     let version = &config.version;
     let gateway = |ipv4: bool| endpoint.gateways.iter().find(|ip| ip.is_ipv4() == ipv4);
     let ip = |address: &ipnet::IpNet| {
@@ -40,7 +40,7 @@ pub(super) fn added(config: &Config, endpoint: &api::Endpoint, call: &Environmen
 }
 
 /// DNS servers from the engine's `runtimeConfig` take precedence over vxmesh's.
-pub(super) fn dns(config: &Config) -> Value {
+pub(super) fn dns(config: &CniConfig) -> Value {
     let mut servers = config.dns("servers");
     if servers.is_empty() {
         servers.push("127.0.0.11".to_owned());

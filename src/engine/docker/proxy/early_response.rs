@@ -16,9 +16,9 @@ use tokio::net::unix::OwnedWriteHalf;
 use tokio::runtime::Handle;
 
 /// Writes to dockerd, and discards the data after EPIPE.
-pub(super) struct Writer(pub(super) OwnedWriteHalf);
+pub(super) struct EpipeTolerantWriter(pub(super) OwnedWriteHalf);
 
-impl AsyncWrite for Writer {
+impl AsyncWrite for EpipeTolerantWriter {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(context, bytes).map(|written| match written {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
@@ -36,15 +36,15 @@ impl AsyncWrite for Writer {
 }
 
 /// A request body that drains its unread rest when it is dropped.
-pub(super) struct Request(Option<Incoming>);
+pub(super) struct DrainOnDropBody(Option<Incoming>);
 
-impl Request {
-    pub(super) fn boxed(body: Incoming) -> super::body::Body {
-        Request(Some(body)).boxed_unsync()
+impl DrainOnDropBody {
+    pub(super) fn boxed(body: Incoming) -> super::body::ProxyBody {
+        DrainOnDropBody(Some(body)).boxed_unsync()
     }
 }
 
-impl Body for Request {
+impl Body for DrainOnDropBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -62,7 +62,7 @@ impl Body for Request {
     }
 }
 
-impl Drop for Request {
+impl Drop for DrainOnDropBody {
     fn drop(&mut self) {
         let rest = self.0.take().filter(|body| !body.is_end_stream());
         // The runtime is gone while the daemon exits.

@@ -11,31 +11,31 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::api::Failure;
-use super::ipam::ADDRESS_SPACE;
-use super::state::{Docker, provide_network};
+use super::api::DockerApiError;
+use super::ipam::IPAM_ADDRESS_SPACE;
+use super::state::{DockerDriver, provide_network};
 use super::{ids, messages, options};
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord};
 use crate::host::Error;
 use crate::host::error::blocking;
 
 /// The polling interval, for changes without an event.
-const INTERVAL: Duration = Duration::from_secs(2);
+const NETWORK_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// The backoff before a network that dockerd has refused is created again. A network event of dockerd ends it.
-const DECLINED: Duration = Duration::from_secs(300);
+const REFUSED_NETWORK_BACKOFF: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
-const OWN: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
+const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Listed {
+struct NetworkListItem {
     name: String,
     id: String,
     labels: Option<BTreeMap<String, String>>,
 }
 
 /// Reconciles until the runtime shuts down.
-pub(super) async fn run(docker: Arc<Docker>) {
+pub(super) async fn run(docker: Arc<DockerDriver>) {
     let (mut known, mut declined) = (BTreeSet::new(), BTreeMap::new());
     loop {
         tokio::select! {
@@ -43,21 +43,21 @@ pub(super) async fn run(docker: Arc<Docker>) {
                 declined.values_mut().for_each(|(_, at)| *at = Instant::now());
             }
             () = docker.control.networks_other_than(&known) => {}
-            () = sleep(INTERVAL) => {}
+            () = sleep(NETWORK_SYNC_INTERVAL) => {}
         }
         // Before the comparison: a network that is created meanwhile starts the next one.
         known = docker.control.all_networks().into_iter().map(|network| network.id).collect();
         declined.retain(|id, _| known.contains(id));
-        if let Err(e) = docker.compare_networks(&mut declined).await {
+        if let Err(e) = docker.reconcile_networks(&mut declined).await {
             tracing::debug!("{e}");
         }
     }
 }
 
-impl Docker {
-    /// CreateNetwork, caused by a user or by [`Docker::compare_networks`]. The call lacks the network's name.
-    pub(super) fn create_plain_network(&self, new: &messages::Network) -> Result<(), Error> {
-        if !new.is_given_by(ADDRESS_SPACE) {
+impl DockerDriver {
+    /// CreateNetwork, caused by a user or by [`DockerDriver::reconcile_networks`]. The call lacks the network's name.
+    pub(super) fn create_plain_network(&self, new: &messages::DriverNetworkRequest) -> Result<(), Error> {
+        if !new.is_given_by(IPAM_ADDRESS_SPACE) {
             return Err(Error::invalid(
                 "Docker's own allocator would give one address on several hosts: \
                  create the network with \"-d vxmesh --ipam-driver vxmesh\"",
@@ -74,7 +74,7 @@ impl Docker {
                     "Docker before version 28 needs IPv4 on each network: add a subnet with `vxmesh network update`",
                 ));
             }
-            None => self.found_plain_network(new)?,
+            None => self.create_cluster_network(new)?,
         };
         self.known().subnets.retain(|(net, _)| !has(&network, *net));
         self.remember_network(&new.id, network.id)?;
@@ -82,7 +82,7 @@ impl Docker {
         Ok(())
     }
 
-    fn found_plain_network(&self, new: &messages::Network) -> Result<NetworkRecord, Error> {
+    fn create_cluster_network(&self, new: &messages::DriverNetworkRequest) -> Result<NetworkRecord, Error> {
         let ranges: BTreeMap<IpNet, Option<IpNet>> = self.known().subnets.iter().copied().collect();
         let range_of = |net: &IpNet| ranges.get(net).copied().flatten();
         for pool in new.pools() {
@@ -102,7 +102,7 @@ impl Docker {
 
     /// DeleteNetwork: removes the network on all hosts, if this Docker has created it. Other networks stay in the
     /// cluster, because the call looks the same for `docker network rm` and `docker network prune`.
-    pub(super) fn delete_plain_network(&self, gone: &messages::Network) -> Result<(), Error> {
+    pub(super) fn delete_plain_network(&self, gone: &messages::DriverNetworkRequest) -> Result<(), Error> {
         let known = self.known().networks.clone();
         let Some(id) = known.get(&gone.id) else { return Ok(()) };
         // If other hosts use the network, its first record stays, and Docker gets it by another id.
@@ -121,11 +121,14 @@ impl Docker {
     }
 
     /// `declined` has the networks that dockerd has refused, with the time of the next attempt.
-    async fn compare_networks(&self, declined: &mut BTreeMap<Id, (NetworkRecord, Instant)>) -> Result<(), Failure> {
+    async fn reconcile_networks(
+        &self,
+        declined: &mut BTreeMap<Id, (NetworkRecord, Instant)>,
+    ) -> Result<(), DockerApiError> {
         if self.swarm().await?.local_node_state != "inactive" {
             return Ok(());
         }
-        let listed: Vec<Listed> = self.api.get(OWN).await?;
+        let listed: Vec<NetworkListItem> = self.api.get(OWN_NETWORKS_PATH).await?;
         let (mut here, mut cut_off) = (BTreeSet::new(), BTreeSet::new());
         for of_docker in listed {
             match self.find_network(&of_docker.id) {
@@ -141,7 +144,7 @@ impl Docker {
                 }
             }
         }
-        self.known().cut_off = cut_off;
+        self.known().conflicting_names = cut_off;
         for network in self.control.all_networks() {
             let is_named = !here.contains(&network.id) && !is_provisional(&network.name);
             let is_due =
@@ -152,10 +155,10 @@ impl Docker {
             {
                 continue;
             }
-            match self.offer_network(&network).await {
+            match self.create_in_docker(&network).await {
                 Ok(()) => tracing::info!(network = network.name, "created in Docker"),
-                Err(Failure::Refused(_, why)) => {
-                    let next = (network.clone(), Instant::now() + DECLINED);
+                Err(DockerApiError::Refused(_, why)) => {
+                    let next = (network.clone(), Instant::now() + REFUSED_NETWORK_BACKOFF);
                     if declined.insert(network.id, next).is_none() {
                         tracing::warn!("network {} is not in Docker: {why}", network.name);
                     }
@@ -180,7 +183,7 @@ impl Docker {
     }
 
     /// Gives a network that was created here the name that Docker has for it.
-    async fn name_network(&self, id: Id, listed: Listed) {
+    async fn name_network(&self, id: Id, listed: NetworkListItem) {
         let record = self.control.known_network(&id);
         if !record.is_some_and(|record| is_provisional(&record.name)) {
             return;
@@ -199,7 +202,7 @@ impl Docker {
     }
 
     /// Removes a network from this host's Docker, unless containers use it.
-    async fn remove_network(&self, listed: &Listed) -> bool {
+    async fn remove_network(&self, listed: &NetworkListItem) -> bool {
         let path = format!("/networks/{}", listed.id);
         match self.api.ask(Method::DELETE, &path, "", Default::default()).await {
             Ok(_) => {
@@ -213,7 +216,7 @@ impl Docker {
         }
     }
 
-    async fn offer_network(&self, network: &NetworkRecord) -> Result<(), Failure> {
+    async fn create_in_docker(&self, network: &NetworkRecord) -> Result<(), DockerApiError> {
         let subnets = network.pools.iter();
         let subnets = subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway, "IPRange": p.range }));
         let request = json!({

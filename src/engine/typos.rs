@@ -3,7 +3,7 @@
 //! Engines, other plug-ins and users put keys of their own beside vxmesh's, so an unknown key alone is no mistake.
 
 /// The shortest prefix of a key that counts as an abbreviation, such as `allow` or `alias`.
-const MIN_PREFIX: usize = 5;
+const MIN_ABBREVIATION_LEN: usize = 5;
 
 /// The known key that `key` was probably meant to be. `None` if `key` is known, or like none of them.
 pub(super) fn meant<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
@@ -13,7 +13,7 @@ pub(super) fn meant<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
     let key = letters(key);
     known.iter().copied().find(|known| {
         let known = letters(known);
-        let is_prefix = key.len() >= MIN_PREFIX && known.starts_with(&key);
+        let is_prefix = key.len() >= MIN_ABBREVIATION_LEN && known.starts_with(&key);
         is_prefix || strsim::osa_distance(&key, &known) <= known.len() / 4
     })
 }
