@@ -8,15 +8,15 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use vxmesh::host::netns::Namespace;
-use vxmesh::lab::bulk::{Limit, bulk};
-use vxmesh::lab::link::{self, End};
+use vxmesh::lab::bulk::{TransferLimit, bulk};
+use vxmesh::lab::link::{self, VethEnd};
 use vxmesh::lab::ping::ping;
 
 /// Creates two connected namespaces. The first has `10.9.0.1` and `fd09::1`, the second `.2` and
 /// `::2`.
 fn pair() -> (Namespace, Namespace) {
     let (a, b) = (Namespace::new().unwrap(), Namespace::new().unwrap());
-    let end = |namespace| End { namespace, name: "eth0" };
+    let end = |namespace| VethEnd { namespace, name: "eth0" };
     link::veth(end(&a), end(&b), 1500).unwrap();
     for (namespace, addresses) in [(&a, ["10.9.0.1/24", "fd09::1/64"]), (&b, ["10.9.0.2/24", "fd09::2/64"])] {
         for address in addresses {
@@ -52,13 +52,13 @@ fn namespaces_ping_each_other_and_nobody_else() {
 #[test]
 fn bulk_moves_every_byte_and_ends_at_its_limit() {
     let (a, b) = pair();
-    let limit = Limit { bytes: 64 << 20, time: Duration::from_secs(20) };
+    let limit = TransferLimit { bytes: 64 << 20, time: Duration::from_secs(20) };
     for to in ["10.9.0.2", "fd09::2"] {
         let transfer = bulk(&a, &b, ip(to), limit).unwrap();
         assert_eq!(transfer.bytes, limit.bytes);
         assert!(transfer.longest_pause <= transfer.elapsed);
     }
-    let short = Limit { bytes: u64::MAX, time: Duration::from_millis(100) };
+    let short = TransferLimit { bytes: u64::MAX, time: Duration::from_millis(100) };
     let transfer = bulk(&a, &b, ip("10.9.0.2"), short).unwrap();
     assert!(transfer.elapsed < Duration::from_secs(10), "{transfer:?}");
 }

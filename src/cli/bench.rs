@@ -8,10 +8,10 @@ use anyhow::Context;
 use clap::Args;
 
 use super::output::{self, Format, FormatArg};
-use crate::lab::bench::report::{Machine, Measured, Report, Verdict};
-use crate::lab::bench::rows::{self, Row};
+use crate::lab::bench::report::{BenchLaneResult, BenchMachine, BenchReport, BenchVerdict};
+use crate::lab::bench::rows::{self, BenchRow};
 use crate::lab::bench::stats::three_digits;
-use crate::lab::bench::{self, Options, plot};
+use crate::lab::bench::{self, BenchOptions, plot};
 
 /// Benchmark vxmesh against the kernel's VXLAN, on this machine
 ///
@@ -66,7 +66,7 @@ impl Bench {
             return list(&rows, self.output.format);
         }
         let (rounds, time) = if self.quick { (2, Duration::from_millis(200)) } else { (5, Duration::from_secs(1)) };
-        let options = Options {
+        let options = BenchOptions {
             rows,
             rounds: self.rounds.unwrap_or(rounds),
             time: self.seconds.unwrap_or(time),
@@ -80,7 +80,7 @@ impl Bench {
     }
 }
 
-fn list(rows: &[&Row], format: Format) -> anyhow::Result<()> {
+fn list(rows: &[&BenchRow], format: Format) -> anyhow::Result<()> {
     if format == Format::Json {
         let ids: Vec<String> = rows.iter().map(|row| row.id.to_owned()).collect();
         return output::names(&ids, format);
@@ -92,9 +92,9 @@ fn list(rows: &[&Row], format: Format) -> anyhow::Result<()> {
 /// The text report fits a terminal of this width.
 const COLUMNS: usize = 80;
 
-fn page(report: &Report) -> String {
-    let Report { version, machine, date, rounds, seconds, .. } = report;
-    let Machine { cpu, cores, kernel } = machine;
+fn page(report: &BenchReport) -> String {
+    let BenchReport { version, machine, date, rounds, seconds, .. } = report;
+    let BenchMachine { cpu, cores, kernel } = machine;
     let mut page = wrapped("", &format!("vxmesh {version} on {cpu} ({cores} cores), Linux {kernel}, {date}"));
     page += &format!("Medians of {rounds} rounds of {seconds} s, with the lowest and the highest value.\n");
     for row in &report.rows {
@@ -104,7 +104,7 @@ fn page(report: &Report) -> String {
         if let Some(ratio) = row.ratio_to_baseline {
             page += &format!("  This binary has {:.2} times the baseline's value.\n", ratio.median);
         }
-        if row.verdict == Some(Verdict::Noisy) {
+        if row.verdict == Some(BenchVerdict::Noisy) {
             page += "  The rounds differ much: is the machine busy?\n";
         }
     }
@@ -113,7 +113,7 @@ fn page(report: &Report) -> String {
 }
 
 /// A lane's line, and another one with its details.
-fn lines(Measured { lane, value, ratio, details, .. }: &Measured) -> String {
+fn lines(BenchLaneResult { lane, value, ratio, details, .. }: &BenchLaneResult) -> String {
     let range = format!("{}-{}", three_digits(value.min), three_digits(value.max));
     let ratio = ratio.map_or(String::new(), |ratio| format!("{:5.2} times", ratio.median));
     let line = format!("  {:37}{:>7}  {range:15}{ratio}", lane.to_string(), three_digits(value.median));
@@ -167,7 +167,7 @@ mod tests {
     fn the_page_fits_80_columns() {
         let mut report = example();
         report.remarks.push("a long remark ".repeat(20));
-        for row in rows::ROWS {
+        for row in rows::BENCH_ROWS {
             (report.rows[0].id, report.rows[0].title, report.rows[0].unit) = (row.id, row.title, row.unit);
             let page = page(&report);
             assert!(page.lines().all(|line| line.chars().count() <= 80), "{page}");

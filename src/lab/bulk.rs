@@ -11,20 +11,20 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::host::netns::Namespace;
-use crate::lab::joined;
+use crate::lab::join_or_panic;
 
 /// Bytes written, and compared, at a time.
-const BLOCK: usize = 128 << 10;
+const VERIFIED_BLOCK_BYTES: usize = 128 << 10;
 
 /// A prime number, so that the window reaches every position before any repeats.
-const SLIDE: usize = 8209;
+const PATTERN_STRIDE: usize = 8209;
 
 /// Read and write timeout; longer than any pause on a working path.
-const STALLED: Duration = Duration::from_secs(20);
+const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// When a sender stops, whichever comes first.
 #[derive(Clone, Copy, Debug)]
-pub struct Limit {
+pub struct TransferLimit {
     /// Bytes sent; rounded up to whole blocks of 128 KiB.
     pub bytes: u64,
     /// Time since the start.
@@ -33,7 +33,7 @@ pub struct Limit {
 
 /// A finished transfer that passed the integrity check.
 #[derive(Clone, Copy, Debug)]
-pub struct Transfer {
+pub struct TransferResult {
     /// Bytes received.
     pub bytes: u64,
     /// From the connection to the last byte.
@@ -42,7 +42,7 @@ pub struct Transfer {
     pub longest_pause: Duration,
 }
 
-impl Transfer {
+impl TransferResult {
     /// Throughput in 10⁹ bits a second.
     pub fn gbit_per_second(&self) -> f64 {
         self.bytes as f64 * 8.0 / self.elapsed.as_secs_f64().max(1e-9) / 1e9
@@ -51,33 +51,33 @@ impl Transfer {
 
 /// A transfer under way.
 #[derive(Debug)]
-pub struct Bulk {
-    shared: Arc<Shared>,
+pub struct VerifiedTransfer {
+    shared: Arc<TransferProgress>,
     sender: JoinHandle<io::Result<u64>>,
-    receiver: JoinHandle<io::Result<Transfer>>,
+    receiver: JoinHandle<io::Result<TransferResult>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct TransferProgress {
     received: AtomicU64,
     stop: AtomicBool,
 }
 
-impl Bulk {
+impl VerifiedTransfer {
     /// Connects from one namespace to an address of another, and starts sending.
-    pub fn start(from: &Namespace, to: &Namespace, ip: IpAddr, limit: Limit) -> io::Result<Bulk> {
+    pub fn start(from: &Namespace, to: &Namespace, ip: IpAddr, limit: TransferLimit) -> io::Result<VerifiedTransfer> {
         let listener = to.run_io(|| TcpListener::bind((ip, 0)))?;
         let address: SocketAddr = listener.local_addr()?;
         let client = from.run_io(|| TcpStream::connect_timeout(&address, Duration::from_secs(5)))?;
         let (server, _) = listener.accept()?;
-        client.set_write_timeout(Some(STALLED))?;
-        server.set_read_timeout(Some(STALLED))?;
+        client.set_write_timeout(Some(TRANSFER_STALL_TIMEOUT))?;
+        server.set_read_timeout(Some(TRANSFER_STALL_TIMEOUT))?;
 
         let noise: Arc<[u8]> = noise().into();
-        let shared = Arc::new(Shared::default());
+        let shared = Arc::new(TransferProgress::default());
         let (there, here) = (shared.clone(), shared.clone());
         let pattern = noise.clone();
-        Ok(Bulk {
+        Ok(VerifiedTransfer {
             shared,
             sender: thread::spawn(move || send(client, &pattern, limit, &there.stop)),
             receiver: thread::spawn(move || receive(server, &noise, &here.received)),
@@ -96,9 +96,9 @@ impl Bulk {
 
     /// Waits for the end. An error if a byte was wrong or missing, or if
     /// nothing moved for 20 seconds.
-    pub fn finish(self) -> io::Result<Transfer> {
-        let sent = joined(self.sender);
-        let transfer = joined(self.receiver)?;
+    pub fn finish(self) -> io::Result<TransferResult> {
+        let sent = join_or_panic(self.sender);
+        let transfer = join_or_panic(self.receiver)?;
         let sent = sent?;
         if sent != transfer.bytes {
             let got = transfer.bytes;
@@ -109,28 +109,28 @@ impl Bulk {
 }
 
 /// Transfers until the limit, and returns the result.
-pub fn bulk(from: &Namespace, to: &Namespace, ip: IpAddr, limit: Limit) -> io::Result<Transfer> {
-    Bulk::start(from, to, ip, limit)?.finish()
+pub fn bulk(from: &Namespace, to: &Namespace, ip: IpAddr, limit: TransferLimit) -> io::Result<TransferResult> {
+    VerifiedTransfer::start(from, to, ip, limit)?.finish()
 }
 
-fn send(mut to: TcpStream, noise: &[u8], limit: Limit, stop: &AtomicBool) -> io::Result<u64> {
+fn send(mut to: TcpStream, noise: &[u8], limit: TransferLimit, stop: &AtomicBool) -> io::Result<u64> {
     let start = Instant::now();
     let mut sent = 0;
     while sent < limit.bytes && start.elapsed() < limit.time && !stop.load(Ordering::Relaxed) {
         to.write_all(window(noise, sent)).map_err(stalled)?;
-        sent += BLOCK as u64;
+        sent += VERIFIED_BLOCK_BYTES as u64;
     }
     Ok(sent)
 }
 
-fn receive(mut from: TcpStream, noise: &[u8], received: &AtomicU64) -> io::Result<Transfer> {
-    let mut block = vec![0; BLOCK];
-    let mut transfer = Transfer { bytes: 0, elapsed: Duration::ZERO, longest_pause: Duration::ZERO };
+fn receive(mut from: TcpStream, noise: &[u8], received: &AtomicU64) -> io::Result<TransferResult> {
+    let mut block = vec![0; VERIFIED_BLOCK_BYTES];
+    let mut transfer = TransferResult { bytes: 0, elapsed: Duration::ZERO, longest_pause: Duration::ZERO };
     let start = Instant::now();
     let mut last = start;
     loop {
         let mut filled = 0;
-        while filled < BLOCK {
+        while filled < VERIFIED_BLOCK_BYTES {
             let more = from.read(&mut block[filled..]).map_err(stalled)?;
             let now = Instant::now();
             transfer.longest_pause = transfer.longest_pause.max(now - last);
@@ -146,7 +146,7 @@ fn receive(mut from: TcpStream, noise: &[u8], received: &AtomicU64) -> io::Resul
             filled += more;
         }
         compare(&block, window(noise, transfer.bytes), transfer.bytes)?;
-        transfer.bytes += BLOCK as u64;
+        transfer.bytes += VERIFIED_BLOCK_BYTES as u64;
         received.store(transfer.bytes, Ordering::Relaxed);
     }
 }
@@ -159,17 +159,18 @@ fn compare(got: &[u8], wanted: &[u8], offset: u64) -> io::Result<()> {
     Err(io::Error::other(format!("byte {} of the stream is wrong", offset + wrong)))
 }
 
-/// The block of the stream that begins at `offset`, a multiple of [`BLOCK`].
+/// The block of the stream that begins at `offset`, a multiple of [`VERIFIED_BLOCK_BYTES`].
 fn window(noise: &[u8], offset: u64) -> &[u8] {
-    let position = (offset / BLOCK as u64 * SLIDE as u64 % BLOCK as u64) as usize;
-    &noise[position..position + BLOCK]
+    let position =
+        (offset / VERIFIED_BLOCK_BYTES as u64 * PATTERN_STRIDE as u64 % VERIFIED_BLOCK_BYTES as u64) as usize;
+    &noise[position..position + VERIFIED_BLOCK_BYTES]
 }
 
 /// Two blocks of xorshift64 output, the same every time.
 fn noise() -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut out = Vec::with_capacity(2 * BLOCK);
-    while out.len() < 2 * BLOCK {
+    let mut out = Vec::with_capacity(2 * VERIFIED_BLOCK_BYTES);
+    while out.len() < 2 * VERIFIED_BLOCK_BYTES {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
@@ -181,7 +182,7 @@ fn noise() -> Vec<u8> {
 fn stalled(e: io::Error) -> io::Error {
     match e.kind() {
         io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
-            io::Error::other(format!("the transfer stalled for {} seconds", STALLED.as_secs()))
+            io::Error::other(format!("the transfer stalled for {} seconds", TRANSFER_STALL_TIMEOUT.as_secs()))
         }
         _ => e,
     }
@@ -194,14 +195,14 @@ mod tests {
     #[test]
     fn no_two_neighbouring_blocks_are_alike_and_a_flipped_bit_is_found() {
         let noise = noise();
-        let block = |n: u64| window(&noise, n * BLOCK as u64);
+        let block = |n: u64| window(&noise, n * VERIFIED_BLOCK_BYTES as u64);
         assert!((0..100).all(|n| block(n) != block(n + 1)));
 
         let mut got = block(3).to_vec();
-        assert!(compare(&got, block(3), 3 * BLOCK as u64).is_ok());
+        assert!(compare(&got, block(3), 3 * VERIFIED_BLOCK_BYTES as u64).is_ok());
         got[777] ^= 1;
-        let error = compare(&got, block(3), 3 * BLOCK as u64).unwrap_err();
-        assert_eq!(error.to_string(), format!("byte {} of the stream is wrong", 3 * BLOCK + 777));
+        let error = compare(&got, block(3), 3 * VERIFIED_BLOCK_BYTES as u64).unwrap_err();
+        assert_eq!(error.to_string(), format!("byte {} of the stream is wrong", 3 * VERIFIED_BLOCK_BYTES + 777));
     }
 
     #[test]

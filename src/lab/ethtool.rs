@@ -8,11 +8,11 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 use crate::host::netns::Namespace;
 
 // linux/ethtool.h
-const GSTRINGS: u32 = 0x1b;
-const GSSET_INFO: u32 = 0x37;
-const SFEATURES: u32 = 0x3b;
-const STRING_SET_FEATURES: u32 = 4;
-const STRING: usize = 32;
+const ETHTOOL_GSTRINGS: u32 = 0x1b;
+const ETHTOOL_GSSET_INFO: u32 = 0x37;
+const ETHTOOL_SFEATURES: u32 = 0x3b;
+const ETH_SS_FEATURES: u32 = 4;
+const ETH_GSTRING_LEN: usize = 32;
 /// 32-bit words in front of the strings, and of the feature blocks.
 const GSTRINGS_HEADER: usize = 3;
 const SFEATURES_HEADER: usize = 2;
@@ -24,7 +24,7 @@ pub fn set_features(namespace: &Namespace, ifname: &str, names: &[&str], on: boo
         let known = feature_names(ifname)?;
         // struct ethtool_set_features_block: a `valid` mask and a `requested` mask.
         let mut request = vec![0; SFEATURES_HEADER + known.len().div_ceil(32) * 2];
-        request[0] = SFEATURES;
+        request[0] = ETHTOOL_SFEATURES;
         request[1] = known.len().div_ceil(32) as u32;
         let wanted = known.iter().enumerate().filter(|(_, name)| names.contains(&name.as_str()));
         for (bit, _) in wanted {
@@ -39,22 +39,22 @@ pub fn set_features(namespace: &Namespace, ifname: &str, names: &[&str], on: boo
 /// The names of the kernel's features, in the order of their bits.
 fn feature_names(ifname: &str) -> io::Result<Vec<String>> {
     // struct ethtool_sset_info: cmd, reserved, the 64-bit sset_mask, and room for one length.
-    let mut info = [GSSET_INFO, 0, 0, 0, 0];
-    let mask = (1u64 << STRING_SET_FEATURES).to_ne_bytes();
+    let mut info = [ETHTOOL_GSSET_INFO, 0, 0, 0, 0];
+    let mask = (1u64 << ETH_SS_FEATURES).to_ne_bytes();
     info[2] = u32::from_ne_bytes([mask[0], mask[1], mask[2], mask[3]]);
     info[3] = u32::from_ne_bytes([mask[4], mask[5], mask[6], mask[7]]);
     ethtool(ifname, &mut info)?;
     let count = info[4] as usize;
 
-    let mut strings = vec![0; GSTRINGS_HEADER + count * STRING / size_of::<u32>()];
-    strings[..GSTRINGS_HEADER].copy_from_slice(&[GSTRINGS, STRING_SET_FEATURES, count as u32]);
+    let mut strings = vec![0; GSTRINGS_HEADER + count * ETH_GSTRING_LEN / size_of::<u32>()];
+    strings[..GSTRINGS_HEADER].copy_from_slice(&[ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count as u32]);
     ethtool(ifname, &mut strings)?;
     let bytes: Vec<u8> = strings[GSTRINGS_HEADER..].iter().flat_map(|word| word.to_ne_bytes()).collect();
     let text = |raw: &[u8]| {
         let end = raw.iter().position(|b| *b == 0).unwrap_or(raw.len());
         String::from_utf8_lossy(&raw[..end]).into_owned()
     };
-    Ok(bytes.chunks(STRING).map(text).collect())
+    Ok(bytes.chunks(ETH_GSTRING_LEN).map(text).collect())
 }
 
 /// One ETHTOOL request about an interface of the calling thread's namespace.
@@ -81,7 +81,7 @@ fn ethtool(ifname: &str, request: &mut [u32]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::link::{self, End};
+    use super::super::link::{self, VethEnd};
     use super::*;
 
     fn enabled(namespace: &Namespace, ifname: &str, feature: &str) -> bool {
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn features_go_off_and_on_by_name() {
         let (a, b) = (Namespace::new().unwrap(), Namespace::new().unwrap());
-        let end = |namespace| End { namespace, name: "eth0" };
+        let end = |namespace| VethEnd { namespace, name: "eth0" };
         link::veth(end(&a), end(&b), 1500).unwrap();
         let names = ["tx-tcp-segmentation", "no-such-feature"];
         assert!(enabled(&a, "eth0", names[0]));

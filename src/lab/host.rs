@@ -11,41 +11,41 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 
-use super::custody::{Custody, until};
-use super::underlay::Site;
+use super::cleanup::{LabGuard, until};
+use super::underlay::UnderlaySite;
 use crate::api::{Cluster, ClusterJoin, Published, Service, ServiceCreate, Status, Token};
 use crate::client::Client;
 
 /// For a daemon to start, exit or reach a status, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LAB_DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A host and its daemon.
 #[derive(Debug)]
-pub struct Host {
+pub struct LabHost {
     /// The host's name in the cluster.
     pub name: String,
     /// The host's place in the underlay.
-    pub site: Site,
+    pub site: UnderlaySite,
     /// Additional flags for the daemon, from its next start on.
     pub flags: Vec<String>,
     /// A client for the daemon's API.
     pub api: Client,
-    custody: Custody,
+    guard: LabGuard,
     directory: PathBuf,
     pid: Option<u32>,
 }
 
-impl Host {
+impl LabHost {
     /// A host whose daemon has not been started.
-    pub fn new(name: &str, site: Site, custody: &Custody) -> anyhow::Result<Host> {
-        let directory = custody.directory().join(name);
+    pub fn new(name: &str, site: UnderlaySite, guard: &LabGuard) -> anyhow::Result<LabHost> {
+        let directory = guard.directory().join(name);
         fs::create_dir(&directory)?;
-        Ok(Host {
+        Ok(LabHost {
             name: name.to_owned(),
             site,
             flags: Vec::new(),
             api: Client::new(directory.join("vxmesh.sock"))?,
-            custody: custody.clone(),
+            guard: guard.clone(),
             directory,
             pid: None,
         })
@@ -66,7 +66,7 @@ impl Host {
     pub fn start(&mut self) -> anyhow::Result<Duration> {
         let start = Instant::now();
         let log = File::options().create(true).append(true).open(self.log_path())?;
-        let mut daemon = Command::new(&self.custody.binary);
+        let mut daemon = Command::new(&self.guard.binary);
         daemon
             .arg0("vxmesh")
             .arg("daemon")
@@ -81,11 +81,11 @@ impl Host {
             .stderr(log);
         let namespace = self.site.namespace.clone();
         let pid = self
-            .custody
+            .guard
             .spawn(&mut daemon, namespace.as_fd())
             .with_context(|| format!("cannot start the daemon of {}", self.name))?;
         self.pid = Some(pid);
-        let answer = until(PATIENCE, || match self.custody.ended(pid) {
+        let answer = until(LAB_DAEMON_TIMEOUT, || match self.guard.ended(pid) {
             Ok(None) => self.status().ok().map(|_| Ok(())),
             Ok(Some(status)) => Some(Err(status.to_string())),
             Err(e) => Some(Err(e.to_string())),
@@ -116,7 +116,7 @@ impl Host {
     }
 
     /// Joins the cluster of `member`.
-    pub fn join(&self, member: &Host) -> anyhow::Result<()> {
+    pub fn join(&self, member: &LabHost) -> anyhow::Result<()> {
         let token: Token = member.api.get("/v1/cluster/token")?;
         let join = ClusterJoin { token: token.token, hosts: vec![token.address.to_string()] };
         let _: Cluster = self.api.post("/v1/cluster/join", &join)?;
@@ -125,7 +125,7 @@ impl Host {
 
     /// Waits until `wish` accepts the daemon's status.
     pub fn await_status(&self, wish: impl Fn(&Status) -> bool) -> anyhow::Result<Status> {
-        let seen = until(PATIENCE, || self.status().ok().filter(&wish));
+        let seen = until(LAB_DAEMON_TIMEOUT, || self.status().ok().filter(&wish));
         seen.with_context(|| format!("timed out waiting for the expected status of {}", self.name))
     }
 
@@ -153,6 +153,6 @@ impl Host {
 
     fn end(&mut self, signal: Signal) -> anyhow::Result<ExitStatus> {
         let pid = self.pid.take().with_context(|| format!("{} has no daemon", self.name))?;
-        Ok(self.custody.end(pid, signal, PATIENCE)?)
+        Ok(self.guard.end(pid, signal, LAB_DAEMON_TIMEOUT)?)
     }
 }

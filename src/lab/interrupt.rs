@@ -7,14 +7,14 @@ use nix::sys::signal::{SigSet, Signal};
 
 /// SIGINT, SIGTERM and SIGHUP, blocked.
 #[derive(Debug)]
-pub struct Interrupt(SigSet);
+pub struct BlockedSignals(SigSet);
 
-impl Interrupt {
+impl BlockedSignals {
     /// Blocks the signals in the calling thread, and in all threads that it starts later.
-    pub fn hold() -> io::Result<Interrupt> {
+    pub fn hold() -> io::Result<BlockedSignals> {
         let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP]);
         signals.thread_block()?;
-        Ok(Interrupt(signals))
+        Ok(BlockedSignals(signals))
     }
 
     /// Calls `react` on a new thread when a signal arrives.

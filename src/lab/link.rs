@@ -10,14 +10,14 @@ use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard, RouteMessageBuilder};
 
-use super::custody::until;
+use super::cleanup::until;
 use crate::host::netlink::{KernelLink, Netlink};
 use crate::host::netns::Namespace;
 use crate::wire::mac::Mac;
 
 /// One end of a veth pair.
 #[derive(Clone, Copy, Debug)]
-pub struct End<'a> {
+pub struct VethEnd<'a> {
     /// The namespace of this end.
     pub namespace: &'a Namespace,
     /// The interface's name, at most 15 bytes.
@@ -26,7 +26,7 @@ pub struct End<'a> {
 
 /// Makes a veth pair, both ends up and carrying frames. `mtu` is the largest IP packet in bytes.
 /// Fails with [`io::ErrorKind::Unsupported`] if the kernel has no veth.
-pub fn veth(a: End<'_>, b: End<'_>, mtu: u32) -> io::Result<()> {
+pub fn veth(a: VethEnd<'_>, b: VethEnd<'_>, mtu: u32) -> io::Result<()> {
     let there = LinkMessageBuilder::<LinkUnspec>::new()
         .name(b.name)
         .mtu(mtu)
@@ -48,7 +48,7 @@ pub fn veth(a: End<'_>, b: End<'_>, mtu: u32) -> io::Result<()> {
 
 /// Waits for an interface's carrier. The kernel sets it with a delay, and drops frames that are
 /// sent before.
-fn await_carrier(end: End<'_>) -> io::Result<()> {
+fn await_carrier(end: VethEnd<'_>) -> io::Result<()> {
     let look = || with(end.namespace, end.name, |_, link| Ok(link.operational));
     let up = until(Duration::from_secs(5), || match look() {
         Ok(false) => None,

@@ -8,24 +8,24 @@
 //! | [`link`] | veth pairs, a bridge, a VXLAN device, addresses, routes |
 //! | [`ethtool`] | offload features of interfaces |
 //! | [`underlay`] | the hosts' namespaces, and the network between them |
-//! | [`custody`] | cleanup of child processes and the temporary directory |
+//! | [`cleanup`] | cleanup of child processes and the temporary directory |
 //! | [`host`] | a daemon on each host |
 //! | [`ping`] | ICMP echo |
 //! | [`bulk`] | TCP transfers whose every byte is checked |
-//! | [`neighbours`] | noisy-neighbour workloads, and a victim that measures its latency |
+//! | [`noisy_neighbour`] | noisy-neighbour workloads, and a victim that measures its latency |
 //! | [`interrupt`] | handles Ctrl-C, so that the lab is removed first |
 //! | [`demo`] | `vxmesh demo` |
 //! | [`mod@bench`] | `vxmesh bench` |
 
 pub mod bench;
 pub mod bulk;
-pub mod custody;
+pub mod cleanup;
 pub mod demo;
 pub mod ethtool;
 pub mod host;
 pub mod interrupt;
 pub mod link;
-pub mod neighbours;
+pub mod noisy_neighbour;
 pub mod ping;
 pub mod privilege;
 pub mod underlay;
@@ -35,7 +35,7 @@ use std::io;
 use crate::host::error::is_timeout_or_eintr;
 
 /// Joins a thread and propagates its panic.
-fn joined<T>(thread: std::thread::JoinHandle<T>) -> T {
+fn join_or_panic<T>(thread: std::thread::JoinHandle<T>) -> T {
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
@@ -48,7 +48,7 @@ fn received(result: io::Result<usize>) -> io::Result<bool> {
 }
 
 /// Maps ENOBUFS to zero sent: a full transmit queue is packet loss, not an error.
-fn unless_full<T: Default>(sent: io::Result<T>) -> io::Result<T> {
+fn ignore_enobufs<T: Default>(sent: io::Result<T>) -> io::Result<T> {
     match sent {
         Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(T::default()),
         sent => sent,

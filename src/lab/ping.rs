@@ -10,7 +10,7 @@ use crate::host::ping::{EchoOutcome, EchoSocket};
 
 /// The results of some echo requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pings {
+pub struct PingStats {
     /// Echo requests sent, or refused by the sender's own kernel.
     pub sent: usize,
     /// Round-trip times of requests that were answered with the same bytes.
@@ -19,7 +19,7 @@ pub struct Pings {
     pub refused: usize,
 }
 
-impl Pings {
+impl PingStats {
     /// Whether every request was answered.
     pub fn all_answered(&self) -> bool {
         self.sent > 0 && self.answered.len() == self.sent
@@ -35,7 +35,7 @@ impl Pings {
 }
 
 /// `5/5 answered, 0.09/0.12/0.20 ms`, the times being min, mean and max.
-impl fmt::Display for Pings {
+impl fmt::Display for PingStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{} answered", self.answered.len(), self.sent)?;
         if let Some((min, mean, max)) = self.rtt() {
@@ -51,9 +51,9 @@ impl fmt::Display for Pings {
 
 /// Sends `count` echo requests one after another, each when the last one was
 /// answered, refused or `timeout` old.
-pub fn ping(from: &Namespace, to: IpAddr, count: usize, timeout: Duration) -> io::Result<Pings> {
+pub fn ping(from: &Namespace, to: IpAddr, count: usize, timeout: Duration) -> io::Result<PingStats> {
     let mut echo = from.run_io(|| EchoSocket::open(to))?;
-    let mut pings = Pings::default();
+    let mut pings = PingStats::default();
     for sequence in 0..count {
         pings.sent += 1;
         match echo.one(sequence as u16, timeout)? {

@@ -8,16 +8,16 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getegid, geteuid};
 
 /// For links and TAPs, raw sockets, and namespaces. The numbers are those of linux/capability.h.
-const NEEDED: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_SYS_ADMIN];
+const LAB_CAPABILITIES: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_SYS_ADMIN];
 const CAP_NET_ADMIN: u32 = 12;
 const CAP_NET_RAW: u32 = 13;
 const CAP_SYS_ADMIN: u32 = 21;
 
-const TUN: &str = "/dev/net/tun";
+const LAB_TUN_DEVICE: &str = "/dev/net/tun";
 
 /// How this process got its capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum LabPrivilege {
     /// The process already had them.
     Root,
     /// The process is now root in its own user namespace.
@@ -26,10 +26,10 @@ pub enum Standing {
 
 /// Makes sure that this process can create namespaces, links and TAPs. If necessary, it enters a user namespace, which
 /// unshare(2) allows only while there is a single thread. An error says what is missing.
-pub fn obtain() -> anyhow::Result<Standing> {
+pub fn obtain() -> anyhow::Result<LabPrivilege> {
     tun_opens()?;
     if has_capabilities()? {
-        return Ok(Standing::Root);
+        return Ok(LabPrivilege::Root);
     }
     enter_user_namespace().map_err(|e| match restriction() {
         Some(why) => anyhow!(
@@ -37,21 +37,21 @@ pub fn obtain() -> anyhow::Result<Standing> {
         ),
         None => anyhow!("cannot create a user namespace ({e}): run this as root"),
     })?;
-    Ok(Standing::UserNamespace)
+    Ok(LabPrivilege::UserNamespace)
 }
 
 fn tun_opens() -> anyhow::Result<()> {
-    let Err(e) = File::options().read(true).write(true).open(TUN) else { return Ok(()) };
+    let Err(e) = File::options().read(true).write(true).open(LAB_TUN_DEVICE) else { return Ok(()) };
     match e.kind() {
         io::ErrorKind::PermissionDenied if geteuid().is_root() => {
-            bail!("cannot open {TUN} ({e}): allow this container or service the device 10:200")
+            bail!("cannot open {LAB_TUN_DEVICE} ({e}): allow this container or service the device 10:200")
         }
         io::ErrorKind::PermissionDenied => bail!(
-            "this user may not open {TUN}: run this as root, or allow everyone to use the device with \
-             \"chmod 0666 {TUN}\""
+            "this user may not open {LAB_TUN_DEVICE}: run this as root, or allow everyone to use the device with \
+             \"chmod 0666 {LAB_TUN_DEVICE}\""
         ),
         _ => bail!(
-            "the TUN driver is missing: {TUN} does not open ({e}); load it with \"modprobe tun\", or give \
+            "the TUN driver is missing: {LAB_TUN_DEVICE} does not open ({e}); load it with \"modprobe tun\", or give \
              this container the device"
         ),
     }
@@ -59,7 +59,7 @@ fn tun_opens() -> anyhow::Result<()> {
 
 fn has_capabilities() -> io::Result<bool> {
     let status = fs::read_to_string("/proc/thread-self/status")?;
-    Ok(effective(&status).is_some_and(|have| NEEDED.iter().all(|bit| have >> bit & 1 == 1)))
+    Ok(effective(&status).is_some_and(|have| LAB_CAPABILITIES.iter().all(|bit| have >> bit & 1 == 1)))
 }
 
 /// The effective capabilities in the text of a `/proc/PID/status`.
@@ -104,7 +104,7 @@ mod tests {
     fn reads_effective_capabilities() {
         let status = "Name:\tx\nCapPrm:\t0000000000000000\nCapEff:\t0000000000203000\n";
         let have = effective(status).unwrap();
-        assert!(NEEDED.iter().all(|bit| have >> bit & 1 == 1));
+        assert!(LAB_CAPABILITIES.iter().all(|bit| have >> bit & 1 == 1));
         assert_eq!(effective("CapEff:\t0000000000000000\n"), Some(0));
         assert_eq!(effective("Name:\tx\n"), None);
     }

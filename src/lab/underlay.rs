@@ -5,17 +5,17 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use super::link::{self, End};
+use super::link::{self, VethEnd};
 use crate::host::netns::Namespace;
 
 /// The hosts' interface to the underlay.
-const IFNAME: &str = "eth0";
+const LAB_UNDERLAY_IFNAME: &str = "eth0";
 
 /// The hosts' namespaces, and the network between them.
 #[derive(Debug)]
-pub struct Underlay {
+pub struct LabUnderlay {
     /// One site for each host.
-    pub sites: Vec<Site>,
+    pub sites: Vec<UnderlaySite>,
     /// A description of the network, for people.
     pub kind: &'static str,
     /// Largest IP packet, in bytes.
@@ -26,7 +26,7 @@ pub struct Underlay {
 
 /// A host's namespace and address in the underlay.
 #[derive(Clone, Debug)]
-pub struct Site {
+pub struct UnderlaySite {
     /// The host's namespace; all hosts have the same one on a loopback underlay.
     pub namespace: Arc<Namespace>,
     /// The host's address on the underlay.
@@ -35,22 +35,22 @@ pub struct Site {
     pub ifname: &'static str,
 }
 
-impl Underlay {
+impl LabUnderlay {
     /// Connects up to 200 hosts. `mtu` is the largest IP packet in bytes.
-    pub fn new(hosts: u8, mtu: u32) -> io::Result<Underlay> {
-        match Underlay::wired(hosts, mtu) {
-            Err(e) if e.kind() == io::ErrorKind::Unsupported => Underlay::loopback(hosts, mtu),
+    pub fn new(hosts: u8, mtu: u32) -> io::Result<LabUnderlay> {
+        match LabUnderlay::wired(hosts, mtu) {
+            Err(e) if e.kind() == io::ErrorKind::Unsupported => LabUnderlay::loopback(hosts, mtu),
             made => made,
         }
     }
 
-    fn wired(hosts: u8, mtu: u32) -> io::Result<Underlay> {
+    fn wired(hosts: u8, mtu: u32) -> io::Result<LabUnderlay> {
         let sites = (1..=hosts)
             .map(|n| {
                 let vtep = Ipv4Addr::new(192, 0, 2, n);
-                Ok(Site { namespace: Namespace::new()?.into(), vtep: vtep.into(), ifname: IFNAME })
+                Ok(UnderlaySite { namespace: Namespace::new()?.into(), vtep: vtep.into(), ifname: LAB_UNDERLAY_IFNAME })
             })
-            .collect::<io::Result<Vec<Site>>>()?;
+            .collect::<io::Result<Vec<UnderlaySite>>>()?;
         let (kind, wire) = match &sites[..] {
             [a, b] => {
                 link::veth(a.end(), b.end(), mtu)?;
@@ -61,43 +61,43 @@ impl Underlay {
         for site in &sites {
             site.add_address(site.vtep, 24)?;
         }
-        Ok(Underlay { sites, kind, mtu, _wire: wire })
+        Ok(LabUnderlay { sites, kind, mtu, _wire: wire })
     }
 
-    fn loopback(hosts: u8, mtu: u32) -> io::Result<Underlay> {
+    fn loopback(hosts: u8, mtu: u32) -> io::Result<LabUnderlay> {
         let namespace = Arc::new(Namespace::new()?);
         link::set_mtu(&namespace, "lo", mtu)?;
         let mut sites = Vec::new();
         for n in 1..=hosts {
             let vtep = Ipv4Addr::new(127, 1, 0, n).into();
-            let site = Site { namespace: namespace.clone(), vtep, ifname: "lo" };
+            let site = UnderlaySite { namespace: namespace.clone(), vtep, ifname: "lo" };
             site.add_address(vtep, 32)?;
             sites.push(site);
         }
         let kind = "one loopback interface, since this kernel has no veth";
-        Ok(Underlay { sites, kind, mtu, _wire: None })
+        Ok(LabUnderlay { sites, kind, mtu, _wire: None })
     }
 }
 
-impl Site {
+impl UnderlaySite {
     /// Gives the host an additional IPv4 address on the underlay.
     pub fn add_address(&self, ip: IpAddr, prefix_len: u8) -> io::Result<()> {
         let net = ipnet::IpNet::new(ip, prefix_len).map_err(io::Error::other)?;
         link::add_address(&self.namespace, self.ifname, net)
     }
 
-    fn end(&self) -> End<'_> {
-        End { namespace: &self.namespace, name: self.ifname }
+    fn end(&self) -> VethEnd<'_> {
+        VethEnd { namespace: &self.namespace, name: self.ifname }
     }
 }
 
 /// A bridge in a namespace of its own, with a port for each host.
-fn bridged(sites: &[Site], mtu: u32) -> io::Result<Namespace> {
+fn bridged(sites: &[UnderlaySite], mtu: u32) -> io::Result<Namespace> {
     let wire = Namespace::new()?;
     link::bridge(&wire, "wire", mtu)?;
     for (n, site) in sites.iter().enumerate() {
         let port = format!("port{n}");
-        link::veth(site.end(), End { namespace: &wire, name: &port }, mtu)?;
+        link::veth(site.end(), VethEnd { namespace: &wire, name: &port }, mtu)?;
         link::enslave(&wire, &port, "wire")?;
     }
     Ok(wire)
@@ -111,12 +111,12 @@ mod tests {
     use super::*;
 
     /// The kernel sends three ARP requests, a second apart.
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const UNDERLAY_PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-    fn all_reach_all(underlay: &Underlay) {
+    fn all_reach_all(underlay: &LabUnderlay) {
         for from in &underlay.sites {
             for to in &underlay.sites {
-                let pings = ping(&from.namespace, to.vtep, 1, PATIENCE).unwrap();
+                let pings = ping(&from.namespace, to.vtep, 1, UNDERLAY_PING_TIMEOUT).unwrap();
                 assert!(pings.all_answered(), "{} to {}: {pings}", from.vtep, to.vtep);
             }
         }
@@ -124,13 +124,13 @@ mod tests {
 
     #[test]
     fn two_hosts_and_four_reach_each_other() {
-        all_reach_all(&Underlay::wired(2, 1500).unwrap());
-        all_reach_all(&Underlay::wired(4, 1500).unwrap());
+        all_reach_all(&LabUnderlay::wired(2, 1500).unwrap());
+        all_reach_all(&LabUnderlay::wired(4, 1500).unwrap());
     }
 
     #[test]
     fn without_veth_the_hosts_share_a_loopback_interface() {
-        let underlay = Underlay::loopback(3, 1500).unwrap();
+        let underlay = LabUnderlay::loopback(3, 1500).unwrap();
         assert!(underlay.sites.iter().all(|site| site.ifname == "lo"));
         all_reach_all(&underlay);
     }

@@ -36,7 +36,7 @@ use vxmesh::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh::core::shard::ShardId;
 use vxmesh::dataplane::tap::Tap;
 use vxmesh::dataplane::{Dataplane, DataplaneConfig, DataplaneEvent};
-use vxmesh::lab::custody::until;
+use vxmesh::lab::cleanup::until;
 use vxmesh::wire::mac::Mac;
 use vxmesh::wire::vxlan::Vni;
 

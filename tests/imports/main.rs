@@ -77,7 +77,7 @@ const UNSAFE: &[&str] = &[
     "src/dataplane/udp.rs",
     "src/edge/keepalive.rs",
     "src/edge/relay.rs",
-    "src/lab/custody.rs",
+    "src/lab/cleanup.rs",
     "src/lab/ethtool.rs",
 ];
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use serde_json::Value;
 use vxmesh::api::Endpoint;
 use vxmesh::host::netns::Namespace;
-use vxmesh::lab::neighbours::victim::Victim;
-use vxmesh::lab::neighbours::{Attack, Container, Tenant};
+use vxmesh::lab::noisy_neighbour::victim::Victim;
+use vxmesh::lab::noisy_neighbour::{Attack, NoisyTenant, TenantContainer};
 
 use crate::common::lab::{Family, Pair};
 use crate::common::netns::Netns;
@@ -29,7 +29,7 @@ struct Lab {
     pair: Pair,
     _containers: [Netns; 5],
     victim: Victim,
-    tenant: Tenant,
+    tenant: NoisyTenant,
 }
 
 /// Creates a container with an echo server on the other host, and another tenant's containers.
@@ -44,8 +44,8 @@ fn lab(arguments: &[&str], client_options: &str) -> Lab {
     let [client, server, sender, receiver, remote] = &containers;
     pair.on_a("quiet", client, client_options);
     let ip = ipv4(&pair.on_b("quiet", server, "")).into();
-    let attacker = |netns, endpoint| Container { namespace: open(netns), ip: ipv4(&endpoint) };
-    let tenant = Tenant {
+    let attacker = |netns, endpoint| TenantContainer { namespace: open(netns), ip: ipv4(&endpoint) };
+    let tenant = NoisyTenant {
         sender: attacker(sender, pair.on_a("loud", sender, "--ip 10.2.0.30")),
         receiver: attacker(receiver, pair.on_a("loud", receiver, "--ip 10.2.0.32")),
         remote: attacker(remote, pair.on_b("loud", remote, "--service web")),

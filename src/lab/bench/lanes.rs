@@ -6,23 +6,23 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use super::load::Counterpart;
+use super::load::LoadEndpoint;
 use crate::host::netns::Namespace;
 use crate::lab::ethtool;
-use crate::lab::host::Host;
-use crate::lab::neighbours::Tenant;
+use crate::lab::host::LabHost;
+use crate::lab::noisy_neighbour::NoisyTenant;
 
 /// The kind of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Kind {
+pub enum BenchLaneKind {
     /// A veth pair between the containers: no overlay at all.
     Veth,
     /// Two hosts: veth, bridge and vxlan device of the kernel.
     Vxlan,
     /// Two hosts with a vxmesh daemon each.
     Vxmesh,
-    /// As [`Kind::Vxmesh`], with `--offload off`: TAPs without super-frames.
+    /// As [`BenchLaneKind::Vxmesh`], with `--offload off`: TAPs without super-frames.
     VxmeshPlain,
     /// The same on an encrypted network, with AES-256-GCM.
     VxmeshAes,
@@ -34,9 +34,9 @@ pub enum Kind {
     OneWorker,
     /// The same with two workers.
     TwoWorkers,
-    /// As [`Kind::OneWorker`], with AES-256-GCM.
+    /// As [`BenchLaneKind::OneWorker`], with AES-256-GCM.
     OneWorkerAes,
-    /// As [`Kind::TwoWorkers`], with AES-256-GCM.
+    /// As [`BenchLaneKind::TwoWorkers`], with AES-256-GCM.
     TwoWorkersAes,
     /// Two hosts with 500 containers each.
     VxmeshCrowded,
@@ -66,7 +66,7 @@ pub enum Kind {
     VxmeshPublished,
     /// The same, and the container is on another host.
     VxmeshPublishedAfar,
-    /// As [`Kind::Vxmesh`] on an encrypted network, with the cipher that the hosts choose.
+    /// As [`BenchLaneKind::Vxmesh`] on an encrypted network, with the cipher that the hosts choose.
     VxmeshEncrypted,
     /// Two hosts with the kernel's WireGuard.
     Wireguard,
@@ -80,61 +80,61 @@ pub enum Kind {
     Baseline,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for BenchLaneKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Kind::Veth => "bare veth",
-            Kind::Vxlan => "kernel VXLAN",
-            Kind::Vxmesh => "vxmesh",
-            Kind::VxmeshPlain => "vxmesh, offload off",
-            Kind::VxmeshAes => "vxmesh, encrypted, AES-256-GCM",
-            Kind::VxmeshChacha => "vxmesh, encrypted, ChaCha20-Poly1305",
-            Kind::VxmeshVip => "vxmesh, through a virtual IP",
-            Kind::OneWorker => "vxmesh, 1 worker",
-            Kind::TwoWorkers => "vxmesh, 2 workers",
-            Kind::OneWorkerAes => "vxmesh, 1 worker, encrypted",
-            Kind::TwoWorkersAes => "vxmesh, 2 workers, encrypted",
-            Kind::VxmeshCrowded => "vxmesh, 1,000 containers",
-            Kind::Bridge => "kernel bridge",
-            Kind::VxmeshLocal => "vxmesh, one host",
-            Kind::VxmeshShared => "vxmesh, beside another tenant",
-            Kind::VxmeshCutOff => "vxmesh, upstream DNS down",
-            Kind::VxmeshIdle => "vxmesh, idle",
-            Kind::Masquerade => "kernel masquerade",
-            Kind::Slirp4netns => "slirp4netns",
-            Kind::VxmeshOut => "vxmesh, egress",
-            Kind::Dnat => "kernel DNAT",
-            Kind::Haproxy => "haproxy",
-            Kind::HaproxySplicing => "haproxy, splicing",
-            Kind::VxmeshPublished => "vxmesh, published port",
-            Kind::VxmeshPublishedAfar => "vxmesh, port of another host",
-            Kind::VxmeshEncrypted => "vxmesh, encrypted",
-            Kind::Wireguard => "kernel WireGuard",
-            Kind::WireguardGo => "wireguard-go",
-            Kind::Gotatun => "GotaTun",
-            Kind::Nebula => "Nebula",
-            Kind::Baseline => "baseline",
+            BenchLaneKind::Veth => "bare veth",
+            BenchLaneKind::Vxlan => "kernel VXLAN",
+            BenchLaneKind::Vxmesh => "vxmesh",
+            BenchLaneKind::VxmeshPlain => "vxmesh, offload off",
+            BenchLaneKind::VxmeshAes => "vxmesh, encrypted, AES-256-GCM",
+            BenchLaneKind::VxmeshChacha => "vxmesh, encrypted, ChaCha20-Poly1305",
+            BenchLaneKind::VxmeshVip => "vxmesh, through a virtual IP",
+            BenchLaneKind::OneWorker => "vxmesh, 1 worker",
+            BenchLaneKind::TwoWorkers => "vxmesh, 2 workers",
+            BenchLaneKind::OneWorkerAes => "vxmesh, 1 worker, encrypted",
+            BenchLaneKind::TwoWorkersAes => "vxmesh, 2 workers, encrypted",
+            BenchLaneKind::VxmeshCrowded => "vxmesh, 1,000 containers",
+            BenchLaneKind::Bridge => "kernel bridge",
+            BenchLaneKind::VxmeshLocal => "vxmesh, one host",
+            BenchLaneKind::VxmeshShared => "vxmesh, beside another tenant",
+            BenchLaneKind::VxmeshCutOff => "vxmesh, upstream DNS down",
+            BenchLaneKind::VxmeshIdle => "vxmesh, idle",
+            BenchLaneKind::Masquerade => "kernel masquerade",
+            BenchLaneKind::Slirp4netns => "slirp4netns",
+            BenchLaneKind::VxmeshOut => "vxmesh, egress",
+            BenchLaneKind::Dnat => "kernel DNAT",
+            BenchLaneKind::Haproxy => "haproxy",
+            BenchLaneKind::HaproxySplicing => "haproxy, splicing",
+            BenchLaneKind::VxmeshPublished => "vxmesh, published port",
+            BenchLaneKind::VxmeshPublishedAfar => "vxmesh, port of another host",
+            BenchLaneKind::VxmeshEncrypted => "vxmesh, encrypted",
+            BenchLaneKind::Wireguard => "kernel WireGuard",
+            BenchLaneKind::WireguardGo => "wireguard-go",
+            BenchLaneKind::Gotatun => "GotaTun",
+            BenchLaneKind::Nebula => "Nebula",
+            BenchLaneKind::Baseline => "baseline",
         })
     }
 }
 
-impl Kind {
+impl BenchLaneKind {
     /// Whether frames go through vxmesh.
     pub(super) fn is_ours(self) -> bool {
         !matches!(
             self,
-            Kind::Veth
-                | Kind::Vxlan
-                | Kind::Bridge
-                | Kind::Masquerade
-                | Kind::Slirp4netns
-                | Kind::Dnat
-                | Kind::Haproxy
-                | Kind::HaproxySplicing
-                | Kind::Wireguard
-                | Kind::WireguardGo
-                | Kind::Gotatun
-                | Kind::Nebula
+            BenchLaneKind::Veth
+                | BenchLaneKind::Vxlan
+                | BenchLaneKind::Bridge
+                | BenchLaneKind::Masquerade
+                | BenchLaneKind::Slirp4netns
+                | BenchLaneKind::Dnat
+                | BenchLaneKind::Haproxy
+                | BenchLaneKind::HaproxySplicing
+                | BenchLaneKind::Wireguard
+                | BenchLaneKind::WireguardGo
+                | BenchLaneKind::Gotatun
+                | BenchLaneKind::Nebula
         )
     }
 }
@@ -142,18 +142,18 @@ impl Kind {
 /// Whether super-frames can cross the veth pair between the hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Wire {
+pub enum UnderlayOffload {
     /// Super-frames cross whole, which a veth allows and no physical link does.
     Whole,
     /// Nothing above the MTU crosses: the sender's kernel segments, as for a NIC without tunnel offload.
     Segmenting,
 }
 
-impl fmt::Display for Wire {
+impl fmt::Display for UnderlayOffload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Wire::Whole => "super-frames cross",
-            Wire::Segmenting => "underlay segments",
+            UnderlayOffload::Whole => "super-frames cross",
+            UnderlayOffload::Segmenting => "underlay segments",
         })
     }
 }
@@ -161,7 +161,7 @@ impl fmt::Display for Wire {
 /// Offload features that a NIC without tunnel offload does not have. Generic segmentation (GSO) stays on, as with such
 /// a card: the kernel segments in software just before the device. Checksum offload stays on too, because UDP_SEGMENT
 /// needs it.
-const SEGMENTATION: [&str; 11] = [
+const SEGMENTATION_FEATURES: [&str; 11] = [
     "tx-tcp-segmentation",
     "tx-tcp-ecn-segmentation",
     "tx-tcp-mangleid-segmentation",
@@ -175,37 +175,37 @@ const SEGMENTATION: [&str; 11] = [
     "tx-gso-list",
 ];
 /// NICs have this feature on. A veth has it off, and UDP_GRO would then coalesce nothing at the receiver.
-const RECEIVE: [&str; 1] = ["rx-gro"];
+const GRO_FEATURES: [&str; 1] = ["rx-gro"];
 
 /// A built lane. A load only needs its two ends.
-pub(super) struct Lane {
+pub(super) struct BenchLane {
     pub(super) from: Arc<Namespace>,
     /// Two containers, or one.
-    pub(super) to: Vec<Counterpart>,
+    pub(super) to: Vec<LoadEndpoint>,
     /// Empty where the kernel does the work.
-    pub(super) daemons: Vec<Host>,
-    /// The attackers' containers, on [`Kind::VxmeshShared`] only.
-    pub(super) tenant: Option<Tenant>,
+    pub(super) daemons: Vec<LabHost>,
+    /// The attackers' containers, on [`BenchLaneKind::VxmeshShared`] only.
+    pub(super) tenant: Option<NoisyTenant>,
     /// Additional containers: one on the first host, and its partner on the second.
-    pub(super) pairs: Vec<[Counterpart; 2]>,
+    pub(super) pairs: Vec<[LoadEndpoint; 2]>,
     /// The hosts and their network, which must exist as long as the lane.
     pub(super) _held: Vec<Arc<Namespace>>,
 }
 
-impl Lane {
+impl BenchLane {
     /// A lane without daemons.
-    pub(super) fn new(from: Arc<Namespace>, to: Vec<Counterpart>, _held: Vec<Arc<Namespace>>) -> Lane {
-        Lane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held }
+    pub(super) fn new(from: Arc<Namespace>, to: Vec<LoadEndpoint>, _held: Vec<Arc<Namespace>>) -> BenchLane {
+        BenchLane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held }
     }
 }
 
 /// Sets the offload features of one end of a veth pair.
-pub(super) fn restrict(namespace: &Namespace, ifname: &str, wire: Wire) -> io::Result<()> {
+pub(super) fn set_offloads(namespace: &Namespace, ifname: &str, wire: UnderlayOffload) -> io::Result<()> {
     match wire {
-        Wire::Whole => Ok(()),
-        Wire::Segmenting => {
-            ethtool::set_features(namespace, ifname, &SEGMENTATION, false)?;
-            ethtool::set_features(namespace, ifname, &RECEIVE, true)
+        UnderlayOffload::Whole => Ok(()),
+        UnderlayOffload::Segmenting => {
+            ethtool::set_features(namespace, ifname, &SEGMENTATION_FEATURES, false)?;
+            ethtool::set_features(namespace, ifname, &GRO_FEATURES, true)
         }
     }
 }

@@ -6,46 +6,46 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, bail};
 use ipnet::{IpNet, Ipv4Net};
 
-use super::lanes::Lane;
-use super::load::Counterpart;
+use super::lanes::BenchLane;
+use super::load::LoadEndpoint;
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox};
 use crate::host::descriptors;
-use crate::lab::custody::Custody;
-use crate::lab::host::Host;
+use crate::lab::cleanup::LabGuard;
+use crate::lab::host::LabHost;
 use crate::lab::link;
-use crate::lab::neighbours::{Container, Tenant};
-use crate::lab::underlay::Underlay;
+use crate::lab::noisy_neighbour::{NoisyTenant, TenantContainer};
+use crate::lab::underlay::LabUnderlay;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-pub(super) const NETWORK: &str = "bench";
+pub(super) const BENCH_NETWORK: &str = "bench";
 /// Another tenant's network.
-const TENANT: &str = "tenant";
-pub(super) const SERVICE: &str = "called";
+const TENANT_NETWORK: &str = "tenant";
+pub(super) const BENCH_SERVICE: &str = "called";
 /// An unused address in the underlay's subnet. DNS queries to it get no answer.
-const NOBODY: &str = "192.0.2.77";
+const UNREACHABLE_RESOLVER: &str = "192.0.2.77";
 /// The name of the container that receives traffic.
-pub(super) const PEER: &str = "box21";
+pub(super) const BENCH_PEER_NAME: &str = "box21";
 /// How many containers an idle daemon has.
 const IDLE_ENDPOINTS: u16 = 100;
 
 /// Whether a lane's network is encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Secrecy {
+pub(super) enum LaneEncryption {
     /// Plain VXLAN.
-    Clear,
+    Plaintext,
     /// `--opt encrypted`.
     Encrypted,
 }
 
 /// One container on the first host, two on the second. The daemons get these flags.
 pub(super) fn two_hosts(
-    underlay: Underlay,
+    underlay: LabUnderlay,
     flags: &[&str],
-    secrecy: Secrecy,
-    custody: &Custody,
-) -> anyhow::Result<Lane> {
-    let hosts = start(&underlay, 2, flags, secrecy, custody)?;
+    secrecy: LaneEncryption,
+    guard: &LabGuard,
+) -> anyhow::Result<BenchLane> {
+    let hosts = start(&underlay, 2, flags, secrecy, guard)?;
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 1)?;
     let from = container(&hosts[0], 11)?;
@@ -55,7 +55,7 @@ pub(super) fn two_hosts(
 }
 
 /// Adds pairs of containers to a lane of [`two_hosts`].
-pub(super) fn crowd(mut lane: Lane, pairs: u16) -> anyhow::Result<Lane> {
+pub(super) fn crowd(mut lane: BenchLane, pairs: u16) -> anyhow::Result<BenchLane> {
     descriptors::raise();
     for n in 0..pairs {
         let near = container(&lane.daemons[0], 1025 + n)?;
@@ -73,106 +73,106 @@ pub(super) fn crowd(mut lane: Lane, pairs: u16) -> anyhow::Result<Lane> {
 }
 
 /// As [`two_hosts`], but the first container of the second host is behind a virtual IP.
-pub(super) fn behind_a_service(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts = start(&underlay, 2, &[], Secrecy::Clear, custody)?;
-    let vip = hosts[0].serve(SERVICE, NETWORK, Vec::new())?;
+pub(super) fn behind_a_service(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
+    let hosts = start(&underlay, 2, &[], LaneEncryption::Plaintext, guard)?;
+    let vip = hosts[0].serve(BENCH_SERVICE, BENCH_NETWORK, Vec::new())?;
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 1 && s.services == 1)?;
     let from = container(&hosts[0], 11)?;
-    let backend = attach(&hosts[1], (NETWORK, address(77, 21)), Some(SERVICE))?;
-    let to = vec![Counterpart { called: vip, ..backend }, container(&hosts[1], 22)?];
+    let backend = attach(&hosts[1], (BENCH_NETWORK, address(77, 21)), Some(BENCH_SERVICE))?;
+    let to = vec![LoadEndpoint { called: vip, ..backend }, container(&hosts[1], 22)?];
     await_all(&hosts)?;
     Ok(lane(from, to, hosts, underlay))
 }
 
 /// One container on each host, and beside them another network's containers: two on the first host, and one on the
 /// second behind a virtual IP.
-pub(super) fn beside_a_tenant(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts = start(&underlay, 2, &[], Secrecy::Clear, custody)?;
-    create_network(&hosts[0], TENANT, 78, Some("multicast"))?;
-    let IpAddr::V4(vip) = hosts[0].serve(SERVICE, TENANT, Vec::new())? else {
+pub(super) fn beside_a_tenant(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
+    let hosts = start(&underlay, 2, &[], LaneEncryption::Plaintext, guard)?;
+    create_network(&hosts[0], TENANT_NETWORK, 78, Some("multicast"))?;
+    let IpAddr::V4(vip) = hosts[0].serve(BENCH_SERVICE, TENANT_NETWORK, Vec::new())? else {
         bail!("the service's virtual IP is not an IPv4 address");
     };
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 2 && s.services == 1)?;
     let attacker = |host, last, service| {
         let ip = address(78, last);
-        let peer = attach(&hosts[host], (TENANT, ip), service)?;
-        Ok::<_, anyhow::Error>(Container { namespace: peer.namespace, ip })
+        let peer = attach(&hosts[host], (TENANT_NETWORK, ip), service)?;
+        Ok::<_, anyhow::Error>(TenantContainer { namespace: peer.namespace, ip })
     };
-    let tenant = Tenant {
+    let tenant = NoisyTenant {
         sender: attacker(0, 11, None)?,
         receiver: attacker(0, 12, None)?,
-        remote: attacker(1, 21, Some(SERVICE))?,
+        remote: attacker(1, 21, Some(BENCH_SERVICE))?,
         vip,
     };
     let from = container(&hosts[0], 11)?;
     let to = vec![container(&hosts[1], 21)?];
     hosts[0].await_status(|s| s.remote_endpoints == 2)?;
     hosts[1].await_status(|s| s.remote_endpoints == 3)?;
-    Ok(Lane { tenant: Some(tenant), ..lane(from, to, hosts, underlay) })
+    Ok(BenchLane { tenant: Some(tenant), ..lane(from, to, hosts, underlay) })
 }
 
 /// Waits until both hosts know of all containers.
-fn await_all(hosts: &[Host]) -> anyhow::Result<()> {
+fn await_all(hosts: &[LabHost]) -> anyhow::Result<()> {
     hosts[0].await_status(|s| s.remote_endpoints == 2)?;
     hosts[1].await_status(|s| s.remote_endpoints == 1).map(drop)
 }
 
 /// Three containers on one host.
-pub(super) fn one_host(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts = start(&underlay, 1, &[], Secrecy::Clear, custody)?;
+pub(super) fn one_host(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
+    let hosts = start(&underlay, 1, &[], LaneEncryption::Plaintext, guard)?;
     let from = container(&hosts[0], 11)?;
     let to = vec![container(&hosts[0], 21)?, container(&hosts[0], 22)?];
     Ok(lane(from, to, hosts, underlay))
 }
 
 /// A container on a host that cannot reach its upstream resolvers.
-pub(super) fn cut_off(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts = start(&underlay, 1, &["--dns", NOBODY], Secrecy::Clear, custody)?;
+pub(super) fn cut_off(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
+    let hosts = start(&underlay, 1, &["--dns", UNREACHABLE_RESOLVER], LaneEncryption::Plaintext, guard)?;
     let from = container(&hosts[0], 11)?;
     let to = vec![container(&hosts[0], 21)?];
     Ok(lane(from, to, hosts, underlay))
 }
 
 /// A hundred containers on one host.
-pub(super) fn idle(underlay: Underlay, custody: &Custody) -> anyhow::Result<Lane> {
-    let hosts = start(&underlay, 1, &[], Secrecy::Clear, custody)?;
+pub(super) fn idle(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
+    let hosts = start(&underlay, 1, &[], LaneEncryption::Plaintext, guard)?;
     let from = container(&hosts[0], 1)?;
     let to = (2..=IDLE_ENDPOINTS).map(|n| container(&hosts[0], n)).collect::<Result<_, _>>()?;
     Ok(lane(from, to, hosts, underlay))
 }
 
-pub(super) fn lane(from: Counterpart, to: Vec<Counterpart>, daemons: Vec<Host>, under: Underlay) -> Lane {
+pub(super) fn lane(from: LoadEndpoint, to: Vec<LoadEndpoint>, daemons: Vec<LabHost>, under: LabUnderlay) -> BenchLane {
     let held = under.sites.into_iter().map(|site| site.namespace).collect();
-    Lane { daemons, ..Lane::new(from.namespace.into(), to, held) }
+    BenchLane { daemons, ..BenchLane::new(from.namespace.into(), to, held) }
 }
 
 /// Starts the daemons of the first `count` sites. The first host makes the network that all measured
 /// containers of a lane are on.
 pub(super) fn start(
-    underlay: &Underlay,
+    underlay: &LabUnderlay,
     count: usize,
     flags: &[&str],
-    secrecy: Secrecy,
-    custody: &Custody,
-) -> anyhow::Result<Vec<Host>> {
+    secrecy: LaneEncryption,
+    guard: &LabGuard,
+) -> anyhow::Result<Vec<LabHost>> {
     // All hosts of all lanes share one directory.
     static NUMBER: AtomicU32 = AtomicU32::new(1);
     let mut hosts = Vec::new();
     for site in &underlay.sites[..count] {
         let name = format!("host-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        let mut host = Host::new(&name, site.clone(), custody)?;
+        let mut host = LabHost::new(&name, site.clone(), guard)?;
         host.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         host.start().with_context(|| host.log_tail(5).join("\n"))?;
         hosts.push(host);
     }
-    create_network(&hosts[0], NETWORK, 77, (secrecy == Secrecy::Encrypted).then_some("encrypted"))?;
+    create_network(&hosts[0], BENCH_NETWORK, 77, (secrecy == LaneEncryption::Encrypted).then_some("encrypted"))?;
     Ok(hosts)
 }
 
 /// Makes a network of 10.`second`.0.0/16.
-fn create_network(host: &Host, name: &str, second: u8, option: Option<&str>) -> anyhow::Result<()> {
+fn create_network(host: &LabHost, name: &str, second: u8, option: Option<&str>) -> anyhow::Result<()> {
     let create = NetworkCreate {
         name: name.to_owned(),
         subnets: vec![IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, second, 0, 0), 16))],
@@ -186,8 +186,8 @@ fn create_network(host: &Host, name: &str, second: u8, option: Option<&str>) -> 
 }
 
 /// Attaches a new container with 10.77.0.`last`.
-pub(super) fn container(host: &Host, last: u16) -> anyhow::Result<Counterpart> {
-    attach(host, (NETWORK, address(77, last)), None)
+pub(super) fn container(host: &LabHost, last: u16) -> anyhow::Result<LoadEndpoint> {
+    attach(host, (BENCH_NETWORK, address(77, last)), None)
 }
 
 /// 10.`second`.0.`last`
@@ -198,13 +198,13 @@ pub(super) fn address(second: u8, last: u16) -> Ipv4Addr {
 
 /// Attaches a new container to a network, with this address.
 pub(super) fn attach(
-    host: &Host,
+    host: &LabHost,
     (network, ip): (&str, Ipv4Addr),
     service: Option<&str>,
-) -> anyhow::Result<Counterpart> {
+) -> anyhow::Result<LoadEndpoint> {
     let [_, _, high, low] = ip.octets();
     let last = u16::from_be_bytes([high, low]);
-    let peer = Counterpart::new(ip.into())?;
+    let peer = LoadEndpoint::new(ip.into())?;
     let attach = Attach {
         network: network.to_owned(),
         sandbox: Sandbox::Netns(peer.namespace.path().display().to_string()),

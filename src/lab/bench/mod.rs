@@ -11,12 +11,12 @@
 //! | `setup` | builds a lane of any kind, by `kernel`, `mesh`, `edges` or `vpns` |
 //! | `edges` | the egress and ingress lanes |
 //! | `vpns` | the lanes through WireGuard and Nebula |
-//! | `programs` | runs the third-party binaries |
+//! | `third_party` | runs the third-party binaries |
 //! | `measure` | runs one load on one lane; `sample` is its result |
 //! | `load` | the traffic generator |
 //! | `idle` | the memory of idle connections |
 //! | `queued` | a daemon alone, with filled queues |
-//! | `neighbours` | a container's latency beside a noisy neighbour |
+//! | `noisy_neighbour` | a container's latency beside a noisy neighbour |
 //! | `search` | the highest packet rate with under 1 % loss |
 //! | `process` | CPU time and memory, of the daemons and of the machine |
 //! | [`stats`] | medians, spreads and ratios |
@@ -30,11 +30,10 @@ pub mod lanes;
 mod load;
 mod measure;
 mod mesh;
-mod neighbours;
+mod noisy_neighbour;
 mod options;
 pub mod plot;
 mod process;
-mod programs;
 mod queued;
 pub mod report;
 pub mod rows;
@@ -42,6 +41,7 @@ mod sample;
 mod search;
 mod setup;
 pub mod stats;
+mod third_party;
 mod vpns;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,88 +49,93 @@ use std::io;
 
 use anyhow::Context;
 
-use super::custody::Custody;
-use super::interrupt::Interrupt;
-use super::privilege::{self, Standing};
+use super::cleanup::LabGuard;
+use super::interrupt::BlockedSignals;
+use super::privilege::{self, LabPrivilege};
 use crate::host::progress::ProgressLine;
-use lanes::{Kind, Lane, Wire};
-use measure::Meter;
-pub use options::Options;
-use report::{Measured, Outcome, Report};
-use rows::Row;
-use sample::Sample;
+use lanes::{BenchLane, BenchLaneKind, UnderlayOffload};
+use measure::LoadMeter;
+pub use options::BenchOptions;
+use report::{BenchLaneResult, BenchReport, BenchRowResult};
+use rows::BenchRow;
+use sample::BenchSample;
 
 /// 128 + SIGINT, as shells report it.
-const INTERRUPTED: i32 = 130;
+const BENCH_EXIT_SIGINT: i32 = 130;
 
 /// Runs all measurements. Must be called from the main thread, before there are others. Fails if
 /// the lab cannot be created, or if a lane of vxmesh does not work. Lanes that this machine does
 /// not support are left out with a remark.
 ///
 /// SIGINT, SIGTERM and SIGHUP take the lab down and exit with status 130.
-pub fn run(options: &Options) -> anyhow::Result<Report> {
+pub fn run(options: &BenchOptions) -> anyhow::Result<BenchReport> {
     let standing = privilege::obtain()?;
-    let interrupt = Interrupt::hold()?;
-    let custody = Custody::new()?;
+    let interrupt = BlockedSignals::hold()?;
+    let guard = LabGuard::new()?;
     let progress = ProgressLine::new();
     interrupt.on_arrival({
-        let (custody, progress) = (custody.clone(), progress);
+        let (guard, progress) = (guard.clone(), progress);
         move || {
             progress.clear();
-            custody.clean_and_exit(INTERRUPTED)
+            guard.clean_and_exit(BENCH_EXIT_SIGINT)
         }
     });
-    let mut report = Report::new(options);
-    if standing == Standing::UserNamespace {
+    let mut report = BenchReport::new(options);
+    if standing == LabPrivilege::UserNamespace {
         report.remarks.push("not root: the lab is in a user namespace of its own".into());
     }
-    let result = perform(options, &custody, progress, &mut report);
+    let result = perform(options, &guard, progress, &mut report);
     progress.clear();
-    custody.clean();
+    guard.clean();
     result.map(|()| report)
 }
 
-type Lanes = BTreeMap<(Kind, Wire), Lane>;
+type BenchLanes = BTreeMap<(BenchLaneKind, UnderlayOffload), BenchLane>;
 
-fn perform(options: &Options, custody: &Custody, progress: ProgressLine, report: &mut Report) -> anyhow::Result<()> {
+fn perform(
+    options: &BenchOptions,
+    guard: &LabGuard,
+    progress: ProgressLine,
+    report: &mut BenchReport,
+) -> anyhow::Result<()> {
     let kinds = options.rows.iter().flat_map(|row| row.kinds.iter().map(|kind| (*kind, row.wire)));
-    let lanes = build(kinds.collect(), custody, progress, report)?;
-    let subject = |row: &Row| Some((row.subject()?, row.wire));
+    let lanes = build(kinds.collect(), guard, progress, report)?;
+    let subject = |row: &BenchRow| Some((row.subject()?, row.wire));
     let baselines = match &options.baseline {
         Some(binary) => {
             let subjects = options.rows.iter().filter_map(|row| subject(row)).collect();
-            build(subjects, &custody.with_binary(binary), progress, report)
+            build(subjects, &guard.with_binary(binary), progress, report)
                 .with_context(|| format!("cannot measure the baseline {}", binary.display()))?
         }
-        None => Lanes::new(),
+        None => BenchLanes::new(),
     };
     for (n, row) in options.rows.iter().enumerate() {
-        let here: Vec<(Kind, &Lane)> = row
+        let here: Vec<(BenchLaneKind, &BenchLane)> = row
             .kinds
             .iter()
             .filter_map(|kind| Some((*kind, lanes.get(&(*kind, row.wire))?)))
-            .chain(subject(row).and_then(|lane| Some((Kind::Baseline, baselines.get(&lane)?))))
+            .chain(subject(row).and_then(|lane| Some((BenchLaneKind::Baseline, baselines.get(&lane)?))))
             .collect();
         let step = format!("{}/{} {}", n + 1, options.rows.len(), row.title);
         let measured = rounds(row, &here, options, |round, kind| {
             progress.show(&format!("{step}: round {round} of {}, {kind}", options.rounds));
         })?;
-        report.rows.push(Outcome::new(row, measured));
+        report.rows.push(BenchRowResult::new(row, measured));
     }
     Ok(())
 }
 
 /// Builds those of the lanes that this machine supports.
 fn build(
-    wanted: BTreeSet<(Kind, Wire)>,
-    custody: &Custody,
+    wanted: BTreeSet<(BenchLaneKind, UnderlayOffload)>,
+    guard: &LabGuard,
     progress: ProgressLine,
-    report: &mut Report,
-) -> anyhow::Result<Lanes> {
-    let mut lanes = Lanes::new();
+    report: &mut BenchReport,
+) -> anyhow::Result<BenchLanes> {
+    let mut lanes = BenchLanes::new();
     for (kind, wire) in wanted {
         progress.show(&format!("building the lab: {kind}, {wire}"));
-        match setup::build(kind, wire, custody) {
+        match setup::build(kind, wire, guard) {
             Ok(lane) => drop(lanes.insert((kind, wire), lane)),
             Err(e) if is_unsupported(&e) => report
                 .remarks
@@ -147,13 +152,13 @@ fn is_unsupported(error: &anyhow::Error) -> bool {
 
 /// Measures a row on its lanes, in turn.
 fn rounds(
-    row: &Row,
-    lanes: &[(Kind, &Lane)],
-    options: &Options,
-    mut progress: impl FnMut(u32, Kind),
-) -> anyhow::Result<Vec<Measured>> {
-    let mut meters: Vec<Meter> = lanes.iter().map(|_| Meter::new(row.load, options.time)).collect();
-    let mut samples: Vec<Vec<Sample>> = lanes.iter().map(|_| Vec::new()).collect();
+    row: &BenchRow,
+    lanes: &[(BenchLaneKind, &BenchLane)],
+    options: &BenchOptions,
+    mut progress: impl FnMut(u32, BenchLaneKind),
+) -> anyhow::Result<Vec<BenchLaneResult>> {
+    let mut meters: Vec<LoadMeter> = lanes.iter().map(|_| LoadMeter::new(row.load, options.time)).collect();
+    let mut samples: Vec<Vec<BenchSample>> = lanes.iter().map(|_| Vec::new()).collect();
     for round in 1..=options.rounds {
         for (((kind, lane), meter), samples) in lanes.iter().zip(&mut meters).zip(&mut samples) {
             progress(round, *kind);

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::rows::Row;
+use super::rows::BenchRow;
 
 /// How to measure.
 #[derive(Debug)]
-pub struct Options {
+pub struct BenchOptions {
     /// What to measure.
-    pub rows: Vec<&'static Row>,
+    pub rows: Vec<&'static BenchRow>,
     /// How often each lane is measured for each row; at least once.
     pub rounds: u32,
     /// The approximate duration of one measurement.

@@ -3,41 +3,42 @@
 
 use std::fmt::Write;
 
-use super::lanes::Kind;
-use super::report::{Measured, Outcome, Report};
-use super::rows::Target;
+use super::lanes::BenchLaneKind;
+use super::report::{BenchLaneResult, BenchReport, BenchRowResult};
+use super::rows::BenchTarget;
 use super::stats::three_digits;
 
 /// All in pixels.
-const WIDTH: f64 = 960.0;
-const LEFT: f64 = 190.0;
-const RIGHT: f64 = 220.0;
-const TOP: f64 = 104.0;
-const BAR: f64 = 15.0;
+const PLOT_WIDTH: f64 = 960.0;
+const PLOT_LEFT: f64 = 190.0;
+const PLOT_RIGHT: f64 = 220.0;
+const PLOT_TOP: f64 = 104.0;
+const PLOT_BAR_HEIGHT: f64 = 15.0;
 const ROW_TITLE: f64 = 24.0;
 const ROW_GAP: f64 = 16.0;
-const MARGIN: f64 = 20.0;
+const PLOT_MARGIN: f64 = 20.0;
 
 /// The longest ratio that is drawn to scale; anything above is cut off there.
-const LONGEST: f64 = 5.0;
+const PLOT_MAX_RATIO: f64 = 5.0;
 
 /// The picture, as the text of an SVG file. Rows without a ratio are left out, and rows in which less is better.
-pub fn svg(report: &Report) -> String {
-    let drawn = |row: &&Outcome| row.reference.is_some() && !matches!(row.target, Target::AtMostMore { .. });
-    let rows: Vec<&Outcome> = report.rows.iter().filter(drawn).collect();
+pub fn svg(report: &BenchReport) -> String {
+    let drawn =
+        |row: &&BenchRowResult| row.reference.is_some() && !matches!(row.target, BenchTarget::AtMostMore { .. });
+    let rows: Vec<&BenchRowResult> = report.rows.iter().filter(drawn).collect();
     let ratios = rows.iter().flat_map(|row| &row.lanes).filter_map(|lane| lane.ratio);
     let largest = ratios.map(|ratio| ratio.median).fold(1.0, f64::max);
-    let axis = Axis { end: (largest * 1.05).clamp(1.5, LONGEST) };
-    let height = TOP + rows.iter().map(|row| height_of(row)).sum::<f64>() + MARGIN * 2.0;
+    let axis = PlotAxis { end: (largest * 1.05).clamp(1.5, PLOT_MAX_RATIO) };
+    let height = PLOT_TOP + rows.iter().map(|row| height_of(row)).sum::<f64>() + PLOT_MARGIN * 2.0;
 
     let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" \
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {PLOT_WIDTH} {height}\" width=\"{PLOT_WIDTH}\" \
          height=\"{height}\" font-family=\"system-ui, 'DejaVu Sans', sans-serif\" font-size=\"12\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"#ffffff\"/>\n"
     );
     heading(&mut out, report);
     axis.grid(&mut out, height);
-    let mut y = TOP;
+    let mut y = PLOT_TOP;
     for row in rows {
         draw(&mut out, &axis, row, y);
         y += height_of(row);
@@ -47,21 +48,21 @@ pub fn svg(report: &Report) -> String {
 }
 
 /// From ratios to horizontal positions.
-struct Axis {
+struct PlotAxis {
     /// The ratio at the right end.
     end: f64,
 }
 
-impl Axis {
+impl PlotAxis {
     fn x(&self, ratio: f64) -> f64 {
-        LEFT + ratio.clamp(0.0, self.end) / self.end * (WIDTH - LEFT - RIGHT)
+        PLOT_LEFT + ratio.clamp(0.0, self.end) / self.end * (PLOT_WIDTH - PLOT_LEFT - PLOT_RIGHT)
     }
 
     /// Draws lines at halves, or at whole numbers if there would be too many, and a strong one at
     /// the kernel's ratio.
     fn grid(&self, out: &mut String, height: f64) {
         let step = if self.end > 3.0 { 1.0 } else { 0.5 };
-        let (top, bottom) = (TOP - 8.0, height - MARGIN);
+        let (top, bottom) = (PLOT_TOP - 8.0, height - PLOT_MARGIN);
         let mut ratio = 0.0;
         while ratio <= self.end {
             let colour = if ratio == 1.0 { "#666666" } else { "#e4e4e4" };
@@ -73,11 +74,11 @@ impl Axis {
     }
 }
 
-fn height_of(row: &Outcome) -> f64 {
-    ROW_TITLE + row.lanes.len() as f64 * BAR + ROW_GAP
+fn height_of(row: &BenchRowResult) -> f64 {
+    ROW_TITLE + row.lanes.len() as f64 * PLOT_BAR_HEIGHT + ROW_GAP
 }
 
-fn heading(out: &mut String, report: &Report) {
+fn heading(out: &mut String, report: &BenchReport) {
     let machine = &report.machine;
     let title = format!("vxmesh {} beside the kernel: ratios, more is better", report.version);
     let place = format!(
@@ -86,32 +87,32 @@ fn heading(out: &mut String, report: &Report) {
     );
     let _ = writeln!(
         out,
-        "<text x=\"{MARGIN}\" y=\"28\" font-size=\"18\" font-weight=\"600\" fill=\"#1a1a1a\">{}</text>",
+        "<text x=\"{PLOT_MARGIN}\" y=\"28\" font-size=\"18\" font-weight=\"600\" fill=\"#1a1a1a\">{}</text>",
         escaped(&title)
     );
-    text(out, (MARGIN, 46.0), "start", "#666666", &place);
+    text(out, (PLOT_MARGIN, 46.0), "start", "#666666", &place);
     let legend =
         "bar: median of the rounds; thin line: from the lowest to the highest; red mark: floor, green mark: goal";
-    text(out, (MARGIN, 62.0), "start", "#666666", legend);
+    text(out, (PLOT_MARGIN, 62.0), "start", "#666666", legend);
 }
 
 /// Draws a row with its title, its bars and its target.
-fn draw(out: &mut String, axis: &Axis, row: &Outcome, top: f64) {
+fn draw(out: &mut String, axis: &PlotAxis, row: &BenchRowResult, top: f64) {
     let _ = writeln!(
         out,
-        "<text x=\"{MARGIN}\" y=\"{}\" font-size=\"13\" font-weight=\"600\" fill=\"#1a1a1a\" stroke=\"#ffffff\" \
+        "<text x=\"{PLOT_MARGIN}\" y=\"{}\" font-size=\"13\" font-weight=\"600\" fill=\"#1a1a1a\" stroke=\"#ffffff\" \
          stroke-width=\"4\" paint-order=\"stroke\">{}</text>",
         top + 16.0,
         escaped(row.title)
     );
     for (n, lane) in row.lanes.iter().enumerate() {
-        bar(out, axis, row, lane, top + ROW_TITLE + n as f64 * BAR);
+        bar(out, axis, row, lane, top + ROW_TITLE + n as f64 * PLOT_BAR_HEIGHT);
     }
-    let Target::Ratio { floor, goal } = row.target else { return };
+    let BenchTarget::Ratio { floor, goal } = row.target else { return };
     let lanes = row.lanes.iter().position(|lane| Some(lane.lane) == row.subject);
-    let y = top + ROW_TITLE + lanes.unwrap_or(0) as f64 * BAR;
+    let y = top + ROW_TITLE + lanes.unwrap_or(0) as f64 * PLOT_BAR_HEIGHT;
     for (ratio, colour) in [(floor, "#c0392b"), (goal, "#1e8449")] {
-        let (x, bottom) = (axis.x(ratio), y + BAR);
+        let (x, bottom) = (axis.x(ratio), y + PLOT_BAR_HEIGHT);
         let _ = writeln!(
             out,
             "<line x1=\"{x:.1}\" x2=\"{x:.1}\" y1=\"{}\" y2=\"{bottom}\" stroke=\"{colour}\" stroke-width=\"2.5\"/>",
@@ -120,9 +121,9 @@ fn draw(out: &mut String, axis: &Axis, row: &Outcome, top: f64) {
     }
 }
 
-fn bar(out: &mut String, axis: &Axis, row: &Outcome, lane: &Measured, y: f64) {
-    let baseline = y + BAR - 4.0;
-    text(out, (LEFT - 8.0, baseline), "end", "#333333", &lane.lane.to_string());
+fn bar(out: &mut String, axis: &PlotAxis, row: &BenchRowResult, lane: &BenchLaneResult, y: f64) {
+    let baseline = y + PLOT_BAR_HEIGHT - 4.0;
+    text(out, (PLOT_LEFT - 8.0, baseline), "end", "#333333", &lane.lane.to_string());
     let Some(ratio) = lane.ratio else { return };
     let (start, end) = (axis.x(0.0), axis.x(ratio.median));
     let _ = writeln!(
@@ -130,25 +131,27 @@ fn bar(out: &mut String, axis: &Axis, row: &Outcome, lane: &Measured, y: f64) {
         "<rect x=\"{start}\" y=\"{}\" width=\"{:.1}\" height=\"{}\" fill=\"{}\"/>",
         y + 1.0,
         (end - start).max(1.0),
-        BAR - 3.0,
+        PLOT_BAR_HEIGHT - 3.0,
         colour(lane.lane)
     );
     // Whiskers from the slowest round to the fastest.
-    let (low, high, middle) = (axis.x(ratio.min), axis.x(ratio.max), y + BAR / 2.0 - 0.5);
+    let (low, high, middle) = (axis.x(ratio.min), axis.x(ratio.max), y + PLOT_BAR_HEIGHT / 2.0 - 0.5);
     let _ =
         writeln!(out, "<line x1=\"{low:.1}\" x2=\"{high:.1}\" y1=\"{middle}\" y2=\"{middle}\" stroke=\"#333333\"/>");
     let label = format!("{:.2}  ({} {})", ratio.median, three_digits(lane.value.median), row.unit);
     text(out, (axis.x(axis.end) + 10.0, baseline), "start", "#333333", &label);
 }
 
-fn colour(kind: Kind) -> &'static str {
+fn colour(kind: BenchLaneKind) -> &'static str {
     match kind {
-        Kind::Veth => "#d5d8dc",
-        Kind::VxmeshVip => "#7d3c98",
-        Kind::VxmeshPlain => "#aed6f1",
-        Kind::VxmeshAes | Kind::VxmeshChacha | Kind::VxmeshEncrypted | Kind::OneWorkerAes | Kind::TwoWorkersAes => {
-            "#1e8449"
-        }
+        BenchLaneKind::Veth => "#d5d8dc",
+        BenchLaneKind::VxmeshVip => "#7d3c98",
+        BenchLaneKind::VxmeshPlain => "#aed6f1",
+        BenchLaneKind::VxmeshAes
+        | BenchLaneKind::VxmeshChacha
+        | BenchLaneKind::VxmeshEncrypted
+        | BenchLaneKind::OneWorkerAes
+        | BenchLaneKind::TwoWorkersAes => "#1e8449",
         _ if kind.is_ours() => "#2e86c1",
         _ => "#85929e",
     }

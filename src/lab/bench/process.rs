@@ -5,16 +5,16 @@ use std::io;
 
 use nix::unistd::{SysconfVar, sysconf};
 
-use crate::lab::host::Host;
+use crate::lab::host::LabHost;
 
 /// CPU seconds, user and system, of all daemons and edge processes together.
-pub(super) fn cpu_seconds(daemons: &[Host]) -> io::Result<f64> {
+pub(super) fn cpu_seconds(daemons: &[LabHost]) -> io::Result<f64> {
     with_edges(daemons).into_iter().map(cpu_seconds_of).sum()
 }
 
 /// The daemons and their edge processes.
-fn with_edges(daemons: &[Host]) -> Vec<u32> {
-    daemons.iter().filter_map(Host::pid).flat_map(|pid| children(pid).chain([pid])).collect()
+fn with_edges(daemons: &[LabHost]) -> Vec<u32> {
+    daemons.iter().filter_map(LabHost::pid).flat_map(|pid| children(pid).chain([pid])).collect()
 }
 
 /// A process's children; none if the kernel has no /proc/PID/task/TID/children.
@@ -71,13 +71,13 @@ fn busy_ticks(stat: &str) -> Option<u64> {
 }
 
 /// RSS of the daemons, in 10⁶ bytes each (their mean).
-pub(super) fn resident_mb(daemons: &[Host]) -> io::Result<f64> {
-    let sum = resident(daemons.iter().filter_map(Host::pid))?;
+pub(super) fn resident_mb(daemons: &[LabHost]) -> io::Result<f64> {
+    let sum = resident(daemons.iter().filter_map(LabHost::pid))?;
     Ok(sum as f64 * 1024.0 / 1e6 / daemons.len().max(1) as f64)
 }
 
 /// RSS of all daemons and edge processes together, in KiB.
-pub(super) fn resident_with_edges(daemons: &[Host]) -> io::Result<u64> {
+pub(super) fn resident_with_edges(daemons: &[LabHost]) -> io::Result<u64> {
     resident(with_edges(daemons).into_iter())
 }
 
@@ -90,7 +90,7 @@ fn resident(pids: impl Iterator<Item = u32>) -> io::Result<u64> {
 }
 
 /// The kernel's slab memory, which holds sockets, in KiB.
-pub(super) fn kernel_objects() -> io::Result<u64> {
+pub(super) fn slab_kib() -> io::Result<u64> {
     if let Ok(caches) = fs::read_to_string("/proc/slabinfo") {
         return Ok(caches.lines().filter_map(used).sum::<u64>() / 1024);
     }
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(kib("Name:\tx\n", "VmRSS:"), None);
         assert_eq!(used("TCP   100  130  2432  13  8 : tunables 0 0 0 : slabdata 10 10 0"), Some(243_200));
         assert_eq!(used("# name  <active_objs> <num_objs> <objsize>"), None);
-        assert!(kernel_objects().unwrap() > 0);
+        assert!(slab_kib().unwrap() > 0);
         let stat = "cpu  100 20 3 9999 777 4 5 888 50 6\ncpu0 1 1 1 1 1 1 1 0 0 0\n";
         assert_eq!(busy_ticks(stat), Some(132));
         assert_eq!(busy_ticks("cpu  1 2 3\n"), None);

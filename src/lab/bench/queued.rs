@@ -8,27 +8,27 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::lanes::Lane;
-use super::load::{PATIENCE, crowd};
+use super::lanes::BenchLane;
+use super::load::{LOAD_TIMEOUT, many_pairs};
 use super::{mesh, process};
-use crate::lab::host::Host;
+use crate::lab::host::LabHost;
 
 /// Datagrams of each container. Its TAP keeps 4,000, or 400 without the right to load BPF programs.
-const QUEUED: usize = 3500;
-const QUEUED_UNPRIVILEGED: usize = 350;
+const QUEUED_DATAGRAMS: usize = 3500;
+const QUEUED_DATAGRAMS_UNPRIVILEGED: usize = 350;
 
 /// Holds a daemon in SIGSTOP, and sends SIGCONT when dropped.
-struct Stopped(Pid);
+struct StoppedDaemon(Pid);
 
-impl Stopped {
-    fn new(host: &Host) -> io::Result<Stopped> {
+impl StoppedDaemon {
+    fn new(host: &LabHost) -> io::Result<StoppedDaemon> {
         let pid = Pid::from_raw(host.pid().ok_or(io::ErrorKind::NotFound)?.cast_signed());
         kill(pid, Signal::SIGSTOP)?;
-        Ok(Stopped(pid))
+        Ok(StoppedDaemon(pid))
     }
 }
 
-impl Drop for Stopped {
+impl Drop for StoppedDaemon {
     fn drop(&mut self) {
         // Fails only if the daemon has exited.
         let _ = kill(self.0, Signal::SIGCONT);
@@ -36,23 +36,23 @@ impl Drop for Stopped {
 }
 
 /// Returns the first daemon's packets per second, and its CPU time per packet in microseconds.
-pub(super) fn drain(lane: &Lane) -> io::Result<(f64, f64)> {
+pub(super) fn drain(lane: &BenchLane) -> io::Result<(f64, f64)> {
     let [sender, receiver] = &lane.daemons[..] else { return Err(io::ErrorKind::NotFound.into()) };
     let status = || sender.status().map_err(io::Error::other);
     let is_short = status()?.offload.iter().any(|path| path.name == "bpf-queue-limit");
-    let queued = if is_short { QUEUED_UNPRIVILEGED } else { QUEUED };
-    let pairs = crowd::connect(&lane.pairs)?;
+    let queued = if is_short { QUEUED_DATAGRAMS_UNPRIVILEGED } else { QUEUED_DATAGRAMS };
+    let pairs = many_pairs::connect(&lane.pairs)?;
     // Each container's last datagram goes to a neighbour on its own host, and shows that its queue is empty.
     let end = lane.from.run_io(|| UdpSocket::bind((mesh::address(77, 11), 0)))?;
-    end.set_read_timeout(Some(PATIENCE))?;
+    end.set_read_timeout(Some(LOAD_TIMEOUT))?;
     let mark = || pairs.iter().try_for_each(|[near, _]| near.send_to(&[1], end.local_addr()?).map(drop));
     let await_marks = || pairs.iter().try_for_each(|_| end.recv(&mut [0]).map(drop));
     mark().and_then(|()| await_marks())?;
-    crowd::echo(&pairs, Duration::ZERO)?;
+    many_pairs::echo(&pairs, Duration::ZERO)?;
 
     let sent = || Ok::<_, io::Error>(status()?.counters.get("udp_datagrams_out").copied().unwrap_or(0));
     let before = sent()?;
-    let (waiting, deaf) = (Stopped::new(sender)?, Stopped::new(receiver)?);
+    let (waiting, deaf) = (StoppedDaemon::new(sender)?, StoppedDaemon::new(receiver)?);
     for [near, _] in &pairs {
         (0..queued).try_for_each(|_| near.send(&[0; 64]).map(drop))?;
     }
@@ -65,6 +65,6 @@ pub(super) fn drain(lane: &Lane) -> io::Result<(f64, f64)> {
     let packets = (sent()? - before) as f64;
     drop(deaf);
     // The other daemon must have emptied its sockets before the next measurement.
-    crowd::echo(&crowd::connect(&lane.pairs)?, Duration::ZERO)?;
+    many_pairs::echo(&many_pairs::connect(&lane.pairs)?, Duration::ZERO)?;
     Ok((packets / time, used / packets * 1e6))
 }

@@ -1,4 +1,4 @@
-//! The result of a run. `vxmesh bench --format json` prints a [`Report`].
+//! The result of a run. `vxmesh bench --format json` prints a [`BenchReport`].
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,15 +7,15 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 
-use super::lanes::{Kind, Wire};
-use super::options::Options;
-use super::rows::{Row, Target};
-use super::sample::Sample;
-use super::stats::{Summary, ratios};
+use super::lanes::{BenchLaneKind, UnderlayOffload};
+use super::options::BenchOptions;
+use super::rows::{BenchRow, BenchTarget};
+use super::sample::BenchSample;
+use super::stats::{SampleSummary, ratios};
 
 /// The result of a run.
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct BenchReport {
     /// vxmesh's version.
     pub version: &'static str,
     /// `release`, or `debug` for a build that says nothing about speed.
@@ -23,7 +23,7 @@ pub struct Report {
     /// When the run began: RFC 3339, UTC.
     pub date: String,
     /// The machine that ran it.
-    pub machine: Machine,
+    pub machine: BenchMachine,
     /// How often each lane was measured for each row.
     pub rounds: u32,
     /// How long one measurement took, about.
@@ -31,12 +31,12 @@ pub struct Report {
     /// Remarks about the run, one sentence each.
     pub remarks: Vec<String>,
     /// In the order in which they were measured.
-    pub rows: Vec<Outcome>,
+    pub rows: Vec<BenchRowResult>,
 }
 
 /// The machine that all this ran on.
 #[derive(Debug, Serialize)]
-pub struct Machine {
+pub struct BenchMachine {
     /// The CPU model.
     pub cpu: String,
     /// Cores that this process may use.
@@ -47,7 +47,7 @@ pub struct Machine {
 
 /// The result of a row.
 #[derive(Debug, Serialize)]
-pub struct Outcome {
+pub struct BenchRowResult {
     /// As in `--row`.
     pub id: &'static str,
     /// A description for people.
@@ -55,35 +55,35 @@ pub struct Outcome {
     /// The unit of all values.
     pub unit: &'static str,
     /// Whether super-frames crossed the underlay whole.
-    pub underlay: Wire,
+    pub underlay: UnderlayOffload,
     /// The target for vxmesh.
-    pub target: Target,
+    pub target: BenchTarget,
     /// The most that the subject's details may be; above them the floor is not reached.
     pub limits: BTreeMap<&'static str, f64>,
     /// The lane that the target is about.
-    pub subject: Option<Kind>,
+    pub subject: Option<BenchLaneKind>,
     /// The lane that ratios are made against.
-    pub reference: Option<Kind>,
+    pub reference: Option<BenchLaneKind>,
     /// Whether vxmesh reached it; nothing where there is no target.
-    pub verdict: Option<Verdict>,
+    pub verdict: Option<BenchVerdict>,
     /// In the order in which they were measured.
-    pub lanes: Vec<Measured>,
+    pub lanes: Vec<BenchLaneResult>,
     /// The subject's values divided by the baseline's, round by round. Only with `--baseline`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub ratio_to_baseline: Option<Summary>,
+    pub ratio_to_baseline: Option<SampleSummary>,
 }
 
 /// A lane in a row.
 #[derive(Debug, Serialize)]
-pub struct Measured {
+pub struct BenchLaneResult {
     /// Which lane.
-    pub lane: Kind,
+    pub lane: BenchLaneKind,
     /// One value a round, in the row's unit.
     pub samples: Vec<f64>,
     /// The summary of the samples.
-    pub value: Summary,
+    pub value: SampleSummary,
     /// Ratios to the reference's values, round by round.
-    pub ratio: Option<Summary>,
+    pub ratio: Option<SampleSummary>,
     /// Medians of what else was measured: `p50_us`, `p99_us` (microseconds), `daemons_cpu_s_per_gb` (CPU seconds of all
     /// daemons per 10⁹ bytes), `daemon_cpu_us_per_packet`, `stream_gbit_per_second` (of the stream beside pings);
     /// beside an attacker `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
@@ -94,7 +94,7 @@ pub struct Measured {
 /// Whether a target was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Verdict {
+pub enum BenchVerdict {
     /// The goal is reached.
     Goal,
     /// The floor is reached, the goal is not.
@@ -106,16 +106,16 @@ pub enum Verdict {
     Noisy,
 }
 
-/// The widest spread (see [`Summary::spread`]) that allows a verdict.
-const CALM: f64 = 0.25;
+/// The widest spread (see [`SampleSummary::spread`]) that allows a verdict.
+const MAX_SPREAD_FOR_VERDICT: f64 = 0.25;
 
-impl Report {
-    pub(super) fn new(options: &Options) -> Report {
-        let mut report = Report {
+impl BenchReport {
+    pub(super) fn new(options: &BenchOptions) -> BenchReport {
+        let mut report = BenchReport {
             version: env!("CARGO_PKG_VERSION"),
             build: if cfg!(debug_assertions) { "debug" } else { "release" },
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            machine: Machine::here(),
+            machine: BenchMachine::here(),
             rounds: options.rounds,
             seconds: options.time.as_secs_f64(),
             remarks: Vec::new(),
@@ -129,11 +129,11 @@ impl Report {
     }
 }
 
-impl Machine {
-    fn here() -> Machine {
+impl BenchMachine {
+    fn here() -> BenchMachine {
         let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        Machine {
+        BenchMachine {
             cpu: cpu_model(&info).unwrap_or("unknown CPU").to_owned(),
             cores: thread::available_parallelism().map_or(1, usize::from),
             kernel: kernel.trim().to_owned(),
@@ -147,18 +147,18 @@ fn cpu_model(info: &str) -> Option<&str> {
     Some(line.split_once(':')?.1.trim())
 }
 
-impl Outcome {
-    pub(super) fn new(row: &Row, lanes: Vec<Measured>) -> Outcome {
+impl BenchRowResult {
+    pub(super) fn new(row: &BenchRow, lanes: Vec<BenchLaneResult>) -> BenchRowResult {
         let find = |kind| lanes.iter().find(|lane| Some(lane.lane) == kind);
         let verdict =
             find(row.subject()).and_then(|subject| match verdict(row.target, subject, find(row.reference())) {
-                Some(_) if exceeds(row.limits, subject) => Some(Verdict::Below),
+                Some(_) if exceeds(row.limits, subject) => Some(BenchVerdict::Below),
                 verdict => verdict,
             });
         let ratio_to_baseline = find(row.subject())
-            .zip(find(Some(Kind::Baseline)))
-            .and_then(|(own, baseline)| Summary::of(&ratios(&own.samples, &baseline.samples)));
-        Outcome {
+            .zip(find(Some(BenchLaneKind::Baseline)))
+            .and_then(|(own, baseline)| SampleSummary::of(&ratios(&own.samples, &baseline.samples)));
+        BenchRowResult {
             id: row.id,
             title: row.title,
             unit: row.unit,
@@ -175,34 +175,38 @@ impl Outcome {
 }
 
 /// Whether a detail is above its limit.
-fn exceeds(limits: &[(&str, f64)], subject: &Measured) -> bool {
+fn exceeds(limits: &[(&str, f64)], subject: &BenchLaneResult) -> bool {
     limits.iter().any(|(name, limit)| subject.details.get(name).is_some_and(|v| v > limit))
 }
 
-fn verdict(target: Target, subject: &Measured, reference: Option<&Measured>) -> Option<Verdict> {
+fn verdict(
+    target: BenchTarget,
+    subject: &BenchLaneResult,
+    reference: Option<&BenchLaneResult>,
+) -> Option<BenchVerdict> {
     let judge = |goal: bool, floor: bool| match (goal, floor) {
-        (true, _) => Verdict::Goal,
-        (_, true) => Verdict::Floor,
-        _ => Verdict::Below,
+        (true, _) => BenchVerdict::Goal,
+        (_, true) => BenchVerdict::Floor,
+        _ => BenchVerdict::Below,
     };
     match target {
-        Target::None => None,
-        Target::AtMost { floor, goal } => {
+        BenchTarget::None => None,
+        BenchTarget::AtMost { floor, goal } => {
             let value = subject.value.median;
             Some(judge(value <= goal, value <= floor))
         }
-        Target::AtMostMore { floor, goal } => {
+        BenchTarget::AtMostMore { floor, goal } => {
             let more = subject.value.median - reference?.value.median;
             Some(judge(more <= goal, more <= floor))
         }
-        Target::AtLeast { floor, goal } => {
+        BenchTarget::AtLeast { floor, goal } => {
             let value = subject.value.median;
             Some(judge(value >= goal, value >= floor))
         }
-        Target::Ratio { floor, goal } => {
+        BenchTarget::Ratio { floor, goal } => {
             let ratio = subject.ratio?;
-            if ratio.spread() > CALM || reference?.value.spread() > CALM {
-                return Some(Verdict::Noisy);
+            if ratio.spread() > MAX_SPREAD_FOR_VERDICT || reference?.value.spread() > MAX_SPREAD_FOR_VERDICT {
+                return Some(BenchVerdict::Noisy);
             }
             Some(judge(ratio.median >= goal, ratio.median >= floor))
         }
@@ -210,16 +214,17 @@ fn verdict(target: Target, subject: &Measured, reference: Option<&Measured>) -> 
 }
 
 /// Summarizes what was measured on each lane of a row.
-pub(super) fn measured(row: &Row, lanes: Vec<(Kind, Vec<Sample>)>) -> Vec<Measured> {
-    let values = |samples: &[Sample]| -> Vec<f64> { samples.iter().map(|sample| sample.value / row.scale).collect() };
+pub(super) fn measured(row: &BenchRow, lanes: Vec<(BenchLaneKind, Vec<BenchSample>)>) -> Vec<BenchLaneResult> {
+    let values =
+        |samples: &[BenchSample]| -> Vec<f64> { samples.iter().map(|sample| sample.value / row.scale).collect() };
     let reference = row.reference().and_then(|kind| lanes.iter().find(|(k, _)| *k == kind));
     let reference = reference.map(|(_, samples)| values(samples));
-    let sum_up = |(kind, samples): &(Kind, Vec<Sample>)| {
+    let sum_up = |(kind, samples): &(BenchLaneKind, Vec<BenchSample>)| {
         let samples_here = values(samples);
-        Some(Measured {
+        Some(BenchLaneResult {
             lane: *kind,
-            value: Summary::of(&samples_here)?,
-            ratio: reference.as_ref().and_then(|r| Summary::of(&ratios(&samples_here, r))),
+            value: SampleSummary::of(&samples_here)?,
+            ratio: reference.as_ref().and_then(|r| SampleSummary::of(&ratios(&samples_here, r))),
             samples: samples_here,
             details: details(samples),
         })
@@ -228,12 +233,12 @@ pub(super) fn measured(row: &Row, lanes: Vec<(Kind, Vec<Sample>)>) -> Vec<Measur
 }
 
 /// The median of each detail.
-fn details(samples: &[Sample]) -> BTreeMap<&'static str, f64> {
+fn details(samples: &[BenchSample]) -> BTreeMap<&'static str, f64> {
     let mut all: BTreeMap<&'static str, Vec<f64>> = BTreeMap::new();
     for (name, value) in samples.iter().flat_map(|sample| &sample.details) {
         all.entry(name).or_default().push(*value);
     }
-    let median = |(name, values): (_, Vec<f64>)| Some((name, Summary::of(&values)?.median));
+    let median = |(name, values): (_, Vec<f64>)| Some((name, SampleSummary::of(&values)?.median));
     all.into_iter().filter_map(median).collect()
 }
 
@@ -243,10 +248,10 @@ pub(crate) mod tests {
     use super::*;
 
     /// One row with two lanes, five rounds, 2 to 1, and one without a ratio.
-    pub(crate) fn example() -> Report {
-        let machine = Machine { cpu: "A & B <CPU>".into(), cores: 2, kernel: "6.1".into() };
-        let sample = |value| Sample { value, details: vec![("p50_us", value)] };
-        let mut report = Report {
+    pub(crate) fn example() -> BenchReport {
+        let machine = BenchMachine { cpu: "A & B <CPU>".into(), cores: 2, kernel: "6.1".into() };
+        let sample = |value| BenchSample { value, details: vec![("p50_us", value)] };
+        let mut report = BenchReport {
             version: "1.2.3",
             build: "release",
             date: "2026-01-01T00:00:00Z".into(),
@@ -257,12 +262,12 @@ pub(crate) mod tests {
             rows: Vec::new(),
         };
         let lanes = |values: [f64; 5], kind| (kind, values.map(sample).to_vec());
-        let [tcp, idle] = ["tcp-1", "idle-cpu"].map(|id| rows::ROWS.iter().find(|row| row.id == id).unwrap());
-        let kernel = lanes([10.0, 11.0, 10.0, 9.0, 10.0], Kind::Vxlan);
-        let ours = lanes([20.0, 22.0, 20.0, 18.0, 20.0], Kind::Vxmesh);
-        report.rows.push(Outcome::new(tcp, measured(tcp, vec![kernel, ours])));
-        let quiet = lanes([0.1; 5], Kind::VxmeshIdle);
-        report.rows.push(Outcome::new(idle, measured(idle, vec![quiet])));
+        let [tcp, idle] = ["tcp-1", "idle-cpu"].map(|id| rows::BENCH_ROWS.iter().find(|row| row.id == id).unwrap());
+        let kernel = lanes([10.0, 11.0, 10.0, 9.0, 10.0], BenchLaneKind::Vxlan);
+        let ours = lanes([20.0, 22.0, 20.0, 18.0, 20.0], BenchLaneKind::Vxmesh);
+        report.rows.push(BenchRowResult::new(tcp, measured(tcp, vec![kernel, ours])));
+        let quiet = lanes([0.1; 5], BenchLaneKind::VxmeshIdle);
+        report.rows.push(BenchRowResult::new(idle, measured(idle, vec![quiet])));
         report
     }
 
@@ -273,44 +278,45 @@ pub(crate) mod tests {
         let ratio = tcp.lanes[1].ratio.unwrap();
         assert_eq!((ratio.min, ratio.median, ratio.max), (2.0, 2.0, 2.0));
         assert_eq!(tcp.lanes[1].details["p50_us"], 20.0);
-        assert_eq!(tcp.verdict, Some(Verdict::Goal));
-        assert_eq!((idle.verdict, idle.reference), (Some(Verdict::Floor), None));
+        assert_eq!(tcp.verdict, Some(BenchVerdict::Goal));
+        assert_eq!((idle.verdict, idle.reference), (Some(BenchVerdict::Floor), None));
     }
 
     #[test]
     fn the_verdict_is_withheld_when_the_reference_is_all_over_the_place() {
-        let target = Target::Ratio { floor: 0.5, goal: 3.0 };
+        let target = BenchTarget::Ratio { floor: 0.5, goal: 3.0 };
         let [mut kernel, mut ours] = [0, 1].map(|n| {
             let lane = example().rows.remove(0).lanes.remove(n);
             assert_eq!(lane.samples.len(), 5);
             lane
         });
-        assert_eq!(verdict(target, &ours, Some(&kernel)), Some(Verdict::Floor));
-        kernel.value = Summary::of(&[10.0, 20.0, 10.0, 5.0, 30.0]).unwrap();
-        assert_eq!(verdict(target, &ours, Some(&kernel)), Some(Verdict::Noisy));
+        assert_eq!(verdict(target, &ours, Some(&kernel)), Some(BenchVerdict::Floor));
+        kernel.value = SampleSummary::of(&[10.0, 20.0, 10.0, 5.0, 30.0]).unwrap();
+        assert_eq!(verdict(target, &ours, Some(&kernel)), Some(BenchVerdict::Noisy));
         ours.ratio = None;
         assert_eq!(verdict(target, &ours, Some(&kernel)), None);
-        assert_eq!(verdict(Target::None, &ours, Some(&kernel)), None);
+        assert_eq!(verdict(BenchTarget::None, &ours, Some(&kernel)), None);
     }
 
     #[test]
     fn a_detail_above_its_limit_is_below_the_floor() {
-        let row = rows::ROWS.iter().find(|row| row.id == "neighbour-none").unwrap();
+        let row = rows::BENCH_ROWS.iter().find(|row| row.id == "neighbour-none").unwrap();
         let verdict = |silence| {
             let details = vec![("lost_percent", 0.5), ("silence_ms", silence)];
-            let samples = vec![(Kind::VxmeshShared, vec![Sample { value: 19.0, details }])];
-            Outcome::new(row, measured(row, samples)).verdict
+            let samples = vec![(BenchLaneKind::VxmeshShared, vec![BenchSample { value: 19.0, details }])];
+            BenchRowResult::new(row, measured(row, samples)).verdict
         };
-        assert_eq!(verdict(49.0), Some(Verdict::Goal));
-        assert_eq!(verdict(51.0), Some(Verdict::Below));
+        assert_eq!(verdict(49.0), Some(BenchVerdict::Goal));
+        assert_eq!(verdict(51.0), Some(BenchVerdict::Below));
     }
 
     #[test]
     fn the_subject_is_compared_with_the_baseline_round_by_round() {
-        let row = rows::ROWS.iter().find(|row| row.id == "tcp-1-cpu").unwrap();
-        let lane = |kind, values: [f64; 3]| (kind, values.map(|value| Sample { value, details: Vec::new() }).to_vec());
-        let lanes = vec![lane(Kind::Vxmesh, [1.0, 2.0, 9.0]), lane(Kind::Baseline, [2.0, 8.0, 12.0])];
-        let ratio = Outcome::new(row, measured(row, lanes)).ratio_to_baseline.unwrap();
+        let row = rows::BENCH_ROWS.iter().find(|row| row.id == "tcp-1-cpu").unwrap();
+        let lane =
+            |kind, values: [f64; 3]| (kind, values.map(|value| BenchSample { value, details: Vec::new() }).to_vec());
+        let lanes = vec![lane(BenchLaneKind::Vxmesh, [1.0, 2.0, 9.0]), lane(BenchLaneKind::Baseline, [2.0, 8.0, 12.0])];
+        let ratio = BenchRowResult::new(row, measured(row, lanes)).ratio_to_baseline.unwrap();
         assert_eq!((ratio.min, ratio.median, ratio.max), (0.25, 0.5, 0.75));
         assert!(example().rows[0].ratio_to_baseline.is_none());
     }

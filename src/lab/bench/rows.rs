@@ -3,21 +3,21 @@
 use anyhow::bail;
 use serde::Serialize;
 
-use super::lanes::Kind::{
+use super::lanes::BenchLaneKind::{
     self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker, OneWorkerAes, Slirp4netns,
     TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded, VxmeshCutOff,
     VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
     VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
 };
-use super::lanes::Wire::{self, Segmenting, Whole};
-use super::load::connect::Visit;
-use super::load::tcp::Crowd;
-use super::load::udp::Shape;
-use crate::lab::neighbours::Attack;
+use super::lanes::UnderlayOffload::{self, Segmenting, Whole};
+use super::load::connect::ConnectionPayload;
+use super::load::tcp::BulkStreams;
+use super::load::udp::DatagramShape;
+use crate::lab::noisy_neighbour::Attack;
 
 /// A line of the result.
 #[derive(Debug)]
-pub struct Row {
+pub struct BenchRow {
     /// The name for `--row`.
     pub id: &'static str,
     /// A description for people.
@@ -26,24 +26,24 @@ pub struct Row {
     pub unit: &'static str,
     /// How much the values are divided by before people see them: 1000 for "k…".
     pub(super) scale: f64,
-    pub(super) load: Load,
-    pub(super) wire: Wire,
+    pub(super) load: BenchLoad,
+    pub(super) wire: UnderlayOffload,
     /// In the order in which they are measured in each round.
-    pub(super) kinds: &'static [Kind],
-    pub(super) target: Target,
+    pub(super) kinds: &'static [BenchLaneKind],
+    pub(super) target: BenchTarget,
     /// The most that details may be, by their names.
     pub(super) limits: &'static [(&'static str, f64)],
 }
 
 /// The traffic on a lane, and the measured value.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Load {
+pub(super) enum BenchLoad {
     /// Gbit/s over so many TCP streams.
-    Bulk(Crowd),
+    Bulk(BulkStreams),
     /// CPU seconds of all cores per GB of one TCP stream.
     BulkCpu,
     /// Datagrams per second.
-    Datagrams(Shape),
+    Datagrams(DatagramShape),
     /// Requests per second over TCP.
     EchoTcp,
     /// The same with answers of 64 KiB.
@@ -57,13 +57,13 @@ pub(super) enum Load {
     /// Datagrams per second that a daemon takes from filled queues.
     Queued,
     /// TCP connections opened and closed per second.
-    Connections(Visit),
+    Connections(ConnectionPayload),
     /// Memory per idle connection.
     IdleConnections,
     /// DNS queries answered per second.
-    Names,
+    DnsRate,
     /// The 99th percentile of these answers' latency.
-    NamesLatency,
+    DnsLatency,
     /// 99th percentile of a container's latency while another tenant attacks.
     Neighbour(Option<Attack>),
     /// RSS of a daemon after bulk traffic.
@@ -77,7 +77,7 @@ pub(super) enum Load {
 /// The target for vxmesh.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 #[serde(tag = "of", rename_all = "kebab-case")]
-pub enum Target {
+pub enum BenchTarget {
     /// At least this ratio to the reference in the same run.
     Ratio {
         /// The required value.
@@ -110,242 +110,289 @@ pub enum Target {
     None,
 }
 
-const OVERLAYS: &[Kind] = &[Veth, Vxlan, Vxmesh, VxmeshPlain];
-const WORKERS: &[Kind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes];
-const WORKERS_AND_KERNEL: &[Kind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes, Vxlan];
-const LOCAL: &[Kind] = &[Bridge, VxmeshLocal];
-const AES: &[Kind] = &[Vxmesh, VxmeshAes];
-const VPNS: &[Kind] = &[Vxlan, VxmeshEncrypted, Wireguard, WireguardGo, Gotatun, Nebula];
-const VIP: &[Kind] = &[Vxmesh, VxmeshVip];
-const CHACHA: &[Kind] = &[Vxmesh, VxmeshChacha];
-const OUT: &[Kind] = &[Masquerade, VxmeshOut];
-const IN: &[Kind] = &[Dnat, VxmeshPublished];
-const PROXIES: &[Kind] = &[Haproxy, VxmeshPublished];
+const OVERLAY_LANES: &[BenchLaneKind] = &[Veth, Vxlan, Vxmesh, VxmeshPlain];
+const WORKER_LANES: &[BenchLaneKind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes];
+const WORKER_AND_KERNEL_LANES: &[BenchLaneKind] = &[OneWorker, TwoWorkers, OneWorkerAes, TwoWorkersAes, Vxlan];
+const LOCAL_LANES: &[BenchLaneKind] = &[Bridge, VxmeshLocal];
+const AES_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshAes];
+const VPN_LANES: &[BenchLaneKind] = &[Vxlan, VxmeshEncrypted, Wireguard, WireguardGo, Gotatun, Nebula];
+const VIP_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshVip];
+const CHACHA_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshChacha];
+const EGRESS_LANES: &[BenchLaneKind] = &[Masquerade, VxmeshOut];
+const INGRESS_LANES: &[BenchLaneKind] = &[Dnat, VxmeshPublished];
+const PROXY_LANES: &[BenchLaneKind] = &[Haproxy, VxmeshPublished];
 
-impl Row {
-    const fn new(id: &'static str, title: &'static str, load: Load) -> Row {
+impl BenchRow {
+    const fn new(id: &'static str, title: &'static str, load: BenchLoad) -> BenchRow {
         let (unit, scale) = match load {
-            Load::Bulk(_) => ("Gbit/s", 1.0),
-            Load::BulkCpu => ("CPU s/GB", 1.0),
-            Load::Datagrams(_) | Load::Queued => ("thousand packets/s", 1e3),
-            Load::EchoTcp | Load::LongAnswers | Load::EchoUdp | Load::EchoCrowd => ("thousand requests/s", 1e3),
-            Load::LoadedPing => ("ms", 1e3),
-            Load::Connections(_) => ("thousand connections/s", 1e3),
-            Load::IdleConnections => ("KiB", 1.0),
-            Load::Names => ("thousand answers/s", 1e3),
-            Load::NamesLatency => ("µs", 1.0),
-            Load::Neighbour(_) => ("p99, ms", 1.0),
-            Load::Memory | Load::IdleMemory => ("MB", 1.0),
-            Load::IdleCpu => ("% of a core", 1.0),
+            BenchLoad::Bulk(_) => ("Gbit/s", 1.0),
+            BenchLoad::BulkCpu => ("CPU s/GB", 1.0),
+            BenchLoad::Datagrams(_) | BenchLoad::Queued => ("thousand packets/s", 1e3),
+            BenchLoad::EchoTcp | BenchLoad::LongAnswers | BenchLoad::EchoUdp | BenchLoad::EchoCrowd => {
+                ("thousand requests/s", 1e3)
+            }
+            BenchLoad::LoadedPing => ("ms", 1e3),
+            BenchLoad::Connections(_) => ("thousand connections/s", 1e3),
+            BenchLoad::IdleConnections => ("KiB", 1.0),
+            BenchLoad::DnsRate => ("thousand answers/s", 1e3),
+            BenchLoad::DnsLatency => ("µs", 1.0),
+            BenchLoad::Neighbour(_) => ("p99, ms", 1.0),
+            BenchLoad::Memory | BenchLoad::IdleMemory => ("MB", 1.0),
+            BenchLoad::IdleCpu => ("% of a core", 1.0),
         };
-        let target = Target::None;
-        Row { id, title, unit, scale, load, wire: Whole, kinds: OVERLAYS, target, limits: &[] }
+        let target = BenchTarget::None;
+        BenchRow { id, title, unit, scale, load, wire: Whole, kinds: OVERLAY_LANES, target, limits: &[] }
     }
 
-    const fn neighbour(id: &'static str, title: &'static str, attack: Option<Attack>) -> Row {
-        let row = Row::new(id, title, Load::Neighbour(attack)).on(&[VxmeshShared]);
-        Row { limits: NEIGHBOUR_LIMITS, ..row.at_most(20.0, 20.0) }
+    const fn neighbour(id: &'static str, title: &'static str, attack: Option<Attack>) -> BenchRow {
+        let row = BenchRow::new(id, title, BenchLoad::Neighbour(attack)).on(&[VxmeshShared]);
+        BenchRow { limits: NEIGHBOUR_LIMITS, ..row.at_most(20.0, 20.0) }
     }
 
-    const fn on(mut self, kinds: &'static [Kind]) -> Row {
+    const fn on(mut self, kinds: &'static [BenchLaneKind]) -> BenchRow {
         self.kinds = kinds;
         self
     }
 
-    const fn segmenting(mut self) -> Row {
+    const fn segmenting(mut self) -> BenchRow {
         self.wire = Segmenting;
         self
     }
 
-    const fn ratio(mut self, floor: f64, goal: f64) -> Row {
-        self.target = Target::Ratio { floor, goal };
+    const fn ratio(mut self, floor: f64, goal: f64) -> BenchRow {
+        self.target = BenchTarget::Ratio { floor, goal };
         self
     }
 
-    const fn at_least(mut self, floor: f64, goal: f64) -> Row {
-        self.target = Target::AtLeast { floor, goal };
+    const fn at_least(mut self, floor: f64, goal: f64) -> BenchRow {
+        self.target = BenchTarget::AtLeast { floor, goal };
         self
     }
 
-    const fn at_most(mut self, floor: f64, goal: f64) -> Row {
-        self.target = Target::AtMost { floor, goal };
+    const fn at_most(mut self, floor: f64, goal: f64) -> BenchRow {
+        self.target = BenchTarget::AtMost { floor, goal };
         self
     }
 
-    const fn at_most_more(mut self, floor: f64, goal: f64) -> Row {
-        self.target = Target::AtMostMore { floor, goal };
+    const fn at_most_more(mut self, floor: f64, goal: f64) -> BenchRow {
+        self.target = BenchTarget::AtMostMore { floor, goal };
         self
     }
 
     /// The lane that the others are compared with: the kernel's, another program's, or the same in plaintext.
-    pub(super) fn reference(&self) -> Option<Kind> {
+    pub(super) fn reference(&self) -> Option<BenchLaneKind> {
         match self.kinds {
             // Ratios are for values of which more is better.
-            _ if matches!(self.load, Load::BulkCpu | Load::LoadedPing) => None,
+            _ if matches!(self.load, BenchLoad::BulkCpu | BenchLoad::LoadedPing) => None,
             [first @ (Vxmesh | OneWorker), _, ..] => Some(*first),
             kinds => kinds.iter().copied().find(|kind| !kind.is_ours() && *kind != Veth),
         }
     }
 
     /// The lane that the target is for.
-    pub(super) fn subject(&self) -> Option<Kind> {
+    pub(super) fn subject(&self) -> Option<BenchLaneKind> {
         let reference = self.reference();
         self.kinds.iter().copied().find(|kind| kind.is_ours() && Some(*kind) != reference)
     }
 }
 
-const STREAM: Load = Load::Bulk(Crowd::ONE);
-const STREAMS: Load = Load::Bulk(Crowd { streams: 4, ..Crowd::ONE });
-const THREADS: Load = Load::Bulk(Crowd { threads: 4, ..Crowd::ONE });
-const WINDOW: Load = Load::Bulk(Crowd { window: Some(256 << 10), ..Crowd::ONE });
-const SMALL: Load = Load::Datagrams(Shape::Even(64));
-const MIXED: Load = Load::Datagrams(Shape::Mixed(16));
+const ONE_STREAM: BenchLoad = BenchLoad::Bulk(BulkStreams::ONE);
+const FOUR_STREAMS: BenchLoad = BenchLoad::Bulk(BulkStreams { streams: 4, ..BulkStreams::ONE });
+const FOUR_THREADS: BenchLoad = BenchLoad::Bulk(BulkStreams { threads: 4, ..BulkStreams::ONE });
+const SMALL_WINDOW: BenchLoad = BenchLoad::Bulk(BulkStreams { window: Some(256 << 10), ..BulkStreams::ONE });
+const SMALL_DATAGRAMS: BenchLoad = BenchLoad::Datagrams(DatagramShape::Even(64));
+const MIXED_DATAGRAMS: BenchLoad = BenchLoad::Datagrams(DatagramShape::Mixed(16));
 /// The largest payload in packets of 1450 bytes.
-const FULL: Load = Load::Datagrams(Shape::Even(1422));
+const MTU_DATAGRAMS: BenchLoad = BenchLoad::Datagrams(DatagramShape::Even(1422));
 /// What QUIC sends.
-const GSO: Load = Load::Datagrams(Shape::Gso(1200));
-const GSO_GRO: Load = Load::Datagrams(Shape::GsoGro(1200));
+const GSO_DATAGRAMS: BenchLoad = BenchLoad::Datagrams(DatagramShape::Gso(1200));
+const GSO_GRO_DATAGRAMS: BenchLoad = BenchLoad::Datagrams(DatagramShape::GsoGro(1200));
 
-const CONNECTIONS: Load = Load::Connections(Visit::Silent);
-const VISITS: Load = Load::Connections(Visit::Answered);
+const EMPTY_CONNECTIONS: BenchLoad = BenchLoad::Connections(ConnectionPayload::Silent);
+const REQUEST_CONNECTIONS: BenchLoad = BenchLoad::Connections(ConnectionPayload::Answered);
 
 const NEIGHBOUR_LIMITS: &[(&str, f64)] = &[("lost_percent", 1.0), ("silence_ms", 50.0)];
 const PACKET_SOCKETS: Attack = Attack::PacketSockets { sockets: 3000, rate: 10 };
 const MORE_PACKET_SOCKETS: Attack = Attack::PacketSockets { sockets: 9200, rate: 2 };
-const MULTICAST: Attack = Attack::Multicast { sockets: 6000, rate: 1000 };
+const MULTICAST_ATTACK: Attack = Attack::Multicast { sockets: 6000, rate: 1000 };
 
 /// Everything that can be measured.
-pub static ROWS: &[Row] = &[
-    Row::new("tcp-1", "TCP, 1 stream", STREAM).ratio(0.65, 1.0),
-    Row::new("tcp-1-cpu", "CPU time for TCP, 1 stream; less is better", Load::BulkCpu).on(&[Vxlan, Vxmesh]),
-    Row::new("tcp-1-window", "TCP, 1 stream, a window of 256 KiB", WINDOW).on(&[Vxlan, Vxmesh]),
-    Row::new("tcp-4", "TCP, 4 streams", STREAMS).ratio(0.42, 0.6),
-    Row::new("tcp-4-threads", "TCP, 4 streams, a thread for each", THREADS),
-    Row::new("tcp-1-segmenting", "TCP, 1 stream, underlay segments", STREAM).segmenting().ratio(0.9, 1.3),
-    Row::new("tcp-4-segmenting", "TCP, 4 streams, underlay segments", STREAMS).segmenting(),
-    Row::new("udp-64", "UDP, 64 bytes, one flow", SMALL).ratio(2.5, 4.0),
-    Row::new("udp-64-segmenting", "UDP, 64 bytes, one flow, underlay segments", SMALL).segmenting(),
-    Row::new("udp-mixed", "UDP, 16 flows of mixed sizes to two peers", MIXED).ratio(1.5, 3.0),
-    Row::new("udp-mtu", "UDP, MTU-size, one flow", FULL),
-    Row::new("udp-mtu-segmenting", "UDP, MTU-size, one flow, underlay segments", FULL).segmenting(),
-    Row::new("udp-gso", "UDP, application with UDP_SEGMENT", GSO).ratio(0.65, 1.0),
-    Row::new("udp-gso-segmenting", "UDP, application with UDP_SEGMENT, underlay segments", GSO).segmenting(),
-    Row::new("udp-gso-gro", "UDP, applications with UDP_SEGMENT and UDP_GRO", GSO_GRO),
-    Row::new("local-tcp-1", "TCP, 1 stream, two containers of one host", STREAM).on(LOCAL).ratio(1.0, 1.3),
-    Row::new("local-udp-64", "UDP, 64 bytes, two containers of one host", SMALL).on(LOCAL).ratio(1.0, 2.0),
-    Row::new("rr-tcp", "request/response, TCP, 1 byte", Load::EchoTcp).ratio(0.70, 0.9),
-    Row::new("rr-udp", "request/response, UDP, 1 byte", Load::EchoUdp).ratio(0.70, 0.9),
-    Row::new("answers-64k", "request/response, TCP, answers of 64 KiB", Load::LongAnswers).on(&[Vxlan, Vxmesh]),
-    Row::new("ping-under-load", "ping beside the container's own TCP stream; less is better", Load::LoadedPing)
-        .on(&[Vxlan, Vxmesh])
-        .at_most(1.0, 0.3),
-    Row::new("workers-queued", "UDP, 64 bytes, the daemon alone with 30 filled queues", Load::Queued)
-        .on(WORKERS)
+pub static BENCH_ROWS: &[BenchRow] = &[
+    BenchRow::new("tcp-1", "TCP, 1 stream", ONE_STREAM).ratio(0.65, 1.0),
+    BenchRow::new("tcp-1-cpu", "CPU time for TCP, 1 stream; less is better", BenchLoad::BulkCpu).on(&[Vxlan, Vxmesh]),
+    BenchRow::new("tcp-1-window", "TCP, 1 stream, a window of 256 KiB", SMALL_WINDOW).on(&[Vxlan, Vxmesh]),
+    BenchRow::new("tcp-4", "TCP, 4 streams", FOUR_STREAMS).ratio(0.42, 0.6),
+    BenchRow::new("tcp-4-threads", "TCP, 4 streams, a thread for each", FOUR_THREADS),
+    BenchRow::new("tcp-1-segmenting", "TCP, 1 stream, underlay segments", ONE_STREAM).segmenting().ratio(0.9, 1.3),
+    BenchRow::new("tcp-4-segmenting", "TCP, 4 streams, underlay segments", FOUR_STREAMS).segmenting(),
+    BenchRow::new("udp-64", "UDP, 64 bytes, one flow", SMALL_DATAGRAMS).ratio(2.5, 4.0),
+    BenchRow::new("udp-64-segmenting", "UDP, 64 bytes, one flow, underlay segments", SMALL_DATAGRAMS).segmenting(),
+    BenchRow::new("udp-mixed", "UDP, 16 flows of mixed sizes to two peers", MIXED_DATAGRAMS).ratio(1.5, 3.0),
+    BenchRow::new("udp-mtu", "UDP, MTU-size, one flow", MTU_DATAGRAMS),
+    BenchRow::new("udp-mtu-segmenting", "UDP, MTU-size, one flow, underlay segments", MTU_DATAGRAMS).segmenting(),
+    BenchRow::new("udp-gso", "UDP, application with UDP_SEGMENT", GSO_DATAGRAMS).ratio(0.65, 1.0),
+    BenchRow::new("udp-gso-segmenting", "UDP, application with UDP_SEGMENT, underlay segments", GSO_DATAGRAMS)
+        .segmenting(),
+    BenchRow::new("udp-gso-gro", "UDP, applications with UDP_SEGMENT and UDP_GRO", GSO_GRO_DATAGRAMS),
+    BenchRow::new("local-tcp-1", "TCP, 1 stream, two containers of one host", ONE_STREAM)
+        .on(LOCAL_LANES)
+        .ratio(1.0, 1.3),
+    BenchRow::new("local-udp-64", "UDP, 64 bytes, two containers of one host", SMALL_DATAGRAMS)
+        .on(LOCAL_LANES)
+        .ratio(1.0, 2.0),
+    BenchRow::new("rr-tcp", "request/response, TCP, 1 byte", BenchLoad::EchoTcp).ratio(0.70, 0.9),
+    BenchRow::new("rr-udp", "request/response, UDP, 1 byte", BenchLoad::EchoUdp).ratio(0.70, 0.9),
+    BenchRow::new("answers-64k", "request/response, TCP, answers of 64 KiB", BenchLoad::LongAnswers)
+        .on(&[Vxlan, Vxmesh]),
+    BenchRow::new(
+        "ping-under-load",
+        "ping beside the container's own TCP stream; less is better",
+        BenchLoad::LoadedPing,
+    )
+    .on(&[Vxlan, Vxmesh])
+    .at_most(1.0, 0.3),
+    BenchRow::new("workers-queued", "UDP, 64 bytes, the daemon alone with 30 filled queues", BenchLoad::Queued)
+        .on(WORKER_LANES)
         .ratio(1.4, 1.8),
-    Row::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", STREAM).on(WORKERS_AND_KERNEL).ratio(0.9, 1.0),
-    Row::new("workers-tcp-1-cpu", "CPU time for the same; less is better", Load::BulkCpu).on(WORKERS_AND_KERNEL),
-    Row::new("workers-rr-tcp", "request/response, TCP, two workers beside one", Load::EchoTcp)
-        .on(WORKERS_AND_KERNEL)
+    BenchRow::new("workers-tcp-1", "TCP, 1 stream, two workers beside one", ONE_STREAM)
+        .on(WORKER_AND_KERNEL_LANES)
         .ratio(0.9, 1.0),
-    Row::new("crowd", "request/response, UDP, 1,000 containers at once", Load::EchoCrowd).on(&[VxmeshCrowded]),
-    Row::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside plaintext", STREAM).on(AES).ratio(0.60, 0.80),
-    Row::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside plaintext", SMALL).on(AES).ratio(0.80, 1.0),
-    Row::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside plaintext", Load::EchoTcp)
-        .on(AES)
+    BenchRow::new("workers-tcp-1-cpu", "CPU time for the same; less is better", BenchLoad::BulkCpu)
+        .on(WORKER_AND_KERNEL_LANES),
+    BenchRow::new("workers-rr-tcp", "request/response, TCP, two workers beside one", BenchLoad::EchoTcp)
+        .on(WORKER_AND_KERNEL_LANES)
+        .ratio(0.9, 1.0),
+    BenchRow::new("crowd", "request/response, UDP, 1,000 containers at once", BenchLoad::EchoCrowd)
+        .on(&[VxmeshCrowded]),
+    BenchRow::new("aes-tcp-1", "TCP, 1 stream, AES-256-GCM beside plaintext", ONE_STREAM)
+        .on(AES_LANES)
+        .ratio(0.60, 0.80),
+    BenchRow::new("aes-udp-64", "UDP, 64 bytes, AES-256-GCM beside plaintext", SMALL_DATAGRAMS)
+        .on(AES_LANES)
+        .ratio(0.80, 1.0),
+    BenchRow::new("aes-rr-tcp", "request/response, TCP, AES-256-GCM beside plaintext", BenchLoad::EchoTcp)
+        .on(AES_LANES)
         .ratio(0.85, 1.0),
-    Row::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside plaintext", STREAM).on(CHACHA).ratio(0.40, 0.60),
-    Row::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside plaintext", SMALL).on(CHACHA).ratio(0.80, 1.0),
-    Row::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 beside plaintext", Load::EchoTcp)
-        .on(CHACHA)
+    BenchRow::new("chacha-tcp-1", "TCP, 1 stream, ChaCha20-Poly1305 beside plaintext", ONE_STREAM)
+        .on(CHACHA_LANES)
+        .ratio(0.40, 0.60),
+    BenchRow::new("chacha-udp-64", "UDP, 64 bytes, ChaCha20-Poly1305 beside plaintext", SMALL_DATAGRAMS)
+        .on(CHACHA_LANES)
+        .ratio(0.80, 1.0),
+    BenchRow::new("chacha-rr-tcp", "request/response, TCP, ChaCha20-Poly1305 beside plaintext", BenchLoad::EchoTcp)
+        .on(CHACHA_LANES)
         .ratio(0.85, 1.0),
-    Row::new("encrypted-tcp-1", "TCP, 1 stream, beside other encrypted tunnels", STREAM).on(VPNS),
-    Row::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", Load::BulkCpu).on(VPNS),
-    Row::new("encrypted-requests", "request/response, TCP, beside other encrypted tunnels", Load::EchoTcp).on(VPNS),
-    Row::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", STREAM).on(VIP).ratio(0.95, 1.0),
-    Row::new("vip-rr-tcp", "request/response, TCP, through a virtual IP", Load::EchoTcp).on(VIP),
-    Row::new("vip-connect", "TCP connections, through a virtual IP", CONNECTIONS).on(VIP).ratio(0.90, 1.0),
-    Row::new("names", "DNS answers while upstream resolvers are down", Load::Names)
+    BenchRow::new("encrypted-tcp-1", "TCP, 1 stream, beside other encrypted tunnels", ONE_STREAM).on(VPN_LANES),
+    BenchRow::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", BenchLoad::BulkCpu).on(VPN_LANES),
+    BenchRow::new("encrypted-requests", "request/response, TCP, beside other encrypted tunnels", BenchLoad::EchoTcp)
+        .on(VPN_LANES),
+    BenchRow::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", ONE_STREAM)
+        .on(VIP_LANES)
+        .ratio(0.95, 1.0),
+    BenchRow::new("vip-rr-tcp", "request/response, TCP, through a virtual IP", BenchLoad::EchoTcp).on(VIP_LANES),
+    BenchRow::new("vip-connect", "TCP connections, through a virtual IP", EMPTY_CONNECTIONS)
+        .on(VIP_LANES)
+        .ratio(0.90, 1.0),
+    BenchRow::new("names", "DNS answers while upstream resolvers are down", BenchLoad::DnsRate)
         .on(&[VxmeshCutOff])
         .at_least(30.0, 60.0),
-    Row::new("names-p99", "99th percentile of the same answers' latency", Load::NamesLatency)
+    BenchRow::new("names-p99", "99th percentile of the same answers' latency", BenchLoad::DnsLatency)
         .on(&[VxmeshCutOff])
         .at_most(1000.0, 500.0),
-    Row::neighbour("neighbour-none", "UDP echo beside another tenant that does nothing", None),
-    Row::neighbour(
+    BenchRow::neighbour("neighbour-none", "UDP echo beside another tenant that does nothing", None),
+    BenchRow::neighbour(
         "neighbour-packet-sockets",
         "the same while it has 3,000 packet sockets with slow filters",
         Some(PACKET_SOCKETS),
     ),
-    Row::neighbour(
+    BenchRow::neighbour(
         "neighbour-packet-sockets-9200",
         "the same with 9,200 packet sockets and fewer packets",
         Some(MORE_PACKET_SOCKETS),
     ),
-    Row::neighbour(
+    BenchRow::neighbour(
         "neighbour-multicast",
         "the same while it has 6,000 sockets in one multicast group",
-        Some(MULTICAST),
+        Some(MULTICAST_ATTACK),
     ),
-    Row::neighbour(
+    BenchRow::neighbour(
         "neighbour-slow-filter",
         "the same while it floods a socket with a slow filter",
         Some(Attack::SlowFilter { segments: 1 }),
     ),
-    Row::neighbour(
+    BenchRow::neighbour(
         "neighbour-slow-filter-gso",
         "the same with 64 datagrams in each frame",
         Some(Attack::SlowFilter { segments: 64 }),
     ),
-    Row::neighbour("neighbour-syn-flood", "the same while it floods a virtual IP with SYNs", Some(Attack::SynFlood)),
-    Row::neighbour(
+    BenchRow::neighbour(
+        "neighbour-syn-flood",
+        "the same while it floods a virtual IP with SYNs",
+        Some(Attack::SynFlood),
+    ),
+    BenchRow::neighbour(
         "neighbour-udp-flood",
         "the same while it floods another host with small datagrams",
         Some(Attack::UdpFlood),
     ),
-    Row::neighbour("neighbour-broadcast", "the same while it broadcasts as fast as it can", Some(Attack::Broadcast)),
-    Row::neighbour(
+    BenchRow::neighbour(
+        "neighbour-broadcast",
+        "the same while it broadcasts as fast as it can",
+        Some(Attack::Broadcast),
+    ),
+    BenchRow::neighbour(
         "neighbour-new-flows",
         "the same while each of its datagrams opens a flow through a virtual IP",
         Some(Attack::NewFlows),
     ),
-    Row::new("edges-out-tcp-1", "TCP, 1 stream, from a container to the outside", STREAM).on(OUT).ratio(0.28, 0.40),
-    Row::new("edges-out-tcp-1-slirp", "the same beside slirp4netns", STREAM)
+    BenchRow::new("edges-out-tcp-1", "TCP, 1 stream, from a container to the outside", ONE_STREAM)
+        .on(EGRESS_LANES)
+        .ratio(0.28, 0.40),
+    BenchRow::new("edges-out-tcp-1-slirp", "the same beside slirp4netns", ONE_STREAM)
         .on(&[Slirp4netns, VxmeshOut])
         .ratio(3.0, 5.0),
-    Row::new("edges-out-connect", "connections with a request each, to the outside", VISITS).on(OUT).ratio(0.45, 0.65),
-    Row::new("edges-out-udp-64", "UDP, 64 bytes, one flow, to the outside", SMALL).on(OUT).ratio(0.45, 0.70),
-    Row::new("edges-in-tcp-1", "TCP, 1 stream, from the outside to a published port", STREAM)
+    BenchRow::new("edges-out-connect", "connections with a request each, to the outside", REQUEST_CONNECTIONS)
+        .on(EGRESS_LANES)
+        .ratio(0.45, 0.65),
+    BenchRow::new("edges-out-udp-64", "UDP, 64 bytes, one flow, to the outside", SMALL_DATAGRAMS)
+        .on(EGRESS_LANES)
+        .ratio(0.45, 0.70),
+    BenchRow::new("edges-in-tcp-1", "TCP, 1 stream, from the outside to a published port", ONE_STREAM)
         .on(&[Haproxy, HaproxySplicing, VxmeshPublished])
         .ratio(0.80, 1.0),
-    Row::new("edges-in-rr", "request/response, TCP, 1 byte, published port", Load::EchoTcp)
-        .on(PROXIES)
+    BenchRow::new("edges-in-rr", "request/response, TCP, 1 byte, published port", BenchLoad::EchoTcp)
+        .on(PROXY_LANES)
         .ratio(0.75, 1.0),
-    Row::new("edges-in-connect", "connections with a request each, published port", VISITS)
-        .on(PROXIES)
+    BenchRow::new("edges-in-connect", "connections with a request each, published port", REQUEST_CONNECTIONS)
+        .on(PROXY_LANES)
         .ratio(0.65, 0.90),
-    Row::new("edges-in-udp-64", "UDP, 64 bytes, one flow, published port", SMALL).on(IN).ratio(0.60, 0.90),
-    Row::new("edges-in-afar-tcp-1", "TCP, 1 stream, published port, beside container to container", STREAM)
+    BenchRow::new("edges-in-udp-64", "UDP, 64 bytes, one flow, published port", SMALL_DATAGRAMS)
+        .on(INGRESS_LANES)
+        .ratio(0.60, 0.90),
+    BenchRow::new("edges-in-afar-tcp-1", "TCP, 1 stream, published port, beside container to container", ONE_STREAM)
         .on(&[Vxmesh, VxmeshPublishedAfar])
         .ratio(0.50, 0.75),
-    Row::new("edges-idle", "memory of an idle connection, published port", Load::IdleConnections)
-        .on(IN)
+    BenchRow::new("edges-idle", "memory of an idle connection, published port", BenchLoad::IdleConnections)
+        .on(INGRESS_LANES)
         .at_most_more(12.0, 8.0),
-    Row::new("memory", "memory of a daemon after bulk traffic", Load::Memory).on(&[Vxmesh]),
-    Row::new("idle-memory", "memory, idle with 100 endpoints", Load::IdleMemory).on(&[VxmeshIdle]).at_most(40.0, 20.0),
-    Row::new("idle-cpu", "CPU, idle with 100 endpoints", Load::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
+    BenchRow::new("memory", "memory of a daemon after bulk traffic", BenchLoad::Memory).on(&[Vxmesh]),
+    BenchRow::new("idle-memory", "memory, idle with 100 endpoints", BenchLoad::IdleMemory)
+        .on(&[VxmeshIdle])
+        .at_most(40.0, 20.0),
+    BenchRow::new("idle-cpu", "CPU, idle with 100 endpoints", BenchLoad::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
 ];
 
 /// The rows whose id contains one of the patterns, or all rows without patterns. A pattern that
 /// equals an id selects only that row.
-pub fn select(patterns: &[String]) -> anyhow::Result<Vec<&'static Row>> {
-    let fits = |row: &Row, pattern: &str| {
-        row.id == pattern || ROWS.iter().all(|r| r.id != pattern) && row.id.contains(pattern)
+pub fn select(patterns: &[String]) -> anyhow::Result<Vec<&'static BenchRow>> {
+    let fits = |row: &BenchRow, pattern: &str| {
+        row.id == pattern || BENCH_ROWS.iter().all(|r| r.id != pattern) && row.id.contains(pattern)
     };
-    if let Some(bad) = patterns.iter().find(|p| !ROWS.iter().any(|row| fits(row, p))) {
+    if let Some(bad) = patterns.iter().find(|p| !BENCH_ROWS.iter().any(|row| fits(row, p))) {
         bail!("no row fits \"{bad}\": see \"vxmesh bench --list\"");
     }
-    let wanted = |row: &&Row| patterns.is_empty() || patterns.iter().any(|p| fits(row, p));
-    Ok(ROWS.iter().filter(wanted).collect())
+    let wanted = |row: &&BenchRow| patterns.is_empty() || patterns.iter().any(|p| fits(row, p));
+    Ok(BENCH_ROWS.iter().filter(wanted).collect())
 }
 
 #[cfg(test)]
@@ -361,7 +408,7 @@ mod tests {
 
     #[test]
     fn rows_are_selected_by_id_or_part_of_it() {
-        assert_eq!(ids(&[]).len(), ROWS.len());
+        assert_eq!(ids(&[]).len(), BENCH_ROWS.len());
         assert_eq!(ids(&["tcp-1"]), ["tcp-1"]);
         assert_eq!(
             ids(&["rr", "udp-mixed"]),
@@ -382,10 +429,10 @@ mod tests {
 
     #[test]
     fn rows_make_sense() {
-        assert_eq!(ROWS.iter().map(|row| row.id).collect::<BTreeSet<_>>().len(), ROWS.len());
-        for row in ROWS {
+        assert_eq!(BENCH_ROWS.iter().map(|row| row.id).collect::<BTreeSet<_>>().len(), BENCH_ROWS.len());
+        for row in BENCH_ROWS {
             assert!(row.subject().is_some(), "{}", row.id);
-            if matches!(row.target, Target::Ratio { .. } | Target::AtMostMore { .. }) {
+            if matches!(row.target, BenchTarget::Ratio { .. } | BenchTarget::AtMostMore { .. }) {
                 assert!(row.reference().is_some(), "{}", row.id);
             }
         }

@@ -2,7 +2,7 @@
 
 /// Chooses the rates to try. Has no clock and no socket.
 #[derive(Clone, Debug)]
-pub(super) struct Search {
+pub(super) struct RateSearch {
     /// The highest rate that passed, and the lowest that did not.
     passed: f64,
     failed: Option<f64>,
@@ -15,7 +15,7 @@ pub(super) struct Search {
 
 /// The result of sending at one rate for a while.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe {
+pub(super) struct RateProbe {
     /// Packets that left the sender.
     pub(super) sent: u64,
     /// Packets that arrived.
@@ -24,7 +24,7 @@ pub(super) struct Probe {
     pub(super) seconds: f64,
 }
 
-impl Probe {
+impl RateProbe {
     /// The share of packets that did not arrive.
     pub(super) fn loss(&self) -> f64 {
         1.0 - self.received as f64 / self.sent.max(1) as f64
@@ -37,20 +37,20 @@ impl Probe {
 }
 
 /// The highest acceptable loss.
-const LOSS: f64 = 0.01;
+const RATE_SEARCH_MAX_LOSS: f64 = 0.01;
 /// Loss up to here may have been a hiccup of the machine.
-const DOUBTFUL: f64 = 0.05;
+const RATE_SEARCH_RETRY_LOSS: f64 = 0.05;
 /// If the sender reaches less than this share of the rate, the sender is the bottleneck.
-const KEPT_UP: f64 = 0.9;
+const MIN_SENT_SHARE: f64 = 0.9;
 /// The search stops when the lowest failed rate is within this factor of the highest passed one.
-const CLOSE: f64 = 1.04;
-const FASTER: f64 = 1.4;
-const SLOWER: f64 = 0.6;
+const RATE_SEARCH_TOLERANCE: f64 = 1.04;
+const RATE_STEP_UP: f64 = 1.4;
+const RATE_STEP_DOWN: f64 = 0.6;
 
-impl Search {
+impl RateSearch {
     /// Begins at `start` packets per second, and tries at most `probes` rates.
-    pub(super) fn new(start: f64, probes: u32) -> Search {
-        Search { passed: 0.0, failed: None, next: start, doubted: false, best: 0.0, left: probes }
+    pub(super) fn new(start: f64, probes: u32) -> RateSearch {
+        RateSearch { passed: 0.0, failed: None, next: start, doubted: false, best: 0.0, left: probes }
     }
 
     /// The next rate to try. `None` when the search is over.
@@ -59,16 +59,17 @@ impl Search {
     }
 
     /// Takes note of the result for the last rate.
-    pub(super) fn observe(&mut self, probe: Probe) {
+    pub(super) fn observe(&mut self, probe: RateProbe) {
         self.left = self.left.saturating_sub(1);
-        let passed = probe.loss() <= LOSS;
+        let passed = probe.loss() <= RATE_SEARCH_MAX_LOSS;
         // A sender that does not keep up, but sent more than ever, was only
         // kept from running for a while.
-        let kept_up = probe.sent as f64 >= self.next * probe.seconds * KEPT_UP || probe.rate() > self.best * CLOSE;
+        let kept_up = probe.sent as f64 >= self.next * probe.seconds * MIN_SENT_SHARE
+            || probe.rate() > self.best * RATE_SEARCH_TOLERANCE;
         if passed {
             self.best = self.best.max(probe.rate());
         }
-        if !self.doubted && (passed && !kept_up || !passed && probe.loss() <= DOUBTFUL) {
+        if !self.doubted && (passed && !kept_up || !passed && probe.loss() <= RATE_SEARCH_RETRY_LOSS) {
             self.doubted = true;
             return;
         }
@@ -80,11 +81,11 @@ impl Search {
         }
         self.doubted = false;
         self.next = match self.failed {
-            None => self.passed * FASTER,
-            Some(failed) if self.passed == 0.0 => failed * SLOWER,
+            None => self.passed * RATE_STEP_UP,
+            Some(failed) if self.passed == 0.0 => failed * RATE_STEP_DOWN,
             Some(failed) => (self.passed + failed) / 2.0,
         };
-        if self.failed.is_some_and(|failed| failed < self.passed * CLOSE) {
+        if self.failed.is_some_and(|failed| failed < self.passed * RATE_SEARCH_TOLERANCE) {
             self.left = 0;
         }
     }
@@ -102,12 +103,12 @@ mod tests {
     /// Searches on a path that carries `capacity` packets per second and drops the rest, with a sender that reaches
     /// `sender`.
     fn search(start: f64, capacity: f64, sender: f64) -> (f64, usize) {
-        let mut search = Search::new(start, 30);
+        let mut search = RateSearch::new(start, 30);
         let mut probes = 0;
         while let Some(rate) = search.next() {
             let sent = rate.min(sender);
             let received = sent.min(capacity) as u64;
-            search.observe(Probe { sent: sent as u64, received, seconds: 1.0 });
+            search.observe(RateProbe { sent: sent as u64, received, seconds: 1.0 });
             probes += 1;
         }
         (search.best(), probes)
@@ -130,27 +131,27 @@ mod tests {
 
     #[test]
     fn a_sender_that_others_keep_from_running_does_not_end_it() {
-        let mut search = Search::new(40_000.0, 30);
+        let mut search = RateSearch::new(40_000.0, 30);
         while let Some(rate) = search.next() {
             let sent = (rate * 0.7).min(200_000.0) as u64;
-            search.observe(Probe { sent, received: sent, seconds: 1.0 });
+            search.observe(RateProbe { sent, received: sent, seconds: 1.0 });
         }
         assert_eq!(search.best(), 200_000.0);
     }
 
     #[test]
     fn a_hiccup_gets_a_second_try_and_a_dead_path_ends() {
-        let mut search = Search::new(1000.0, 10);
-        search.observe(Probe { sent: 1000, received: 970, seconds: 1.0 });
+        let mut search = RateSearch::new(1000.0, 10);
+        search.observe(RateProbe { sent: 1000, received: 970, seconds: 1.0 });
         assert_eq!(search.next(), Some(1000.0));
-        search.observe(Probe { sent: 1000, received: 1000, seconds: 1.0 });
+        search.observe(RateProbe { sent: 1000, received: 1000, seconds: 1.0 });
         assert_eq!(search.next(), Some(1400.0));
 
-        let mut dead = Search::new(1000.0, 10);
+        let mut dead = RateSearch::new(1000.0, 10);
         while dead.next().is_some() {
-            dead.observe(Probe { sent: 100, received: 0, seconds: 1.0 });
+            dead.observe(RateProbe { sent: 100, received: 0, seconds: 1.0 });
         }
         assert_eq!(dead.best(), 0.0);
-        assert_eq!(Probe { sent: 0, received: 0, seconds: 1.0 }.loss(), 1.0);
+        assert_eq!(RateProbe { sent: 0, received: 0, seconds: 1.0 }.loss(), 1.0);
     }
 }

@@ -4,7 +4,7 @@ use serde::Serialize;
 
 /// A summary of a few numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub struct Summary {
+pub struct SampleSummary {
     /// The middle one; the mean of the middle two if they are even in number.
     pub median: f64,
     /// The smallest.
@@ -17,12 +17,12 @@ pub struct Summary {
     pub upper_quartile: f64,
 }
 
-impl Summary {
+impl SampleSummary {
     /// `None` for no numbers at all. NaN counts as larger than everything.
-    pub fn of(values: &[f64]) -> Option<Summary> {
+    pub fn of(values: &[f64]) -> Option<SampleSummary> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
-        Some(Summary {
+        Some(SampleSummary {
             median: quantile(&sorted, 0.5)?,
             min: *sorted.first()?,
             max: *sorted.last()?,
@@ -69,20 +69,20 @@ mod tests {
 
     #[test]
     fn sums_up_odd_even_single_and_none() {
-        let odd = Summary::of(&[5.0, 1.0, 3.0, 2.0, 4.0]).unwrap();
+        let odd = SampleSummary::of(&[5.0, 1.0, 3.0, 2.0, 4.0]).unwrap();
         assert_eq!((odd.min, odd.median, odd.max), (1.0, 3.0, 5.0));
         assert_eq!((odd.lower_quartile, odd.upper_quartile), (2.0, 4.0));
         assert_eq!(odd.spread(), 2.0 / 3.0);
-        assert_eq!(Summary::of(&[4.0, 1.0, 2.0, 3.0]).unwrap().median, 2.5);
-        let single = Summary::of(&[7.0]).unwrap();
+        assert_eq!(SampleSummary::of(&[4.0, 1.0, 2.0, 3.0]).unwrap().median, 2.5);
+        let single = SampleSummary::of(&[7.0]).unwrap();
         assert_eq!((single.min, single.median, single.max, single.spread()), (7.0, 7.0, 7.0, 0.0));
-        assert_eq!(Summary::of(&[]), None);
-        assert_eq!(Summary::of(&[0.0, 0.0]).unwrap().spread(), 0.0);
+        assert_eq!(SampleSummary::of(&[]), None);
+        assert_eq!(SampleSummary::of(&[0.0, 0.0]).unwrap().spread(), 0.0);
     }
 
     #[test]
     fn one_outlier_moves_the_range_and_not_the_spread() {
-        let calm = Summary::of(&[10.0, 10.0, 10.0, 10.0, 90.0]).unwrap();
+        let calm = SampleSummary::of(&[10.0, 10.0, 10.0, 10.0, 90.0]).unwrap();
         assert_eq!((calm.median, calm.max, calm.spread()), (10.0, 90.0, 0.0));
     }
 

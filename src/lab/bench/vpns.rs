@@ -14,70 +14,70 @@ use data_encoding::BASE64;
 use ipnet::IpNet;
 use x25519_dalek::{PublicKey, StaticSecret};
 
-use super::lanes::Lane;
-use super::load::{Counterpart, PATIENCE, connect};
-use super::programs::{run, start, unsupported};
+use super::lanes::BenchLane;
+use super::load::{LOAD_TIMEOUT, LoadEndpoint, connect};
+use super::third_party::{run, start, unsupported};
 use crate::host::netns::Namespace;
-use crate::lab::custody::{Custody, until};
+use crate::lab::cleanup::{LabGuard, until};
 use crate::lab::link;
-use crate::lab::underlay::{Site, Underlay};
+use crate::lab::underlay::{LabUnderlay, UnderlaySite};
 
-const IFNAME: &str = "vpn0";
-const PORT: u16 = 51820;
+const VPN_IFNAME: &str = "vpn0";
+const VPN_PORT: u16 = 51820;
 /// The largest that both protocols allow on an IPv4 underlay of 1500: each takes 60 bytes.
-const MTU: u32 = 1440;
+const VPN_MTU: u32 = 1440;
 
 /// One of the two hosts.
 struct VpnHost {
-    site: Site,
+    site: UnderlaySite,
     /// The address inside the tunnel.
     ip: IpAddr,
     directory: PathBuf,
 }
 
 /// The kernel's WireGuard, or a userspace implementation if `program` names one.
-pub(super) fn wireguard(program: Option<&str>, underlay: Underlay, custody: &Custody) -> io::Result<Lane> {
-    let hosts = hosts(underlay, program.unwrap_or("wireguard"), custody)?;
+pub(super) fn wireguard(program: Option<&str>, underlay: LabUnderlay, guard: &LabGuard) -> io::Result<BenchLane> {
+    let hosts = hosts(underlay, program.unwrap_or("wireguard"), guard)?;
     // The keys protect nothing: no packet leaves the lab.
     let keys = [1, 2].map(|n| StaticSecret::from([n; 32]));
     for (own, other) in [(0, 1), (1, 0)] {
         let (host, peer) = (&hosts[own], &hosts[other]);
         let namespace = &host.site.namespace;
         match program {
-            None => link::wireguard(namespace, IFNAME)?,
+            None => link::wireguard(namespace, VPN_IFNAME)?,
             Some(program) => {
                 run(Command::new(program).arg("--version"), program)?;
                 let mut command = host.isolated(program);
                 // GotaTun would otherwise become the login's user, and fail without one.
-                command.args(["-f", IFNAME]).env("WG_SUDO", "true");
-                start(&mut command, namespace, custody)?;
-                let socket = host.directory.join(format!("wireguard/{IFNAME}.sock"));
-                until(PATIENCE, || socket.exists().then_some(()))
+                command.args(["-f", VPN_IFNAME]).env("WG_SUDO", "true");
+                start(&mut command, namespace, guard)?;
+                let socket = host.directory.join(format!("wireguard/{VPN_IFNAME}.sock"));
+                until(LOAD_TIMEOUT, || socket.exists().then_some(()))
                     .ok_or_else(|| unsupported(format!("{program} does not start")))?;
             }
         }
         let file = host.directory.join("wg.conf");
         let settings = format!(
-            "[Interface]\nPrivateKey={}\nListenPort={PORT}\n\
-             [Peer]\nPublicKey={}\nEndpoint={}:{PORT}\nAllowedIPs={}/32\n",
+            "[Interface]\nPrivateKey={}\nListenPort={VPN_PORT}\n\
+             [Peer]\nPublicKey={}\nEndpoint={}:{VPN_PORT}\nAllowedIPs={}/32\n",
             BASE64.encode(keys[own].as_bytes()),
             BASE64.encode(PublicKey::from(&keys[other]).as_bytes()),
             peer.site.vtep,
             peer.ip,
         );
         fs::write(&file, settings)?;
-        let configure = || run(host.isolated("wg").args(["setconf", IFNAME]).arg(&file), "wireguard-tools");
+        let configure = || run(host.isolated("wg").args(["setconf", VPN_IFNAME]).arg(&file), "wireguard-tools");
         namespace.run_io(configure)?;
-        link::set_mtu(namespace, IFNAME, MTU)?;
-        link::set_up(namespace, IFNAME)?;
-        link::add_address(namespace, IFNAME, IpNet::new_assert(host.ip, 24))?;
+        link::set_mtu(namespace, VPN_IFNAME, VPN_MTU)?;
+        link::set_up(namespace, VPN_IFNAME)?;
+        link::add_address(namespace, VPN_IFNAME, IpNet::new_assert(host.ip, 24))?;
     }
     lane(hosts)
 }
 
 /// Nebula with its default cipher, AES-256-GCM, and without a lighthouse.
-pub(super) fn nebula(underlay: Underlay, custody: &Custody) -> io::Result<Lane> {
-    let hosts = hosts(underlay, "nebula", custody)?;
+pub(super) fn nebula(underlay: LabUnderlay, guard: &LabGuard) -> io::Result<BenchLane> {
+    let hosts = hosts(underlay, "nebula", guard)?;
     let ca = &hosts[0].directory;
     let cert = |args: &[&str]| run(Command::new("nebula-cert").args(args).current_dir(ca), "nebula");
     cert(&["ca", "-name", "lab"])?;
@@ -89,18 +89,18 @@ pub(super) fn nebula(underlay: Underlay, custody: &Custody) -> io::Result<Lane> 
         // JSON is YAML.
         let settings = serde_json::json!({
             "pki": { "ca": file("ca.crt"), "cert": file(&format!("{name}.crt")), "key": file(&format!("{name}.key")) },
-            "static_host_map": { peer.ip.to_string(): [format!("{}:{PORT}", peer.site.vtep)] },
-            "listen": { "host": "0.0.0.0", "port": PORT, "read_buffer": 16 << 20, "write_buffer": 16 << 20 },
-            "tun": { "dev": IFNAME, "mtu": MTU, "tx_queue": 4000 },
+            "static_host_map": { peer.ip.to_string(): [format!("{}:{VPN_PORT}", peer.site.vtep)] },
+            "listen": { "host": "0.0.0.0", "port": VPN_PORT, "read_buffer": 16 << 20, "write_buffer": 16 << 20 },
+            "tun": { "dev": VPN_IFNAME, "mtu": VPN_MTU, "tx_queue": 4000 },
             "firewall": { "inbound": any, "outbound": any },
         });
         let path = host.directory.join("nebula.yml");
         fs::write(&path, format!("{settings:#}"))?;
-        start(Command::new("nebula").arg("-config").arg(&path), &host.site.namespace, custody)?;
+        start(Command::new("nebula").arg("-config").arg(&path), &host.site.namespace, guard)?;
     }
     for host in &hosts {
         let bind = || host.site.namespace.run_io(|| UdpSocket::bind((host.ip, 0))).ok();
-        until(PATIENCE, bind).ok_or_else(|| unsupported("nebula does not start".into()))?;
+        until(LOAD_TIMEOUT, bind).ok_or_else(|| unsupported("nebula does not start".into()))?;
     }
     lane(hosts)
 }
@@ -116,10 +116,10 @@ impl VpnHost {
     }
 }
 
-fn hosts(underlay: Underlay, name: &str, custody: &Custody) -> io::Result<[VpnHost; 2]> {
+fn hosts(underlay: LabUnderlay, name: &str, guard: &LabGuard) -> io::Result<[VpnHost; 2]> {
     let [first, second] = underlay.sites.try_into().map_err(|_| io::ErrorKind::InvalidInput)?;
     let host = |site, n: u8| {
-        let directory = custody.directory().join(format!("{name}-{n}"));
+        let directory = guard.directory().join(format!("{name}-{n}"));
         fs::create_dir(&directory)?;
         io::Result::Ok(VpnHost { site, ip: Ipv4Addr::new(10, 77, 0, n).into(), directory })
     };
@@ -127,11 +127,11 @@ fn hosts(underlay: Underlay, name: &str, custody: &Custody) -> io::Result<[VpnHo
 }
 
 /// The lane from the first host to the second, once it has answered a request.
-fn lane([from, to]: [VpnHost; 2]) -> io::Result<Lane> {
+fn lane([from, to]: [VpnHost; 2]) -> io::Result<BenchLane> {
     let shared = || unsupported("the hosts need namespaces of their own".into());
     let namespace: Namespace = Arc::into_inner(to.site.namespace).ok_or_else(shared)?;
-    let to = Counterpart { namespace, ip: to.ip, called: to.ip, port: 0 };
+    let to = LoadEndpoint { namespace, ip: to.ip, called: to.ip, port: 0 };
     connect::await_answer(&from.site.namespace, &to)
         .map_err(|e| unsupported(format!("requests are not answered: {e}")))?;
-    Ok(Lane::new(from.site.namespace, vec![to], Vec::new()))
+    Ok(BenchLane::new(from.site.namespace, vec![to], Vec::new()))
 }

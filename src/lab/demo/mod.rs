@@ -2,21 +2,21 @@
 //!
 //! | module | what it has |
 //! | --- | --- |
-//! | `cast` | the hosts, networks and containers |
+//! | `topology` | the hosts, networks and containers |
 //! | `world` | creates and changes the hosts and containers |
-//! | `story` | the steps |
+//! | `steps` | the steps |
 //! | `network` | the step that creates a network; it runs once for each |
-//! | `service` | the load-balancing step; `calls` has TCP servers and a client |
+//! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
 //! | `report` | the output |
 
-mod calls;
-mod cast;
 mod network;
 mod outside;
 mod report;
 mod service;
-mod story;
+mod sockets;
+mod steps;
+mod topology;
 mod world;
 
 use std::sync::Arc;
@@ -24,14 +24,14 @@ use std::sync::atomic::{AtomicI32, Ordering};
 
 use anyhow::anyhow;
 
-use super::custody::Custody;
-use super::interrupt::Interrupt;
-use super::privilege::{self, Standing};
-use report::Checks;
-use world::World;
+use super::cleanup::LabGuard;
+use super::interrupt::BlockedSignals;
+use super::privilege::{self, LabPrivilege};
+use report::DemoReport;
+use world::DemoLab;
 
 /// 128 + SIGINT, as shells report it.
-const INTERRUPTED: i32 = 130;
+const DEMO_EXIT_SIGINT: i32 = 130;
 
 /// Runs the demo. With `keep`, the lab stays up until Ctrl-C. Must be called from the main thread,
 /// before there are others. Fails if a check failed, or if the lab could not be created.
@@ -39,26 +39,26 @@ const INTERRUPTED: i32 = 130;
 /// SIGINT, SIGTERM and SIGHUP take the lab down and exit the process.
 pub fn run(keep: bool) -> anyhow::Result<()> {
     let standing = privilege::obtain()?;
-    let interrupt = Interrupt::hold()?;
-    let custody = Custody::new()?;
-    let mut report = Checks::new();
+    let interrupt = BlockedSignals::hold()?;
+    let guard = LabGuard::new()?;
+    let mut report = DemoReport::new();
 
-    let exit_code = Arc::new(AtomicI32::new(INTERRUPTED));
+    let exit_code = Arc::new(AtomicI32::new(DEMO_EXIT_SIGINT));
     interrupt.on_arrival({
-        let (custody, code, silent) = (custody.clone(), exit_code.clone(), report.silencer());
+        let (guard, code, silent) = (guard.clone(), exit_code.clone(), report.silencer());
         move || {
             silent.store(true, Ordering::Relaxed);
-            custody.clean_and_exit(code.load(Ordering::Relaxed))
+            guard.clean_and_exit(code.load(Ordering::Relaxed))
         }
     });
 
-    if standing == Standing::UserNamespace {
+    if standing == LabPrivilege::UserNamespace {
         report.remark("not root: the lab is in a user namespace of its own");
     }
-    let outcome = perform(&custody, &mut report, standing, keep, &exit_code);
-    custody.clean();
+    let outcome = perform(&guard, &mut report, standing, keep, &exit_code);
+    guard.clean();
     outcome?;
-    let left = custody.directory();
+    let left = guard.directory();
     let saw = if left.exists() { Err(anyhow!("{} is left", left.display())) } else { Ok("gone") };
     report.check("the lab's directory and processes", saw);
     report.summary();
@@ -67,14 +67,14 @@ pub fn run(keep: bool) -> anyhow::Result<()> {
 
 /// Runs the demo in a new lab. With `keep`, it does not return.
 fn perform(
-    custody: &Custody,
-    report: &mut Checks,
-    standing: Standing,
+    guard: &LabGuard,
+    report: &mut DemoReport,
+    standing: LabPrivilege,
     keep: bool,
     exit_code: &AtomicI32,
 ) -> anyhow::Result<()> {
-    let mut world = World::new(custody)?;
-    if let Err(error) = story::play(&mut world, report, keep) {
+    let mut world = DemoLab::new(guard)?;
+    if let Err(error) = steps::play(&mut world, report, keep) {
         report.check("the demo runs to its end", Err::<&str, _>(error));
         show_logs(&world, report);
     }
@@ -82,7 +82,7 @@ fn perform(
         report.summary();
         // This must happen before the output mentions Ctrl-C.
         exit_code.store(i32::from(report.verdict().is_err()), Ordering::Relaxed);
-        story::explore(&world, report, standing);
+        steps::explore(&world, report, standing);
         loop {
             std::thread::park();
         }
@@ -90,7 +90,7 @@ fn perform(
     Ok(())
 }
 
-fn show_logs(world: &World, report: &Checks) {
+fn show_logs(world: &DemoLab, report: &DemoReport) {
     for host in &world.hosts {
         report.remark(format_args!("the end of {}'s log:", host.name));
         for line in host.log_tail(15) {

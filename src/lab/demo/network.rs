@@ -1,11 +1,16 @@
 //! The demo step that creates a network and attaches its containers.
 
-use super::cast::{self, HOSTS, Segment, ip_flags};
-use super::report::{Checks, time};
-use super::world::World;
+use super::report::{DemoReport, time};
+use super::topology::{self, DEMO_HOSTS, DemoNetwork, ip_flags};
+use super::world::DemoLab;
 
 /// Makes a network, attaches its containers, and waits until all hosts know.
-pub(super) fn create(world: &World, report: &mut Checks, segment: &'static Segment, title: &str) -> anyhow::Result<()> {
+pub(super) fn create(
+    world: &DemoLab,
+    report: &mut DemoReport,
+    segment: &'static DemoNetwork,
+    title: &str,
+) -> anyhow::Result<()> {
     report.step(title);
     let subnets: String = segment.subnets.iter().map(|s| format!(" --subnet {s}")).collect();
     let first = &world.hosts[0];
@@ -35,10 +40,10 @@ pub(super) fn create(world: &World, report: &mut Checks, segment: &'static Segme
             host.await_status(|s| s.services == 1)?;
         }
     }
-    let roles = || cast::roles().into_iter().filter(|r| r.network.name == segment.name);
+    let roles = || topology::containers().into_iter().filter(|r| r.network.name == segment.name);
     for role in roles() {
         report.command(
-            HOSTS[role.host],
+            DEMO_HOSTS[role.host],
             format_args!(
                 "vxmesh attach {} --netns {} {}{}",
                 segment.name,

@@ -7,25 +7,25 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use super::calls::{self, PORT, Server};
-use super::cast::{DB_1, GREEN, HOSTS, PAGE_1, PAGE_2, PAGE_3, WEB_1};
-use super::report::Checks;
-use super::world::World;
+use super::report::DemoReport;
+use super::sockets::{self, DEMO_SERVER_PORT, DemoServer};
+use super::topology::{DB_1, DEMO_HOSTS, GREEN, PAGE_1, PAGE_2, PAGE_3, WEB_1};
+use super::world::DemoLab;
 use crate::api::{Protocol, Published, Service, ServiceUpdate};
 use crate::host::netns::Namespace;
-use crate::lab::custody::until;
+use crate::lab::cleanup::until;
 
 /// How long a host may take to open a port that another host has published.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DEMO_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Egress, published ports, and access from the host");
     let Some(outside) = world.outside() else {
         report.remark("left out: all hosts share one namespace, so there is no external host");
         return Ok(());
     };
     let (client, at) = (&*outside.namespace, outside.vtep);
-    let _server = Server::start(client, at, |caller| caller.to_string())?;
+    let _server = DemoServer::start(client, at, |caller| caller.to_string())?;
     let host = world.host_of(&WEB_1).site.vtep;
     report.check("web-1 egress: the server sees host-a", sees(world.sandbox(&WEB_1)?, at, host));
 
@@ -34,18 +34,18 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
         .iter()
         .map(|page| {
             let sandbox = world.sandbox(page)?;
-            Ok(Server::start(sandbox, page.ips[0], |caller| caller.to_string())?)
+            Ok(DemoServer::start(sandbox, page.ips[0], |caller| caller.to_string())?)
         })
-        .collect::<anyhow::Result<Vec<Server>>>()?;
+        .collect::<anyhow::Result<Vec<DemoServer>>>()?;
     for host in &world.hosts {
-        let called = until(PATIENCE, || sees(client, host.site.vtep, at).ok());
+        let called = until(DEMO_PUBLISH_TIMEOUT, || sees(client, host.site.vtep, at).ok());
         report.check(
             format_args!("ingress at {} keeps the client's IP", host.name),
             called.context("the backend does not see the client's address"),
         );
     }
 
-    let _server = Server::start(world.sandbox(&DB_1)?, DB_1.ips[0], |caller| caller.to_string())?;
+    let _server = DemoServer::start(world.sandbox(&DB_1)?, DB_1.ips[0], |caller| caller.to_string())?;
     let gateway = DB_1.network.gateways[0];
     report.check(
         "host-a to db-1, which sees its gateway",
@@ -54,10 +54,13 @@ pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn publish(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+fn publish(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let name = GREEN.service.unwrap_or_default();
-    report.command(HOSTS[0], format_args!("vxmesh service update {name} --publish-add {PORT}:{PORT}"));
-    let port = Published::new(Some(PORT), PORT, Protocol::Tcp);
+    report.command(
+        DEMO_HOSTS[0],
+        format_args!("vxmesh service update {name} --publish-add {DEMO_SERVER_PORT}:{DEMO_SERVER_PORT}"),
+    );
+    let port = Published::new(Some(DEMO_SERVER_PORT), DEMO_SERVER_PORT, Protocol::Tcp);
     let update = ServiceUpdate { published_add: vec![port], ..ServiceUpdate::default() };
     let _: Service = world.hosts[0].api.post(&format!("/v1/services/{name}/update"), &update)?;
     Ok(())
@@ -66,7 +69,8 @@ fn publish(world: &World, report: &mut Checks) -> anyhow::Result<()> {
 /// Connects to a server, and checks the client address that it has seen.
 fn sees(from: &Namespace, to: IpAddr, expected: IpAddr) -> anyhow::Result<String> {
     let mut first = true;
-    let answers: io::Result<BTreeMap<String, usize>> = calls::calls(from, to, move || std::mem::take(&mut first));
+    let answers: io::Result<BTreeMap<String, usize>> =
+        sockets::connect_while(from, to, move || std::mem::take(&mut first));
     let seen = answers?.into_keys().next().unwrap_or_default();
     ensure!(seen == expected.to_string(), "the server sees {seen:?}");
     Ok(seen)

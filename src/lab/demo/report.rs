@@ -14,11 +14,11 @@ const GOOD: Style = AnsiColor::Green.on_default();
 const BAD: Style = AnsiColor::Red.on_default().bold();
 
 /// Width of the column with the names of checks.
-const WHAT: usize = 42;
+const CHECK_NAME_WIDTH: usize = 42;
 
 /// Prints, and counts what passed and failed. Colours appear on terminals only. A closed stdout does not stop the demo.
 #[derive(Debug)]
-pub(super) struct Checks {
+pub(super) struct DemoReport {
     start: Instant,
     step: usize,
     passed: usize,
@@ -27,9 +27,9 @@ pub(super) struct Checks {
     silent: Arc<AtomicBool>,
 }
 
-impl Checks {
-    pub(super) fn new() -> Checks {
-        Checks { start: Instant::now(), step: 0, passed: 0, failed: 0, figures: Vec::new(), silent: Arc::default() }
+impl DemoReport {
+    pub(super) fn new() -> DemoReport {
+        DemoReport { start: Instant::now(), step: 0, passed: 0, failed: 0, figures: Vec::new(), silent: Arc::default() }
     }
 
     /// A flag that suppresses all output: checks would fail just because the lab is being torn down.
@@ -66,11 +66,11 @@ impl Checks {
         match saw {
             Ok(saw) => {
                 self.passed += 1;
-                self.text(format_args!("   {GOOD}✓{GOOD:#} {what:WHAT$} {saw}"));
+                self.text(format_args!("   {GOOD}✓{GOOD:#} {what:CHECK_NAME_WIDTH$} {saw}"));
             }
             Err(error) => {
                 self.failed += 1;
-                self.text(format_args!("   {BAD}✗{BAD:#} {what:WHAT$} {BAD}{error:#}{BAD:#}"));
+                self.text(format_args!("   {BAD}✗{BAD:#} {what:CHECK_NAME_WIDTH$} {BAD}{error:#}{BAD:#}"));
             }
         }
     }
@@ -85,7 +85,7 @@ impl Checks {
         let seconds = self.start.elapsed().as_secs_f64();
         self.text(format_args!("\n{TITLE}Summary{TITLE:#}"));
         for (name, value) in &self.figures {
-            self.text(format_args!("   {name:WHAT$}   {value}"));
+            self.text(format_args!("   {name:CHECK_NAME_WIDTH$}   {value}"));
         }
         let (style, mark) = if self.failed == 0 { (GOOD, "✓") } else { (BAD, "✗") };
         self.text(format_args!(
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn one_failure_is_a_failure() {
-        let mut report = Checks::new();
+        let mut report = DemoReport::new();
         report.silencer().store(true, Ordering::Relaxed);
         report.check("good", anyhow::Ok("fine"));
         assert!(report.verdict().is_ok());

@@ -7,44 +7,44 @@ use std::thread;
 
 use anyhow::ensure;
 
-use super::calls::{self, Server};
-use super::cast::{CALLER, GREEN, HOSTS, PAGE_1, PAGE_2, PAGE_3};
 use super::network::create;
-use super::report::Checks;
-use super::world::World;
+use super::report::DemoReport;
+use super::sockets::{self, DemoServer};
+use super::topology::{CALLER, DEMO_HOSTS, GREEN, PAGE_1, PAGE_2, PAGE_3};
+use super::world::DemoLab;
 
 /// Number of connections to the service.
-const CALLS: usize = 60;
+const DEMO_CONNECTIONS: usize = 60;
 
-pub(super) fn play(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     create(world, report, &GREEN, "A service: one name, one virtual IP, three load-balanced backends")?;
     let pages = [&PAGE_1, &PAGE_2, &PAGE_3];
     let _servers = pages
         .iter()
         .map(|page| {
             let name = page.name;
-            Ok(Server::start(world.sandbox(page)?, page.ips[0], move |_| name.to_owned())?)
+            Ok(DemoServer::start(world.sandbox(page)?, page.ips[0], move |_| name.to_owned())?)
         })
-        .collect::<anyhow::Result<Vec<Server>>>()?;
+        .collect::<anyhow::Result<Vec<DemoServer>>>()?;
     let (name, caller) = (GREEN.service.unwrap_or_default(), world.sandbox(&CALLER)?);
     report.command(CALLER.name, format_args!("dig +short {name}"));
-    let vip = calls::resolve(caller, name)?;
+    let vip = sockets::resolve(caller, name)?;
     report.check(format_args!("caller resolves {name}"), anyhow::Ok(vip));
 
-    let answers = calls::calls(caller, vip, times(CALLS));
+    let answers = sockets::connect_while(caller, vip, times(DEMO_CONNECTIONS));
     report.check(format_args!("caller connects to {vip}"), reached(answers, &["page-1", "page-2", "page-3"]));
 
-    report.command(HOSTS[PAGE_2.host], format_args!("vxmesh detach {}", PAGE_2.name));
+    report.command(DEMO_HOSTS[PAGE_2.host], format_args!("vxmesh detach {}", PAGE_2.name));
     let stop = AtomicBool::new(false);
     let (gone, under_load) = thread::scope(|scope| {
-        let calling = scope.spawn(|| calls::calls(caller, vip, || !stop.load(Ordering::Relaxed)));
+        let calling = scope.spawn(|| sockets::connect_while(caller, vip, || !stop.load(Ordering::Relaxed)));
         let gone = world.detach(&PAGE_2);
         stop.store(true, Ordering::Relaxed);
         (gone, calling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     });
     report.check("page-2 is drained and detached", gone.map(|()| "its flows have ended"));
     report.check("meanwhile no connection fails", reached(under_load, &[]));
-    let answers = calls::calls(caller, vip, times(CALLS));
+    let answers = sockets::connect_while(caller, vip, times(DEMO_CONNECTIONS));
     report.check("the other two take its traffic", reached(answers, &["page-1", "page-3"]));
     world.attach(&PAGE_2)?;
     world.await_known(&PAGE_2)?;

@@ -5,74 +5,76 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 
-use super::cast::{self, HOSTS, Role, Segment};
+use super::topology::{self, DEMO_HOSTS, DemoContainer, DemoNetwork};
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox, Status};
 use crate::core::drops::DropReason;
 use crate::host::netns::Namespace;
-use crate::lab::bulk::{Bulk, Limit};
-use crate::lab::custody::{Custody, until};
-use crate::lab::host::Host;
+use crate::lab::bulk::{TransferLimit, VerifiedTransfer};
+use crate::lab::cleanup::{LabGuard, until};
+use crate::lab::host::LabHost;
 use crate::lab::link;
-use crate::lab::ping::{Pings, ping};
-use crate::lab::underlay::{Site, Underlay};
+use crate::lab::ping::{PingStats, ping};
+use crate::lab::underlay::{LabUnderlay, UnderlaySite};
 use crate::wire::vxlan::Vni;
 
 /// How long an echo reply may take. If a neighbor solicitation is lost, the kernel repeats it after a second (RFC 4861,
 /// RETRANS_TIMER).
-const PATIENCE: Duration = Duration::from_secs(2);
+const DEMO_PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long gossip about a new container may take. On an idle machine, this is a fraction of a
 /// second.
-const GOSSIP: Duration = Duration::from_secs(10);
+const DEMO_GOSSIP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The underlay, the hosts and the containers.
 #[derive(Debug)]
-pub(super) struct World {
-    pub(super) underlay: Underlay,
-    pub(super) hosts: Vec<Host>,
-    containers: Vec<(&'static Role, Namespace)>,
+pub(super) struct DemoLab {
+    pub(super) underlay: LabUnderlay,
+    pub(super) hosts: Vec<LabHost>,
+    containers: Vec<(&'static DemoContainer, Namespace)>,
 }
 
-impl World {
+impl DemoLab {
     /// Hosts and containers that are not connected to anything yet.
-    pub(super) fn new(custody: &Custody) -> anyhow::Result<World> {
+    pub(super) fn new(guard: &LabGuard) -> anyhow::Result<DemoLab> {
         // One more site, for an external host.
-        let underlay =
-            Underlay::new(HOSTS.len() as u8 + 1, 1500).context("cannot create the hosts' namespaces and links")?;
-        let hosts = HOSTS
+        let underlay = LabUnderlay::new(DEMO_HOSTS.len() as u8 + 1, 1500)
+            .context("cannot create the hosts' namespaces and links")?;
+        let hosts = DEMO_HOSTS
             .iter()
             .zip(&underlay.sites)
-            .map(|(name, site)| Host::new(name, site.clone(), custody))
+            .map(|(name, site)| LabHost::new(name, site.clone(), guard))
             .collect::<anyhow::Result<_>>()?;
-        let containers =
-            cast::roles().into_iter().map(|role| Ok((role, Namespace::new()?))).collect::<std::io::Result<_>>()?;
-        Ok(World { underlay, hosts, containers })
+        let containers = topology::containers()
+            .into_iter()
+            .map(|role| Ok((role, Namespace::new()?)))
+            .collect::<std::io::Result<_>>()?;
+        Ok(DemoLab { underlay, hosts, containers })
     }
 
     /// The host outside the cluster. `None` if all hosts share one namespace.
-    pub(super) fn outside(&self) -> Option<&Site> {
+    pub(super) fn outside(&self) -> Option<&UnderlaySite> {
         let site = self.underlay.sites.last()?;
         (!site.vtep.is_loopback()).then_some(site)
     }
 
     /// The namespace of a container.
-    pub(super) fn sandbox(&self, role: &Role) -> anyhow::Result<&Namespace> {
+    pub(super) fn sandbox(&self, role: &DemoContainer) -> anyhow::Result<&Namespace> {
         let found = self.containers.iter().find(|(r, _)| r.name == role.name);
         Ok(&found.with_context(|| format!("{} does not exist", role.name))?.1)
     }
 
     /// The host that a container is on.
-    pub(super) fn host_of(&self, role: &Role) -> &Host {
+    pub(super) fn host_of(&self, role: &DemoContainer) -> &LabHost {
         &self.hosts[role.host]
     }
 
     /// The status of the daemon on a container's host.
-    pub(super) fn status_at(&self, role: &Role) -> anyhow::Result<Status> {
+    pub(super) fn status_at(&self, role: &DemoContainer) -> anyhow::Result<Status> {
         self.host_of(role).status()
     }
 
     /// Creates a network through one host.
-    pub(super) fn create_network(&self, host: &Host, segment: &Segment) -> anyhow::Result<Network> {
+    pub(super) fn create_network(&self, host: &LabHost, segment: &DemoNetwork) -> anyhow::Result<Network> {
         let create = NetworkCreate {
             name: segment.name.to_owned(),
             subnets: segment.subnets.to_vec(),
@@ -84,7 +86,7 @@ impl World {
     }
 
     /// Attaches a container on its host, and returns the endpoint.
-    pub(super) fn attach(&self, role: &Role) -> anyhow::Result<Endpoint> {
+    pub(super) fn attach(&self, role: &DemoContainer) -> anyhow::Result<Endpoint> {
         let sandbox = self.sandbox(role)?;
         let attach = Attach {
             network: role.network.name.to_owned(),
@@ -101,21 +103,22 @@ impl World {
     }
 
     /// Waits until all other hosts know where a container is.
-    pub(super) fn await_known(&self, role: &Role) -> anyhow::Result<Duration> {
+    pub(super) fn await_known(&self, role: &DemoContainer) -> anyhow::Result<Duration> {
         let start = Instant::now();
         let path = format!("/v1/endpoints?network={}", role.network.name);
-        let knows = |host: &Host| {
+        let knows = |host: &LabHost| {
             let all = host.api.get::<Vec<Endpoint>>(&path).ok()?;
             all.iter().any(|e| e.name == role.name).then_some(())
         };
         for host in &self.hosts {
-            until(GOSSIP, || knows(host)).with_context(|| format!("{} has not learned of {}", host.name, role.name))?;
+            until(DEMO_GOSSIP_TIMEOUT, || knows(host))
+                .with_context(|| format!("{} has not learned of {}", host.name, role.name))?;
         }
         Ok(start.elapsed())
     }
 
     /// Detaches a container. Fails if an interface other than loopback is left.
-    pub(super) fn detach(&self, role: &Role) -> anyhow::Result<()> {
+    pub(super) fn detach(&self, role: &DemoContainer) -> anyhow::Result<()> {
         self.host_of(role).api.delete(&format!("/v1/endpoints/{}", role.name))?;
         let left = link::interfaces(self.sandbox(role)?)?;
         ensure!(left == ["lo"], "{} still has {left:?}", role.name);
@@ -123,13 +126,19 @@ impl World {
     }
 
     /// Pings from a container.
-    pub(super) fn ping(&self, from: &Role, to: IpAddr, count: usize) -> anyhow::Result<Pings> {
-        Ok(ping(self.sandbox(from)?, to, count, PATIENCE)?)
+    pub(super) fn ping(&self, from: &DemoContainer, to: IpAddr, count: usize) -> anyhow::Result<PingStats> {
+        Ok(ping(self.sandbox(from)?, to, count, DEMO_PING_TIMEOUT)?)
     }
 
     /// Starts a checked transfer between containers.
-    pub(super) fn bulk(&self, from: &Role, to: &Role, ip: IpAddr, limit: Limit) -> anyhow::Result<Bulk> {
-        Ok(Bulk::start(self.sandbox(from)?, self.sandbox(to)?, ip, limit)?)
+    pub(super) fn bulk(
+        &self,
+        from: &DemoContainer,
+        to: &DemoContainer,
+        ip: IpAddr,
+        limit: TransferLimit,
+    ) -> anyhow::Result<VerifiedTransfer> {
+        Ok(VerifiedTransfer::start(self.sandbox(from)?, self.sandbox(to)?, ip, limit)?)
     }
 }
 

@@ -6,68 +6,68 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 use std::sync::Arc;
 
-use super::{HOST, IFNAME, PORT};
+use super::{BENCH_PUBLISHED_PORT, EXTERNAL_IFNAME, HOST_EXTERNAL_IP};
 use crate::host::netns::Namespace;
-use crate::lab::bench::lanes::Lane;
-use crate::lab::bench::load::Counterpart;
-use crate::lab::bench::programs::{run, start, unsupported};
-use crate::lab::custody::Custody;
-use crate::lab::link::{self, End};
+use crate::lab::bench::lanes::BenchLane;
+use crate::lab::bench::load::LoadEndpoint;
+use crate::lab::bench::third_party::{run, start, unsupported};
+use crate::lab::cleanup::LabGuard;
+use crate::lab::link::{self, VethEnd};
 
-const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
-const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
+const REFERENCE_GATEWAY_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
+const REFERENCE_CONTAINER_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 
-struct Bare {
+struct ReferenceHost {
     namespace: Arc<Namespace>,
-    container: Counterpart,
-    outside: Counterpart,
+    container: LoadEndpoint,
+    outside: LoadEndpoint,
 }
 
-impl Bare {
-    fn new() -> io::Result<Bare> {
+impl ReferenceHost {
+    fn new() -> io::Result<ReferenceHost> {
         let namespace = Arc::new(Namespace::new()?);
         let outside = super::outside(&namespace)?;
-        let end = End { namespace: &namespace, name: "box" };
-        let container = super::connected(end, GATEWAY, CONTAINER)?;
-        Ok(Bare { namespace, container, outside })
+        let end = VethEnd { namespace: &namespace, name: "box" };
+        let container = super::connected(end, REFERENCE_GATEWAY_IP, REFERENCE_CONTAINER_IP)?;
+        Ok(ReferenceHost { namespace, container, outside })
     }
 
-    fn way_out(self) -> io::Result<Lane> {
+    fn egress(self) -> io::Result<BenchLane> {
         lane(self.container, self.outside, self.namespace)
     }
 
-    fn way_in(self) -> io::Result<Lane> {
+    fn ingress(self) -> io::Result<BenchLane> {
         lane(self.outside, super::published(self.container), self.namespace)
     }
 }
 
-fn lane(from: Counterpart, to: Counterpart, host: Arc<Namespace>) -> io::Result<Lane> {
-    let lane = Lane::new(from.namespace.into(), vec![to], vec![host]);
+fn lane(from: LoadEndpoint, to: LoadEndpoint, host: Arc<Namespace>) -> io::Result<BenchLane> {
+    let lane = BenchLane::new(from.namespace.into(), vec![to], vec![host]);
     super::answering(lane).map_err(|e| unsupported(format!("requests are not answered: {e}")))
 }
 
 /// Egress by the kernel's SNAT.
-pub(in crate::lab::bench) fn masquerade() -> io::Result<Lane> {
-    nat()?.way_out()
+pub(in crate::lab::bench) fn masquerade() -> io::Result<BenchLane> {
+    nat()?.egress()
 }
 
 /// Ingress by the kernel's DNAT.
-pub(in crate::lab::bench) fn dnat() -> io::Result<Lane> {
-    nat()?.way_in()
+pub(in crate::lab::bench) fn dnat() -> io::Result<BenchLane> {
+    nat()?.ingress()
 }
 
-fn nat() -> io::Result<Bare> {
-    let host = Bare::new()?;
-    link::add_gateway(&host.container.namespace, GATEWAY)?;
+fn nat() -> io::Result<ReferenceHost> {
+    let host = ReferenceHost::new()?;
+    link::add_gateway(&host.container.namespace, REFERENCE_GATEWAY_IP)?;
     let rules = format!(
         "table ip nat {{
             chain in {{
                 type nat hook prerouting priority dstnat
-                iifname {IFNAME} meta l4proto {{ tcp, udp }} th dport {PORT} dnat to {CONTAINER}
+                iifname {EXTERNAL_IFNAME} meta l4proto {{ tcp, udp }} th dport {BENCH_PUBLISHED_PORT} dnat to {REFERENCE_CONTAINER_IP}
             }}
             chain out {{
                 type nat hook postrouting priority srcnat
-                oifname {IFNAME} masquerade
+                oifname {EXTERNAL_IFNAME} masquerade
             }}
         }}"
     );
@@ -79,9 +79,9 @@ fn nat() -> io::Result<Bare> {
 }
 
 /// Ingress by haproxy on the host. `splicing` is its option for splice(2).
-pub(in crate::lab::bench) fn haproxy(splicing: &str, custody: &Custody) -> io::Result<Lane> {
-    let host = Bare::new()?;
-    let file = custody.directory().join(format!("haproxy-{splicing}.cfg"));
+pub(in crate::lab::bench) fn haproxy(splicing: &str, guard: &LabGuard) -> io::Result<BenchLane> {
+    let host = ReferenceHost::new()?;
+    let file = guard.directory().join(format!("haproxy-{splicing}.cfg"));
     let settings = format!(
         "defaults
             mode tcp
@@ -90,23 +90,23 @@ pub(in crate::lab::bench) fn haproxy(splicing: &str, custody: &Custody) -> io::R
             timeout client 1h
             timeout server 1h
         listen published
-            bind {HOST}:{PORT}
-            server container {CONTAINER}:{PORT}\n"
+            bind {HOST_EXTERNAL_IP}:{BENCH_PUBLISHED_PORT}
+            server container {REFERENCE_CONTAINER_IP}:{BENCH_PUBLISHED_PORT}\n"
     );
     fs::write(&file, settings)?;
     let mut haproxy = Command::new("haproxy");
-    start(haproxy.arg("-db").arg("-f").arg(&file), &host.namespace, custody)?;
-    host.way_in()
+    start(haproxy.arg("-db").arg("-f").arg(&file), &host.namespace, guard)?;
+    host.ingress()
 }
 
 /// Egress by slirp4netns. The container has no other interface.
-pub(in crate::lab::bench) fn slirp4netns(custody: &Custody) -> io::Result<Lane> {
-    let host = Bare::new()?;
-    let container = Counterpart::new(CONTAINER.into())?;
+pub(in crate::lab::bench) fn slirp4netns(guard: &LabGuard) -> io::Result<BenchLane> {
+    let host = ReferenceHost::new()?;
+    let container = LoadEndpoint::new(REFERENCE_CONTAINER_IP.into())?;
     let mut slirp = Command::new("slirp4netns");
     // The MTU that Podman and rootless Docker set; the default of 1500 is many times slower.
     slirp.args(["--configure", "--mtu=65520", "--netns-type=path"]);
     slirp.arg(container.namespace.path()).arg("tap0");
-    start(&mut slirp, &host.namespace, custody)?;
-    Bare { container, ..host }.way_out()
+    start(&mut slirp, &host.namespace, guard)?;
+    ReferenceHost { container, ..host }.egress()
 }

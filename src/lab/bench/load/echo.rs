@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Counterpart, PATIENCE, Stop, tcp, udp_client};
+use super::{LOAD_TIMEOUT, LoadEndpoint, LoadStopFlag, tcp, udp_client};
 use crate::host::error::is_timeout_or_eintr;
 use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
-use crate::lab::{joined, received};
+use crate::lab::{join_or_panic, received};
 
 /// Retransmission timeout (UDP only).
-const LOST: Duration = Duration::from_millis(200);
+const ECHO_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The latency of some requests.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::lab::bench) struct Echoes {
+pub(in crate::lab::bench) struct LatencyStats {
     pub(in crate::lab::bench) per_second: f64,
     pub(in crate::lab::bench) p50_us: f64,
     pub(in crate::lab::bench) p99_us: f64,
@@ -26,10 +26,10 @@ pub(in crate::lab::bench) struct Echoes {
 /// Over one TCP connection with TCP_NODELAY. An answer has `size` bytes.
 pub(in crate::lab::bench) fn tcp(
     from: &Namespace,
-    to: &Counterpart,
+    to: &LoadEndpoint,
     size: usize,
     time: Duration,
-) -> io::Result<Echoes> {
+) -> io::Result<LatencyStats> {
     let pair = tcp::connect(from, to, 1)?.pop();
     let (mut client, mut server) = pair.ok_or(io::ErrorKind::NotConnected)?;
     client.set_nodelay(true)?;
@@ -48,17 +48,17 @@ pub(in crate::lab::bench) fn tcp(
         Ok(true)
     });
     drop(client);
-    joined(answers)?;
+    join_or_panic(answers)?;
     echoes
 }
 
 /// Over UDP; a request that is lost is not counted.
-pub(in crate::lab::bench) fn udp(from: &Namespace, to: &Counterpart, time: Duration) -> io::Result<Echoes> {
+pub(in crate::lab::bench) fn udp(from: &Namespace, to: &LoadEndpoint, time: Duration) -> io::Result<LatencyStats> {
     let server = to.namespace.run_io(|| UdpSocket::bind(to.at()))?;
     let client = udp_client(from, to.called_at(server.local_addr()?))?;
-    client.set_read_timeout(Some(LOST))?;
-    server.set_read_timeout(Some(LOST))?;
-    let stop = Stop::default();
+    client.set_read_timeout(Some(ECHO_RETRANSMIT_TIMEOUT))?;
+    server.set_read_timeout(Some(ECHO_RETRANSMIT_TIMEOUT))?;
+    let stop = LoadStopFlag::default();
     let ended = stop.flag();
     let answers = thread::spawn(move || answer(&server, &ended));
     let echoes = ask(time, || {
@@ -66,7 +66,7 @@ pub(in crate::lab::bench) fn udp(from: &Namespace, to: &Counterpart, time: Durat
         received(client.recv(&mut [0]))
     });
     stop.raise();
-    joined(answers)?;
+    join_or_panic(answers)?;
     echoes
 }
 
@@ -83,29 +83,29 @@ fn answer(server: &UdpSocket, ended: &AtomicBool) -> io::Result<()> {
 
 /// Sends requests for a while; `request` says whether it was answered. The
 /// first few are not counted: they resolve addresses and warm caches.
-fn ask(time: Duration, mut request: impl FnMut() -> io::Result<bool>) -> io::Result<Echoes> {
+fn ask(time: Duration, mut request: impl FnMut() -> io::Result<bool>) -> io::Result<LatencyStats> {
     for _ in 0..100 {
         request()?;
     }
     let mut latencies = Vec::new();
     let start = Instant::now();
     // On a busy machine the first answer may come after that time.
-    while start.elapsed() < time || latencies.is_empty() && start.elapsed() < PATIENCE {
+    while start.elapsed() < time || latencies.is_empty() && start.elapsed() < LOAD_TIMEOUT {
         let sent = Instant::now();
         if request()? {
             latencies.push(sent.elapsed().as_secs_f64() * 1e6);
         }
     }
-    Echoes::of("request", latencies, start.elapsed())
+    LatencyStats::of("request", latencies, start.elapsed())
 }
 
-impl Echoes {
+impl LatencyStats {
     /// Summarizes the latencies in microseconds of all requests in this time. An error calls a request `what`.
-    pub(super) fn of(what: &str, mut latencies: Vec<f64>, time: Duration) -> io::Result<Echoes> {
+    pub(super) fn of(what: &str, mut latencies: Vec<f64>, time: Duration) -> io::Result<LatencyStats> {
         let per_second = latencies.len() as f64 / time.as_secs_f64();
         latencies.sort_by(f64::total_cmp);
         let unanswered = || io::Error::other(format!("no {what} was answered"));
         let at = |share| quantile(&latencies, share).ok_or_else(unanswered);
-        Ok(Echoes { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
+        Ok(LatencyStats { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
     }
 }

@@ -5,15 +5,15 @@
 //! | [`tcp`] | bulk streams |
 //! | [`udp`] | paced datagrams, and their receivers |
 //! | [`echo`] | request/response latency |
-//! | [`crowd`] | the same between many containers at once |
+//! | [`many_pairs`] | the same between many containers at once |
 //! | [`ping`] | latency beside a bulk stream |
 //! | [`connect`] | TCP connection rate |
-//! | [`names`] | DNS queries |
+//! | [`dns`] | DNS queries |
 
 pub(super) mod connect;
-pub(super) mod crowd;
+pub(super) mod dns;
 pub(super) mod echo;
-pub(super) mod names;
+pub(super) mod many_pairs;
 pub(super) mod ping;
 pub(super) mod tcp;
 pub(super) mod udp;
@@ -27,11 +27,11 @@ use std::time::Duration;
 use crate::host::netns::Namespace;
 
 /// Longer than anything takes on a path that works.
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A namespace that sends or receives a load: a container or an external host.
 #[derive(Debug)]
-pub(super) struct Counterpart {
+pub(super) struct LoadEndpoint {
     pub(super) namespace: Namespace,
     pub(super) ip: IpAddr,
     /// The address that clients connect to: the container's, a virtual IP or a host's.
@@ -40,10 +40,10 @@ pub(super) struct Counterpart {
     pub(super) port: u16,
 }
 
-impl Counterpart {
+impl LoadEndpoint {
     /// A new namespace that will get this address.
-    pub(super) fn new(ip: IpAddr) -> io::Result<Counterpart> {
-        Ok(Counterpart { namespace: Namespace::new()?, ip, called: ip, port: 0 })
+    pub(super) fn new(ip: IpAddr) -> io::Result<LoadEndpoint> {
+        Ok(LoadEndpoint { namespace: Namespace::new()?, ip, called: ip, port: 0 })
     }
 
     /// The address to bind a server to.
@@ -66,9 +66,9 @@ fn udp_client(from: &Namespace, to: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Tells a measurement's threads to stop. Dropping it does so too.
 #[derive(Debug, Default)]
-struct Stop(Arc<AtomicBool>);
+struct LoadStopFlag(Arc<AtomicBool>);
 
-impl Stop {
+impl LoadStopFlag {
     fn flag(&self) -> Arc<AtomicBool> {
         self.0.clone()
     }
@@ -78,7 +78,7 @@ impl Stop {
     }
 }
 
-impl Drop for Stop {
+impl Drop for LoadStopFlag {
     fn drop(&mut self) {
         self.raise();
     }

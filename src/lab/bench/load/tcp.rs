@@ -14,18 +14,18 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::{Counterpart, PATIENCE, Stop};
+use super::{LOAD_TIMEOUT, LoadEndpoint, LoadStopFlag};
 use crate::host::netns::Namespace;
-use crate::lab::custody::until;
-use crate::lab::joined;
+use crate::lab::cleanup::until;
+use crate::lab::join_or_panic;
 
-const BLOCK: usize = 128 << 10;
+const BULK_BLOCK_BYTES: usize = 128 << 10;
 /// Most blocks that are written to a stream before the next poll.
-const WRITES: usize = 10;
+const BULK_WRITES_PER_POLL: usize = 10;
 
 /// The result of the measured part of a transfer.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::lab::bench) struct Bulk {
+pub(in crate::lab::bench) struct BulkThroughput {
     pub(in crate::lab::bench) gbit_per_second: f64,
     /// CPU seconds per 10⁹ bytes.
     pub(in crate::lab::bench) cpu_s_per_gb: f64,
@@ -33,7 +33,7 @@ pub(in crate::lab::bench) struct Bulk {
 
 /// The number of parallel streams.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::lab::bench) struct Crowd {
+pub(in crate::lab::bench) struct BulkStreams {
     /// Threads at each end.
     pub(in crate::lab::bench) threads: usize,
     /// Streams for each thread.
@@ -42,18 +42,18 @@ pub(in crate::lab::bench) struct Crowd {
     pub(in crate::lab::bench) window: Option<usize>,
 }
 
-impl Crowd {
-    pub(in crate::lab::bench) const ONE: Crowd = Crowd { threads: 1, streams: 1, window: None };
+impl BulkStreams {
+    pub(in crate::lab::bench) const ONE: BulkStreams = BulkStreams { threads: 1, streams: 1, window: None };
 }
 
 /// Warms up for a quarter of `time`, and then measures for `time`. `cpu` returns the CPU seconds used so far.
 pub(in crate::lab::bench) fn bulk(
     from: &Namespace,
-    to: &Counterpart,
-    crowd: Crowd,
+    to: &LoadEndpoint,
+    crowd: BulkStreams,
     time: Duration,
     cpu: impl Fn() -> io::Result<f64>,
-) -> io::Result<Bulk> {
+) -> io::Result<BulkThroughput> {
     bulk_during(from, to, crowd, time / 4, cpu, || {
         thread::sleep(time);
         Ok(())
@@ -63,13 +63,13 @@ pub(in crate::lab::bench) fn bulk(
 /// As [`bulk`], but measures for as long as `work` runs.
 pub(super) fn bulk_during(
     from: &Namespace,
-    to: &Counterpart,
-    crowd: Crowd,
+    to: &LoadEndpoint,
+    crowd: BulkStreams,
     warm_up: Duration,
     cpu: impl Fn() -> io::Result<f64>,
     work: impl FnOnce() -> io::Result<()>,
-) -> io::Result<Bulk> {
-    let (stop, received) = (Stop::default(), Arc::new(AtomicU64::new(0)));
+) -> io::Result<BulkThroughput> {
+    let (stop, received) = (LoadStopFlag::default(), Arc::new(AtomicU64::new(0)));
     let ends = (0..crowd.threads)
         .map(|_| start(from, to, crowd, stop.flag(), received.clone()))
         .collect::<io::Result<Vec<_>>>()?;
@@ -77,24 +77,24 @@ pub(super) fn bulk_during(
     let (before, first, start) = (cpu()?, received.load(Ordering::Relaxed), Instant::now());
     work()?;
     // On a busy machine, the first bytes may come after that time.
-    until(PATIENCE, || (received.load(Ordering::Relaxed) > first).then_some(()));
+    until(LOAD_TIMEOUT, || (received.load(Ordering::Relaxed) > first).then_some(()));
     let (last, elapsed) = (received.load(Ordering::Relaxed), start.elapsed());
     let after = cpu()?;
     stop.raise();
-    ends.into_iter().flatten().try_for_each(joined)?;
+    ends.into_iter().flatten().try_for_each(join_or_panic)?;
     if last == first {
         return Err(io::Error::other("not a single byte arrived"));
     }
     let (bytes, seconds) = ((last - first) as f64, elapsed.as_secs_f64());
     let gbit_per_second = bytes * 8.0 / seconds / 1e9;
-    Ok(Bulk { gbit_per_second, cpu_s_per_gb: (after - before) / (bytes / 1e9) })
+    Ok(BulkThroughput { gbit_per_second, cpu_s_per_gb: (after - before) / (bytes / 1e9) })
 }
 
 /// Connects some streams, and starts a sender and a receiver for all of them.
 fn start(
     from: &Namespace,
-    to: &Counterpart,
-    crowd: Crowd,
+    to: &LoadEndpoint,
+    crowd: BulkStreams,
     stop: Arc<AtomicBool>,
     received: Arc<AtomicU64>,
 ) -> io::Result<[JoinHandle<io::Result<()>>; 2]> {
@@ -109,7 +109,7 @@ fn start(
 /// Opens `count` connections one after the other, and returns both ends of each.
 pub(in crate::lab::bench) fn connect(
     from: &Namespace,
-    to: &Counterpart,
+    to: &LoadEndpoint,
     count: usize,
 ) -> io::Result<Vec<(TcpStream, TcpStream)>> {
     let listener = to.namespace.run_io(|| listen(to.at()))?;
@@ -119,12 +119,12 @@ pub(in crate::lab::bench) fn connect(
 
 fn pair(address: SocketAddr, listener: &TcpListener) -> io::Result<(TcpStream, TcpStream)> {
     let client = socket(address)?;
-    client.connect_timeout(&address.into(), PATIENCE)?;
+    client.connect_timeout(&address.into(), LOAD_TIMEOUT)?;
     let client = TcpStream::from(client);
     let (server, _) = listener.accept()?;
     for stream in [&client, &server] {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(LOAD_TIMEOUT))?;
+        stream.set_write_timeout(Some(LOAD_TIMEOUT))?;
     }
     Ok((client, server))
 }
@@ -134,7 +134,7 @@ fn listen(at: SocketAddr) -> io::Result<TcpListener> {
     // Connections of the last measurement may still have the port.
     socket.set_reuse_address(true)?;
     // Bounds accept(2): a proxy accepts clients even if it cannot reach this listener.
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(LOAD_TIMEOUT))?;
     socket.bind(&at.into())?;
     socket.listen(1)?;
     Ok(socket.into())
@@ -151,10 +151,10 @@ fn socket(at: SocketAddr) -> io::Result<Socket> {
 
 /// Writes round-robin to all writable streams.
 fn send(to: Vec<TcpStream>, stop: &AtomicBool) -> io::Result<()> {
-    let blocks: Vec<_> = to.iter().map(|_| vec![0x5a; BLOCK]).collect();
+    let blocks: Vec<_> = to.iter().map(|_| vec![0x5a; BULK_BLOCK_BYTES]).collect();
     while !stop.load(Ordering::Relaxed) {
         let ready = ready(&to, PollFlags::POLLOUT)?;
-        for _ in 0..WRITES {
+        for _ in 0..BULK_WRITES_PER_POLL {
             for i in &ready {
                 (&to[*i]).write_all(&blocks[*i])?;
             }
@@ -165,7 +165,7 @@ fn send(to: Vec<TcpStream>, stop: &AtomicBool) -> io::Result<()> {
 
 /// Reads round-robin from all readable streams.
 fn receive(mut from: Vec<TcpStream>, received: &AtomicU64) -> io::Result<()> {
-    let mut blocks: Vec<_> = from.iter().map(|_| vec![0; BLOCK]).collect();
+    let mut blocks: Vec<_> = from.iter().map(|_| vec![0; BULK_BLOCK_BYTES]).collect();
     while !from.is_empty() {
         for i in ready(&from, PollFlags::POLLIN)?.into_iter().rev() {
             match fill(&from[i], &mut blocks[i])? {
@@ -192,8 +192,8 @@ fn fill(mut from: &TcpStream, block: &mut [u8]) -> io::Result<usize> {
 /// Waits for events on streams. Returns the indexes of the ready ones.
 fn ready(streams: &[TcpStream], what: PollFlags) -> io::Result<Vec<usize>> {
     let mut fds: Vec<_> = streams.iter().map(|s| PollFd::new(s.as_fd(), what)).collect();
-    let patience = PollTimeout::try_from(PATIENCE).map_err(io::Error::other)?;
-    if poll(&mut fds, patience)? == 0 {
+    let timeout = PollTimeout::try_from(LOAD_TIMEOUT).map_err(io::Error::other)?;
+    if poll(&mut fds, timeout)? == 0 {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let ready = |fd: &PollFd<'_>| fd.revents().is_some_and(|events| !events.is_empty());

@@ -11,29 +11,29 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl::set_timerslack;
 use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg, sendmmsg, setsockopt, sockopt};
 
-use super::{Counterpart, Stop, udp_client};
+use super::{LoadEndpoint, LoadStopFlag, udp_client};
 use crate::host::error::is_timeout_or_eintr;
 use crate::host::netns::Namespace;
-use crate::lab::bench::search::Probe;
-use crate::lab::{joined, unless_full};
+use crate::lab::bench::search::RateProbe;
+use crate::lab::{ignore_enobufs, join_or_panic};
 
 /// Datagrams per sendmmsg(2).
-const BATCH: usize = 32;
+const UDP_LOAD_BATCH: usize = 32;
 /// The receive buffer in bytes, large enough for the bursts of a sender on the same core.
-const RECEIVE_BUFFER: usize = 4 << 20;
+const UDP_LOAD_RCVBUF: usize = 4 << 20;
 /// How often a receiver checks the stop flag.
-const LOOK: Duration = Duration::from_millis(50);
+const UDP_LOAD_READ_TIMEOUT: Duration = Duration::from_millis(50);
 /// The pause between batches, when nothing is due.
-const NAP: Duration = Duration::from_micros(20);
+const PACING_SLEEP: Duration = Duration::from_micros(20);
 /// A sender that was descheduled may catch up on this many seconds. More would be a burst that measures the scheduler,
 /// and not the path.
-const CATCH_UP: f64 = 0.002;
+const MAX_CATCH_UP_SECONDS: f64 = 0.002;
 /// How long the last datagrams of a probe may take.
-const UNDER_WAY: Duration = Duration::from_millis(60);
+const UDP_LOAD_DRAIN_TIMEOUT: Duration = Duration::from_millis(60);
 
 /// The sizes and flows of datagrams.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::lab::bench) enum Shape {
+pub(in crate::lab::bench) enum DatagramShape {
     /// One flow, with this payload in each datagram.
     Even(usize),
     /// This many flows, spread over all peers, of sizes that change from one
@@ -42,34 +42,43 @@ pub(in crate::lab::bench) enum Shape {
     /// A single flow, with this payload in each datagram. The application sends them in GSO batches
     /// (UDP_SEGMENT), and the peer receives them one by one.
     Gso(usize),
-    /// As [`Shape::Gso`], and the peer receives coalesced datagrams (UDP_GRO).
+    /// As [`DatagramShape::Gso`], and the peer receives coalesced datagrams (UDP_GRO).
     GsoGro(usize),
 }
 
 /// Payload bytes of mixed datagrams, in turn.
-const MIXED: [usize; 5] = [64, 200, 64, 600, 1200];
+const MIXED_PAYLOAD_SIZES: [usize; 5] = [64, 200, 64, 600, 1200];
 /// Payload of a GSO batch at most. With its headers the batch must fit 64 KiB.
-const GSO_BYTES: usize = 60_000;
+const UDP_LOAD_GSO_BYTES: usize = 60_000;
 
 /// Senders and receivers in place, to be probed at several rates.
 #[derive(Debug)]
-pub(in crate::lab::bench) struct Range {
+pub(in crate::lab::bench) struct UdpLoad {
     flows: Vec<UdpSocket>,
-    shape: Shape,
+    shape: DatagramShape,
     received: Arc<AtomicU64>,
-    stop: Stop,
+    stop: LoadStopFlag,
     receivers: Vec<JoinHandle<io::Result<()>>>,
 }
 
-impl Range {
+impl UdpLoad {
     /// Sockets from one container to some peers.
-    pub(in crate::lab::bench) fn new(from: &Namespace, to: &[Counterpart], shape: Shape) -> io::Result<Range> {
+    pub(in crate::lab::bench) fn new(
+        from: &Namespace,
+        to: &[LoadEndpoint],
+        shape: DatagramShape,
+    ) -> io::Result<UdpLoad> {
         let (count, to) = match shape {
-            Shape::Mixed(flows) => (flows, to),
-            Shape::Even(_) | Shape::Gso(_) | Shape::GsoGro(_) => (1, &to[..to.len().min(1)]),
+            DatagramShape::Mixed(flows) => (flows, to),
+            DatagramShape::Even(_) | DatagramShape::Gso(_) | DatagramShape::GsoGro(_) => (1, &to[..to.len().min(1)]),
         };
-        let mut range =
-            Range { flows: Vec::new(), shape, received: Arc::default(), stop: Stop::default(), receivers: Vec::new() };
+        let mut range = UdpLoad {
+            flows: Vec::new(),
+            shape,
+            received: Arc::default(),
+            stop: LoadStopFlag::default(),
+            receivers: Vec::new(),
+        };
         let mut addresses = Vec::new();
         for peer in to {
             let socket = peer.namespace.run_io(|| UdpSocket::bind(peer.at()))?;
@@ -79,7 +88,7 @@ impl Range {
         for address in addresses.iter().cycle().take(count) {
             range.flows.push(udp_client(from, *address)?);
         }
-        if let (Shape::Gso(size) | Shape::GsoGro(size), [flow]) = (shape, &range.flows[..]) {
+        if let (DatagramShape::Gso(size) | DatagramShape::GsoGro(size), [flow]) = (shape, &range.flows[..]) {
             setsockopt(flow, sockopt::UdpGsoSegment, &(size as i32))?;
         }
         Ok(range)
@@ -87,14 +96,14 @@ impl Range {
 
     /// Starts to count what arrives at a socket.
     fn count(&mut self, socket: UdpSocket) -> io::Result<()> {
-        socket.set_read_timeout(Some(LOOK))?;
+        socket.set_read_timeout(Some(UDP_LOAD_READ_TIMEOUT))?;
         // SO_RCVBUFFORCE is not allowed in a user namespace; net.core.rmem_max has to do there.
-        if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
-            setsockopt(&socket, sockopt::RcvBuf, &RECEIVE_BUFFER)?;
+        if setsockopt(&socket, sockopt::RcvBufForce, &UDP_LOAD_RCVBUF).is_err() {
+            setsockopt(&socket, sockopt::RcvBuf, &UDP_LOAD_RCVBUF)?;
         }
         let gro_size = match self.shape {
-            Shape::GsoGro(size) => Some(size),
-            Shape::Even(_) | Shape::Mixed(_) | Shape::Gso(_) => None,
+            DatagramShape::GsoGro(size) => Some(size),
+            DatagramShape::Even(_) | DatagramShape::Mixed(_) | DatagramShape::Gso(_) => None,
         };
         if gro_size.is_some() {
             setsockopt(&socket, sockopt::UdpGroSegment, &true)?;
@@ -105,7 +114,7 @@ impl Range {
     }
 
     /// Offers `rate` datagrams per second for `time`, and waits for those still in flight.
-    pub(in crate::lab::bench) fn probe(&self, rate: f64, time: Duration) -> io::Result<Probe> {
+    pub(in crate::lab::bench) fn probe(&self, rate: f64, time: Duration) -> io::Result<RateProbe> {
         let before = self.received.load(Ordering::Relaxed);
         let start = Instant::now();
         let sent = thread::scope(|scope| {
@@ -115,34 +124,34 @@ impl Range {
         let seconds = start.elapsed().as_secs_f64();
         let arrived = || self.received.load(Ordering::Relaxed) - before;
         let waiting = Instant::now();
-        while arrived() < sent && waiting.elapsed() < UNDER_WAY {
+        while arrived() < sent && waiting.elapsed() < UDP_LOAD_DRAIN_TIMEOUT {
             thread::sleep(Duration::from_millis(1));
         }
-        Ok(Probe { sent, received: arrived(), seconds })
+        Ok(RateProbe { sent, received: arrived(), seconds })
     }
 
     /// Stops the receivers.
     pub(in crate::lab::bench) fn finish(self) -> io::Result<()> {
         self.stop.raise();
-        self.receivers.into_iter().try_for_each(joined)
+        self.receivers.into_iter().try_for_each(join_or_panic)
     }
 
     /// How many datagrams went out.
     fn send(&self, rate: f64, time: Duration) -> io::Result<u64> {
         // The default timer slack would add 50 µs to each sleep (prctl(2)).
         set_timerslack(1)?;
-        let mut sender = Sender::new(&self.flows, self.shape);
+        let mut sender = UdpLoadSender::new(&self.flows, self.shape);
         let (mut sent, start) = (0, Instant::now());
         let (mut due, mut last) = (0.0, start);
         // Even at a low rate a whole GSO batch must become due.
-        let most = (rate * CATCH_UP).max(64.0);
+        let most = (rate * MAX_CATCH_UP_SECONDS).max(64.0);
         while start.elapsed() < time {
             let now = Instant::now();
             due = f64::min(due + rate * (now - last).as_secs_f64(), most);
             last = now;
             let taken = if due < 1.0 { 0 } else { sender.send(due as u64)? };
             if taken == 0 {
-                thread::sleep(NAP);
+                thread::sleep(PACING_SLEEP);
             }
             due -= taken as f64;
             sent += taken;
@@ -152,18 +161,18 @@ impl Range {
 }
 
 /// Sends batches from each flow in turn.
-struct Sender<'a> {
+struct UdpLoadSender<'a> {
     flows: &'a [UdpSocket],
-    shape: Shape,
+    shape: DatagramShape,
     turn: usize,
     payload: Vec<u8>,
     headers: MultiHeaders<()>,
 }
 
-impl<'a> Sender<'a> {
-    fn new(flows: &'a [UdpSocket], shape: Shape) -> Sender<'a> {
-        let headers = MultiHeaders::preallocate(BATCH, None);
-        Sender { flows, shape, turn: 0, payload: vec![0x5a; GSO_BYTES], headers }
+impl<'a> UdpLoadSender<'a> {
+    fn new(flows: &'a [UdpSocket], shape: DatagramShape) -> UdpLoadSender<'a> {
+        let headers = MultiHeaders::preallocate(UDP_LOAD_BATCH, None);
+        UdpLoadSender { flows, shape, turn: 0, payload: vec![0x5a; UDP_LOAD_GSO_BYTES], headers }
     }
 
     /// Sends one batch of at most `due` datagrams, and returns how many the kernel took. A full queue
@@ -173,17 +182,19 @@ impl<'a> Sender<'a> {
         self.turn += 1;
         let flow = &self.flows[turn % self.flows.len()];
         match self.shape {
-            Shape::Gso(size) | Shape::GsoGro(size) => {
-                let count = (GSO_BYTES / size).min(64) as u64;
+            DatagramShape::Gso(size) | DatagramShape::GsoGro(size) => {
+                let count = (UDP_LOAD_GSO_BYTES / size).min(64) as u64;
                 // Bulk senders fill each GSO batch before they send it.
                 if due < count {
                     return Ok(0);
                 }
-                unless_full(flow.send(&self.payload[..count as usize * size]).map(|_| count))
+                ignore_enobufs(flow.send(&self.payload[..count as usize * size]).map(|_| count))
             }
-            Shape::Even(size) => self.batch(flow, due.min(BATCH as u64), |_| size),
+            DatagramShape::Even(size) => self.batch(flow, due.min(UDP_LOAD_BATCH as u64), |_| size),
             // Few at a time, so that the flows are mixed as well.
-            Shape::Mixed(_) => self.batch(flow, due.min(4), |i| MIXED[(turn + i) % MIXED.len()]),
+            DatagramShape::Mixed(_) => {
+                self.batch(flow, due.min(4), |i| MIXED_PAYLOAD_SIZES[(turn + i) % MIXED_PAYLOAD_SIZES.len()])
+            }
         }
     }
 
@@ -192,7 +203,7 @@ impl<'a> Sender<'a> {
         let none = vec![None; slices.len()];
         let fd = flow.as_raw_fd();
         let taken = sendmmsg(fd, &mut self.headers, &slices, none, [], MsgFlags::empty());
-        unless_full(taken.map(|results| results.count() as u64).map_err(io::Error::from))
+        ignore_enobufs(taken.map(|results| results.count() as u64).map_err(io::Error::from))
     }
 }
 

@@ -3,8 +3,8 @@
 use std::io;
 use std::net::Ipv4Addr;
 
-use super::threads::{Rate, Threads};
-use super::{Tenant, floods, receivers};
+use super::threads::{AttackRate, AttackThreads};
+use super::{NoisyTenant, floods, receivers};
 
 /// A noisy-neighbour workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,18 +40,18 @@ pub enum Attack {
 
 impl Attack {
     /// Prepares the receiver, and starts to send.
-    pub fn start(self, tenant: &Tenant) -> io::Result<Running> {
-        let mut threads = Threads::default();
+    pub fn start(self, tenant: &NoisyTenant) -> io::Result<RunningAttack> {
+        let mut threads = AttackThreads::default();
         let (sender, receiver) = (&tenant.sender, &tenant.receiver);
         match self {
             Attack::PacketSockets { sockets, rate } => {
                 receivers::sink(&mut threads, receiver)?;
                 receivers::packet_sockets(&mut threads, receiver, sockets)?;
-                floods::udp(&mut threads, sender, receiver.ip, Rate::PerSecond(rate))
+                floods::udp(&mut threads, sender, receiver.ip, AttackRate::PerSecond(rate))
             }
             Attack::Multicast { sockets, rate } => {
                 receivers::multicast(&mut threads, receiver, sockets)?;
-                floods::udp(&mut threads, sender, receivers::GROUP, Rate::PerSecond(rate))
+                floods::udp(&mut threads, sender, receivers::ATTACK_MULTICAST_GROUP, AttackRate::PerSecond(rate))
             }
             Attack::SlowFilter { segments } => {
                 receivers::slow_filter(&mut threads, receiver)?;
@@ -60,20 +60,20 @@ impl Attack {
             Attack::SynFlood => floods::syn(&mut threads, sender, tenant.vip),
             Attack::UdpFlood => {
                 receivers::sink(&mut threads, &tenant.remote)?;
-                floods::udp(&mut threads, sender, tenant.remote.ip, Rate::Unlimited)
+                floods::udp(&mut threads, sender, tenant.remote.ip, AttackRate::Unlimited)
             }
-            Attack::Broadcast => floods::udp(&mut threads, sender, Ipv4Addr::BROADCAST, Rate::Unlimited),
+            Attack::Broadcast => floods::udp(&mut threads, sender, Ipv4Addr::BROADCAST, AttackRate::Unlimited),
             Attack::NewFlows => floods::new_flows(&mut threads, sender, tenant.vip),
         }?;
-        Ok(Running(threads))
+        Ok(RunningAttack(threads))
     }
 }
 
 /// A running attack, which stops when this value is dropped.
 #[derive(Debug)]
-pub struct Running(Threads);
+pub struct RunningAttack(AttackThreads);
 
-impl Running {
+impl RunningAttack {
     /// Packets sent so far. An error if a sender had to give up.
     pub fn sent(&mut self) -> io::Result<u64> {
         self.0.sent()

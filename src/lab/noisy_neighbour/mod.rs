@@ -20,11 +20,11 @@ pub mod victim;
 use std::net::Ipv4Addr;
 
 use crate::host::netns::Namespace;
-pub use attack::{Attack, Running};
+pub use attack::{Attack, RunningAttack};
 
 /// A container on a network.
 #[derive(Debug)]
-pub struct Container {
+pub struct TenantContainer {
     /// The container's network namespace.
     pub namespace: Namespace,
     /// The container's address on the network.
@@ -33,13 +33,13 @@ pub struct Container {
 
 /// The noisy tenant: three containers on one network, which has `--opt multicast`.
 #[derive(Debug)]
-pub struct Tenant {
+pub struct NoisyTenant {
     /// Sends, on the victim's host.
-    pub sender: Container,
+    pub sender: TenantContainer,
     /// Receives, on the victim's host.
-    pub receiver: Container,
+    pub receiver: TenantContainer,
     /// Receives on another host, and is the only endpoint of a service.
-    pub remote: Container,
+    pub remote: TenantContainer,
     /// The service's virtual IP.
     pub vip: Ipv4Addr,
 }

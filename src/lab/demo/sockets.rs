@@ -9,29 +9,29 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::host::netns::Namespace;
-use crate::lab::joined;
+use crate::lab::join_or_panic;
 
-pub(super) const PORT: u16 = 80;
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const DEMO_SERVER_PORT: u16 = 80;
+const DEMO_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The embedded DNS server, as a container sees it.
-const RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
+const DEMO_RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 
 /// A server in a container, which sends a word to each client. Stops when dropped.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(super) struct DemoServer {
     at: SocketAddr,
     end: Arc<AtomicBool>,
     sandbox: Namespace,
     thread: Option<JoinHandle<io::Result<()>>>,
 }
 
-impl Server {
+impl DemoServer {
     pub(super) fn start(
         sandbox: &Namespace,
         ip: IpAddr,
         word: impl Fn(IpAddr) -> String + Send + 'static,
-    ) -> io::Result<Server> {
-        let at = SocketAddr::new(ip, PORT);
+    ) -> io::Result<DemoServer> {
+        let at = SocketAddr::new(ip, DEMO_SERVER_PORT);
         let listener = sandbox.run_io(|| TcpListener::bind(at))?;
         let (end, sandbox) = (Arc::new(AtomicBool::new(false)), sandbox.try_clone()?);
         let ended = end.clone();
@@ -47,24 +47,24 @@ impl Server {
             }
             Ok(())
         });
-        Ok(Server { at, end, sandbox, thread: Some(thread) })
+        Ok(DemoServer { at, end, sandbox, thread: Some(thread) })
     }
 }
 
-impl Drop for Server {
+impl Drop for DemoServer {
     fn drop(&mut self) {
         self.end.store(true, Ordering::Relaxed);
         // A connection wakes the thread from accept(2). If the server's address is gone, the thread stays until the
         // process exits.
-        let woken = self.sandbox.run_io(|| TcpStream::connect_timeout(&self.at, PATIENCE));
+        let woken = self.sandbox.run_io(|| TcpStream::connect_timeout(&self.at, DEMO_REQUEST_TIMEOUT));
         if let (Ok(_), Some(thread)) = (woken, self.thread.take()) {
-            let _ = joined(thread);
+            let _ = join_or_panic(thread);
         }
     }
 }
 
 /// Connects from a container for as long as `wanted` returns true. Returns how often each server has answered.
-pub(super) fn calls(
+pub(super) fn connect_while(
     sandbox: &Namespace,
     to: IpAddr,
     wanted: impl FnMut() -> bool + Send,
@@ -73,8 +73,8 @@ pub(super) fn calls(
         let mut wanted = wanted;
         let mut answers = BTreeMap::new();
         while wanted() {
-            let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), PATIENCE)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, DEMO_SERVER_PORT), DEMO_REQUEST_TIMEOUT)?;
+            stream.set_read_timeout(Some(DEMO_REQUEST_TIMEOUT))?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer)?;
             *answers.entry(answer).or_default() += 1;
@@ -90,8 +90,8 @@ pub(super) fn resolve(sandbox: &Namespace, name: &str) -> io::Result<IpAddr> {
     query.extend([0, 0, 1, 0, 1]);
     sandbox.run_io(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        socket.send_to(&query, RESOLVER)?;
+        socket.set_read_timeout(Some(DEMO_REQUEST_TIMEOUT))?;
+        socket.send_to(&query, DEMO_RESOLVER)?;
         let mut answer = [0; 512];
         let len = socket.recv(&mut answer)?;
         // With a single answer, the address is at the end of the message.

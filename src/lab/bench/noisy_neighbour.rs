@@ -5,36 +5,36 @@ use std::io::{self, Write};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::lanes::Lane;
-use super::sample::Sample;
-use crate::lab::neighbours::victim::{LOST, Victim};
-use crate::lab::neighbours::{Attack, Running};
+use super::lanes::BenchLane;
+use super::sample::BenchSample;
+use crate::lab::noisy_neighbour::victim::{VICTIM_LOSS_TIMEOUT, Victim};
+use crate::lab::noisy_neighbour::{Attack, RunningAttack};
 
-/// The attack needs 1/`SETTLE` of a measurement's time to fill the queues.
-const SETTLE: u32 = 4;
+/// The attack needs 1/`ATTACK_WARMUP_DIVISOR` of a measurement's time to fill the queues.
+const ATTACK_WARMUP_DIVISOR: u32 = 4;
 
 /// A victim and the attack beside it, if there is one.
 #[derive(Debug)]
-pub(super) struct Neighbours {
+pub(super) struct NoisyNeighbourMeter {
     victim: Victim,
-    attack: Option<Running>,
+    attack: Option<RunningAttack>,
     _awake: Option<File>,
 }
 
-impl Neighbours {
+impl NoisyNeighbourMeter {
     /// Starts the attack.
-    pub(super) fn meet(lane: &Lane, attack: Option<Attack>) -> io::Result<Neighbours> {
+    pub(super) fn start(lane: &BenchLane, attack: Option<Attack>) -> io::Result<NoisyNeighbourMeter> {
         let to = lane.to.first().ok_or(io::ErrorKind::NotFound)?;
         let tenant = lane.tenant.as_ref().ok_or(io::ErrorKind::NotFound)?;
         // Before the attack, which may let no packet through.
         let victim = Victim::new(&lane.from, &to.namespace, to.ip)?;
         let attack = attack.map(|a| a.start(tenant)).transpose()?;
-        Ok(Neighbours { victim, attack, _awake: keep_awake() })
+        Ok(NoisyNeighbourMeter { victim, attack, _awake: keep_awake() })
     }
 
     /// The victim's 99th percentile in milliseconds, with the rest as details.
-    pub(super) fn sample(&mut self, time: Duration) -> io::Result<Sample> {
-        thread::sleep(time / SETTLE);
+    pub(super) fn sample(&mut self, time: Duration) -> io::Result<BenchSample> {
+        thread::sleep(time / ATTACK_WARMUP_DIVISOR);
         let (before, start) = (self.sent()?, Instant::now());
         let seen = self.victim.measure(time)?;
         let mut details = vec![("lost_percent", seen.loss * 100.0), ("silence_ms", milliseconds(seen.silence))];
@@ -44,11 +44,11 @@ impl Neighbours {
             details.push(("attack_per_second", sent as f64 / start.elapsed().as_secs_f64()));
         }
         // If no packet was answered, each waited for longer than this.
-        Ok(Sample { value: milliseconds(seen.p99.unwrap_or(LOST)), details })
+        Ok(BenchSample { value: milliseconds(seen.p99.unwrap_or(VICTIM_LOSS_TIMEOUT)), details })
     }
 
     fn sent(&mut self) -> io::Result<u64> {
-        self.attack.as_mut().map_or(Ok(0), Running::sent)
+        self.attack.as_mut().map_or(Ok(0), RunningAttack::sent)
     }
 }
 

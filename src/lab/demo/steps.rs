@@ -5,27 +5,29 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 
-use super::cast::{self, BLUE, DB_1, DB_2, GOLD, GOLD_1, GOLD_2, GREEN, HOSTS, RED, RED_1, RED_2, Role, WEB_1, WEB_2};
 use super::network::create;
-use super::report::{Checks, size, time};
-use super::world::{World, counter, drops};
+use super::report::{DemoReport, size, time};
+use super::topology::{
+    self, BLUE, DB_1, DB_2, DEMO_HOSTS, DemoContainer, GOLD, GOLD_1, GOLD_2, GREEN, RED, RED_1, RED_2, WEB_1, WEB_2,
+};
+use super::world::{DemoLab, counter, drops};
 use super::{outside, service};
 use crate::api::{Session, Status, Verification, Verify};
 use crate::core::drops::DropReason;
-use crate::lab::bulk::{Limit, Transfer};
-use crate::lab::custody::until;
+use crate::lab::bulk::{TransferLimit, TransferResult};
+use crate::lab::cleanup::until;
 use crate::lab::link;
-use crate::lab::ping::Pings;
-use crate::lab::privilege::Standing;
+use crate::lab::ping::PingStats;
+use crate::lab::privilege::LabPrivilege;
 use crate::wire::vxlan;
 
 /// Eight full-sized TCP segments. A mean read or send above this proves that super-frames (TSO/GSO) pass.
-const SUPER: f64 = 8.0 * 1448.0;
+const SUPER_FRAME_THRESHOLD: f64 = 8.0 * 1448.0;
 
 /// Runs all steps. Failed checks are counted. An error means that the demo cannot go on. With
 /// `keep`, nothing is detached at the end.
-pub(super) fn play(world: &mut World, report: &mut Checks, keep: bool) -> anyhow::Result<()> {
-    report.text(cast::picture(&world.underlay));
+pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> anyhow::Result<()> {
+    report.text(topology::picture(&world.underlay));
     report.remark(format_args!("joined by {}", world.underlay.kind));
     if cfg!(debug_assertions) {
         report.remark("a debug build: its figures are not representative");
@@ -36,29 +38,29 @@ pub(super) fn play(world: &mut World, report: &mut Checks, keep: bool) -> anyhow
     pings(world, report)?;
     bulk(world, report)?;
     isolation(world, report)?;
-    secrecy(world, report)?;
+    encryption(world, report)?;
     service::play(world, report)?;
     outside::play(world, report)?;
     crash(world, report)?;
     if !keep {
-        tidy(world, report)?;
+        teardown(world, report)?;
     }
     Ok(())
 }
 
 /// Prints how to look around in the lab, and how to end it.
-pub(super) fn explore(world: &World, report: &Checks, standing: Standing) {
+pub(super) fn explore(world: &DemoLab, report: &DemoReport, standing: LabPrivilege) {
     report.text("\nThe lab is up. To look around from another terminal:");
     for host in &world.hosts {
         report.text(format_args!("   vxmesh --socket {} status", host.socket().display()));
     }
     let user = match standing {
-        Standing::Root => String::new(),
-        Standing::UserNamespace => {
+        LabPrivilege::Root => String::new(),
+        LabPrivilege::UserNamespace => {
             format!(" --preserve-credentials --user=/proc/{}/ns/user", std::process::id())
         }
     };
-    for role in cast::roles() {
+    for role in topology::containers() {
         if let Ok(sandbox) = world.sandbox(role) {
             let net = sandbox.path().display().to_string();
             let gateway = role.network.gateways[0];
@@ -68,7 +70,7 @@ pub(super) fn explore(world: &World, report: &Checks, standing: Standing) {
     report.text("Press Ctrl-C to take it down.");
 }
 
-fn start_daemons(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
+fn start_daemons(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("A daemon on each host");
     for host in &mut world.hosts {
         let vtep = host.site.vtep;
@@ -82,7 +84,7 @@ fn start_daemons(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+fn join(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("The hosts form a cluster");
     let (first, others) = world.hosts.split_first().context("there is no host")?;
     report.command(&first.name, "vxmesh cluster token");
@@ -102,7 +104,7 @@ fn join(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn pings(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+fn pings(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Ping, within a host and across hosts");
     report.command("web-1", format_args!("ping {}", DB_1.ips[0]));
     for (from, to) in [(&WEB_1, &WEB_2), (&WEB_1, &DB_1), (&DB_2, &WEB_2)] {
@@ -120,9 +122,9 @@ fn pings(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn bulk(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Bulk TCP, every byte checked");
-    let limit = Limit { bytes: 1 << 30, time: Duration::from_secs(3) };
+    let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(3) };
     let (across, used) = measured(world, &WEB_1, &DB_1, limit)?;
     if let Ok(transfer) = &across {
         report.figure("one TCP stream across hosts", rate(transfer));
@@ -131,7 +133,7 @@ fn bulk(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     used.super_frames(report, "bytes per read of the TAP, across", &TAP_READ);
     used.super_frames(report, "bytes per send to the underlay", &UDP_SEND);
 
-    let limit = Limit { bytes: 1 << 30, time: Duration::from_secs(2) };
+    let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
     let (within, used) = measured(world, &WEB_1, &WEB_2, limit)?;
     if let Ok(transfer) = &within {
         report.figure("one TCP stream within a host", rate(transfer));
@@ -141,7 +143,7 @@ fn bulk(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+fn isolation(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     create(world, report, &RED, "A second network, isolated from the first")?;
     report.check("red-1 to red-2, across", answered(world.ping(&RED_1, RED_2.ips[0], 3)?));
 
@@ -168,19 +170,19 @@ fn isolation(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn secrecy(world: &World, report: &mut Checks) -> anyhow::Result<()> {
+fn encryption(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     create(world, report, &GOLD, "An encrypted network, and what the underlay sees of it")?;
     let host = world.host_of(&GOLD_1);
     let sessions = host.await_status(|s| {
         let sealed = |s: &Session| s.wanted && s.cipher.is_some();
         s.encrypted.sessions.iter().any(sealed)
     });
-    let what = format_args!("{} has a session with {}", host.name, HOSTS[GOLD_2.host]);
+    let what = format_args!("{} has a session with {}", host.name, DEMO_HOSTS[GOLD_2.host]);
     report.check(what, sessions.map(|_| "keys by Noise IK, over UDP 4789"));
     let sealed =
         host.await_status(|s| s.encrypted.networks.iter().any(|n| n.name == GOLD.name && n.unreachable.is_empty()));
     report.check(
-        format_args!("{} has keys with {}", host.name, HOSTS[GOLD_2.host]),
+        format_args!("{} has keys with {}", host.name, DEMO_HOSTS[GOLD_2.host]),
         sealed.map(|s| {
             let cipher = s.encrypted.sessions.iter().find_map(|session| session.cipher.clone());
             cipher.unwrap_or_default()
@@ -188,7 +190,7 @@ fn secrecy(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     );
     report.check("gold-1 to gold-2, across", answered(world.ping(&GOLD_1, GOLD_2.ips[0], 5)?));
 
-    let limit = Limit { bytes: 1 << 30, time: Duration::from_secs(2) };
+    let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
     let (across, _) = measured(world, &GOLD_1, &GOLD_2, limit)?;
     if let Ok(transfer) = &across {
         report.figure("one TCP stream across hosts, encrypted", rate(transfer));
@@ -204,9 +206,9 @@ fn secrecy(world: &World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn crash(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
+fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("A daemon killed under a running transfer, and started again");
-    let forever = Limit { bytes: u64::MAX, time: Duration::from_secs(30) };
+    let forever = TransferLimit { bytes: u64::MAX, time: Duration::from_secs(30) };
     let transfer = world.bulk(&WEB_1, &DB_1, DB_1.ips[0], forever)?;
     let moved_past = |mark: u64| {
         until(Duration::from_secs(15), || (transfer.received() > mark).then_some(()))
@@ -236,19 +238,19 @@ fn crash(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn tidy(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
+fn teardown(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Teardown");
-    for role in cast::roles() {
-        report.command(HOSTS[role.host], format_args!("vxmesh detach {}", role.name));
+    for role in topology::containers() {
+        report.command(DEMO_HOSTS[role.host], format_args!("vxmesh detach {}", role.name));
         let saw = world.detach(role).map(|()| "only lo is left in it");
         report.check(format_args!("{} is detached", role.name), saw);
     }
     if let Some(name) = GREEN.service {
-        report.command(HOSTS[0], format_args!("vxmesh service rm {name}"));
+        report.command(DEMO_HOSTS[0], format_args!("vxmesh service rm {name}"));
         world.hosts[0].api.delete(&format!("/v1/services/{name}"))?;
     }
     for segment in [&BLUE, &RED, &GOLD, &GREEN] {
-        report.command(HOSTS[0], format_args!("vxmesh network rm {}", segment.name));
+        report.command(DEMO_HOSTS[0], format_args!("vxmesh network rm {}", segment.name));
         world.hosts[0].await_status(|s| s.remote_endpoints == 0)?;
         world.hosts[0].api.delete(&format!("/v1/networks/{}", segment.name))?;
     }
@@ -265,30 +267,31 @@ fn tidy(world: &mut World, report: &mut Checks) -> anyhow::Result<()> {
 }
 
 /// A mean value from the counters, which shows whether a fast path was used.
-struct Mean {
+struct CounterMean {
     sum: &'static str,
     count: &'static str,
     path: &'static str,
 }
 
-const TAP_READ: Mean = Mean { sum: "tap_read_bytes", count: "tap_reads", path: "tap" };
-const TAP_SUPER_WRITE: Mean = Mean { sum: "tap_super_write_bytes", count: "tap_super_writes", path: "tap" };
-const UDP_SEND: Mean = Mean { sum: "udp_send_bytes", count: "udp_sends", path: "udp-gso" };
+const TAP_READ: CounterMean = CounterMean { sum: "tap_read_bytes", count: "tap_reads", path: "tap" };
+const TAP_SUPER_WRITE: CounterMean =
+    CounterMean { sum: "tap_super_write_bytes", count: "tap_super_writes", path: "tap" };
+const UDP_SEND: CounterMean = CounterMean { sum: "udp_send_bytes", count: "udp_sends", path: "udp-gso" };
 
 /// The counters of the sender's daemon before and after a transfer.
-struct Used {
+struct CounterDelta {
     before: Status,
     after: Status,
 }
 
-impl Used {
+impl CounterDelta {
     /// Checks that super-frames passed, unless that offload is off.
-    fn super_frames(&self, report: &mut Checks, what: &str, mean: &Mean) {
+    fn super_frames(&self, report: &mut DemoReport, what: &str, mean: &CounterMean) {
         if let Some(slow) = self.after.offload.iter().find(|o| o.name == mean.path && !o.active) {
             return report.remark(format_args!("{what}: not checked, since {}", slow.reason));
         }
         let saw = self.mean(mean).and_then(|mean| {
-            ensure!(mean > SUPER, "{} only: segments, no super-frames", size(mean));
+            ensure!(mean > SUPER_FRAME_THRESHOLD, "{} only: segments, no super-frames", size(mean));
             Ok(size(mean))
         });
         if let Ok(mean) = &saw {
@@ -297,7 +300,7 @@ impl Used {
         report.check(what, saw);
     }
 
-    fn mean(&self, mean: &Mean) -> anyhow::Result<f64> {
+    fn mean(&self, mean: &CounterMean) -> anyhow::Result<f64> {
         let grown = |name| {
             let (before, after) = (counter(&self.before, name)?, counter(&self.after, name)?);
             Ok::<u64, anyhow::Error>(after.saturating_sub(before))
@@ -309,14 +312,19 @@ impl Used {
 }
 
 /// Runs a transfer, and reads the counters of the sender's daemon.
-fn measured(world: &World, from: &Role, to: &Role, limit: Limit) -> anyhow::Result<(anyhow::Result<Transfer>, Used)> {
+fn measured(
+    world: &DemoLab,
+    from: &DemoContainer,
+    to: &DemoContainer,
+    limit: TransferLimit,
+) -> anyhow::Result<(anyhow::Result<TransferResult>, CounterDelta)> {
     let before = world.status_at(from)?;
     let transfer = world.bulk(from, to, to.ips[0], limit).and_then(|b| Ok(b.finish()?));
-    Ok((transfer, Used { before, after: world.status_at(from)? }))
+    Ok((transfer, CounterDelta { before, after: world.status_at(from)? }))
 }
 
 /// Sends host-a a VXLAN packet with blue's VNI, from an address that is not a known VTEP.
-fn forge(world: &World) -> anyhow::Result<()> {
+fn forge(world: &DemoLab) -> anyhow::Result<()> {
     let (target, source) = (&world.host_of(&WEB_1).site, &world.host_of(&DB_1).site);
     let stranger = match source.vtep {
         std::net::IpAddr::V4(ip) => {
@@ -335,11 +343,11 @@ fn forge(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn answered(pings: Pings) -> anyhow::Result<Pings> {
+fn answered(pings: PingStats) -> anyhow::Result<PingStats> {
     if pings.all_answered() { Ok(pings) } else { Err(anyhow!("{pings}")) }
 }
 
-fn unanswered(pings: Pings) -> anyhow::Result<Pings> {
+fn unanswered(pings: PingStats) -> anyhow::Result<PingStats> {
     if pings.answered.is_empty() { Ok(pings) } else { Err(anyhow!("{pings}")) }
 }
 
@@ -350,10 +358,10 @@ fn dropped(before: &Status, after: &Status, reason: DropReason) -> anyhow::Resul
     Ok(format!("dropped as {}: {frames}", reason.name()))
 }
 
-fn shown(transfer: Transfer) -> String {
+fn shown(transfer: TransferResult) -> String {
     format!("{} in {}, {}", size(transfer.bytes as f64), time(transfer.elapsed), rate(&transfer))
 }
 
-fn rate(transfer: &Transfer) -> String {
+fn rate(transfer: &TransferResult) -> String {
     format!("{:.2} Gbit/s", transfer.gbit_per_second())
 }

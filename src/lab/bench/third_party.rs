@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::host::netns::Namespace;
-use crate::lab::custody::Custody;
+use crate::lab::cleanup::LabGuard;
 
 /// Starts a process that runs until the lab ends.
-pub(super) fn start(program: &mut Command, host: &Namespace, custody: &Custody) -> io::Result<()> {
+pub(super) fn start(program: &mut Command, host: &Namespace, guard: &LabGuard) -> io::Result<()> {
     let name = Path::new(program.get_program()).display().to_string();
     program.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    custody.spawn(program, host.as_fd()).map(drop).map_err(|e| missing(&name, e))
+    guard.spawn(program, host.as_fd()).map(drop).map_err(|e| missing(&name, e))
 }
 
 /// Runs a tool of a Debian package to completion, in the calling thread's namespace.

@@ -12,19 +12,19 @@ use std::time::{Duration, Instant};
 use nix::sys::prctl::set_timerslack;
 
 use crate::host::netns::Namespace;
-use crate::lab::{received, unless_full};
+use crate::lab::{ignore_enobufs, received};
 
 /// Time from one packet to the next.
-const INTERVAL: Duration = Duration::from_millis(1);
-const PAYLOAD: usize = 64;
+const VICTIM_SEND_INTERVAL: Duration = Duration::from_millis(1);
+const VICTIM_PAYLOAD_BYTES: usize = 64;
 /// After this time without an answer a packet counts as lost.
-pub const LOST: Duration = Duration::from_secs(2);
+pub const VICTIM_LOSS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often threads check the stop flag.
-const LOOK: Duration = Duration::from_millis(50);
+const VICTIM_READ_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Latency and loss of one measurement.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Delays {
+pub struct VictimLatency {
     /// Median of the answered packets' delays. `None` if none was answered.
     pub p50: Option<Duration>,
     /// The 99th percentile of these delays.
@@ -52,10 +52,10 @@ impl Victim {
         client.connect(server.local_addr()?)?;
         server.connect(client.local_addr()?)?;
         for socket in [&client, &server] {
-            socket.set_read_timeout(Some(LOOK))?;
+            socket.set_read_timeout(Some(VICTIM_READ_TIMEOUT))?;
         }
         let mut victim = Victim { client, server, first: 0 };
-        let first = victim.measure(INTERVAL * 100)?;
+        let first = victim.measure(VICTIM_SEND_INTERVAL * 100)?;
         match first.p50 {
             Some(_) => Ok(victim),
             None => Err(io::Error::other("the victim's packets are not answered")),
@@ -63,8 +63,8 @@ impl Victim {
     }
 
     /// Sends for this long, and waits for the last answers.
-    pub fn measure(&mut self, time: Duration) -> io::Result<Delays> {
-        let count = (time.as_nanos() / INTERVAL.as_nanos()).max(1) as usize;
+    pub fn measure(&mut self, time: Duration) -> io::Result<VictimLatency> {
+        let count = (time.as_nanos() / VICTIM_SEND_INTERVAL.as_nanos()).max(1) as usize;
         let ended = AtomicBool::new(false);
         let (victim, start) = (&*self, Instant::now());
         let arrivals = thread::scope(|scope| {
@@ -78,17 +78,17 @@ impl Victim {
             arrivals
         })?;
         self.first += count as u64;
-        Ok(sum_up(&arrivals))
+        Ok(summarize(&arrivals))
     }
 
     fn send(&self, start: Instant, count: usize) -> io::Result<()> {
         // The default timer slack is 50 µs (prctl(2)).
         set_timerslack(1)?;
-        let mut payload = [0; PAYLOAD];
+        let mut payload = [0; VICTIM_PAYLOAD_BYTES];
         for number in 0..count {
             thread::sleep(due(number).saturating_sub(start.elapsed()));
             payload[..8].copy_from_slice(&(self.first + number as u64).to_be_bytes());
-            unless_full(self.client.send(&payload))?;
+            ignore_enobufs(self.client.send(&payload))?;
         }
         Ok(())
     }
@@ -96,8 +96,8 @@ impl Victim {
     /// When each packet's answer came, counted from `start`.
     fn receive(&self, start: Instant, count: usize) -> io::Result<Vec<Option<Duration>>> {
         let (mut arrivals, mut missing) = (vec![None; count], count);
-        let mut payload = [0; PAYLOAD];
-        while missing > 0 && start.elapsed() < due(count) + LOST {
+        let mut payload = [0; VICTIM_PAYLOAD_BYTES];
+        while missing > 0 && start.elapsed() < due(count) + VICTIM_LOSS_TIMEOUT {
             if !received(self.client.recv(&mut payload))? {
                 continue;
             }
@@ -112,7 +112,7 @@ impl Victim {
     }
 
     fn echo(&self, ended: &AtomicBool) -> io::Result<()> {
-        let mut payload = [0; PAYLOAD];
+        let mut payload = [0; VICTIM_PAYLOAD_BYTES];
         while !ended.load(Ordering::Relaxed) {
             if received(self.server.recv(&mut payload))? {
                 self.server.send(&payload)?;
@@ -124,18 +124,18 @@ impl Victim {
 
 /// When a packet is due, counted from the first.
 fn due(number: usize) -> Duration {
-    INTERVAL * number as u32
+    VICTIM_SEND_INTERVAL * number as u32
 }
 
 /// Summarizes the arrival times of answers, which count from the first packet's due time.
-fn sum_up(arrivals: &[Option<Duration>]) -> Delays {
+fn summarize(arrivals: &[Option<Duration>]) -> VictimLatency {
     let delays = arrivals.iter().enumerate().filter_map(|(number, arrival)| {
-        arrival.map(|arrival| arrival.saturating_sub(due(number))).filter(|delay| *delay < LOST)
+        arrival.map(|arrival| arrival.saturating_sub(due(number))).filter(|delay| *delay < VICTIM_LOSS_TIMEOUT)
     });
     let mut delays: Vec<Duration> = delays.collect();
     delays.sort_unstable();
     let at = |percent| delays.get(delays.len() * percent / 100).copied();
-    Delays {
+    VictimLatency {
         p50: at(50),
         p99: at(99),
         loss: 1.0 - delays.len() as f64 / arrivals.len().max(1) as f64,
@@ -159,15 +159,15 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// A thousand packets, each answered as `arrival` says of its due time in milliseconds.
-    fn delays(arrival: impl Fn(u32) -> Option<u32>) -> Delays {
+    fn delays(arrival: impl Fn(u32) -> Option<u32>) -> VictimLatency {
         let arrivals: Vec<_> = (0..1000).map(|due| arrival(due).map(|at| MS * at)).collect();
-        sum_up(&arrivals)
+        summarize(&arrivals)
     }
 
     #[test]
     fn prompt_answers() {
         let seen = delays(|due| Some(due + 1));
-        assert_eq!(seen, Delays { p50: Some(MS), p99: Some(MS), loss: 0.0, silence: MS });
+        assert_eq!(seen, VictimLatency { p50: Some(MS), p99: Some(MS), loss: 0.0, silence: MS });
     }
 
     #[test]

@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 
-use super::echo::Echoes;
-use super::{Counterpart, PATIENCE};
+use super::echo::LatencyStats;
+use super::{LOAD_TIMEOUT, LoadEndpoint};
 
 /// Retransmission timeout.
-const LOST: Duration = Duration::from_millis(250);
+const PAIR_RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Connects the two containers of each pair.
-pub(in crate::lab::bench) fn connect(pairs: &[[Counterpart; 2]]) -> io::Result<Vec<[UdpSocket; 2]>> {
-    let bind = |at: &Counterpart| at.namespace.run_io(|| UdpSocket::bind(at.at()));
-    let connect = |[near, far]: &[Counterpart; 2]| {
+pub(in crate::lab::bench) fn connect(pairs: &[[LoadEndpoint; 2]]) -> io::Result<Vec<[UdpSocket; 2]>> {
+    let bind = |at: &LoadEndpoint| at.namespace.run_io(|| UdpSocket::bind(at.at()));
+    let connect = |[near, far]: &[LoadEndpoint; 2]| {
         let (near, far) = (bind(near)?, bind(far)?);
         for (own, other) in [(&near, &far), (&far, &near)] {
             own.connect(other.local_addr()?)?;
@@ -29,7 +29,7 @@ pub(in crate::lab::bench) fn connect(pairs: &[[Counterpart; 2]]) -> io::Result<V
 }
 
 /// Sends requests for this long, and until each pair has its last answer.
-pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> io::Result<Echoes> {
+pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> io::Result<LatencyStats> {
     let (mut poll, mut events, sockets) = (Poll::new()?, Events::with_capacity(256), pairs.as_flattened());
     for (n, socket) in sockets.iter().enumerate() {
         poll.registry().register(&mut SourceFd(&socket.as_raw_fd()), Token(n), Interest::READABLE)?;
@@ -38,10 +38,10 @@ pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> i
     let ask = |pair: usize| pairs[pair][0].send(&[1]).map(|_| Some(Instant::now()));
     let mut asked = (0..pairs.len()).map(ask).collect::<io::Result<Vec<_>>>()?;
     while asked.iter().any(Option::is_some) {
-        if start.elapsed() > time + PATIENCE {
+        if start.elapsed() > time + LOAD_TIMEOUT {
             return Err(io::Error::other("some containers get no answer"));
         }
-        match poll.poll(&mut events, Some(LOST)) {
+        match poll.poll(&mut events, Some(PAIR_RETRANSMIT_TIMEOUT)) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
             polled => polled?,
         }
@@ -60,5 +60,5 @@ pub(in crate::lab::bench) fn echo(pairs: &[[UdpSocket; 2]], time: Duration) -> i
             }
         }
     }
-    Echoes::of("request", latencies, start.elapsed())
+    LatencyStats::of("request", latencies, start.elapsed())
 }

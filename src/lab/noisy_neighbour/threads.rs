@@ -11,55 +11,55 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::host::netns::Namespace;
-use crate::lab::{joined, unless_full};
+use crate::lab::{ignore_enobufs, join_or_panic};
 
 /// Sockets that one thread holds. Closing a packet socket takes some 15 ms, and several threads
 /// close theirs in parallel.
-const SOCKETS: usize = 64;
+const ATTACK_SOCKETS_PER_THREAD: usize = 64;
 
 /// How fast a thread sends.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Rate {
+pub(super) enum AttackRate {
     PerSecond(u32),
     Unlimited,
 }
 
 /// Threads that stop when this is dropped.
 #[derive(Debug, Default)]
-pub(super) struct Threads {
-    shared: Arc<Shared>,
+pub(super) struct AttackThreads {
+    shared: Arc<AttackProgress>,
     handles: Vec<JoinHandle<io::Result<()>>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct AttackProgress {
     ended: AtomicBool,
     sent: AtomicU64,
 }
 
-impl Threads {
+impl AttackThreads {
     /// Packets sent so far. An error if a sender had to give up.
     pub(super) fn sent(&mut self) -> io::Result<u64> {
         if let Some(ended) = self.handles.iter().position(JoinHandle::is_finished) {
-            joined(self.handles.swap_remove(ended))?;
+            join_or_panic(self.handles.swap_remove(ended))?;
         }
         Ok(self.shared.sent.load(Ordering::Relaxed))
     }
 
     /// Calls `send` in a loop on a new thread, at up to `rate`.
-    pub(super) fn send(&mut self, rate: Rate, mut send: impl FnMut() -> io::Result<()> + Send + 'static) {
+    pub(super) fn send(&mut self, rate: AttackRate, mut send: impl FnMut() -> io::Result<()> + Send + 'static) {
         let shared = self.shared.clone();
         self.handles.push(thread::spawn(move || {
             let (start, mut sent) = (Instant::now(), 0);
             while !shared.ended.load(Ordering::Relaxed) {
-                if let Rate::PerSecond(rate) = rate
+                if let AttackRate::PerSecond(rate) = rate
                     && let due = Duration::from_secs(1) * sent / rate
                     && let Some(wait) = due.checked_sub(start.elapsed())
                 {
                     thread::park_timeout(wait);
                     continue;
                 }
-                unless_full(send())?;
+                ignore_enobufs(send())?;
                 sent += 1;
                 shared.sent.fetch_add(1, Ordering::Relaxed);
             }
@@ -75,9 +75,9 @@ impl Threads {
         open: impl Fn() -> io::Result<S> + Send + Sync + 'static,
     ) -> io::Result<()> {
         let (open, (ready, opened)) = (Arc::new(open), mpsc::channel());
-        for first in (0..count).step_by(SOCKETS) {
+        for first in (0..count).step_by(ATTACK_SOCKETS_PER_THREAD) {
             let (open, ready, path) = (open.clone(), ready.clone(), namespace.path());
-            let (shared, count) = (self.shared.clone(), SOCKETS.min(count - first));
+            let (shared, count) = (self.shared.clone(), ATTACK_SOCKETS_PER_THREAD.min(count - first));
             self.handles.push(thread::spawn(move || {
                 let (sockets, result) = match open_all(&path, count, &*open) {
                     Ok(sockets) => (sockets, Ok(())),
@@ -98,7 +98,7 @@ impl Threads {
     }
 }
 
-impl Drop for Threads {
+impl Drop for AttackThreads {
     fn drop(&mut self) {
         self.shared.ended.store(true, Ordering::Relaxed);
         self.handles.iter().for_each(|handle| handle.thread().unpark());

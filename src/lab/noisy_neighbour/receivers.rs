@@ -7,16 +7,16 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::Container;
-use super::threads::Threads;
+use super::TenantContainer;
+use super::threads::AttackThreads;
 
 /// The port at which attacked containers receive.
-pub(super) const PORT: u16 = 7777;
+pub(super) const ATTACK_PORT: u16 = 7777;
 /// The multicast group that the receiver's sockets join.
-pub(super) const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+pub(super) const ATTACK_MULTICAST_GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 
 /// With the load before and the return after them, the filter has BPF_MAXINSNS (4,096) instructions.
-const DIVISIONS: usize = 4094;
+const SLOW_FILTER_DIVISIONS: usize = 4094;
 
 /// A classic BPF program that burns CPU time and then drops the packet.
 fn slow_program() -> Vec<SockFilter> {
@@ -25,11 +25,11 @@ fn slow_program() -> Vec<SockFilter> {
     let load = instruction(libc::BPF_LD, libc::BPF_IMM, u32::MAX);
     let divide = || instruction(libc::BPF_ALU, libc::BPF_DIV, 1);
     let refuse = instruction(libc::BPF_RET, libc::BPF_K, 0);
-    once(load).chain(repeat_with(divide).take(DIVISIONS)).chain(once(refuse)).collect()
+    once(load).chain(repeat_with(divide).take(SLOW_FILTER_DIVISIONS)).chain(once(refuse)).collect()
 }
 
 /// AF_PACKET sockets for ETH_P_ALL, each with a slow filter.
-pub(super) fn packet_sockets(threads: &mut Threads, at: &Container, count: usize) -> io::Result<()> {
+pub(super) fn packet_sockets(threads: &mut AttackThreads, at: &TenantContainer, count: usize) -> io::Result<()> {
     let program = slow_program();
     threads.hold(&at.namespace, count, move || {
         let all = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
@@ -39,33 +39,33 @@ pub(super) fn packet_sockets(threads: &mut Threads, at: &Container, count: usize
     })
 }
 
-/// UDP sockets that have joined [`GROUP`].
-pub(super) fn multicast(threads: &mut Threads, at: &Container, count: usize) -> io::Result<()> {
+/// UDP sockets that have joined [`ATTACK_MULTICAST_GROUP`].
+pub(super) fn multicast(threads: &mut AttackThreads, at: &TenantContainer, count: usize) -> io::Result<()> {
     let ip = at.ip;
     threads.hold(&at.namespace, count, move || {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
         socket.set_reuse_address(true)?;
         // The kernel rounds this up to its minimum: full sockets cost as much as others, and no memory.
         socket.set_recv_buffer_size(0)?;
-        socket.bind(&SocketAddrV4::new(GROUP, PORT).into())?;
-        socket.join_multicast_v4(&GROUP, &ip)?;
+        socket.bind(&SocketAddrV4::new(ATTACK_MULTICAST_GROUP, ATTACK_PORT).into())?;
+        socket.join_multicast_v4(&ATTACK_MULTICAST_GROUP, &ip)?;
         Ok(socket)
     })
 }
 
 /// One UDP socket with a slow filter.
-pub(super) fn slow_filter(threads: &mut Threads, at: &Container) -> io::Result<()> {
+pub(super) fn slow_filter(threads: &mut AttackThreads, at: &TenantContainer) -> io::Result<()> {
     let (ip, program) = (at.ip, slow_program());
     threads.hold(&at.namespace, 1, move || {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
         socket.attach_filter(&program)?;
-        socket.bind(&SocketAddrV4::new(ip, PORT).into())?;
+        socket.bind(&SocketAddrV4::new(ip, ATTACK_PORT).into())?;
         Ok(socket)
     })
 }
 
 /// An open UDP socket: without one the container would answer with ICMP port unreachable.
-pub(super) fn sink(threads: &mut Threads, at: &Container) -> io::Result<()> {
+pub(super) fn sink(threads: &mut AttackThreads, at: &TenantContainer) -> io::Result<()> {
     let ip = at.ip;
-    threads.hold(&at.namespace, 1, move || UdpSocket::bind((ip, PORT)))
+    threads.hold(&at.namespace, 1, move || UdpSocket::bind((ip, ATTACK_PORT)))
 }

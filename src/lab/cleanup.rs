@@ -22,33 +22,33 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use crate::core::edge::message::{self, EdgeOrder};
 
 /// How long an edge process may take to exit.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LAB_EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Kills the processes and removes the directory when the last clone is dropped, or when [`Custody::clean`] is called.
+/// Kills the processes and removes the directory when the last clone is dropped, or when [`LabGuard::clean`] is called.
 #[derive(Clone, Debug)]
-pub struct Custody {
-    held: Arc<Mutex<Held>>,
+pub struct LabGuard {
+    held: Arc<Mutex<LabResources>>,
     /// The binary of the hosts' daemons.
     pub(super) binary: PathBuf,
 }
 
 #[derive(Debug)]
-struct Held {
+struct LabResources {
     directory: PathBuf,
     children: BTreeMap<u32, Child>,
 }
 
-impl Custody {
+impl LabGuard {
     /// Creates the temporary directory, with mode 0700.
-    pub fn new() -> io::Result<Custody> {
+    pub fn new() -> io::Result<LabGuard> {
         let directory = mkdtemp(&std::env::temp_dir().join("vxmesh-lab-XXXXXX"))?;
-        let held = Arc::new(Mutex::new(Held { directory, children: BTreeMap::new() }));
-        Ok(Custody { held, binary: "/proc/self/exe".into() })
+        let held = Arc::new(Mutex::new(LabResources { directory, children: BTreeMap::new() }));
+        Ok(LabGuard { held, binary: "/proc/self/exe".into() })
     }
 
     /// A clone whose hosts run another binary of vxmesh.
-    pub(super) fn with_binary(&self, binary: &Path) -> Custody {
-        Custody { held: self.held.clone(), binary: binary.to_owned() }
+    pub(super) fn with_binary(&self, binary: &Path) -> LabGuard {
+        LabGuard { held: self.held.clone(), binary: binary.to_owned() }
     }
 
     /// The private directory.
@@ -65,7 +65,7 @@ impl Custody {
             // SAFETY: the descriptor is borrowed for as long as `spawn` runs
             // below, and the fork has a copy of it.
             setns(unsafe { BorrowedFd::borrow_raw(fd) }, CloneFlags::CLONE_NEWNET)?;
-            // The signal mask survives exec, and `Interrupt::hold` has blocked SIGTERM.
+            // The signal mask survives exec, and `BlockedSignals::hold` has blocked SIGTERM.
             SigSet::empty().thread_set_mask()?;
             prctl::set_pdeathsig(Signal::SIGKILL)?;
             // No signal comes if the parent has died before PR_SET_PDEATHSIG was set.
@@ -94,13 +94,13 @@ impl Custody {
     }
 
     /// Sends a signal to one of the processes and waits for it to exit.
-    pub fn end(&self, pid: u32, signal: Signal, patience: Duration) -> io::Result<ExitStatus> {
+    pub fn end(&self, pid: u32, signal: Signal, timeout: Duration) -> io::Result<ExitStatus> {
         if self.held().children.contains_key(&pid) {
             // The child is not reaped yet, so its PID cannot have been reused.
             kill(Pid::from_raw(pid as i32), signal)?;
         }
-        until(patience, || self.ended(pid).transpose()).unwrap_or_else(|| {
-            let seconds = patience.as_secs();
+        until(timeout, || self.ended(pid).transpose()).unwrap_or_else(|| {
+            let seconds = timeout.as_secs();
             let text = format!("process {pid} still runs {seconds} s after {signal}");
             Err(io::Error::new(io::ErrorKind::TimedOut, text))
         })
@@ -112,19 +112,19 @@ impl Custody {
         self.held().clean();
     }
 
-    /// Calls [`Custody::clean`], and exits. The lock stays held, so no child can be spawned in between.
+    /// Calls [`LabGuard::clean`], and exits. The lock stays held, so no child can be spawned in between.
     pub fn clean_and_exit(&self, code: i32) -> ! {
         let mut held = self.held();
         held.clean();
         std::process::exit(code)
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, LabResources> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Held {
+impl LabResources {
     fn clean(&mut self) {
         for child in self.children.values_mut() {
             let _ = child.kill();
@@ -136,7 +136,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for LabResources {
     fn drop(&mut self) {
         self.clean();
     }
@@ -150,7 +150,7 @@ fn stop_edges(directory: &Path) {
         let ended = || {
             let edge = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
             edge.connect(&SockAddr::unix(host.path().join("data/edge.sock"))?)?;
-            edge.set_read_timeout(Some(PATIENCE))?;
+            edge.set_read_timeout(Some(LAB_EDGE_EXIT_TIMEOUT))?;
             edge.send(&stop)?;
             // The edge process may still send reports. EOF means that it has exited.
             while io::Read::read(&mut &edge, &mut [0; 64])? > 0 {}
@@ -162,13 +162,13 @@ fn stop_edges(directory: &Path) {
 }
 
 /// Polls `ask` every 3 ms until it returns `Some`. Returns `None` after the timeout `patience`.
-pub fn until<T>(patience: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
+pub fn until<T>(timeout: Duration, mut ask: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {
         if let Some(answer) = ask() {
             return Some(answer);
         }
-        if start.elapsed() > patience {
+        if start.elapsed() > timeout {
             return None;
         }
         std::thread::sleep(Duration::from_millis(3));
@@ -184,26 +184,26 @@ mod tests {
     use crate::host::netns::Namespace;
 
     /// Long enough on a busy machine.
-    const SOON: Duration = Duration::from_secs(20);
+    const CHILD_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
     fn children_live_in_their_namespace_and_nothing_outlives_the_custody() {
         let namespace = Namespace::new().unwrap();
-        let custody = Custody::new().unwrap();
+        let guard = LabGuard::new().unwrap();
         let mut sleep = Command::new("sleep");
         sleep.arg("1000");
-        let [a, b] = [(); 2].map(|()| custody.spawn(&mut sleep, namespace.as_fd()).unwrap());
+        let [a, b] = [(); 2].map(|()| guard.spawn(&mut sleep, namespace.as_fd()).unwrap());
         let own = std::fs::read_link(namespace.path()).unwrap();
         assert_eq!(std::fs::read_link(format!("/proc/{a}/ns/net")).unwrap(), own);
 
-        assert!(custody.ended(a).unwrap().is_none());
-        let status = custody.end(a, Signal::SIGTERM, SOON).unwrap();
+        assert!(guard.ended(a).unwrap().is_none());
+        let status = guard.end(a, Signal::SIGTERM, CHILD_EXIT_TIMEOUT).unwrap();
         assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
-        assert!(custody.ended(a).is_err(), "an ended process is forgotten");
+        assert!(guard.ended(a).is_err(), "an ended process is forgotten");
 
-        let directory = custody.directory();
+        let directory = guard.directory();
         fs::write(directory.join("file"), "x").unwrap();
-        drop(custody);
+        drop(guard);
         assert!(!directory.exists());
         assert!(!PathBuf::from(format!("/proc/{b}")).exists());
     }
@@ -211,13 +211,13 @@ mod tests {
     #[test]
     fn children_end_with_the_thread_that_started_them() {
         let namespace = Namespace::new().unwrap();
-        let custody = Custody::new().unwrap();
+        let guard = LabGuard::new().unwrap();
         let spawn = || {
             let mut sleep = Command::new("sleep");
-            custody.spawn(sleep.arg("1000"), namespace.as_fd()).unwrap()
+            guard.spawn(sleep.arg("1000"), namespace.as_fd()).unwrap()
         };
         let pid = std::thread::scope(|scope| scope.spawn(spawn).join().unwrap());
-        let status = until(SOON, || custody.ended(pid).unwrap()).unwrap();
+        let status = until(CHILD_EXIT_TIMEOUT, || guard.ended(pid).unwrap()).unwrap();
         assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));
     }
 }

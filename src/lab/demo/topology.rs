@@ -5,14 +5,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-use crate::lab::underlay::Underlay;
+use crate::lab::underlay::LabUnderlay;
 
 /// The hosts' names, in the order of the underlay's sites.
-pub(super) const HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
+pub(super) const DEMO_HOSTS: [&str; 3] = ["host-a", "host-b", "host-c"];
 
 /// A network of the demo.
 #[derive(Debug)]
-pub(super) struct Segment {
+pub(super) struct DemoNetwork {
     pub(super) name: &'static str,
     pub(super) vni: u32,
     pub(super) subnets: &'static [IpNet],
@@ -23,7 +23,7 @@ pub(super) struct Segment {
 }
 
 /// The network of most steps.
-pub(super) static BLUE: Segment = Segment {
+pub(super) static BLUE: DemoNetwork = DemoNetwork {
     name: "blue",
     vni: 4242,
     subnets: &[IpNet::new_assert(ipv4(10, 88, 0, 0), 24), IpNet::new_assert(blue6(0), 64)],
@@ -33,7 +33,7 @@ pub(super) static BLUE: Segment = Segment {
 };
 
 /// A network that must not reach [`BLUE`].
-pub(super) static RED: Segment = Segment {
+pub(super) static RED: DemoNetwork = DemoNetwork {
     name: "red",
     vni: 4343,
     subnets: &[IpNet::new_assert(ipv4(10, 99, 0, 0), 24)],
@@ -43,7 +43,7 @@ pub(super) static RED: Segment = Segment {
 };
 
 /// The encrypted network.
-pub(super) static GOLD: Segment = Segment {
+pub(super) static GOLD: DemoNetwork = DemoNetwork {
     name: "gold",
     vni: 4444,
     subnets: &[IpNet::new_assert(ipv4(10, 77, 0, 0), 24)],
@@ -53,7 +53,7 @@ pub(super) static GOLD: Segment = Segment {
 };
 
 /// The network with a service.
-pub(super) static GREEN: Segment = Segment {
+pub(super) static GREEN: DemoNetwork = DemoNetwork {
     name: "green",
     vni: 4545,
     subnets: &[IpNet::new_assert(ipv4(10, 66, 0, 0), 24)],
@@ -64,22 +64,27 @@ pub(super) static GREEN: Segment = Segment {
 
 /// A container of the demo.
 #[derive(Debug)]
-pub(super) struct Role {
+pub(super) struct DemoContainer {
     pub(super) name: &'static str,
-    /// Index into [`HOSTS`].
+    /// Index into [`DEMO_HOSTS`].
     pub(super) host: usize,
-    pub(super) network: &'static Segment,
+    pub(super) network: &'static DemoNetwork,
     pub(super) ips: &'static [IpAddr],
     /// Whether the container is a backend of its network's service.
     pub(super) serves: bool,
 }
 
-impl Role {
-    const fn new(name: &'static str, host: usize, network: &'static Segment, ips: &'static [IpAddr]) -> Role {
-        Role { name, host, network, ips, serves: false }
+impl DemoContainer {
+    const fn new(
+        name: &'static str,
+        host: usize,
+        network: &'static DemoNetwork,
+        ips: &'static [IpAddr],
+    ) -> DemoContainer {
+        DemoContainer { name, host, network, ips, serves: false }
     }
 
-    const fn serving(mut self) -> Role {
+    const fn serving(mut self) -> DemoContainer {
         self.serves = true;
         self
     }
@@ -90,21 +95,21 @@ impl Role {
     }
 }
 
-pub(super) static WEB_1: Role = Role::new("web-1", 0, &BLUE, &[ipv4(10, 88, 0, 11), blue6(0x11)]);
-pub(super) static WEB_2: Role = Role::new("web-2", 0, &BLUE, &[ipv4(10, 88, 0, 12), blue6(0x12)]);
-pub(super) static DB_1: Role = Role::new("db-1", 1, &BLUE, &[ipv4(10, 88, 0, 21), blue6(0x21)]);
-pub(super) static DB_2: Role = Role::new("db-2", 2, &BLUE, &[ipv4(10, 88, 0, 22), blue6(0x22)]);
-pub(super) static RED_1: Role = Role::new("red-1", 0, &RED, &[ipv4(10, 99, 0, 11)]);
-pub(super) static RED_2: Role = Role::new("red-2", 1, &RED, &[ipv4(10, 99, 0, 21)]);
-pub(super) static GOLD_1: Role = Role::new("gold-1", 1, &GOLD, &[ipv4(10, 77, 0, 11)]);
-pub(super) static GOLD_2: Role = Role::new("gold-2", 2, &GOLD, &[ipv4(10, 77, 0, 21)]);
-pub(super) static CALLER: Role = Role::new("caller", 0, &GREEN, &[ipv4(10, 66, 0, 11)]);
-pub(super) static PAGE_1: Role = Role::new("page-1", 0, &GREEN, &[ipv4(10, 66, 0, 21)]).serving();
-pub(super) static PAGE_2: Role = Role::new("page-2", 1, &GREEN, &[ipv4(10, 66, 0, 22)]).serving();
-pub(super) static PAGE_3: Role = Role::new("page-3", 2, &GREEN, &[ipv4(10, 66, 0, 23)]).serving();
+pub(super) static WEB_1: DemoContainer = DemoContainer::new("web-1", 0, &BLUE, &[ipv4(10, 88, 0, 11), blue6(0x11)]);
+pub(super) static WEB_2: DemoContainer = DemoContainer::new("web-2", 0, &BLUE, &[ipv4(10, 88, 0, 12), blue6(0x12)]);
+pub(super) static DB_1: DemoContainer = DemoContainer::new("db-1", 1, &BLUE, &[ipv4(10, 88, 0, 21), blue6(0x21)]);
+pub(super) static DB_2: DemoContainer = DemoContainer::new("db-2", 2, &BLUE, &[ipv4(10, 88, 0, 22), blue6(0x22)]);
+pub(super) static RED_1: DemoContainer = DemoContainer::new("red-1", 0, &RED, &[ipv4(10, 99, 0, 11)]);
+pub(super) static RED_2: DemoContainer = DemoContainer::new("red-2", 1, &RED, &[ipv4(10, 99, 0, 21)]);
+pub(super) static GOLD_1: DemoContainer = DemoContainer::new("gold-1", 1, &GOLD, &[ipv4(10, 77, 0, 11)]);
+pub(super) static GOLD_2: DemoContainer = DemoContainer::new("gold-2", 2, &GOLD, &[ipv4(10, 77, 0, 21)]);
+pub(super) static CALLER: DemoContainer = DemoContainer::new("caller", 0, &GREEN, &[ipv4(10, 66, 0, 11)]);
+pub(super) static PAGE_1: DemoContainer = DemoContainer::new("page-1", 0, &GREEN, &[ipv4(10, 66, 0, 21)]).serving();
+pub(super) static PAGE_2: DemoContainer = DemoContainer::new("page-2", 1, &GREEN, &[ipv4(10, 66, 0, 22)]).serving();
+pub(super) static PAGE_3: DemoContainer = DemoContainer::new("page-3", 2, &GREEN, &[ipv4(10, 66, 0, 23)]).serving();
 
 /// All containers, in the order in which they appear.
-pub(super) fn roles() -> [&'static Role; 12] {
+pub(super) fn containers() -> [&'static DemoContainer; 12] {
     [&WEB_1, &WEB_2, &DB_1, &DB_2, &RED_1, &RED_2, &GOLD_1, &GOLD_2, &CALLER, &PAGE_1, &PAGE_2, &PAGE_3]
 }
 
@@ -122,33 +127,33 @@ const fn blue6(n: u16) -> IpAddr {
 }
 
 /// A diagram of the lab, with a box for each host.
-pub(super) fn picture(underlay: &Underlay) -> String {
+pub(super) fn picture(underlay: &LabUnderlay) -> String {
     const WIDTH: usize = 25;
-    let of_host = |host: usize| roles().into_iter().filter(move |role| role.host == host);
-    let most = (0..HOSTS.len()).map(|host| of_host(host).count()).max().unwrap_or(0);
+    let of_host = |host: usize| containers().into_iter().filter(move |role| role.host == host);
+    let max = (0..DEMO_HOSTS.len()).map(|host| of_host(host).count()).max().unwrap_or(0);
     let column = |host: usize| {
         let mut lines = vec![
-            format!(" {:1$}", format!("{}, {}", HOSTS[host], underlay.sites[host].vtep), WIDTH + 1),
+            format!(" {:1$}", format!("{}, {}", DEMO_HOSTS[host], underlay.sites[host].vtep), WIDTH + 1),
             format!("┌{:─<WIDTH$}┐", ""),
         ];
         lines.extend(of_host(host).map(|role| {
             let text = format!(" {:6} {:12} {}", role.name, role.ips[0], role.network.name);
             format!("│{text:WIDTH$}│")
         }));
-        lines.resize(2 + most, format!("│{:WIDTH$}│", ""));
+        lines.resize(2 + max, format!("│{:WIDTH$}│", ""));
         lines.push(format!("│{:WIDTH$}│", " vxmesh daemon"));
         lines.push(format!("└{:─^WIDTH$}┘", "┬"));
         lines
     };
-    let columns: Vec<Vec<String>> = (0..HOSTS.len()).map(column).collect();
+    let columns: Vec<Vec<String>> = (0..DEMO_HOSTS.len()).map(column).collect();
     let mut out = String::new();
-    for line in 0..most + 4 {
+    for line in 0..max + 4 {
         let parts: Vec<&str> = columns.iter().map(|c| c[line].as_str()).collect();
         let _ = writeln!(out, "   {}", parts.join("  ").trim_end());
     }
     let half = WIDTH / 2 + 4;
     let wire = format!(" VXLAN on UDP 4789, MTU {} ", underlay.mtu);
-    let width = (HOSTS.len() - 1) * (WIDTH + 4) - 1;
+    let width = (DEMO_HOSTS.len() - 1) * (WIDTH + 4) - 1;
     let _ = write!(out, "{:half$}└{wire:─^width$}┘", "");
     out
 }
