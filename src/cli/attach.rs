@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::output::FormatArg;
 use super::parse;
-use super::ports::{PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, ports};
+use super::ports::{PUBLISH_HELP, PUBLISH_LONG_HELP, PUBLISH_VALUE_NAME, PublishSpec, ports};
 use crate::api;
 use crate::client::{Client, path};
 use crate::host::config::destination;
@@ -29,11 +29,11 @@ Examples:
   vxmesh attach web --netns db1 --allow-address 10.1.0.100
   vxmesh attach web --pid \"$(machinectl show --property Leader --value box4)\" --follow
   vxmesh attach web --tap vm0")]
-pub(super) struct Attach {
+pub(super) struct AttachArgs {
     /// The network's name, id or unique id prefix
     network: String,
     #[command(flatten)]
-    sandbox: Sandbox,
+    sandbox: SandboxArgs,
     /// The endpoint's name [default: made from the namespace's, process's or TAP's]
     #[arg(long)]
     name: Option<String>,
@@ -65,8 +65,8 @@ pub(super) struct Attach {
     /// send from any source address.
     #[arg(long, value_name = "CIDR", value_parser = destination)]
     allow_address: Vec<IpNet>,
-    #[arg(long, short, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
-    publish: Vec<Ports>,
+    #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
+    publish: Vec<PublishSpec>,
     /// Point this resolv.conf at the embedded DNS server, 127.0.0.11, until the detach [default:
     /// /etc/netns/NAME/resolv.conf for --netns NAME]
     #[arg(long, value_name = "PATH", value_parser = parse::path, conflicts_with = "tap")]
@@ -98,7 +98,7 @@ pub(super) struct Attach {
 /// Where the interface goes. The user gives exactly one option.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Sandbox {
+struct SandboxArgs {
     /// Into a network namespace: a name under /run/netns, or a path
     #[arg(long, value_name = "NAME|PATH", value_parser = parse::netns)]
     netns: Option<String>,
@@ -110,14 +110,14 @@ struct Sandbox {
     tap: Option<String>,
 }
 
-impl From<Sandbox> for Option<api::Sandbox> {
-    fn from(sandbox: Sandbox) -> Option<api::Sandbox> {
-        let Sandbox { netns, pid, tap } = sandbox;
+impl From<SandboxArgs> for Option<api::Sandbox> {
+    fn from(sandbox: SandboxArgs) -> Option<api::Sandbox> {
+        let SandboxArgs { netns, pid, tap } = sandbox;
         netns.map(api::Sandbox::Netns).or(pid.map(api::Sandbox::Pid)).or(tap.map(api::Sandbox::Tap))
     }
 }
 
-impl Attach {
+impl AttachArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let sandbox: Option<api::Sandbox> = self.sandbox.into();
         let request = api::Attach {
@@ -130,7 +130,7 @@ impl Attach {
             aliases: self.alias,
             service: self.service,
             weight: self.weight,
-            published: Ports::all(self.publish)?,
+            published: PublishSpec::all(self.publish)?,
             follow: self.follow,
             allowed: self.allow_address,
             guest: self.guest_mac.zip(self.guest_ip).map(|(mac, ip)| api::GuestAddress { mac, ip }),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
+use super::output::{self, FormatArg, OutputFormat};
 use crate::lab::bench::report::{BenchLaneResult, BenchMachine, BenchReport, BenchVerdict};
 use crate::lab::bench::rows::{self, BenchRow};
 use crate::lab::bench::stats::three_digits;
@@ -25,7 +25,7 @@ Examples:
   sudo vxmesh bench
   sudo vxmesh bench --quick --row tcp-1 --row rr
   sudo vxmesh bench --format json --plot bench.svg > bench.json")]
-pub(super) struct Bench {
+pub(super) struct BenchArgs {
     /// Measure only the rows whose id contains this; may be repeated
     #[arg(long = "row", value_name = "PATTERN")]
     rows: Vec<String>,
@@ -59,7 +59,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
     }
 }
 
-impl Bench {
+impl BenchArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let rows = rows::select(&self.rows)?;
         if self.list {
@@ -80,8 +80,8 @@ impl Bench {
     }
 }
 
-fn list(rows: &[&BenchRow], format: Format) -> anyhow::Result<()> {
-    if format == Format::Json {
+fn list(rows: &[&BenchRow], format: OutputFormat) -> anyhow::Result<()> {
+    if format == OutputFormat::Json {
         let ids: Vec<String> = rows.iter().map(|row| row.id.to_owned()).collect();
         return output::names(&ids, format);
     }
@@ -90,7 +90,7 @@ fn list(rows: &[&BenchRow], format: Format) -> anyhow::Result<()> {
 }
 
 /// The text report fits a terminal of this width.
-const COLUMNS: usize = 80;
+const BENCH_REPORT_COLUMNS: usize = 80;
 
 fn page(report: &BenchReport) -> String {
     let BenchReport { version, machine, date, rounds, seconds, .. } = report;
@@ -125,7 +125,7 @@ fn lines(BenchLaneResult { lane, value, ratio, details, .. }: &BenchLaneResult) 
 fn wrapped(indent: &str, text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
-        match lines.last_mut().filter(|line| line.chars().chain(word.chars()).count() < COLUMNS) {
+        match lines.last_mut().filter(|line| line.chars().chain(word.chars()).count() < BENCH_REPORT_COLUMNS) {
             Some(line) => *line += &format!(" {word}"),
             None => lines.push(format!("{indent}{word}")),
         }

@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 
 use super::node;
 use super::objects::InspectFormatArg;
-use super::output::{self, Format, FormatArg, row};
+use super::output::{self, FormatArg, OutputFormat, row};
 use super::parse;
 use crate::api;
 use crate::client::{Client, path};
@@ -28,9 +28,9 @@ Examples:
   vxmesh cluster token -q | ssh host-b vxmesh cluster join --token - 192.0.2.1
   vxmesh cluster inspect
   vxmesh cluster leave")]
-pub(super) enum Cluster {
-    Init(Init),
-    Token(Token),
+pub(super) enum ClusterCommand {
+    Init(ClusterInitArgs),
+    Token(ClusterTokenArgs),
     /// Replace the key that protects control traffic
     ///
     /// All nodes use the new key within a minute. Nothing is lost meanwhile, and the token stays as it
@@ -39,7 +39,7 @@ pub(super) enum Cluster {
 Examples:
   vxmesh cluster rotate-key")]
     RotateKey(FormatArg),
-    Join(Join),
+    Join(ClusterJoinArgs),
     /// Leave the cluster
     ///
     /// Another node takes over this host's ranges of addresses, subnets and VNIs. This host is then a
@@ -86,7 +86,7 @@ Examples:
 Examples:
   vxmesh cluster init
   vxmesh cluster init --default-addr-pool 10.32.0.0/12 --default-addr-pool-mask-length 26")]
-pub(super) struct Init {
+pub(super) struct ClusterInitArgs {
     /// Take subnets from this pool for networks without --subnet; repeat for more [default: 10.0.0.0/8]
     #[arg(long, value_name = "CIDR", value_parser = parse::pool)]
     default_addr_pool: Vec<Ipv4Net>,
@@ -107,7 +107,7 @@ Examples:
   vxmesh cluster token -q | ssh host-b vxmesh cluster join --token - 192.0.2.1
   vxmesh cluster token --rotate
   vxmesh cluster token --new | install -m 600 /dev/stdin /etc/vxmesh/token")]
-pub(super) struct Token {
+pub(super) struct ClusterTokenArgs {
     /// Print a token for a new cluster, for the token files of its hosts; needs no daemon
     #[arg(long, conflicts_with = "rotate")]
     new: bool,
@@ -131,7 +131,7 @@ Examples:
   ssh host-a vxmesh cluster token -q | vxmesh cluster join --token - 192.0.2.1
   VXMESH_TOKEN=\"$(cat token)\" vxmesh cluster join host-a host-b:7946
   vxmesh cluster join --token - '[fd00::1]:7946' < token")]
-pub(super) struct Join {
+pub(super) struct ClusterJoinArgs {
     /// The cluster's token; - reads it from stdin, so that no process list shows it
     #[arg(long, env = "VXMESH_TOKEN", hide_env_values = true)]
     token: String,
@@ -143,34 +143,34 @@ pub(super) struct Join {
 }
 
 /// The token is not printed.
-impl fmt::Debug for Join {
+impl fmt::Debug for ClusterJoinArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Join").field("hosts", &self.hosts).finish_non_exhaustive()
     }
 }
 
-impl Cluster {
+impl ClusterCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Cluster::Init(verb) => verb.run(client),
-            Cluster::Token(verb) => verb.run(client),
-            Cluster::RotateKey(output) => rotate_key(client, &output),
-            Cluster::Join(verb) => verb.run(client),
-            Cluster::Leave { force, output } => leave(client, force, &output),
-            Cluster::Recover(output) => recover(client, &output),
-            Cluster::Inspect(output) => inspect(client, &output),
+            ClusterCommand::Init(verb) => verb.run(client),
+            ClusterCommand::Token(verb) => verb.run(client),
+            ClusterCommand::RotateKey(output) => rotate_key(client, &output),
+            ClusterCommand::Join(verb) => verb.run(client),
+            ClusterCommand::Leave { force, output } => leave(client, force, &output),
+            ClusterCommand::Recover(output) => recover(client, &output),
+            ClusterCommand::Inspect(output) => inspect(client, &output),
         }
     }
 }
 
-impl Init {
+impl ClusterInitArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::ClusterInit {
             default_addr_pool: self.default_addr_pool,
             default_addr_pool_mask_length: self.default_addr_pool_mask_length,
         };
         let cluster: api::Cluster = client.post(&path(&["cluster", "init"]), &request)?;
-        if self.output.format == Format::Json {
+        if self.output.format == OutputFormat::Json {
             return output::json(&cluster);
         }
         let token: api::Token =
@@ -206,7 +206,7 @@ pub(super) fn for_shell(address: SocketAddr) -> String {
     }
 }
 
-impl Token {
+impl ClusterTokenArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         if self.new {
             return output::names(&[new_token()?], self.output.format);
@@ -218,8 +218,8 @@ impl Token {
         };
         match self.output.format {
             format if self.quiet => output::names(&[token.token], format),
-            Format::Table => output::print(&invitation(&token)),
-            Format::Json => output::json(&token),
+            OutputFormat::Table => output::print(&invitation(&token)),
+            OutputFormat::Json => output::json(&token),
         }
     }
 }
@@ -237,13 +237,13 @@ fn rotate_key(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
     output.line(&cluster, &sentence)
 }
 
-impl Join {
+impl ClusterJoinArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let token = token(self.token)?;
         let what = format!("Joining by {}", self.hosts.join(", "));
         let request = api::ClusterJoin { token, hosts: self.hosts };
-        let joined: api::Joined = output::meanwhile(&what, || client.post(&path(&["cluster", "join"]), &request))?;
-        joined.warnings.iter().for_each(|warning| output::say(&format!("warning: {warning}")));
+        let joined: api::Joined = output::with_progress(&what, || client.post(&path(&["cluster", "join"]), &request))?;
+        joined.warnings.iter().for_each(|warning| output::print_error(&format!("warning: {warning}")));
         let (id, nodes) = (&joined.cluster.id, joined.cluster.nodes.len());
         let sentence = format!("This host is in cluster {id} now, one of {nodes} nodes.");
         self.output.line(&joined, &sentence)
@@ -266,8 +266,8 @@ pub(super) fn token(option: String) -> anyhow::Result<String> {
 /// The token in a stream, without what stands before it. A user ends the input with a line.
 fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
     // Far longer than a token and the text around it; bounds an endless stream.
-    const LIMIT: u64 = 4096;
-    let (mut stream, mut read) = (stream.take(LIMIT), Vec::new());
+    const MAX_TOKEN_INPUT_BYTES: u64 = 4096;
+    let (mut stream, mut read) = (stream.take(MAX_TOKEN_INPUT_BYTES), Vec::new());
     loop {
         let count = stream.read_until(b'\n', &mut read).context("cannot read the token from stdin")?;
         let text = text::decode(&read).map_err(|why| anyhow!("the token on stdin: {why}"))?;
@@ -289,16 +289,17 @@ fn read_token(stream: impl BufRead, typed: bool) -> anyhow::Result<String> {
 fn leave(client: &Client, force: bool, output: &FormatArg) -> anyhow::Result<()> {
     let cluster: api::Cluster = client.get(&path(&["cluster"]))?;
     let request = api::ClusterLeave { force };
-    output::meanwhile("Leaving the cluster", || client.tell(&path(&["cluster", "leave"]), &request))?;
+    output::with_progress("Leaving the cluster", || client.tell(&path(&["cluster", "leave"]), &request))?;
     output.line(&[&cluster.id], &format!("This host has left cluster {}.", cluster.id))
 }
 
 fn recover(client: &Client, output: &FormatArg) -> anyhow::Result<()> {
-    let lost: Vec<String> = output::meanwhile("Recovering the cluster", || client.ask(&path(&["cluster", "recover"])))?;
+    let lost: Vec<String> =
+        output::with_progress("Recovering the cluster", || client.ask(&path(&["cluster", "recover"])))?;
     let text = format!(
         "The cluster goes on without {}. Run `vxmesh cluster recover` on the other nodes that are left, too. {}\n",
-        output::visible(&lost.join(", ")),
-        node::OLD_TOKEN
+        output::escape_control(&lost.join(", ")),
+        node::ROTATE_TOKEN_HINT
     );
     output.show(&lost, &text)
 }
@@ -359,8 +360,11 @@ mod tests {
 
     #[test]
     fn the_token_is_not_in_what_debug_shows() {
-        let join =
-            Join { token: "secret".into(), hosts: vec!["host-a".into()], output: FormatArg { format: Format::Table } };
+        let join = ClusterJoinArgs {
+            token: "secret".into(),
+            hosts: vec!["host-a".into()],
+            output: FormatArg { format: OutputFormat::Table },
+        };
         let shown = format!("{join:?}");
         assert!(shown.contains("host-a") && !shown.contains("secret"), "{shown}");
     }

@@ -5,7 +5,7 @@ use clap::Args;
 use clap_complete::Shell;
 use clap_complete::env::Shells;
 
-use super::complete::VARIABLE;
+use super::completers::COMPLETION_ENV_VAR;
 use super::output;
 
 /// Print a completion script for a shell
@@ -18,17 +18,17 @@ Examples:
   source <(vxmesh completion bash)
   vxmesh completion zsh > ~/.zfunc/_vxmesh
   vxmesh completion fish > ~/.config/fish/completions/vxmesh.fish")]
-pub(super) struct Completion {
+pub(super) struct CompletionArgs {
     /// The shell
     shell: Shell,
 }
 
-impl Completion {
+impl CompletionArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         let shells = Shells::builtins();
         let shell = shells.completer(&self.shell.to_string()).context("the shell is not known")?;
         let mut script = Vec::new();
-        shell.write_registration(VARIABLE, "vxmesh", "vxmesh", "vxmesh", &mut script)?;
+        shell.write_registration(COMPLETION_ENV_VAR, "vxmesh", "vxmesh", "vxmesh", &mut script)?;
         output::print(&String::from_utf8(script)?)
     }
 }

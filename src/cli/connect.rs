@@ -19,7 +19,7 @@ use crate::client::Client;
 Examples:
   vxmesh network connect web box1
   vxmesh network connect --alias db --ip 10.1.0.7 web box1")]
-pub(super) struct Connect {
+pub(super) struct NetworkConnectArgs {
     #[command(flatten)]
     target: NetworkAndNetns,
     /// An address, at most one for each subnet [default: the lowest free one of each family]
@@ -45,7 +45,7 @@ pub(super) struct Connect {
 #[command(after_help = "\
 Examples:
   vxmesh network disconnect web box1")]
-pub(super) struct Disconnect {
+pub(super) struct NetworkDisconnectArgs {
     #[command(flatten)]
     target: NetworkAndNetns,
     /// Do not wait for the running connections of a service's backend
@@ -64,7 +64,7 @@ struct NetworkAndNetns {
     netns: String,
 }
 
-impl Connect {
+impl NetworkConnectArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
         let ifname = match self.ifname {
@@ -83,7 +83,7 @@ impl Connect {
     }
 }
 
-impl Disconnect {
+impl NetworkDisconnectArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
         let found = local_endpoints(client, Some(network.clone()), &netns)?;

@@ -25,7 +25,7 @@ Examples:
   vxmesh daemon --advertise 192.0.2.1 --name host-a
   vxmesh daemon --config /etc/vxmesh/vxmesh.toml -v
   vxmesh daemon --log-format json 2>vxmesh.log")]
-pub(super) struct Daemon {
+pub(super) struct DaemonArgs {
     /// Read options from this TOML file [default: /etc/vxmesh/vxmesh.toml, unless --data-dir or
     /// --socket is given]
     #[arg(long, value_name = "FILE")]
@@ -36,12 +36,12 @@ pub(super) struct Daemon {
     flags: DaemonSettings,
 }
 
-impl Daemon {
+impl DaemonArgs {
     /// `socket` and `verbose` are global options.
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         let started = Instant::now();
         let flags = DaemonSettings { socket, docker: self.flags.docker.map(docker_host), ..self.flags };
-        let sources = Sources { flags, config: self.config };
+        let sources = ConfigSources { flags, config: self.config };
         let settings = sources.load();
         let for_log = settings.as_ref().unwrap_or(&sources.flags);
         let format = for_log.log_format.unwrap_or_default();
@@ -54,22 +54,22 @@ impl Daemon {
         });
         ended.map_err(|error| {
             match format {
-                LogFormat::Text => output::say(&error.to_string()),
+                LogFormat::Text => output::print_error(&error.to_string()),
                 LogFormat::Json => tracing::error!("{error}"),
             }
             systemd::give_up(started, &error.to_string());
-            anyhow::Error::new(error).context(output::Failures::told())
+            anyhow::Error::new(error).context(output::CommandFailures::already_logged())
         })
     }
 }
 
 /// Where the daemon's settings come from, at the start and at each SIGHUP.
-struct Sources {
+struct ConfigSources {
     flags: DaemonSettings,
     config: Option<PathBuf>,
 }
 
-impl Sources {
+impl ConfigSources {
     /// The file to read. A daemon with a directory or socket of its own may be a second one on its
     /// host, and must not take the first one's ports, name and cluster.
     fn file(&self) -> Option<&Path> {

@@ -15,13 +15,13 @@ use crate::lab;
 Examples:
   sudo vxmesh demo
   sudo vxmesh demo --keep")]
-pub(super) struct Demo {
+pub(super) struct DemoArgs {
     /// Leave the lab up until Ctrl-C, and print the commands to explore it with
     #[arg(long)]
     keep: bool,
 }
 
-impl Demo {
+impl DemoArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         lab::demo::run(self.keep)
     }

@@ -11,7 +11,7 @@ use crate::client::{Client, path};
 
 /// The longest drain. The daemon answers when the endpoint is gone, and only the daemon knows how
 /// long a service's drain is.
-const LONGEST_DRAIN: Duration = Duration::from_secs(86_400);
+const DETACH_REQUEST_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Detach endpoints from their networks
 ///
@@ -28,12 +28,12 @@ Examples:
   vxmesh detach --netns box1
   vxmesh detach --all --drain 0
   vxmesh detach $(vxmesh endpoint ls -q --network web)")]
-pub(super) struct Detach {
+pub(super) struct DetachArgs {
     /// Names, ids or unique id prefixes
     #[arg(required_unless_present_any = ["all", "network", "netns"], value_name = "ENDPOINT")]
     endpoints: Vec<String>,
     #[command(flatten)]
-    several: Several,
+    several: EndpointSelectorArgs,
     /// For how many seconds running flows to a backend may go on [default: the service's]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(..=86_400))]
     drain: Option<u32>,
@@ -43,7 +43,7 @@ pub(super) struct Detach {
 
 /// Options that choose local endpoints.
 #[derive(Debug, Args)]
-struct Several {
+struct EndpointSelectorArgs {
     /// All endpoints of this host
     #[arg(long, conflicts_with = "endpoints")]
     all: bool,
@@ -55,7 +55,7 @@ struct Several {
     netns: Option<String>,
 }
 
-impl Detach {
+impl DetachArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let references = match self.endpoints.is_empty() {
             false => self.endpoints.into_iter().map(|name| (name.clone(), name)).collect(),
@@ -73,17 +73,17 @@ pub(super) fn send(
     output: &FormatArg,
 ) -> anyhow::Result<()> {
     let query = drain.map(|seconds| format!("?drain={seconds}")).unwrap_or_default();
-    let (detached, result) = output::meanwhile("Detaching", || {
+    let (detached, result) = output::with_progress("Detaching", || {
         output::each_at_once(references, |(name, reference)| {
             let path = path(&["endpoints", reference]) + &query;
-            client.delete_in_time(&path, LONGEST_DRAIN).map(|()| name.clone())
+            client.delete_in_time(&path, DETACH_REQUEST_TIMEOUT).map(|()| name.clone())
         })
     });
     output::names(&detached, output.format)?;
     result
 }
 
-impl Several {
+impl EndpointSelectorArgs {
     /// The names and ids of the endpoints. Endpoints of different networks can have one name.
     fn find(self, client: &Client) -> anyhow::Result<Vec<(String, String)>> {
         let filter = EndpointFilter { network: self.network, netns: self.netns, here: true, away: false };

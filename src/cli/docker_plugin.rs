@@ -16,14 +16,14 @@ use crate::engine::docker::relay;
 Examples:
   vxmesh docker-plugin /run/docker/plugins/vxmesh.sock /daemon/vxmesh.sock"
 )]
-pub(super) struct DockerPlugin {
+pub(super) struct DockerPluginArgs {
     /// The socket that dockerd connects to
     listen: PathBuf,
     /// The daemon's socket for Docker
     daemon: PathBuf,
 }
 
-impl DockerPlugin {
+impl DockerPluginArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         relay::run(&self.listen, &self.daemon)
     }

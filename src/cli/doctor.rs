@@ -17,9 +17,9 @@ use crate::host::doctor::ports::{self, PortFinding};
 use crate::host::doctor::{self, KernelFinding, KernelPart};
 
 /// The kernel features that vxmesh cannot work without.
-const NEEDED: [KernelPart; 2] = [KernelPart::Namespaces, KernelPart::Tun];
+const REQUIRED_KERNEL_PARTS: [KernelPart; 2] = [KernelPart::Namespaces, KernelPart::Tun];
 /// How long a daemon may take to report its ports.
-const PATIENCE: Duration = Duration::from_secs(2);
+const DOCTOR_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Show whether vxmesh works here, what this kernel lacks, and who has the daemon's ports
 ///
@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 Examples:
   vxmesh doctor
   vxmesh doctor --format json | jq -r '.failures[].feature'")]
-pub(super) struct Doctor {
+pub(super) struct DoctorArgs {
     /// The daemon's configuration file, for its ports. A running daemon reports them itself
     #[arg(long, value_name = "FILE", default_value = crate::host::config::DEFAULT_CONFIG)]
     config: PathBuf,
@@ -40,7 +40,7 @@ pub(super) struct Doctor {
 }
 
 #[derive(Serialize)]
-struct Findings {
+struct DoctorReport {
     /// Whether vxmesh works here; `None` if only root can find out.
     works: Option<bool>,
     /// The reasons against it, a sentence each.
@@ -52,11 +52,11 @@ struct Findings {
     ports: Vec<PortFinding>,
 }
 
-impl Doctor {
+impl DoctorArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let (kernel, engines) = (doctor::examine(), features::installed());
         let failures = features::failures(&engines, &kernel);
-        let daemon: Option<api::Status> = client.get_soon(&path(&["status"]), PATIENCE);
+        let daemon: Option<api::Status> = client.get_soon(&path(&["status"]), DOCTOR_STATUS_TIMEOUT);
         let (wanted, config) = match &daemon {
             Some(daemon) => ((daemon.underlay.port, daemon.cluster.control.port()), None),
             None => configured(&self.config, engines.contains(&Engine::Docker)),
@@ -64,8 +64,8 @@ impl Doctor {
         let fallbacks = fallbacks::examine(daemon.as_ref().map_or(&[], |daemon| &daemon.offload));
         let ports = ports::examine(wanted, daemon.map(|daemon| daemon.pid));
         let obstacles = config.into_iter().chain(obstacles(&kernel, &ports)).collect();
-        let report = Findings { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
-        let report = Findings { works: works(&report), ..report };
+        let report = DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
+        let report = DoctorReport { works: works(&report), ..report };
         self.output.show(&report, &page(&report))
     }
 }
@@ -83,7 +83,7 @@ fn configured(file: &Path, with_docker: bool) -> ((u16, u16), Option<String>) {
 
 /// The reasons why vxmesh cannot work on this host.
 fn obstacles(kernel: &[KernelFinding], ports: &[PortFinding]) -> Vec<String> {
-    let needed = |f: &&KernelFinding| NEEDED.contains(&f.part) && f.works == Some(false);
+    let needed = |f: &&KernelFinding| REQUIRED_KERNEL_PARTS.contains(&f.part) && f.works == Some(false);
     let lacks = |f: &KernelFinding| {
         let why = f.why.as_deref().unwrap_or_default();
         format!("the kernel has no {} for this host: {why}", name(f.part))
@@ -96,8 +96,8 @@ fn obstacles(kernel: &[KernelFinding], ports: &[PortFinding]) -> Vec<String> {
     kernel.iter().filter(needed).map(lacks).chain(taken).collect()
 }
 
-fn works(report: &Findings) -> Option<bool> {
-    let unknown = |f: &KernelFinding| NEEDED.contains(&f.part) && f.works.is_none();
+fn works(report: &DoctorReport) -> Option<bool> {
+    let unknown = |f: &KernelFinding| REQUIRED_KERNEL_PARTS.contains(&f.part) && f.works.is_none();
     match (report.obstacles.is_empty(), report.kernel.iter().any(unknown)) {
         (false, _) => Some(false),
         (true, true) => None,
@@ -105,21 +105,21 @@ fn works(report: &Findings) -> Option<bool> {
     }
 }
 
-fn page(report: &Findings) -> String {
+fn page(report: &DoctorReport) -> String {
     let mut parts = vec![kernel(&report.kernel), failures(&report.failures)];
     parts.extend(fallbacks(&report.fallbacks));
     parts.push(ports(&report.ports));
     format!("{}\n{}", verdict(report), parts.join("\n"))
 }
 
-fn verdict(report: &Findings) -> String {
+fn verdict(report: &DoctorReport) -> String {
     let style = |colour: AnsiColor| colour.on_default().bold();
     let (good, bad) = (style(AnsiColor::Green), style(AnsiColor::Red));
     match report.works {
         Some(true) => format!("{good}vxmesh works here{good:#}\n"),
         None => "vxmesh may work here: run the command as root to find out\n".to_owned(),
         Some(false) => {
-            let obstacles = report.obstacles.iter().map(|what| format!("  {}\n", output::visible(what)));
+            let obstacles = report.obstacles.iter().map(|what| format!("  {}\n", output::escape_control(what)));
             format!("{bad}vxmesh does not work here{bad:#}\n{}", obstacles.collect::<String>())
         }
     }
@@ -156,7 +156,7 @@ fn ports(ports: &[PortFinding]) -> String {
         let state = match p {
             PortFinding { free: true, .. } => "free".to_owned(),
             PortFinding { ours: true, .. } => "the daemon has it".to_owned(),
-            _ => output::bad(reason(&p.why)),
+            _ => output::highlight(reason(&p.why)),
         };
         vec![format!("{}/{}", p.port, p.protocol), p.purpose.to_owned(), state]
     };
@@ -187,10 +187,10 @@ fn answer(yes: Option<bool>) -> String {
 
 /// As much of a reason as fits a line of 80 characters; the JSON has all of it.
 fn reason(why: &Option<String>) -> String {
-    const MOST: usize = 50;
+    const MAX_REASON_COLUMNS: usize = 50;
     let why = why.as_deref().unwrap_or("-");
-    match why.char_indices().nth(MOST) {
-        Some(_) => why.chars().take(MOST - 1).chain(['…']).collect(),
+    match why.char_indices().nth(MAX_REASON_COLUMNS) {
+        Some(_) => why.chars().take(MAX_REASON_COLUMNS - 1).chain(['…']).collect(),
         None => why.to_owned(),
     }
 }
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
     use crate::core::tables::Protocol;
 
-    fn report(missing: &[KernelPart], engines: &[Engine]) -> Findings {
+    fn report(missing: &[KernelPart], engines: &[Engine]) -> DoctorReport {
         let kernel = KernelPart::ALL.map(|part| {
             let works = !missing.contains(&part);
             let why = (!works).then(|| "Operation not supported (os error 95)".to_owned());
@@ -216,12 +216,12 @@ mod tests {
         let obstacles = obstacles(&kernel, &ports);
         let (kernel, engines) = (kernel.into(), engines.into());
         let fallbacks = Vec::new();
-        let report = Findings { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
-        Findings { works: works(&report), ..report }
+        let report = DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports };
+        DoctorReport { works: works(&report), ..report }
     }
 
     /// The page without colours.
-    fn plain(report: &Findings) -> String {
+    fn plain(report: &DoctorReport) -> String {
         anstream::adapter::strip_str(&page(report)).to_string()
     }
 
@@ -272,7 +272,7 @@ PORT       FOR          STATE
     fn each_fallback_has_a_line_of_80_columns_at_most() {
         use crate::dataplane::fallback::KernelFeature;
         let fallbacks = KernelFeature::ALL.map(|feature| FallbackFinding::of(feature, "refused")).into();
-        let page = plain(&Findings { fallbacks, ..report(&[], &[Engine::Vxmesh]) });
+        let page = plain(&DoctorReport { fallbacks, ..report(&[], &[Engine::Vxmesh]) });
         for feature in KernelFeature::ALL {
             let line = page.lines().find(|line| line.starts_with(feature.name())).unwrap();
             assert!(line.ends_with(feature.fallback()) && line.len() <= 80, "{line}");

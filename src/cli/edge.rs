@@ -8,7 +8,7 @@ use anyhow::Context;
 use clap::Args;
 use nix::sys::utsname::uname;
 
-use super::{hangup, log};
+use super::{log, sighup};
 use crate::dataplane;
 use crate::edge::{self, EdgeSettings};
 use crate::host::config::LogFormat;
@@ -24,7 +24,7 @@ use crate::host::config::LogFormat;
 Examples:
   vxmesh edge --socket /run/vxmesh/edge.sock"
 )]
-pub(super) struct Edge {
+pub(super) struct EdgeArgs {
     /// Run as this user [default: vxmesh-edge, or else an id that no user has]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -36,10 +36,10 @@ pub(super) struct Edge {
     take_over: bool,
 }
 
-impl Edge {
+impl EdgeArgs {
     /// `socket` is the global option: the place where the daemon connects.
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
-        hangup::ignore()?;
+        sighup::ignore()?;
         log::start(verbose, "info", self.log_format);
         let socket = socket.context("the edge process needs a control socket: give --socket PATH")?;
         let kernel = uname()?;

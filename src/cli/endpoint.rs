@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::objects::{self, InspectFormatArg, Listing};
+use super::objects::{self, InspectFormatArg, ListArgs};
 use super::output::{self, row};
 use super::{parse, ports};
 use crate::api::{self, EndpointFilter, Holder, Sandbox};
@@ -14,9 +14,9 @@ use crate::client::{Client, encode, path};
 Examples:
   vxmesh endpoint ls --network web
   vxmesh endpoint inspect box1")]
-pub(super) enum Endpoint {
+pub(super) enum EndpointCommand {
     #[command(alias = "list")]
-    Ls(Ls),
+    Ls(EndpointLsArgs),
     /// Show endpoints in full, as a JSON array
     #[command(after_help = "\
 Examples:
@@ -39,7 +39,7 @@ Examples:
   vxmesh endpoint ls --here
   vxmesh endpoint ls --all
   vxmesh endpoint ls --network web --format json")]
-pub(super) struct Ls {
+pub(super) struct EndpointLsArgs {
     /// List this network's endpoints only
     #[arg(long)]
     network: Option<String>,
@@ -53,29 +53,29 @@ pub(super) struct Ls {
     #[arg(short, long, conflicts_with = "here")]
     all: bool,
     #[command(flatten)]
-    listing: Listing,
+    listing: ListArgs,
 }
 
-impl Endpoint {
+impl EndpointCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Endpoint::Ls(verb) => verb.run(client),
-            Endpoint::Inspect { endpoints, output } => {
+            EndpointCommand::Ls(verb) => verb.run(client),
+            EndpointCommand::Inspect { endpoints, output } => {
                 objects::inspect(client, "endpoints", &endpoints, &output, summary)
             }
         }
     }
 }
 
-impl Ls {
+impl EndpointLsArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
-        let Ls { network, netns, here, all, listing } = self;
+        let EndpointLsArgs { network, netns, here, all, listing } = self;
         let endpoints = list(client, &EndpointFilter { network, netns, here, away: all })?;
         let cells = |e: &api::Endpoint| {
             let service = output::list(e.service.iter().map(|s| &s.name));
             let addresses = output::list(e.addresses.iter().map(|address| address.addr()));
             let place = short_place(&e.holder);
-            let place = if e.away { output::bad(place + ", away") } else { place };
+            let place = if e.away { output::highlight(place + ", away") } else { place };
             row([&listing.id(&e.id), &e.name, &e.network, &service, &addresses, &place])
         };
         let header = ["ENDPOINT ID", "NAME", "NETWORK", "SERVICE", "ADDRESSES", "HELD BY"];

@@ -18,7 +18,7 @@ Examples:
   vxmesh explain web db:5432
   vxmesh explain web 192.0.2.53:53/udp
   vxmesh explain web example.com:443 --format json")]
-pub(super) struct Explain {
+pub(super) struct ExplainArgs {
     /// The container, on any host: name, id or unique id prefix
     #[arg(value_name = "ENDPOINT")]
     from: String,
@@ -29,10 +29,10 @@ pub(super) struct Explain {
     output: FormatArg,
 }
 
-impl Explain {
+impl ExplainArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::Explain { from: self.from, to: self.to.to_string() };
-        let told: Explanation = output::meanwhile("Trying", || client.post(&path(&["explain"]), &request))?;
+        let told: Explanation = output::with_progress("Trying", || client.post(&path(&["explain"]), &request))?;
         self.output.show(&told, &output::table(&["STEP", "NODE", "RESULT", "FOUND"], told.steps.iter().map(row)))?;
         match told.problem {
             // The sentence comes from another host, which must not write lines of its own.
@@ -44,7 +44,7 @@ impl Explain {
 
 fn row(step: &api::Step) -> Vec<String> {
     let result = match step.result {
-        StepResult::Failed | StepResult::Impaired => output::bad(step.result.name().to_uppercase()),
+        StepResult::Failed | StepResult::Impaired => output::highlight(step.result.name().to_uppercase()),
         result => result.name().to_owned(),
     };
     vec![step.step.clone(), step.node_name.clone(), result, step.found.clone()]

@@ -6,21 +6,21 @@ use anyhow::ensure;
 use crate::api;
 
 /// An object that `ls` lists.
-pub(super) trait Listed {
+pub(super) trait Filterable {
     /// The keys of `--filter` besides `name` and `id`.
     const FILTER_KEYS: &[&str] = &[];
 
     fn id(&self) -> &str;
     fn name(&self) -> &str;
 
-    /// Tests a condition whose key is one of [`Listed::FILTER_KEYS`].
+    /// Tests a condition whose key is one of [`Filterable::FILTER_KEYS`].
     fn matches(&self, _key: &str, _value: &str) -> bool {
         false
     }
 }
 
 /// Keeps the objects that pass the conditions.
-pub(super) fn apply<T: Listed>(conditions: &[(String, String)], mut objects: Vec<T>) -> anyhow::Result<Vec<T>> {
+pub(super) fn apply<T: Filterable>(conditions: &[(String, String)], mut objects: Vec<T>) -> anyhow::Result<Vec<T>> {
     let keys = [&["name", "id"], T::FILTER_KEYS].concat();
     for (key, _) in conditions {
         ensure!(keys.contains(&&**key), "there is no filter {key:?}: use {}", keys.join(", "));
@@ -42,7 +42,7 @@ pub(super) fn apply<T: Listed>(conditions: &[(String, String)], mut objects: Vec
 /// The names of the one driver: its own, its plug-in's for Swarm, and the one that it stands in for.
 pub(super) const DRIVER_NAMES: [&str; 3] = ["vxmesh", "vxmesh:swarm", "overlay"];
 
-impl Listed for api::Network {
+impl Filterable for api::Network {
     const FILTER_KEYS: &[&str] = &["label", "driver"];
 
     fn id(&self) -> &str {
@@ -62,7 +62,7 @@ impl Listed for api::Network {
     }
 }
 
-impl Listed for api::Endpoint {
+impl Filterable for api::Endpoint {
     const FILTER_KEYS: &[&str] = &["network", "service"];
 
     fn id(&self) -> &str {
@@ -81,7 +81,7 @@ impl Listed for api::Endpoint {
     }
 }
 
-impl Listed for api::Service {
+impl Filterable for api::Service {
     const FILTER_KEYS: &[&str] = &["network"];
 
     fn id(&self) -> &str {
@@ -97,7 +97,7 @@ impl Listed for api::Service {
     }
 }
 
-impl Listed for api::Node {
+impl Filterable for api::Node {
     fn id(&self) -> &str {
         &self.id
     }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
-use super::traffic_text::{Warnings, bytes, count, place};
+use super::output::{self, FormatArg, OutputFormat};
+use super::traffic_text::{MissingNodeWarnings, bytes, count, host_port};
 use crate::api::{Flow, Flows, MOST_FLOWS, PartyKind, Verdict};
 use crate::client::{Client, path};
 
 /// Poll interval of `--follow`.
-const INTERVAL: Duration = Duration::from_millis(500);
-const HEADER: [&str; 8] = ["TIME", "FROM", "TO", "SENT", "RECV", "PKTS", "FOR", "VERDICT"];
+const FLOWS_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const FLOWS_HEADER: [&str; 8] = ["TIME", "FROM", "TO", "SENT", "RECV", "PKTS", "FOR", "VERDICT"];
 
 /// Show the open and the latest connections of all hosts
 ///
@@ -27,7 +27,7 @@ Examples:
   vxmesh flows --follow --from web
   vxmesh flows --to outside
   vxmesh flows --refused --format json | jq -r .reason")]
-pub(super) struct FlowsVerb {
+pub(super) struct FlowsArgs {
     /// Keep printing connections as they end; a long-lived connection also has a line after two seconds
     #[arg(short, long)]
     follow: bool,
@@ -48,9 +48,9 @@ pub(super) struct FlowsVerb {
     output: FormatArg,
 }
 
-impl FlowsVerb {
+impl FlowsArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (mut warnings, mut lines) = (Warnings::default(), Lines::default());
+        let (mut warnings, mut lines) = (MissingNodeWarnings::default(), FlowsPrinter::default());
         let mut answer: Flows = client.get(&self.path(("last", &self.last.to_string())))?;
         if answer.left_out > 0 && !self.follow {
             anstream::eprintln!("{} earlier connections are left out: see --last, --from and --to", answer.left_out);
@@ -58,13 +58,13 @@ impl FlowsVerb {
         loop {
             warnings.tell(&answer.missing);
             let text = match self.output.format {
-                Format::Table => lines.of(&answer.flows),
-                Format::Json => output::json_lines(&answer.flows)?,
+                OutputFormat::Table => lines.of(&answer.flows),
+                OutputFormat::Json => output::json_lines(&answer.flows)?,
             };
             if !(output::write(&text)? && self.follow) {
                 return Ok(());
             }
-            sleep(INTERVAL);
+            sleep(FLOWS_POLL_INTERVAL);
             answer = client.get(&self.path(("after", &answer.next)))?;
             if answer.left_out > 0 {
                 anstream::eprintln!("{} connections are left out: choose some with --from or --to", answer.left_out);
@@ -83,13 +83,13 @@ impl FlowsVerb {
 
 /// A table that is printed in instalments. Columns only get wider.
 #[derive(Default)]
-struct Lines {
-    widths: Option<[usize; HEADER.len()]>,
+struct FlowsPrinter {
+    widths: Option<[usize; FLOWS_HEADER.len()]>,
 }
 
-impl Lines {
+impl FlowsPrinter {
     fn of(&mut self, flows: &[Flow]) -> String {
-        let header = self.widths.is_none().then(|| HEADER.map(str::to_owned));
+        let header = self.widths.is_none().then(|| FLOWS_HEADER.map(str::to_owned));
         let rows: Vec<_> = header.into_iter().chain(flows.iter().map(cells)).collect();
         let widths = self.widths.get_or_insert([8, 4, 2, 6, 6, 4, 5, 0]);
         for row in &rows {
@@ -97,7 +97,7 @@ impl Lines {
                 *width = cell.chars().count().max(*width);
             }
         }
-        let line = |row: &[String; HEADER.len()]| {
+        let line = |row: &[String; FLOWS_HEADER.len()]| {
             let cells = row.iter().zip(&*widths).map(|(cell, width)| format!("{cell:width$}  "));
             output::coloured(cells.collect::<String>().trim_end()) + "\n"
         };
@@ -105,7 +105,7 @@ impl Lines {
     }
 }
 
-fn cells(flow: &Flow) -> [String; HEADER.len()] {
+fn cells(flow: &Flow) -> [String; FLOWS_HEADER.len()] {
     let (protocol, ports) = flow.l4.iter().next().map_or(("", Default::default()), |(p, at)| (&**p, *at));
     let (amounts, called) = (flow.amounts, flow.destination_service.as_ref().map(|service| &service.name));
     let protocol = match protocol {
@@ -114,17 +114,17 @@ fn cells(flow: &Flow) -> [String; HEADER.len()] {
         other => format!("/{}", other.to_ascii_lowercase()),
     };
     let to = match called.filter(|_| flow.destination.kind != PartyKind::Service) {
-        Some(service) => format!("{}{protocol}>{}", place(service, ports.destination_port), flow.destination.name),
-        None => place(&flow.destination.name, ports.destination_port) + &protocol,
+        Some(service) => format!("{}{protocol}>{}", host_port(service, ports.destination_port), flow.destination.name),
+        None => host_port(&flow.destination.name, ports.destination_port) + &protocol,
     };
     let verdict = match (flow.fate.verdict, &flow.fate.drop_reason_desc) {
         (Verdict::Forwarded, _) => if flow.open { "open" } else { "closed" }.to_owned(),
-        (verdict, Some(reason)) => output::bad(format!("{}: {reason}", verdict.name())),
-        (verdict, None) => output::bad(verdict.name()),
+        (verdict, Some(reason)) => output::highlight(format!("{}: {reason}", verdict.name())),
+        (verdict, None) => output::highlight(verdict.name()),
     };
     [
         flow.time.get(11..19).unwrap_or_default().to_owned(),
-        place(&flow.source.name, ports.source_port),
+        host_port(&flow.source.name, ports.source_port),
         to,
         bytes(amounts.sent_bytes),
         bytes(amounts.received_bytes),
@@ -132,7 +132,7 @@ fn cells(flow: &Flow) -> [String; HEADER.len()] {
         duration(flow.duration_seconds),
         verdict,
     ]
-    .map(|cell| output::visible(&cell))
+    .map(|cell| output::escape_control(&cell))
 }
 
 fn duration(seconds: f64) -> String {

@@ -5,7 +5,7 @@ use std::io::stdin;
 use anyhow::Context;
 use clap::Args;
 
-use super::hangup;
+use super::sighup;
 use crate::host::fd_store;
 
 /// Hold the interfaces of this host's containers until the next daemon takes them
@@ -19,11 +19,11 @@ use crate::host::fd_store;
 Examples:
   systemctl restart vxmesh"
 )]
-pub(super) struct Hold;
+pub(super) struct HoldArgs;
 
-impl Hold {
+impl HoldArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        hangup::ignore()?;
+        sighup::ignore()?;
         fd_store::hold(stdin()).context("cannot keep the TAPs open for the next daemon")
     }
 }

@@ -18,8 +18,8 @@ Examples:
   vxmesh install docker
   vxmesh install podman web
   vxmesh install cni web")]
-pub(super) enum Install {
-    Docker(Docker),
+pub(super) enum InstallCommand {
+    Docker(InstallDockerArgs),
     /// Make vxmesh available to Podman
     ///
     /// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all
@@ -34,7 +34,7 @@ Examples:
         /// The network's name; created if there is none. Podman up to 4.4 needs one
         network: Option<String>,
         #[command(flatten)]
-        how: How,
+        how: DryRunArg,
     },
     /// Make a network available to containerd, cri-o, Nomad and Podman 4
     ///
@@ -52,7 +52,7 @@ Examples:
         #[arg(long, value_name = "NETWORK")]
         allow: Vec<String>,
         #[command(flatten)]
-        how: How,
+        how: DryRunArg,
     },
     /// Add the containers of all hosts to Wireshark's list of interfaces
     ///
@@ -60,7 +60,7 @@ Examples:
     #[command(after_help = "\
 Examples:
   vxmesh install wireshark")]
-    Wireshark(How),
+    Wireshark(DryRunArg),
 }
 
 /// Undo what `vxmesh install` has done
@@ -70,7 +70,7 @@ Examples:
   vxmesh uninstall docker
   vxmesh uninstall podman
   vxmesh uninstall cni")]
-pub(super) enum Uninstall {
+pub(super) enum UninstallCommand {
     /// Remove vxmesh from this host's Docker
     ///
     /// Refuses while Docker has networks of vxmesh. The host stays in its cluster.
@@ -78,26 +78,26 @@ pub(super) enum Uninstall {
 Examples:
   vxmesh uninstall docker
   vxmesh uninstall docker --dry-run")]
-    Docker(How),
+    Docker(DryRunArg),
     /// Remove vxmesh from this host's Podman
     ///
     /// Running containers keep their interfaces until they stop.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall podman")]
-    Podman(How),
+    Podman(DryRunArg),
     /// Remove the CNI plug-in and its configurations
     ///
     /// Running containers keep their interfaces until they stop.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall cni")]
-    Cni(How),
+    Cni(DryRunArg),
     /// Remove the containers from Wireshark's list of interfaces
     #[command(after_help = "\
 Examples:
   vxmesh uninstall wireshark")]
-    Wireshark(How),
+    Wireshark(DryRunArg),
 }
 
 /// Make vxmesh the network of this host's Docker
@@ -112,9 +112,9 @@ Examples:
   vxmesh install docker --dry-run
   vxmesh install docker --overlay
   vxmesh install docker --join 192.0.2.1:7947 --token -")]
-pub(super) struct Docker {
+pub(super) struct InstallDockerArgs {
     #[command(flatten)]
-    how: How,
+    how: DryRunArg,
     /// Make a Docker context, vxmesh, in which `-d overlay` means vxmesh
     #[arg(long)]
     overlay: bool,
@@ -127,49 +127,49 @@ pub(super) struct Docker {
 }
 
 /// The token is not printed.
-impl std::fmt::Debug for Docker {
+impl std::fmt::Debug for InstallDockerArgs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Docker").field("join", &self.join).finish_non_exhaustive()
     }
 }
 
 #[derive(Debug, Args)]
-pub(super) struct How {
+pub(super) struct DryRunArg {
     /// Print what would be done, and do nothing
     #[arg(long)]
     dry_run: bool,
 }
 
-impl How {
+impl DryRunArg {
     fn steps(&self) -> InstallSteps<'static> {
         // A closed output does not stop the steps.
         InstallSteps { dry_run: self.dry_run, say: &|line| drop(output::print(&format!("{line}\n"))) }
     }
 }
 
-impl Install {
+impl InstallCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Install::Docker(verb) => verb.run(client),
-            Install::Podman { network, how } => podman::install(client, network.as_deref(), &how.steps()),
-            Install::Wireshark(how) => wireshark::install(&how.steps()),
-            Install::Cni { network, allow, how } => cni::install(client, &network, &allow, &how.steps()),
+            InstallCommand::Docker(verb) => verb.run(client),
+            InstallCommand::Podman { network, how } => podman::install(client, network.as_deref(), &how.steps()),
+            InstallCommand::Wireshark(how) => wireshark::install(&how.steps()),
+            InstallCommand::Cni { network, allow, how } => cni::install(client, &network, &allow, &how.steps()),
         }
     }
 }
 
-impl Uninstall {
+impl UninstallCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Uninstall::Docker(how) => install::uninstall(&host(client), &how.steps()),
-            Uninstall::Podman(how) => podman::uninstall(&how.steps()),
-            Uninstall::Wireshark(how) => wireshark::uninstall(&how.steps()),
-            Uninstall::Cni(how) => cni::uninstall(&how.steps()),
+            UninstallCommand::Docker(how) => install::uninstall(&host(client), &how.steps()),
+            UninstallCommand::Podman(how) => podman::uninstall(&how.steps()),
+            UninstallCommand::Wireshark(how) => wireshark::uninstall(&how.steps()),
+            UninstallCommand::Cni(how) => cni::uninstall(&how.steps()),
         }
     }
 }
 
-impl Docker {
+impl InstallDockerArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let join = match self.join.zip(self.token) {
             Some((host, token)) => Some(api::ClusterJoin { token: cluster::token(token)?, hosts: vec![host] }),

@@ -21,12 +21,12 @@ use crate::daemon::events::{self, EventRecorder};
 use crate::host::config::LogFormat;
 
 /// Changes the level of the running log.
-pub(super) struct LevelHandle {
+pub(super) struct LogLevelHandle {
     verbose: u8,
     filter: reload::Handle<Targets, Registry>,
 }
 
-impl LevelHandle {
+impl LogLevelHandle {
     pub(super) fn set(&self, level: &str) {
         // Fails only if the log is gone, and it lives as long as the process.
         let _ = self.filter.reload(filter(self.verbose, level));
@@ -39,20 +39,20 @@ fn filter(verbose: u8, level: &str) -> Targets {
 }
 
 /// Starts logging at `level`, or one level more verbose for each `-v`. `RUST_LOG` overrules both.
-pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> LevelHandle {
+pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> LogLevelHandle {
     let (filter, handle) = reload::Layer::new(filter(verbose, level));
     let lines = match format {
         LogFormat::Text => text(),
         LogFormat::Json => {
             std::panic::set_hook(Box::new(|panic| tracing::error!("{panic}")));
-            lines::layer().with_writer(io::stderr).event_format(Json).boxed()
+            lines::layer().with_writer(io::stderr).event_format(JsonLogFormatter).boxed()
         }
     };
     // Events do not depend on -v and RUST_LOG.
     let events = Targets::new().with_default(LevelFilter::WARN).with_target("vxmesh", LevelFilter::INFO);
     let events = EventRecorder.with_filter(events);
     registry().with(lines.with_filter(filter)).with(events).init();
-    LevelHandle { verbose, filter: handle }
+    LogLevelHandle { verbose, filter: handle }
 }
 
 /// Lines for people, without the time if they go to systemd's journal, which adds its own.
@@ -67,24 +67,24 @@ fn text() -> Box<dyn Layer<Registry> + Send + Sync> {
 }
 
 /// One JSON object a line, with the keys of `vxmesh events --format json`.
-struct Json;
+struct JsonLogFormatter;
 
 #[derive(Serialize)]
-struct Line {
+struct JsonLogLine {
     time: String,
     level: String,
     message: String,
     fields: BTreeMap<String, String>,
 }
 
-impl<S, N> FormatEvent<S, N> for Json
+impl<S, N> FormatEvent<S, N> for JsonLogFormatter
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
     fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let event = events::read(event, SystemTime::now());
-        let line = Line { time: event.time, level: event.level, message: event.message, fields: event.fields };
+        let line = JsonLogLine { time: event.time, level: event.level, message: event.message, fields: event.fields };
         writeln!(writer, "{}", serde_json::to_string(&line).map_err(|_| fmt::Error)?)
     }
 }

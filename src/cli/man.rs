@@ -10,17 +10,17 @@ use clap_mangen::Man as Page;
 use clap_mangen::roff::{Roff, bold, roman};
 
 /// Variables that no option stands for.
-const ENVIRONMENT: &[(&str, &str)] =
+const MAN_ENVIRONMENT: &[(&str, &str)] =
     &[("RUST_LOG", "What is logged to stderr, such as \"debug\" or \"vxmesh=trace\".")];
 
-const FILES: &[(&str, &str)] = &[
+const MAN_FILES: &[(&str, &str)] = &[
     ("/run/vxmesh/vxmesh.sock", "The daemon's API socket."),
     ("/var/lib/vxmesh", "The daemon's state."),
     ("/etc/vxmesh/vxmesh.toml", "The daemon's configuration. SIGHUP reads it again."),
     ("/etc/netns/NAME/resolv.conf", "Points the processes in the namespace NAME at the embedded DNS server."),
 ];
 
-const EXIT_STATUS: &[(&str, &str)] = &[
+const MAN_EXIT_STATUS: &[(&str, &str)] = &[
     ("0", "Success."),
     ("1", "Something failed. A sentence on stderr says what, and what to do."),
     ("2", "The command line is wrong."),
@@ -34,12 +34,12 @@ const EXIT_STATUS: &[(&str, &str)] = &[
 Examples:
   vxmesh man /usr/local/share/man/man1"
 )]
-pub(super) struct Man {
+pub(super) struct ManArgs {
     /// The directory; made if it does not exist
     directory: PathBuf,
 }
 
-impl Man {
+impl ManArgs {
     pub(super) fn run(self, program: Command) -> anyhow::Result<()> {
         let failed = || format!("cannot write manual pages to {}", self.directory.display());
         fs::create_dir_all(&self.directory).with_context(failed)?;
@@ -80,11 +80,11 @@ fn rest(command: &Command, examples: &str) -> Roff {
             entry(&mut rest, name, &format!("The value of --{long}, if the option is not given."));
         }
     }
-    entries(&mut rest, ENVIRONMENT);
+    entries(&mut rest, MAN_ENVIRONMENT);
     rest.control("SH", ["FILES"]);
-    entries(&mut rest, FILES);
+    entries(&mut rest, MAN_FILES);
     rest.control("SH", ["EXIT STATUS"]);
-    entries(&mut rest, EXIT_STATUS);
+    entries(&mut rest, MAN_EXIT_STATUS);
     rest
 }
 

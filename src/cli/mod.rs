@@ -3,8 +3,8 @@
 //!
 //! | module | what it is for |
 //! | --- | --- |
-//! | `complete` | dynamic shell completion |
-//! | `hangup`, `log` | SIGHUP in helper processes; logging |
+//! | `completers` | dynamic shell completion |
+//! | `sighup`, `log` | SIGHUP in helper processes; logging |
 //! | `filter`, `template` | `--filter` and `--format '{{.Name}}'`, as Docker has them |
 //! | `objects` | the common steps of `ls`, `inspect` and `rm` |
 //! | `output` | tables and JSON on stdout, failures on stderr |
@@ -22,7 +22,7 @@ mod attach;
 mod bench;
 mod capture;
 mod cluster;
-mod complete;
+mod completers;
 mod completion;
 mod connect;
 mod daemon;
@@ -36,7 +36,6 @@ mod events;
 mod explain;
 mod filter;
 mod flows;
-mod hangup;
 mod hold;
 mod install;
 mod log;
@@ -51,6 +50,7 @@ mod ports;
 mod seal;
 mod service;
 mod service_text;
+mod sighup;
 mod status;
 mod tap_socket;
 mod template;
@@ -74,7 +74,7 @@ use crate::engine::{cni, netavark};
 use crate::host::Error;
 use crate::host::config::LogFormat;
 
-const EXAMPLES: &str = "\
+const CLI_EXAMPLES: &str = "\
 Examples:
   vxmesh daemon --advertise eth0
   vxmesh cluster token
@@ -82,68 +82,68 @@ Examples:
   vxmesh attach web --netns box1
   vxmesh status";
 
-const GLOBAL: &str = "Global options";
+const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 
 /// A userspace VXLAN overlay network for containers
 ///
 /// One daemon on each host carries Ethernet frames between containers through TAP devices, VXLAN (RFC 7348) and UDP
 /// sockets; no kernel module takes part. All other commands talk to the daemon of this host.
 #[derive(Debug, Parser)]
-#[command(name = "vxmesh", version, after_help = EXAMPLES, max_term_width = 100)]
+#[command(name = "vxmesh", version, after_help = CLI_EXAMPLES, max_term_width = 100)]
 pub struct Cli {
     /// The daemon's API socket [default: /run/vxmesh/vxmesh.sock]
     #[arg(long, global = true, env = "VXMESH_SOCKET", hide_env_values = true)]
-    #[arg(value_name = "PATH", help_heading = GLOBAL)]
+    #[arg(value_name = "PATH", help_heading = GLOBAL_OPTIONS_HEADING)]
     socket: Option<PathBuf>,
 
     /// Log more to stderr; repeat for more (RUST_LOG overrides this)
-    #[arg(short, long, global = true, action = clap::ArgAction::Count, help_heading = GLOBAL)]
+    #[arg(short, long, global = true, action = clap::ArgAction::Count, help_heading = GLOBAL_OPTIONS_HEADING)]
     verbose: u8,
 
     #[command(subcommand)]
-    verb: Verb,
+    verb: CliCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    Daemon(daemon::Daemon),
-    Edge(edge::Edge),
-    Hold(hold::Hold),
+enum CliCommand {
+    Daemon(daemon::DaemonArgs),
+    Edge(edge::EdgeArgs),
+    Hold(hold::HoldArgs),
     #[command(subcommand)]
-    Cluster(cluster::Cluster),
+    Cluster(cluster::ClusterCommand),
     #[command(subcommand)]
-    Node(node::Node),
+    Node(node::NodeCommand),
     #[command(subcommand)]
-    Network(network::Network),
-    Attach(attach::Attach),
-    Detach(detach::Detach),
+    Network(network::NetworkCommand),
+    Attach(attach::AttachArgs),
+    Detach(detach::DetachArgs),
     #[command(subcommand)]
-    Endpoint(endpoint::Endpoint),
+    Endpoint(endpoint::EndpointCommand),
     #[command(subcommand)]
-    Service(service::Service),
+    Service(service::ServiceCommand),
     #[command(subcommand)]
-    Vtep(vtep::Vtep),
-    TapSocket(tap_socket::TapSocket),
-    Ping(ping::Ping),
+    Vtep(vtep::VtepCommand),
+    TapSocket(tap_socket::TapSocketArgs),
+    Ping(ping::PingArgs),
     #[command(visible_alias = "info")]
-    Status(status::Status),
-    Version(version::Version),
-    Events(events::Events),
-    Top(top::Top),
-    Flows(flows::FlowsVerb),
-    Explain(explain::Explain),
-    Capture(capture::Capture),
-    Ui(ui::Ui),
-    Doctor(doctor::Doctor),
+    Status(status::StatusArgs),
+    Version(version::VersionArgs),
+    Events(events::EventsArgs),
+    Top(top::TopArgs),
+    Flows(flows::FlowsArgs),
+    Explain(explain::ExplainArgs),
+    Capture(capture::CaptureArgs),
+    Ui(ui::UiArgs),
+    Doctor(doctor::DoctorArgs),
     #[command(subcommand)]
-    Install(install::Install),
+    Install(install::InstallCommand),
     #[command(subcommand)]
-    Uninstall(install::Uninstall),
-    DockerPlugin(docker_plugin::DockerPlugin),
-    Demo(demo::Demo),
-    Bench(bench::Bench),
-    Completion(completion::Completion),
-    Man(man::Man),
+    Uninstall(install::UninstallCommand),
+    DockerPlugin(docker_plugin::DockerPluginArgs),
+    Demo(demo::DemoArgs),
+    Bench(bench::BenchArgs),
+    Completion(completion::CompletionArgs),
+    Man(man::ManArgs),
 }
 
 /// Parses the process's arguments, does what they say, and reports failures.
@@ -156,14 +156,14 @@ pub fn main() -> ExitCode {
     if netavark::is_called(&program) {
         return netavark::main();
     }
-    complete::answer_shell(Cli::command);
+    completers::answer_shell(Cli::command);
     // Wireshark runs a link too.
     let is_extcap = capture::extcap::is_called(&program);
     match if is_extcap { capture::extcap::run() } else { parse().run() } {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let status = status_of(&error);
-            output::complain(error);
+            output::report_error(error);
             status
         }
     }
@@ -183,11 +183,11 @@ fn parse() -> Cli {
 }
 
 /// EX_CONFIG of sysexits(3). The systemd unit lists it in RestartPreventExitStatus.
-const SETUP: u8 = 78;
+const EX_CONFIG: u8 = 78;
 
 fn status_of(error: &anyhow::Error) -> ExitCode {
     match error.downcast_ref() {
-        Some(Error::Setup(_)) => SETUP.into(),
+        Some(Error::Setup(_)) => EX_CONFIG.into(),
         _ => ExitCode::FAILURE,
     }
 }
@@ -195,41 +195,41 @@ fn status_of(error: &anyhow::Error) -> ExitCode {
 impl Cli {
     fn run(self) -> anyhow::Result<()> {
         // These verbs start their log after they have read their options.
-        if !matches!(self.verb, Verb::Daemon(_) | Verb::Edge(_)) {
+        if !matches!(self.verb, CliCommand::Daemon(_) | CliCommand::Edge(_)) {
             log::start(self.verbose, "warn", LogFormat::Text);
         }
         let socket = self.socket.clone();
         let client = || Client::new(socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()));
         match self.verb {
-            Verb::Daemon(verb) => verb.run(self.socket, self.verbose),
-            Verb::Edge(verb) => verb.run(self.socket, self.verbose),
-            Verb::Hold(verb) => verb.run(),
-            Verb::Cluster(verb) => verb.run(&client()?),
-            Verb::Node(verb) => verb.run(&client()?),
-            Verb::Network(verb) => verb.run(&client()?),
-            Verb::Attach(verb) => verb.run(&client()?),
-            Verb::Detach(verb) => verb.run(&client()?),
-            Verb::Endpoint(verb) => verb.run(&client()?),
-            Verb::Service(verb) => verb.run(&client()?),
-            Verb::Vtep(verb) => verb.run(&client()?),
-            Verb::Ping(verb) => verb.run(&client()?),
-            Verb::Status(verb) => verb.run(&client()?),
-            Verb::Version(verb) => verb.run(&client()?),
-            Verb::Events(verb) => verb.run(&client()?),
-            Verb::Top(verb) => verb.run(&client()?),
-            Verb::Flows(verb) => verb.run(&client()?),
-            Verb::Explain(verb) => verb.run(&client()?),
-            Verb::Capture(verb) => verb.run(&client()?),
-            Verb::Ui(verb) => verb.run(&client()?),
-            Verb::Doctor(verb) => verb.run(&client()?),
-            Verb::Install(verb) => verb.run(&client()?),
-            Verb::Uninstall(verb) => verb.run(&client()?),
-            Verb::TapSocket(verb) => verb.run(),
-            Verb::DockerPlugin(verb) => verb.run(),
-            Verb::Demo(verb) => verb.run(),
-            Verb::Bench(verb) => verb.run(),
-            Verb::Completion(verb) => verb.run(),
-            Verb::Man(verb) => verb.run(Cli::command()),
+            CliCommand::Daemon(verb) => verb.run(self.socket, self.verbose),
+            CliCommand::Edge(verb) => verb.run(self.socket, self.verbose),
+            CliCommand::Hold(verb) => verb.run(),
+            CliCommand::Cluster(verb) => verb.run(&client()?),
+            CliCommand::Node(verb) => verb.run(&client()?),
+            CliCommand::Network(verb) => verb.run(&client()?),
+            CliCommand::Attach(verb) => verb.run(&client()?),
+            CliCommand::Detach(verb) => verb.run(&client()?),
+            CliCommand::Endpoint(verb) => verb.run(&client()?),
+            CliCommand::Service(verb) => verb.run(&client()?),
+            CliCommand::Vtep(verb) => verb.run(&client()?),
+            CliCommand::Ping(verb) => verb.run(&client()?),
+            CliCommand::Status(verb) => verb.run(&client()?),
+            CliCommand::Version(verb) => verb.run(&client()?),
+            CliCommand::Events(verb) => verb.run(&client()?),
+            CliCommand::Top(verb) => verb.run(&client()?),
+            CliCommand::Flows(verb) => verb.run(&client()?),
+            CliCommand::Explain(verb) => verb.run(&client()?),
+            CliCommand::Capture(verb) => verb.run(&client()?),
+            CliCommand::Ui(verb) => verb.run(&client()?),
+            CliCommand::Doctor(verb) => verb.run(&client()?),
+            CliCommand::Install(verb) => verb.run(&client()?),
+            CliCommand::Uninstall(verb) => verb.run(&client()?),
+            CliCommand::TapSocket(verb) => verb.run(),
+            CliCommand::DockerPlugin(verb) => verb.run(),
+            CliCommand::Demo(verb) => verb.run(),
+            CliCommand::Bench(verb) => verb.run(),
+            CliCommand::Completion(verb) => verb.run(),
+            CliCommand::Man(verb) => verb.run(Cli::command()),
         }
     }
 }

@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use clap::{Args, Subcommand};
 use ipnet::IpNet;
 
-use super::connect::{Connect, Disconnect};
+use super::connect::{NetworkConnectArgs, NetworkDisconnectArgs};
 use super::filter::DRIVER_NAMES;
-use super::objects::{self, InspectFormatArg, Listing};
+use super::objects::{self, InspectFormatArg, ListArgs};
 use super::output::{self, FormatArg, row};
 use super::parse;
-use super::verify::Verify;
+use super::verify::NetworkVerifyArgs;
 use crate::api;
 use crate::client::{Client, path};
 use crate::engine::dual_stack;
@@ -26,9 +26,9 @@ Examples:
   vxmesh network ls
   vxmesh network inspect web
   vxmesh network rm web")]
-pub(super) enum Network {
-    Create(Create),
-    Update(Update),
+pub(super) enum NetworkCommand {
+    Create(NetworkCreateArgs),
+    Update(NetworkUpdateArgs),
     /// List networks
     #[command(alias = "list")]
     #[command(after_help = "\
@@ -37,7 +37,7 @@ Examples:
   vxmesh network ls --format json
   vxmesh network ls --filter label=team=video --format '{{.Name}}'
   vxmesh network ls -q --no-trunc")]
-    Ls(Listing),
+    Ls(ListArgs),
     /// Show networks in full, in the JSON of `docker network inspect`
     #[command(after_help = "\
 Examples:
@@ -76,9 +76,9 @@ Examples:
         #[command(flatten)]
         output: FormatArg,
     },
-    Connect(Connect),
-    Disconnect(Disconnect),
-    Verify(Verify),
+    Connect(NetworkConnectArgs),
+    Disconnect(NetworkDisconnectArgs),
+    Verify(NetworkVerifyArgs),
 }
 
 /// Create a network
@@ -93,7 +93,7 @@ Examples:
   vxmesh network create db --subnet 10.2.0.0/16 --ip-range 10.2.1.0/24 --internal
   vxmesh network create ledger --opt encrypted
   vxmesh network create media --opt multicast=true --label team=video")]
-pub(super) struct Create {
+pub(super) struct NetworkCreateArgs {
     /// The name: letters, digits, `_`, `.` and `-`, the first a letter or digit; at most 63
     name: String,
     /// A subnet; repeat for more [default: a free /24 of 10.0.0.0/8]
@@ -152,7 +152,7 @@ pub(super) struct Create {
 Examples:
   vxmesh network update web --subnet 10.1.1.0/24
   vxmesh network update web --label team=shop --label-rm owner")]
-pub(super) struct Update {
+pub(super) struct NetworkUpdateArgs {
     /// The network's name, id or unique id prefix
     network: String,
     /// A subnet to add; repeat for more
@@ -171,23 +171,23 @@ pub(super) struct Update {
     output: FormatArg,
 }
 
-impl Network {
+impl NetworkCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Network::Create(verb) => verb.run(client),
-            Network::Update(verb) => verb.run(client),
-            Network::Ls(listing) => ls(client, &listing),
-            Network::Connect(verb) => verb.run(client),
-            Network::Disconnect(verb) => verb.run(client),
-            Network::Verify(verb) => verb.run(client),
-            Network::Inspect { names, output } => objects::inspect(client, "networks", &names, &output, summary),
-            Network::Rm { names, output } => objects::remove(client, "networks", &names, output.format),
-            Network::Prune { force, output } => prune(client, force, &output),
+            NetworkCommand::Create(verb) => verb.run(client),
+            NetworkCommand::Update(verb) => verb.run(client),
+            NetworkCommand::Ls(listing) => ls(client, &listing),
+            NetworkCommand::Connect(verb) => verb.run(client),
+            NetworkCommand::Disconnect(verb) => verb.run(client),
+            NetworkCommand::Verify(verb) => verb.run(client),
+            NetworkCommand::Inspect { names, output } => objects::inspect(client, "networks", &names, &output, summary),
+            NetworkCommand::Rm { names, output } => objects::remove(client, "networks", &names, output.format),
+            NetworkCommand::Prune { force, output } => prune(client, force, &output),
         }
     }
 }
 
-impl Create {
+impl NetworkCreateArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::NetworkCreate {
             name: self.name,
@@ -209,7 +209,7 @@ impl Create {
     }
 }
 
-impl Update {
+impl NetworkUpdateArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::NetworkUpdate {
             subnets_add: self.subnet,
@@ -223,12 +223,12 @@ impl Update {
     }
 }
 
-fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
+fn ls(client: &Client, listing: &ListArgs) -> anyhow::Result<()> {
     let networks: Vec<api::Network> = client.get(&path(&["networks"]))?;
     listing.show(networks, |networks| table(client, listing, networks))
 }
 
-fn table(client: &Client, listing: &Listing, networks: &[api::Network]) -> anyhow::Result<String> {
+fn table(client: &Client, listing: &ListArgs, networks: &[api::Network]) -> anyhow::Result<String> {
     let endpoints: Vec<api::Endpoint> = client.get(&path(&["endpoints"]))?;
     let rows = networks.iter().map(|n| {
         let subnets = output::list(n.ipam.config.iter().map(|c| c.subnet));

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 
-use super::objects::{self, InspectFormatArg, Listing};
+use super::objects::{self, InspectFormatArg, ListArgs};
 use super::output::{self, FormatArg, row};
 use super::ping::milliseconds;
 use super::seal;
@@ -18,7 +18,7 @@ Examples:
   vxmesh node ls
   vxmesh node inspect host-b
   vxmesh node rm host-b")]
-pub(super) enum Node {
+pub(super) enum NodeCommand {
     /// List the nodes of the cluster
     ///
     /// This host has a * after its name. DATA and SEAL are about nodes that share a network with this host. DATA is the
@@ -31,7 +31,7 @@ Examples:
   vxmesh node ls
   vxmesh node ls --format json
   vxmesh node ls -q --no-trunc")]
-    Ls(Listing),
+    Ls(ListArgs),
     /// Show nodes in full, as a JSON array
     #[command(after_help = "\
 Examples:
@@ -64,17 +64,17 @@ Examples:
     },
 }
 
-impl Node {
+impl NodeCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Node::Ls(listing) => ls(client, &listing),
-            Node::Inspect { nodes, output } => objects::inspect(client, "nodes", &nodes, &output, summary),
-            Node::Rm { nodes, output } => remove(client, &nodes, &output),
+            NodeCommand::Ls(listing) => ls(client, &listing),
+            NodeCommand::Inspect { nodes, output } => objects::inspect(client, "nodes", &nodes, &output, summary),
+            NodeCommand::Rm { nodes, output } => remove(client, &nodes, &output),
         }
     }
 }
 
-fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
+fn ls(client: &Client, listing: &ListArgs) -> anyhow::Result<()> {
     let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
     let notice = notice(&nodes);
     listing.show(nodes, |nodes| Ok(table(nodes, |id| listing.id(id)) + &notice))
@@ -86,7 +86,7 @@ fn notice(nodes: &[api::Node]) -> String {
         NodeState::Removed { by } => Some(by),
         _ => None,
     });
-    by.map(|by| format!("\n{}\n", output::visible(&api::removal_notice(by)))).unwrap_or_default()
+    by.map(|by| format!("\n{}\n", output::escape_control(&api::removal_notice(by)))).unwrap_or_default()
 }
 
 /// Nodes, one a line; `id` says how much of an id is shown.
@@ -98,7 +98,7 @@ pub(super) fn table(nodes: &[api::Node], id: impl Fn(&str) -> String) -> String 
                 if n.this { format!("{} *", n.name) } else { n.name.clone() },
                 id(&n.id),
                 match n.state {
-                    NodeState::Down { .. } | NodeState::Removed { .. } => output::bad(state(&n.state)),
+                    NodeState::Down { .. } | NodeState::Removed { .. } => output::highlight(state(&n.state)),
                     _ => state(&n.state),
                 },
                 n.vtep.to_string(),
@@ -122,8 +122,8 @@ fn state(state: &NodeState) -> String {
 
 fn data(path: Option<&DataPath>) -> String {
     match path {
-        Some(DataPath { silent: Some(seconds), .. }) => output::bad(format!("none for {}", brief(*seconds))),
-        Some(DataPath { arrives: false, .. }) => output::bad("one way"),
+        Some(DataPath { silent: Some(seconds), .. }) => output::highlight(format!("none for {}", brief(*seconds))),
+        Some(DataPath { arrives: false, .. }) => output::highlight("one way"),
         Some(DataPath { round_trip: Some(micros), .. }) => format!("ok {}", milliseconds(*micros)),
         _ => "-".into(),
     }
@@ -154,15 +154,15 @@ fn summary(n: &api::Node) -> String {
 }
 
 /// Printed after a removal.
-pub(super) const OLD_TOKEN: &str =
+pub(super) const ROTATE_TOKEN_HINT: &str =
     "Whoever knows the cluster's token can join again: `vxmesh cluster token --rotate` makes a new one.";
 
 fn remove(client: &Client, nodes: &[String], output: &FormatArg) -> anyhow::Result<()> {
     let list = nodes.iter().map(|node| encode(node)).collect::<Vec<_>>().join(",");
     let list = format!("{}/{list}", path(&["nodes"]));
     let what = format!("Removing {}", nodes.join(", "));
-    output::meanwhile(&what, || client.delete(&list))?;
-    output.line(&nodes, &format!("Removed {}. {OLD_TOKEN}", nodes.join(", ")))
+    output::with_progress(&what, || client.delete(&list))?;
+    output.line(&nodes, &format!("Removed {}. {ROTATE_TOKEN_HINT}", nodes.join(", ")))
 }
 
 #[cfg(test)]

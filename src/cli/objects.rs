@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::filter::{self, Listed};
-use super::output::{self, Format};
+use super::filter::{self, Filterable};
+use super::output::{self, OutputFormat};
 use super::parse;
 use super::template::Template;
 use crate::client::{Client, path};
@@ -17,7 +17,7 @@ use crate::client::{Client, path};
 /// The value of `--format` where Docker takes a template.
 #[derive(Clone, Debug)]
 enum FormatOrTemplate {
-    Format(Format),
+    Format(OutputFormat),
     Template(Template),
 }
 
@@ -25,8 +25,8 @@ impl FormatOrTemplate {
     /// A template is applied to each element of a list.
     fn show(&self, value: &impl Serialize, table: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
         match self {
-            FormatOrTemplate::Format(Format::Table) => output::print(&table()?),
-            FormatOrTemplate::Format(Format::Json) => output::json(value),
+            FormatOrTemplate::Format(OutputFormat::Table) => output::print(&table()?),
+            FormatOrTemplate::Format(OutputFormat::Json) => output::json(value),
             FormatOrTemplate::Template(template) => {
                 let line = |object: &Value| template.render(object) + "\n";
                 output::print(&match serde_json::to_value(value)? {
@@ -54,7 +54,7 @@ impl TypedValueParser for FormatParser {
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        Some(Box::new(Format::value_variants().iter().filter_map(Format::to_possible_value)))
+        Some(Box::new(OutputFormat::value_variants().iter().filter_map(OutputFormat::to_possible_value)))
     }
 }
 
@@ -90,7 +90,7 @@ impl InspectFormatArg {
 
 /// The options of `ls`.
 #[derive(Debug, Args)]
-pub(super) struct Listing {
+pub(super) struct ListArgs {
     /// List only what matches; repeat for more
     ///
     /// `name=PART` and `id=PREFIX`. Networks also have `label=KEY[=VALUE]` and `driver=NAME`, services `network=NAME`,
@@ -107,14 +107,14 @@ pub(super) struct Listing {
     output: TableFormatArg,
 }
 
-impl Listing {
+impl ListArgs {
     /// An id, as long as the user wants it.
     pub(super) fn id(&self, id: &str) -> String {
         if self.no_trunc { id.to_owned() } else { output::short(id) }
     }
 
     /// Prints the objects that pass `--filter`: their ids, or as `--format` says.
-    pub(super) fn show<T: Listed + Serialize>(
+    pub(super) fn show<T: Filterable + Serialize>(
         &self,
         objects: Vec<T>,
         table: impl FnOnce(&[T]) -> anyhow::Result<String>,
@@ -145,7 +145,7 @@ pub(super) fn inspect<T: Serialize + DeserializeOwned>(
 }
 
 /// Removes objects of a `kind`, and prints their names. Fails if some stay.
-pub(super) fn remove(client: &Client, kind: &str, names: &[String], format: Format) -> anyhow::Result<()> {
+pub(super) fn remove(client: &Client, kind: &str, names: &[String], format: OutputFormat) -> anyhow::Result<()> {
     let remove = |name: &str| client.delete(&path(&[kind, name])).map(|()| name.to_owned());
     let (removed, result) = output::each(names, remove);
     output::names(&removed, format).and(result)

@@ -15,11 +15,11 @@ use crate::core::abridge::abridge;
 use crate::host::progress::ProgressLine;
 
 /// Requests that the daemon gets concurrently, at most.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_API_REQUESTS: usize = 64;
 
 /// How a verb prints: for people, or for scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Format {
+pub(super) enum OutputFormat {
     Table,
     Json,
 }
@@ -28,16 +28,16 @@ pub(super) enum Format {
 #[derive(Debug, Args)]
 pub(super) struct FormatArg {
     /// How to print
-    #[arg(long, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
-    pub(super) format: Format,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Table, value_name = "FORMAT")]
+    pub(super) format: OutputFormat,
 }
 
 impl FormatArg {
     /// Prints `text` for people, or `value` for scripts.
     pub(super) fn show(&self, value: &impl Serialize, text: &str) -> anyhow::Result<()> {
         match self.format {
-            Format::Table => print(text),
-            Format::Json => json(value),
+            OutputFormat::Table => print(text),
+            OutputFormat::Json => json(value),
         }
     }
 
@@ -63,7 +63,7 @@ pub(super) fn write(text: &str) -> anyhow::Result<bool> {
 }
 
 /// Escapes control characters, which could change what a terminal shows, as JSON does.
-pub(super) fn visible(text: &str) -> String {
+pub(super) fn escape_control(text: &str) -> String {
     let mut visible = String::with_capacity(text.len());
     for c in text.chars() {
         match c.is_control() {
@@ -81,24 +81,24 @@ pub(super) fn json(value: &impl Serialize) -> anyhow::Result<()> {
 
 /// Values as JSON, one a line.
 pub(super) fn json_lines(values: &[impl Serialize]) -> serde_json::Result<String> {
-    values.iter().map(|value| Ok(visible(&serde_json::to_string(value)?) + "\n")).collect()
+    values.iter().map(|value| Ok(escape_control(&serde_json::to_string(value)?) + "\n")).collect()
 }
 
 /// Prints names, one a line, or as a JSON array.
-pub(super) fn names(names: &[String], format: Format) -> anyhow::Result<()> {
+pub(super) fn names(names: &[String], format: OutputFormat) -> anyhow::Result<()> {
     FormatArg { format }.show(&names, &lines(names))
 }
 
-/// Texts made [`visible`], one a line.
+/// Texts made [`escape_control`], one a line.
 pub(super) fn lines(texts: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    texts.into_iter().map(|text| visible(text.as_ref()) + "\n").collect()
+    texts.into_iter().map(|text| escape_control(text.as_ref()) + "\n").collect()
 }
 
 /// The cells of a table.
-pub(super) type Rows = Vec<Vec<String>>;
+pub(super) type TableRows = Vec<Vec<String>>;
 
 /// Rows below their header, or nothing if there are no rows.
-pub(super) fn headed(header: Vec<String>, rows: Rows) -> Rows {
+pub(super) fn headed(header: Vec<String>, rows: TableRows) -> TableRows {
     if rows.is_empty() { rows } else { std::iter::once(header).chain(rows).collect() }
 }
 
@@ -114,14 +114,14 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
 
 /// Columns without a header, each line after `indent`. On a terminal, cells that are too wide have several lines.
 pub(super) fn columns(indent: &str, rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    let rows = rows.into_iter().map(|row| row.iter().map(|cell| visible(cell)).collect());
+    let rows = rows.into_iter().map(|row| row.iter().map(|cell| escape_control(cell)).collect());
     let terminal = terminal_size::terminal_size_of(io::stdout());
     coloured(&fit(rows.collect(), terminal.map(|(width, _)| width.0), indent))
 }
 
-/// Replaces the markers of [`bad`] with ANSI colour.
+/// Replaces the markers of [`highlight`] with ANSI colour.
 pub(super) fn coloured(text: &str) -> String {
-    text.replace(BAD, &format!("{RED}")).replace(BAD_END, &format!("{RED:#}"))
+    text.replace(HIGHLIGHT_START, &format!("{HIGHLIGHT_STYLE}")).replace(HIGHLIGHT_END, &format!("{HIGHLIGHT_STYLE:#}"))
 }
 
 /// Draws rows within a width, if no word must be split for that. Lists get a line for each item, then the sentences of
@@ -144,7 +144,7 @@ fn fit(mut rows: Vec<Vec<String>>, width: Option<u16>, indent: &str) -> String {
 }
 
 fn widest<'a>(lines: impl Iterator<Item = &'a str>) -> usize {
-    let columns = |line: &str| line.chars().filter(|c| ![BAD, BAD_END].contains(c)).count();
+    let columns = |line: &str| line.chars().filter(|c| ![HIGHLIGHT_START, HIGHLIGHT_END].contains(c)).count();
     lines.map(columns).max().unwrap_or_default()
 }
 
@@ -165,15 +165,15 @@ fn draw(rows: &[Vec<String>], width: Option<u16>, indent: &str) -> String {
     table.lines().map(|line| format!("{indent}{}\n", line.trim_end())).collect()
 }
 
-const RED: Style = AnsiColor::Red.on_default();
+const HIGHLIGHT_STYLE: Style = AnsiColor::Red.on_default();
 /// Zero-width markers around text to highlight. [`coloured`] replaces them after the layout, because the table would
 /// count ANSI escapes as width.
-const BAD: char = '\u{2061}';
-const BAD_END: char = '\u{2062}';
+const HIGHLIGHT_START: char = '\u{2061}';
+const HIGHLIGHT_END: char = '\u{2062}';
 
 /// Highlights text in red. The words must carry the meaning too, since pipes get no colour.
-pub(super) fn bad(text: impl fmt::Display) -> String {
-    format!("{BAD}{text}{BAD_END}")
+pub(super) fn highlight(text: impl fmt::Display) -> String {
+    format!("{HIGHLIGHT_START}{text}{HIGHLIGHT_END}")
 }
 
 /// The first twelve digits of an id, as Docker shows it.
@@ -193,7 +193,7 @@ pub(super) fn list<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> Strin
 }
 
 /// Does `work`. Meanwhile, a terminal shows `what` and the elapsed time.
-pub(super) fn meanwhile<T>(what: &str, work: impl FnOnce() -> T) -> T {
+pub(super) fn with_progress<T>(what: &str, work: impl FnOnce() -> T) -> T {
     let progress = ProgressLine::new();
     let (done, over) = mpsc::channel::<()>();
     thread::scope(|scope| {
@@ -214,29 +214,29 @@ pub(super) fn meanwhile<T>(what: &str, work: impl FnOnce() -> T) -> T {
 
 /// The errors of a verb that has failed for some of its objects.
 #[derive(Debug)]
-pub(super) struct Failures(Vec<anyhow::Error>);
+pub(super) struct CommandFailures(Vec<anyhow::Error>);
 
-impl Failures {
+impl CommandFailures {
     /// The error for a failure that was already logged.
-    pub(super) fn told() -> Failures {
-        Failures(Vec::new())
+    pub(super) fn already_logged() -> CommandFailures {
+        CommandFailures(Vec::new())
     }
 }
 
-impl fmt::Display for Failures {
+impl fmt::Display for CommandFailures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} failed", self.0.len())
     }
 }
 
-impl std::error::Error for Failures {}
+impl std::error::Error for CommandFailures {}
 
 /// Does `work` for every name, also after failures. Returns the results, and the failures.
 pub(super) fn each<T>(
     names: &[String],
     mut work: impl FnMut(&str) -> anyhow::Result<T>,
 ) -> (Vec<T>, anyhow::Result<()>) {
-    sort_out(names.iter().map(|name| work(name)))
+    partition_results(names.iter().map(|name| work(name)))
 }
 
 /// As [`each`], but concurrently: some may take long.
@@ -245,7 +245,7 @@ pub(super) fn each_at_once<I: Sync, T: Send>(
     work: impl Fn(&I) -> anyhow::Result<T> + Sync,
 ) -> (Vec<T>, anyhow::Result<()>) {
     let mut results = Vec::new();
-    for items in items.chunks(AT_ONCE) {
+    for items in items.chunks(MAX_CONCURRENT_API_REQUESTS) {
         thread::scope(|scope| {
             let work = &work;
             let threads: Vec<_> = items.iter().map(|i| scope.spawn(move || work(i))).collect();
@@ -256,10 +256,10 @@ pub(super) fn each_at_once<I: Sync, T: Send>(
             );
         });
     }
-    sort_out(results.into_iter())
+    partition_results(results.into_iter())
 }
 
-fn sort_out<T>(results: impl Iterator<Item = anyhow::Result<T>>) -> (Vec<T>, anyhow::Result<()>) {
+fn partition_results<T>(results: impl Iterator<Item = anyhow::Result<T>>) -> (Vec<T>, anyhow::Result<()>) {
     let (mut done, mut failed) = (Vec::new(), Vec::new());
     for result in results {
         match result {
@@ -267,21 +267,21 @@ fn sort_out<T>(results: impl Iterator<Item = anyhow::Result<T>>) -> (Vec<T>, any
             Err(error) => failed.push(error),
         }
     }
-    (done, if failed.is_empty() { Ok(()) } else { Err(Failures(failed).into()) })
+    (done, if failed.is_empty() { Ok(()) } else { Err(CommandFailures(failed).into()) })
 }
 
 /// One sentence on stderr for each thing that failed.
-pub(super) fn complain(error: anyhow::Error) {
-    let errors = match error.downcast::<Failures>() {
+pub(super) fn report_error(error: anyhow::Error) {
+    let errors = match error.downcast::<CommandFailures>() {
         Ok(failures) => failures.0,
         Err(error) => vec![error],
     };
-    errors.iter().for_each(|error| say(&format!("{error:#}")));
+    errors.iter().for_each(|error| print_error(&format!("{error:#}")));
 }
 
 /// Writes a failure to stderr.
-pub(super) fn say(failure: &str) {
-    let sentence = abridge(failure).lines().map(visible).collect::<Vec<_>>().join("\n");
+pub(super) fn print_error(failure: &str) {
+    let sentence = abridge(failure).lines().map(escape_control).collect::<Vec<_>>().join("\n");
     // If stderr is closed, the sentence is lost.
     let _ = writeln!(anstream::stderr().lock(), "vxmesh: {sentence}");
 }
@@ -317,8 +317,8 @@ mod tests {
 
     #[test]
     fn what_is_bad_is_red_and_lines_up() {
-        let text = columns("", [vec![bad("down"), "x".into()], vec!["up".into(), "y".into()]]);
-        assert_eq!(text, format!("{RED}down{RED:#}   x\nup     y\n"));
+        let text = columns("", [vec![highlight("down"), "x".into()], vec!["up".into(), "y".into()]]);
+        assert_eq!(text, format!("{HIGHLIGHT_STYLE}down{HIGHLIGHT_STYLE:#}   x\nup     y\n"));
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
             name => Ok(name.to_owned()),
         });
         assert_eq!(done, ["a", "c"]);
-        let failures = result.unwrap_err().downcast::<Failures>().unwrap();
+        let failures = result.unwrap_err().downcast::<CommandFailures>().unwrap();
         assert_eq!(failures.0.len(), 1);
         assert_eq!(failures.0[0].to_string(), "no b");
     }

@@ -19,7 +19,7 @@ Examples:
   vxmesh ping host-b
   vxmesh ping db
   vxmesh ping host-b --format json")]
-pub(super) struct Ping {
+pub(super) struct PingArgs {
     /// A node or an endpoint: name, id or unique id prefix
     #[arg(value_name = "NODE|ENDPOINT")]
     target: String,
@@ -29,16 +29,16 @@ pub(super) struct Ping {
 
 /// The result of the command.
 #[derive(Debug, serde::Serialize)]
-struct Found {
+struct PingReport {
     /// `None` if the endpoint is on this host.
     node: Option<api::Ping>,
     /// `None` if a node was named.
     endpoint: Option<EndpointPing>,
 }
 
-impl Ping {
+impl PingArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let found = output::meanwhile("Trying", || self.find(client))?;
+        let found = output::with_progress("Trying", || self.find(client))?;
         self.output.show(&found, &output::columns("", rows(&found)))?;
         match advice(&found) {
             Some(advice) => bail!(advice),
@@ -46,29 +46,29 @@ impl Ping {
         }
     }
 
-    fn find(&self, client: &Client) -> anyhow::Result<Found> {
+    fn find(&self, client: &Client) -> anyhow::Result<PingReport> {
         let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
         if nodes.iter().any(|node| node.name.eq_ignore_ascii_case(&self.target)) {
-            return Ok(Found { node: Some(ping_node(client, &self.target)?), endpoint: None });
+            return Ok(PingReport { node: Some(ping_node(client, &self.target)?), endpoint: None });
         }
         let endpoint: Result<api::Endpoint, _> = client.get(&path(&["endpoints", &self.target]));
         let Ok(endpoint) = endpoint else {
             let node = ping_node(client, &self.target)
                 .with_context(|| format!("there is no endpoint {:?} either", self.target))?;
-            return Ok(Found { node: Some(node), endpoint: None });
+            return Ok(PingReport { node: Some(node), endpoint: None });
         };
         let node = match &endpoint.holder {
             Holder::Remote { node, .. } => Some(ping_node(client, node)?),
             Holder::Local { .. } | Holder::Later(_) => None,
         };
         if endpoint.away {
-            return Ok(Found { node, endpoint: None });
+            return Ok(PingReport { node, endpoint: None });
         }
         let answer = match client.get(&path(&["endpoints", &endpoint.id, "ping"])) {
             Err(e) if e.is::<Unknown>() => ping_from_here(&endpoint),
             answer => answer,
         };
-        Ok(Found { node, endpoint: Some(answer?) })
+        Ok(PingReport { node, endpoint: Some(answer?) })
     }
 }
 
@@ -91,7 +91,7 @@ fn ping_from_here(endpoint: &api::Endpoint) -> anyhow::Result<EndpointPing> {
     Ok(EndpointPing { name, address, tried, round_trip, round_trip_microseconds })
 }
 
-fn rows(found: &Found) -> Vec<Vec<String>> {
+fn rows(found: &PingReport) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     let mut row = |what: String, result: String| rows.push(vec![what, result]);
     if let Some(node) = &found.node {
@@ -102,8 +102,10 @@ fn rows(found: &Found) -> Vec<Vec<String>> {
         row(format!("data, UDP {data_port}, to {name}"), time(node.data_there));
         row(format!("data, UDP {data_port}, from {name}"), time(node.data_back));
         let size = match node.packet {
-            None => output::bad("none arrives"),
-            Some(size) if size < node.packet_limit => output::bad(format!("{size} of {} bytes", node.packet_limit)),
+            None => output::highlight("none arrives"),
+            Some(size) if size < node.packet_limit => {
+                output::highlight(format!("{size} of {} bytes", node.packet_limit))
+            }
             Some(size) => format!("{size} of {} bytes", node.packet_limit),
         };
         row("largest packet".to_owned(), size);
@@ -118,7 +120,7 @@ fn rows(found: &Found) -> Vec<Vec<String>> {
 fn time(micros: Option<u64>) -> String {
     match micros {
         Some(micros) => format!("ok, {}", milliseconds(micros)),
-        None => output::bad("NO ANSWER"),
+        None => output::highlight("NO ANSWER"),
     }
 }
 
@@ -129,7 +131,7 @@ pub(super) fn milliseconds(micros: u64) -> String {
 }
 
 /// Suggests a fix for the first fault.
-fn advice(found: &Found) -> Option<String> {
+fn advice(found: &PingReport) -> Option<String> {
     found.node.as_ref().and_then(|node| node.advice("this host")).or_else(|| {
         let endpoint = found.endpoint.as_ref().filter(|e| e.tried && e.round_trip.is_none())?;
         Some(format!(

@@ -6,12 +6,12 @@ use super::output;
 use crate::api::{Bind, ClosedPort, Known, PortRange, Protocol, PublishMode, Published, Target};
 
 /// The value's name in help texts.
-pub(super) const PORTS: &str = "[[ADDRESS:]PORT:]TARGET[/PROTOCOL]";
+pub(super) const PUBLISH_VALUE_NAME: &str = "[[ADDRESS:]PORT:]TARGET[/PROTOCOL]";
 /// The short help of the option.
 pub(super) const PUBLISH_HELP: &str = "A port to open on every host, and the port in the \
 containers; repeat for more";
 /// All forms, for the long help.
-pub(super) const PUBLISH_LONG: &str = "A port to open on every host, and the port in the \
+pub(super) const PUBLISH_LONG_HELP: &str = "A port to open on every host, and the port in the \
 containers; repeat for more
 
 Containers see each client's own address. Forms:
@@ -26,11 +26,11 @@ Containers see each client's own address. Forms:
 
 /// The ports of one `--publish` option. A range has several.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Ports(Vec<Published>);
+pub(super) struct PublishSpec(Vec<Published>);
 
-impl Ports {
+impl PublishSpec {
     /// All ports of several options.
-    pub(super) fn all(options: Vec<Ports>) -> anyhow::Result<Vec<Published>> {
+    pub(super) fn all(options: Vec<PublishSpec>) -> anyhow::Result<Vec<Published>> {
         Published::check_count(options.iter().map(|ports| ports.0.len()).sum())?;
         Ok(options.into_iter().flat_map(|ports| ports.0).collect())
     }
@@ -82,7 +82,7 @@ fn known(port: &Known<Published>) -> Option<&Published> {
 }
 
 /// Reads the value of `--publish`.
-pub(super) fn ports(text: &str) -> Result<Ports, String> {
+pub(super) fn ports(text: &str) -> Result<PublishSpec, String> {
     let read = if text.contains('=') { long(text) } else { short(text) };
     read.ok_or_else(|| {
         format!(
@@ -92,7 +92,7 @@ pub(super) fn ports(text: &str) -> Result<Ports, String> {
     })
 }
 
-fn short(text: &str) -> Option<Ports> {
+fn short(text: &str) -> Option<PublishSpec> {
     let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = Protocol::named(protocol)?;
     let Some((outside, target)) = text.rsplit_once(':') else {
@@ -108,7 +108,7 @@ fn short(text: &str) -> Option<Ports> {
     expand(published, range(target)?, protocol, PublishMode::Ingress, bind)
 }
 
-fn long(text: &str) -> Option<Ports> {
+fn long(text: &str) -> Option<PublishSpec> {
     let (mut published, mut target, mut place) = (None, None, None);
     let (mut mode, mut protocol) = (PublishMode::Ingress, Protocol::Tcp);
     for part in text.split(',') {
@@ -132,7 +132,7 @@ fn expand(
     protocol: Protocol,
     mode: PublishMode,
     bind: Option<Bind>,
-) -> Option<Ports> {
+) -> Option<PublishSpec> {
     let len = target.1 - target.0;
     if published.is_some_and(|(first, last)| last - first != len) {
         return None;
@@ -144,7 +144,7 @@ fn expand(
         mode,
         bind: bind.clone(),
     };
-    Some(Ports((0..=len).map(one).collect()))
+    Some(PublishSpec((0..=len).map(one).collect()))
 }
 
 /// `80` or `80-83`.
@@ -166,14 +166,14 @@ fn bind(text: &str) -> Option<Bind> {
 
 /// The ports of one `--publish-rm` option.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Targets(pub(super) Vec<Target>);
+pub(super) struct UnpublishSpec(pub(super) Vec<Target>);
 
 /// Reads the value of `--publish-rm`: `80`, `80/udp` or `80-83`.
-pub(super) fn targets(text: &str) -> Result<Targets, String> {
+pub(super) fn targets(text: &str) -> Result<UnpublishSpec, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     match (range(ports), Protocol::named(protocol)) {
         (Some((first, last)), Some(protocol)) => {
-            Ok(Targets((first..=last).map(|target| Target { target, protocol }).collect()))
+            Ok(UnpublishSpec((first..=last).map(|target| Target { target, protocol }).collect()))
         }
         _ => Err("not a port: write one from 1 to 65535, and /udp or /sctp if it is not tcp".into()),
     }

@@ -1,16 +1,16 @@
 //! Encrypted networks in the tables of `status` and `node`.
 
-use super::output::{self, Rows, duration, headed, row};
+use super::output::{self, TableRows, duration, headed, row};
 use crate::api;
 
 /// The ciphers that this host offers.
-pub(super) fn ciphers(e: &api::Encrypted) -> Rows {
+pub(super) fn ciphers(e: &api::Encrypted) -> TableRows {
     let of = |c: &api::Cipher| row([&c.name, &format!("{} ns for a full packet", c.nanoseconds)]);
     e.ciphers.iter().map(of).collect()
 }
 
 /// Encrypted networks with their traffic, and the hosts that they do not reach.
-pub(super) fn networks(e: &api::Encrypted) -> Rows {
+pub(super) fn networks(e: &api::Encrypted) -> TableRows {
     let header = ["NETWORK", "SEALED", "OPENED", "CLEAR REFUSED", "CLEAR SENT", "CLEAR TAKEN", "STATE"];
     let of = |n: &api::EncryptedNetwork| {
         let counts = [n.sealed, n.opened, n.clear_refused, n.clear_sent, n.clear_accepted];
@@ -29,7 +29,7 @@ fn reach(network: &api::EncryptedNetwork) -> String {
 }
 
 /// The sessions with other hosts.
-pub(super) fn sessions(e: &api::Encrypted) -> Rows {
+pub(super) fn sessions(e: &api::Encrypted) -> TableRows {
     let header = ["NODE", "CIPHER", "AGE", "HANDSHAKE", "SEALED", "OPENED", "DROPPED", "TROUBLE"];
     let of = |s: &api::Session| {
         vec![
@@ -54,7 +54,7 @@ pub(super) fn cipher(session: Option<&api::Session>) -> String {
 }
 
 /// A session on the lines of a node's summary.
-pub(super) fn summary(session: Option<&api::Session>) -> Rows {
+pub(super) fn summary(session: Option<&api::Session>) -> TableRows {
     let mut rows = vec![row(["SEAL", &cipher(session)])];
     let Some(s) = session else { return rows };
     if let (Some(age), Some(handshake)) = (s.age, s.handshake) {
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn nothing_makes_no_table() {
         let nothing = api::Encrypted::default();
-        assert_eq!((networks(&nothing), sessions(&nothing)), (Rows::new(), Rows::new()));
+        assert_eq!((networks(&nothing), sessions(&nothing)), (TableRows::new(), TableRows::new()));
         let e = api::Encrypted { sessions: vec![session(None, true)], ..nothing };
         assert_eq!(sessions(&e)[1], ["b", "none", "-", "-", "7", "8", "bad-seal=1,replayed=9", ""]);
     }

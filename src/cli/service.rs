@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 
-use super::objects::{self, InspectFormatArg, Listing, TableFormatArg};
+use super::objects::{self, InspectFormatArg, ListArgs, TableFormatArg};
 use super::output::{self, FormatArg, row};
 use super::parse;
-use super::ports::{self, PORTS, PUBLISH_HELP, PUBLISH_LONG, Ports, Targets, ports, targets};
-use super::service_text::{self as text, affinity, health, off};
+use super::ports::{
+    self, PUBLISH_HELP, PUBLISH_LONG_HELP, PUBLISH_VALUE_NAME, PublishSpec, UnpublishSpec, ports, targets,
+};
+use super::service_text::{self as text, affinity, health, or_none};
 use crate::api;
 use crate::client::{Client, path};
 use crate::core::tables::PortClosedReason;
@@ -23,9 +25,9 @@ Examples:
   vxmesh service ls
   vxmesh service update shop --network-add backend --weight box1=3
   vxmesh service rm shop")]
-pub(super) enum Service {
-    Create(Create),
-    Update(Update),
+pub(super) enum ServiceCommand {
+    Create(ServiceCreateArgs),
+    Update(ServiceUpdateArgs),
     /// List services
     ///
     /// BACKENDS says how many of a service's endpoints take traffic, and how many there are.
@@ -35,7 +37,7 @@ Examples:
   vxmesh service ls
   vxmesh service ls --format json
   vxmesh service ls -q --no-trunc")]
-    Ls(Listing),
+    Ls(ListArgs),
     /// List the backends of services, with their hosts and states
     #[command(after_help = "\
 Examples:
@@ -93,7 +95,7 @@ Examples:
   vxmesh service create login --network web --affinity client-ip:600 --drain 30
   vxmesh service create peers --network web --endpoint-mode dnsrr --alias seeds
   vxmesh service create dns --network web --publish 5353:53/udp --publish 53")]
-pub(super) struct Create {
+pub(super) struct ServiceCreateArgs {
     /// The name: letters, digits, `_` and `-`, the first and last a letter or digit; at most 63
     #[arg(required_unless_present = "name_option")]
     name: Option<String>,
@@ -114,7 +116,7 @@ pub(super) struct Create {
     /// seconds, if no number is given]
     #[arg(long, value_name = "client-ip[:SECONDS]", value_parser = affinity)]
     affinity: Option<u32>,
-    #[arg(long, value_name = HEALTH, value_parser = health, help = HEALTH_HELP)]
+    #[arg(long, value_name = HEALTH_VALUE_NAME, value_parser = health, help = HEALTH_HELP)]
     health: Option<api::Health>,
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
@@ -122,13 +124,13 @@ pub(super) struct Create {
     /// An additional DNS name, which others may share; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
-    #[arg(long, short, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
-    publish: Vec<Ports>,
+    #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
+    publish: Vec<PublishSpec>,
     #[command(flatten)]
     output: FormatArg,
 }
 
-const HEALTH: &str = "tcp:PORT|http:PORT/PATH[,interval=…,timeout=…,retries=…]";
+const HEALTH_VALUE_NAME: &str = "tcp:PORT|http:PORT/PATH[,interval=…,timeout=…,retries=…]";
 const HEALTH_HELP: &str = "The health check that each endpoint's host runs, before the endpoint takes traffic and \
 from then on [default: interval=5s,timeout=2s,retries=3, if there is a check]";
 
@@ -144,7 +146,7 @@ Examples:
   vxmesh service update shop --health tcp:8080,interval=1s --affinity none
   vxmesh service update shop --weight box1=3 --weight box2=0
   vxmesh service update shop --publish-add 443:8443 --publish-rm 8080")]
-pub(super) struct Update {
+pub(super) struct ServiceUpdateArgs {
     /// The service's name, id or unique id prefix
     service: String,
     /// A network to join; repeat for more
@@ -160,11 +162,11 @@ pub(super) struct Update {
     #[arg(long, value_enum, value_name = "SCHEDULER")]
     scheduler: Option<api::Scheduler>,
     /// Session affinity: a client keeps its endpoint; `none` turns it off
-    #[arg(long, value_name = "client-ip[:SECONDS]|none", value_parser = off(affinity))]
-    affinity: Option<text::Change<u32>>,
+    #[arg(long, value_name = "client-ip[:SECONDS]|none", value_parser = or_none(affinity))]
+    affinity: Option<text::ValueOrNone<u32>>,
     /// The health check, replaced as a whole; `none` turns it off
-    #[arg(long, value_name = HEALTH, value_parser = off(health))]
-    health: Option<text::Change<api::Health>>,
+    #[arg(long, value_name = HEALTH_VALUE_NAME, value_parser = or_none(health))]
+    health: Option<text::ValueOrNone<api::Health>>,
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS")]
     drain: Option<u32>,
@@ -174,11 +176,11 @@ pub(super) struct Update {
     /// An additional DNS name to remove; repeat for more
     #[arg(long, value_name = "NAME")]
     alias_rm: Vec<String>,
-    #[arg(long, value_name = PORTS, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG)]
-    publish_add: Vec<Ports>,
+    #[arg(long, value_name = PUBLISH_VALUE_NAME, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
+    publish_add: Vec<PublishSpec>,
     /// A published port to close, by the port at the endpoints; repeat for more
     #[arg(long, value_name = "TARGET[/PROTOCOL]", value_parser = targets)]
-    publish_rm: Vec<Targets>,
+    publish_rm: Vec<UnpublishSpec>,
     /// An endpoint's weight in the service's traffic; 0 means none; repeat for more
     #[arg(long, value_name = "ENDPOINT=N", value_parser = parse::weight)]
     weight: Vec<(String, u16)>,
@@ -186,20 +188,22 @@ pub(super) struct Update {
     output: FormatArg,
 }
 
-impl Service {
+impl ServiceCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Service::Create(verb) => verb.run(client),
-            Service::Update(verb) => verb.run(client),
-            Service::Ls(listing) => ls(client, &listing),
-            Service::Ps { services, output } => ps(client, &services, &output),
-            Service::Inspect { services, output } => objects::inspect(client, "services", &services, &output, summary),
-            Service::Rm { services, output } => objects::remove(client, "services", &services, output.format),
+            ServiceCommand::Create(verb) => verb.run(client),
+            ServiceCommand::Update(verb) => verb.run(client),
+            ServiceCommand::Ls(listing) => ls(client, &listing),
+            ServiceCommand::Ps { services, output } => ps(client, &services, &output),
+            ServiceCommand::Inspect { services, output } => {
+                objects::inspect(client, "services", &services, &output, summary)
+            }
+            ServiceCommand::Rm { services, output } => objects::remove(client, "services", &services, output.format),
         }
     }
 }
 
-impl Create {
+impl ServiceCreateArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         if let (Some(image), Some(name)) = (&self.name, &self.name_option) {
             bail!(
@@ -216,7 +220,7 @@ impl Create {
             health: self.health,
             drain: Some(self.drain),
             aliases: self.alias,
-            published: Ports::all(self.publish)?,
+            published: PublishSpec::all(self.publish)?,
         };
         let service: api::Service = client.post(&path(&["services"]), &request)?;
         let closed = request.published.into_iter().filter(|port| !port.protocol.opens_on_hosts());
@@ -228,7 +232,7 @@ impl Create {
     }
 }
 
-impl Update {
+impl ServiceUpdateArgs {
     fn run(self, client: &Client) -> anyhow::Result<()> {
         let request = api::ServiceUpdate {
             networks_add: self.network_add,
@@ -240,8 +244,8 @@ impl Update {
             drain: self.drain,
             aliases_add: self.alias_add,
             aliases_rm: self.alias_rm,
-            published_add: Ports::all(self.publish_add)?,
-            published_rm: self.publish_rm.into_iter().flat_map(|Targets(all)| all).collect(),
+            published_add: PublishSpec::all(self.publish_add)?,
+            published_rm: self.publish_rm.into_iter().flat_map(|UnpublishSpec(all)| all).collect(),
             weights: BTreeMap::from_iter(self.weight),
         };
         let path = path(&["services", &self.service, "update"]);
@@ -250,7 +254,7 @@ impl Update {
     }
 }
 
-fn ls(client: &Client, listing: &Listing) -> anyhow::Result<()> {
+fn ls(client: &Client, listing: &ListArgs) -> anyhow::Result<()> {
     let services: Vec<api::Service> = client.get(&path(&["services"]))?;
     let cells = |s: &api::Service| {
         let vips = output::list(s.networks.iter().flat_map(|n| &n.vips));
@@ -288,7 +292,7 @@ fn closed(services: &[api::Service]) -> String {
 /// The number of endpoints that take traffic, and of all endpoints.
 fn ready(s: &api::Service) -> String {
     let ready = format!("{}/{}", s.ready, s.backends.len());
-    if s.ready < s.backends.len() { output::bad(ready) } else { ready }
+    if s.ready < s.backends.len() { output::highlight(ready) } else { ready }
 }
 
 /// A service on a few lines, its endpoints below.
@@ -332,7 +336,7 @@ fn backend_table(backends: &[api::Backend]) -> String {
             b.node.clone(),
             b.weight.to_string(),
             match b.state {
-                api::BackendState::Unhealthy | api::BackendState::Away => output::bad(b.state.name()),
+                api::BackendState::Unhealthy | api::BackendState::Away => output::highlight(b.state.name()),
                 state => state.name().to_owned(),
             },
             b.reason.clone().unwrap_or_default(),

@@ -9,7 +9,7 @@ use super::ports::number;
 use crate::api;
 
 /// The default timeout of session affinity, in seconds.
-const AFFINITY: u32 = 10_800;
+const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
 
 impl ValueEnum for api::Mode {
     fn value_variants<'a>() -> &'a [api::Mode] {
@@ -33,20 +33,20 @@ impl ValueEnum for api::Scheduler {
 
 /// A new value, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Change<T>(pub(super) Option<T>);
+pub(super) struct ValueOrNone<T>(pub(super) Option<T>);
 
 /// Wraps a parser so that it also accepts `none`.
-pub(super) fn off<T: Clone + Send + Sync + 'static>(
+pub(super) fn or_none<T: Clone + Send + Sync + 'static>(
     read: fn(&str) -> Result<T, String>,
-) -> impl Fn(&str) -> Result<Change<T>, String> + Clone + Send + Sync + 'static {
-    move |text| if text == "none" { Ok(Change(None)) } else { read(text).map(Some).map(Change) }
+) -> impl Fn(&str) -> Result<ValueOrNone<T>, String> + Clone + Send + Sync + 'static {
+    move |text| if text == "none" { Ok(ValueOrNone(None)) } else { read(text).map(Some).map(ValueOrNone) }
 }
 
 /// `client-ip` or `client-ip:600`, as seconds.
 pub(super) fn affinity(text: &str) -> Result<u32, String> {
     let (what, seconds) = match text.split_once(':') {
         Some((what, seconds)) => (what, seconds.parse().ok().filter(|n| (1..=86_400).contains(n))),
-        None => (text, Some(AFFINITY)),
+        None => (text, Some(DEFAULT_AFFINITY_SECONDS)),
     };
     match seconds {
         Some(seconds) if what == "client-ip" => Ok(seconds),
@@ -144,7 +144,7 @@ mod tests {
         for bad in ["", "client-ip:", "client-ip:0", "client-ip:86401", "cookie", "none"] {
             assert!(affinity(bad).unwrap_err().contains("client-ip"), "{bad}");
         }
-        assert_eq!(off(affinity)("none"), Ok(Change(None)));
-        assert_eq!(off(affinity)("client-ip"), Ok(Change(Some(10_800))));
+        assert_eq!(or_none(affinity)("none"), Ok(ValueOrNone(None)));
+        assert_eq!(or_none(affinity)("client-ip"), Ok(ValueOrNone(Some(10_800))));
     }
 }

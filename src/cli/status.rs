@@ -4,7 +4,7 @@ use anstyle::{AnsiColor, Style};
 use anyhow::ensure;
 use clap::Args;
 
-use super::output::{self, FormatArg, Rows, row};
+use super::output::{self, FormatArg, TableRows, row};
 use super::seal;
 use crate::api;
 use crate::client::{Client, path};
@@ -16,7 +16,7 @@ Examples:
   vxmesh status
   vxmesh status --all
   vxmesh status --check || echo 'vxmesh needs you'")]
-pub(super) struct Status {
+pub(super) struct StatusArgs {
     /// Show encryption, free addresses, fast paths, traffic and drops too
     #[arg(long)]
     all: bool,
@@ -27,7 +27,7 @@ pub(super) struct Status {
     output: FormatArg,
 }
 
-impl Status {
+impl StatusArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let status: api::Status = client.get(&path(&["status"]))?;
         self.output.show(&status, &page(&status, self.all))?;
@@ -51,7 +51,9 @@ fn page(s: &api::Status, all: bool) -> String {
     let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
     let style = bold.fg_color(Some(colour.into()));
     let mut page = format!("{style}{}{style:#}\n", verdict(s.problems.len()));
-    page.extend(s.problems.iter().map(|problem| format!("  {}{}\n", output::visible(&problem.what), since(problem))));
+    page.extend(
+        s.problems.iter().map(|problem| format!("  {}{}\n", output::escape_control(&problem.what), since(problem))),
+    );
     for (title, rows) in sections.into_iter().filter(|(_, rows)| !rows.is_empty()) {
         page += &format!("\n{bold}{title}{bold:#}\n{}", output::columns("  ", rows));
     }
@@ -73,7 +75,7 @@ fn since(problem: &api::Problem) -> String {
     }
 }
 
-fn details(s: &api::Status) -> [(&'static str, Rows); 8] {
+fn details(s: &api::Status) -> [(&'static str, TableRows); 8] {
     [
         ("Capacity", capacity(&s.cluster)),
         ("Refused", refused(&s.cluster)),
@@ -86,7 +88,7 @@ fn details(s: &api::Status) -> [(&'static str, Rows); 8] {
     ]
 }
 
-fn node(s: &api::Status) -> Rows {
+fn node(s: &api::Status) -> TableRows {
     let endpoints = format!("{} here, {} on other hosts", s.endpoints, s.remote_endpoints);
     let mut rows = vec![
         row(["name", &s.name]),
@@ -102,7 +104,7 @@ fn node(s: &api::Status) -> Rows {
     rows
 }
 
-fn cluster(c: &api::ClusterState) -> Rows {
+fn cluster(c: &api::ClusterState) -> TableRows {
     let tables = match &c.differing[..] {
         [] => "the same on all hosts that were compared".to_owned(),
         hosts => format!("differ from those of {}", hosts.join(", ")),
@@ -144,10 +146,10 @@ fn health(score: u8) -> String {
 }
 
 /// The number of nodes that are shown for a resource.
-const SHARES: usize = 4;
+const MAX_SHARES_SHOWN: usize = 4;
 
 /// A table; the largest shares first, all of them in the JSON only.
-fn capacity(c: &api::ClusterState) -> Rows {
+fn capacity(c: &api::ClusterState) -> TableRows {
     let of = |resource: &api::Capacity| {
         row([&resource.resource, &number(resource.total), &number(resource.used), &shares(&resource.shares)])
     };
@@ -159,9 +161,9 @@ fn shares(shares: &[api::Share]) -> String {
     shares.sort_by_key(|share| std::cmp::Reverse(share.owned));
     let shown = shares
         .iter()
-        .take(SHARES)
+        .take(MAX_SHARES_SHOWN)
         .map(|share| format!("{} {} ({} free)", share.node, number(share.owned), number(share.free)));
-    let more = shares.len().saturating_sub(SHARES);
+    let more = shares.len().saturating_sub(MAX_SHARES_SHOWN);
     let more = (more > 0).then(|| format!("{more} more"));
     shown.chain(more).collect::<Vec<_>>().join(", ")
 }
@@ -172,13 +174,13 @@ fn number(n: u64) -> String {
 }
 
 /// Refused messages, by the node that sent them.
-fn refused(c: &api::ClusterState) -> Rows {
+fn refused(c: &api::ClusterState) -> TableRows {
     let from = |node: &str| if node.is_empty() { "strangers".into() } else { node.to_owned() };
     let of = |r: &api::Refused| row([&from(&r.node), &r.reason, &r.count.to_string()]);
     c.refused.iter().map(of).collect()
 }
 
-fn underlay(s: &api::Status) -> Rows {
+fn underlay(s: &api::Status) -> TableRows {
     let u = &s.underlay;
     vec![
         row(["VTEP", &u.vtep.to_string()]),
@@ -188,7 +190,7 @@ fn underlay(s: &api::Status) -> Rows {
     ]
 }
 
-fn workers(s: &api::Status) -> Rows {
+fn workers(s: &api::Status) -> TableRows {
     let of = |worker: &api::Worker| {
         let work = match (worker.name.as_str(), worker.endpoints) {
             ("common", _) => "the outside, gateways, handshakes".to_owned(),
@@ -200,14 +202,14 @@ fn workers(s: &api::Status) -> Rows {
     s.workers.iter().map(of).collect()
 }
 
-fn fast_paths(s: &api::Status) -> Rows {
+fn fast_paths(s: &api::Status) -> TableRows {
     let state = |active| if active { "on" } else { "off" };
     s.offload.iter().map(|o| row([&o.name, state(o.active), &o.reason])).collect()
 }
 
 /// Counters. If a counter has a counter of bytes too (`tap_reads`, `tap_read_bytes`), its line has
 /// the bytes and their mean, which is tens of KiB with super-frames.
-fn traffic(s: &api::Status) -> Rows {
+fn traffic(s: &api::Status) -> TableRows {
     let counted = s.counters.iter().filter(|(name, _)| count_of(s, name).is_none());
     let line = |(name, &count): (&String, &u64)| {
         let label = name.replace('_', " ");
@@ -244,7 +246,7 @@ fn size(bytes: u64) -> String {
     if unit == "B" { format!("{bytes} B") } else { format!("{value:.1} {unit}") }
 }
 
-fn drops(s: &api::Status) -> Rows {
+fn drops(s: &api::Status) -> TableRows {
     let of = |d: &api::Drop| row([&d.reason, &d.frames.to_string(), d.explanation.trim()]);
     s.drops.iter().map(of).collect()
 }

@@ -19,7 +19,7 @@ use crate::host::socket_file;
 Examples:
   vxmesh attach web --tap vm0
   vxmesh tap-socket vm0 /run/vm0.sock")]
-pub(super) struct TapSocket {
+pub(super) struct TapSocketArgs {
     /// The TAP that `vxmesh attach --tap` has made
     #[arg(value_name = "IFNAME")]
     tap: String,
@@ -28,7 +28,7 @@ pub(super) struct TapSocket {
     path: PathBuf,
 }
 
-impl TapSocket {
+impl TapSocketArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
         if if_nametoindex(self.tap.as_str()).is_err() {
             bail!("there is no TAP {0}: `vxmesh attach NETWORK --tap {0}` makes it", self.tap);

@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use super::output::visible;
+use super::output::escape_control;
 
 /// Bounds the recursion of parsing and rendering.
 const MAX_RANGE_DEPTH: usize = 8;
 
 /// What Go prints for a key that a map lacks. An error would not do: answers leave out empty fields.
-const MISSING: &str = "<no value>";
+const TEMPLATE_NO_VALUE: &str = "<no value>";
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
@@ -80,11 +80,11 @@ impl TemplateNode {
         match self {
             TemplateNode::Text(text) => text.clone(),
             TemplateNode::Field(path) => match path.find(object) {
-                None | Some(Value::Null) => MISSING.to_owned(),
-                Some(Value::String(text)) => visible(text),
-                Some(other) => visible(&other.to_string()),
+                None | Some(Value::Null) => TEMPLATE_NO_VALUE.to_owned(),
+                Some(Value::String(text)) => escape_control(text),
+                Some(other) => escape_control(&other.to_string()),
             },
-            TemplateNode::Json(path) => visible(&path.find(object).unwrap_or(&Value::Null).to_string()),
+            TemplateNode::Json(path) => escape_control(&path.find(object).unwrap_or(&Value::Null).to_string()),
             TemplateNode::Range(path, body) => match path.find(object) {
                 Some(Value::Array(items)) => items.iter().map(|item| body.render(item)).collect(),
                 Some(Value::Object(map)) => map.values().map(|item| body.render(item)).collect(),

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::output::{self, Format, FormatArg};
-use super::traffic_text::{Warnings, bytes, count, warning};
+use super::output::{self, FormatArg, OutputFormat};
+use super::traffic_text::{MissingNodeWarnings, bytes, count, warning};
 use crate::api::{ContainerTraffic, Traffic};
 use crate::client::{Client, path};
 
 /// Matches the workers' reporting interval.
-const INTERVAL: Duration = Duration::from_secs(1);
+const TOP_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Moves the cursor to the top, and clears the screen.
-const CLEAR: &str = "\x1b[H\x1b[2J";
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 /// Show the containers of all hosts by their traffic, live
 ///
@@ -29,7 +29,7 @@ Examples:
   vxmesh top
   vxmesh top --no-stream
   vxmesh top --format json | jq '.links[0]'")]
-pub(super) struct Top {
+pub(super) struct TopArgs {
     /// Print the table once, also on a terminal
     #[arg(long)]
     no_stream: bool,
@@ -37,13 +37,13 @@ pub(super) struct Top {
     output: FormatArg,
 }
 
-impl Top {
+impl TopArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         loop {
             let traffic: Traffic = client.get(&path(&["traffic"]))?;
             let terminal = terminal_size::terminal_size_of(io::stdout()).filter(|_| !self.no_stream);
-            let (Format::Table, Some((_, height))) = (self.output.format, terminal) else {
-                Warnings::default().tell(&traffic.missing);
+            let (OutputFormat::Table, Some((_, height))) = (self.output.format, terminal) else {
+                MissingNodeWarnings::default().tell(&traffic.missing);
                 return self.output.show(&traffic, &table(&traffic.containers, usize::MAX));
             };
             let warnings = traffic.missing.iter().take(3).map(|missing| warning(missing) + "\n");
@@ -52,15 +52,15 @@ impl Top {
             let rows = usize::from(height.0).saturating_sub(3 + 2 * warnings.len());
             let screen = table(&traffic.containers, rows) + &warnings.concat();
             // Bypasses `output`, which strips escape sequences when colours are off.
-            io::Write::write_all(&mut io::stdout(), CLEAR.as_bytes())?;
+            io::Write::write_all(&mut io::stdout(), CLEAR_SCREEN.as_bytes())?;
             output::print(&screen)?;
-            sleep(INTERVAL);
+            sleep(TOP_REFRESH_INTERVAL);
         }
     }
 }
 
 /// The first `most` containers.
-fn table(containers: &[ContainerTraffic], most: usize) -> String {
+fn table(containers: &[ContainerTraffic], max: usize) -> String {
     let mut namesakes: BTreeMap<&str, usize> = BTreeMap::new();
     containers.iter().for_each(|it| *namesakes.entry(&it.container.name).or_default() += 1);
     let row = |it: &ContainerTraffic| {
@@ -72,12 +72,12 @@ fn table(containers: &[ContainerTraffic], most: usize) -> String {
             bytes(it.received_bytes_per_second),
             bytes(it.amounts.bytes()),
             count(it.connections),
-            if it.refused > 0 { output::bad(count(it.refused)) } else { count(0) },
+            if it.refused > 0 { output::highlight(count(it.refused)) } else { count(0) },
         ]
     };
     let header = ["NAME", "NODE", "SENT/S", "RECV/S", "TOTAL", "CONNS", "REFUSED"];
-    let table = output::table(&header, containers.iter().take(most).map(row));
-    match containers.len().saturating_sub(most) {
+    let table = output::table(&header, containers.iter().take(max).map(row));
+    match containers.len().saturating_sub(max) {
         0 => table,
         rest => format!("{table}and {rest} more: --no-stream shows all\n"),
     }

@@ -26,7 +26,7 @@ pub(super) fn count(number: u64) -> String {
 }
 
 /// A name or an address, and a port.
-pub(super) fn place(name: &str, port: Option<u16>) -> String {
+pub(super) fn host_port(name: &str, port: Option<u16>) -> String {
     match port {
         None => name.to_owned(),
         Some(port) if name.contains(':') => format!("[{name}]:{port}"),
@@ -36,14 +36,14 @@ pub(super) fn place(name: &str, port: Option<u16>) -> String {
 
 /// The warning about a host whose data is missing.
 pub(super) fn warning(missing: &MissingNode) -> String {
-    output::visible(&format!("warning: without {}: {}", missing.node_name, missing.reason))
+    output::escape_control(&format!("warning: without {}: {}", missing.node_name, missing.reason))
 }
 
 /// Warns on stderr about hosts whose data is missing, once for each.
 #[derive(Debug, Default)]
-pub(super) struct Warnings(BTreeSet<String>);
+pub(super) struct MissingNodeWarnings(BTreeSet<String>);
 
-impl Warnings {
+impl MissingNodeWarnings {
     pub(super) fn tell(&mut self, missing: &[MissingNode]) {
         let now: BTreeSet<String> = missing.iter().map(warning).collect();
         now.difference(&self.0).for_each(|line| anstream::eprintln!("{line}"));

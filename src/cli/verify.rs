@@ -18,7 +18,7 @@ use crate::client::{Client, path};
 Examples:
   vxmesh network verify secret
   vxmesh network verify secret --node host2 --format json")]
-pub(super) struct Verify {
+pub(super) struct NetworkVerifyArgs {
     /// Name, id or unique id prefix
     network: String,
     /// With this host only: name, id or unique id prefix
@@ -28,11 +28,11 @@ pub(super) struct Verify {
     output: FormatArg,
 }
 
-impl Verify {
+impl NetworkVerifyArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let at = path(&["networks", &self.network, "verify"]);
         let request = api::Verify { node: self.node };
-        let found: Verification = output::meanwhile("Verifying", || client.post(&at, &request))?;
+        let found: Verification = output::with_progress("Verifying", || client.post(&at, &request))?;
         self.output.show(&found, &table(&found))?;
         if !found.passed {
             bail!("network {} did not pass: look at `vxmesh status`, and do not trust it until it does", found.network);

@@ -17,12 +17,12 @@ use crate::client::{Client, path};
 Examples:
   vxmesh version
   vxmesh version --format '{{.Server.Version}}'")]
-pub(super) struct Version {
+pub(super) struct VersionArgs {
     #[command(flatten)]
     output: TableFormatArg,
 }
 
-impl Version {
+impl VersionArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let own = env!("CARGO_PKG_VERSION");
         let status = client.get::<api::Status>(&path(&["status"]));

@@ -19,19 +19,19 @@ Examples:
   vxmesh vtep add web 192.0.2.9
   vxmesh vtep ls web
   vxmesh vtep rm web 192.0.2.9")]
-pub(super) enum Vtep {
+pub(super) enum VtepCommand {
     /// Add a foreign VTEP to a network
     #[command(after_help = "\
 Examples:
   vxmesh vtep add web 192.0.2.9
   vxmesh vtep add web fd00::9")]
-    Add(Which),
+    Add(VtepArgs),
     /// Remove a foreign VTEP from a network, and the FDB entries learned from it
     #[command(alias = "remove")]
     #[command(after_help = "\
 Examples:
   vxmesh vtep rm web 192.0.2.9")]
-    Rm(Which),
+    Rm(VtepArgs),
     /// List the foreign VTEPs of a network
     #[command(alias = "list")]
     #[command(after_help = "\
@@ -46,7 +46,7 @@ Examples:
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Which {
+pub(super) struct VtepArgs {
     /// The network's name, id or unique id prefix
     network: String,
     /// The VTEP's underlay address
@@ -56,18 +56,18 @@ pub(super) struct Which {
     output: FormatArg,
 }
 
-impl Vtep {
+impl VtepCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
-            Vtep::Add(which) => {
+            VtepCommand::Add(which) => {
                 client.put(&which.path())?;
                 which.print()
             }
-            Vtep::Rm(which) => {
+            VtepCommand::Rm(which) => {
                 client.delete(&which.path())?;
                 which.print()
             }
-            Vtep::Ls { network, output } => {
+            VtepCommand::Ls { network, output } => {
                 let vteps: Vec<IpAddr> = client.get(&path(&["networks", &network, "vteps"]))?;
                 let vteps: Vec<String> = vteps.iter().map(IpAddr::to_string).collect();
                 output::names(&vteps, output.format)
@@ -76,7 +76,7 @@ impl Vtep {
     }
 }
 
-impl Which {
+impl VtepArgs {
     fn path(&self) -> String {
         path(&["networks", &self.network, "vteps", &self.ip.to_string()])
     }

@@ -6,18 +6,18 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::api::{self, CapturedFrame};
 use crate::cli::output;
-use crate::cli::traffic_text::place;
+use crate::cli::traffic_text::host_port;
 use crate::client::{Client, encode, path};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::protocol::Protocol;
 
 /// The names are fetched again after this long.
-const FRESH: Duration = Duration::from_secs(2);
+const CAPTURE_NAMES_TTL: Duration = Duration::from_secs(2);
 /// TCP's flags as tcpdump shows them, from the lowest bit on.
-const FLAGS: [char; 5] = ['F', 'S', 'R', 'P', '.'];
+const TCPDUMP_FLAG_LETTERS: [char; 5] = ['F', 'S', 'R', 'P', '.'];
 
 /// Maps addresses to names on the captured endpoint's network.
-pub(super) struct Names<'a> {
+pub(super) struct CaptureNames<'a> {
     client: &'a Client,
     endpoint: api::Endpoint,
     known: BTreeMap<IpAddr, String>,
@@ -25,13 +25,13 @@ pub(super) struct Names<'a> {
     asked: Option<Instant>,
 }
 
-impl<'a> Names<'a> {
-    pub(super) fn new(client: &'a Client, endpoint: api::Endpoint) -> Names<'a> {
-        Names { client, endpoint, known: BTreeMap::new(), news: Vec::new(), asked: None }
+impl<'a> CaptureNames<'a> {
+    pub(super) fn new(client: &'a Client, endpoint: api::Endpoint) -> CaptureNames<'a> {
+        CaptureNames { client, endpoint, known: BTreeMap::new(), news: Vec::new(), asked: None }
     }
 
     /// Takes the names that are new since the last call.
-    pub(super) fn take_news(&mut self) -> Vec<(IpAddr, String)> {
+    pub(super) fn take_new_names(&mut self) -> Vec<(IpAddr, String)> {
         std::mem::take(&mut self.news)
     }
 
@@ -51,19 +51,20 @@ impl<'a> Names<'a> {
             Ok(view) if view.net != Net::Other => self.packet(&frame.bytes, &view),
             _ => format!("frame of {} bytes", frame.bytes.len()),
         };
-        let verdict = if frame.fate.reason.is_some() { output::bad(verdict(frame)) } else { verdict(frame) };
-        output::coloured(&output::visible(&format!("{} {content}, {verdict}", &time[11..26])))
+        let verdict = if frame.fate.reason.is_some() { output::highlight(verdict(frame)) } else { verdict(frame) };
+        output::coloured(&output::escape_control(&format!("{} {content}, {verdict}", &time[11..26])))
     }
 
     fn packet(&mut self, frame: &[u8], view: &View) -> String {
         let has_ports = view.payload > view.l4;
-        let from = place(&self.of(view.source), has_ports.then_some(view.ports.0));
-        let to = place(&self.of(view.destination), has_ports.then_some(view.ports.1));
+        let from = host_port(&self.of(view.source), has_ports.then_some(view.ports.0));
+        let to = host_port(&self.of(view.destination), has_ports.then_some(view.ports.1));
         let kind = match (view.protocol, Protocol::numbered(view.protocol)) {
             _ if view.net == Net::Arp => return format!("{from} > {to}: arp"),
             _ if view.fragment => "fragment".to_owned(),
             (protocol::TCP, _) => {
-                let set = FLAGS.iter().enumerate().filter(|(bit, _)| frame[view.l4 + 13] >> bit & 1 == 1);
+                let set =
+                    TCPDUMP_FLAG_LETTERS.iter().enumerate().filter(|(bit, _)| frame[view.l4 + 13] >> bit & 1 == 1);
                 format!("tcp [{}]", set.map(|(_, flag)| flag).collect::<String>())
             }
             (protocol::ICMP | protocol::ICMPV6, _) => "icmp".to_owned(),
@@ -75,9 +76,9 @@ impl<'a> Names<'a> {
 
     /// The name of an address, or the address.
     fn of(&mut self, ip: IpAddr) -> String {
-        if self.asked.is_none_or(|asked| asked.elapsed() >= FRESH) {
+        if self.asked.is_none_or(|asked| asked.elapsed() >= CAPTURE_NAMES_TTL) {
             // Without names, the packets are still worth showing.
-            for (ip, name) in self.ask().unwrap_or_default() {
+            for (ip, name) in self.fetch_names().unwrap_or_default() {
                 if self.known.insert(ip, name.clone()).as_ref() != Some(&name) {
                     self.news.push((ip, name));
                 }
@@ -87,7 +88,7 @@ impl<'a> Names<'a> {
         self.known.get(&ip).cloned().unwrap_or_else(|| ip.to_string())
     }
 
-    fn ask(&self) -> anyhow::Result<Vec<(IpAddr, String)>> {
+    fn fetch_names(&self) -> anyhow::Result<Vec<(IpAddr, String)>> {
         let network = &self.endpoint.network_id;
         let endpoints: Vec<api::Endpoint> =
             self.client.get(&format!("{}?network={}", path(&["endpoints"]), encode(network)))?;

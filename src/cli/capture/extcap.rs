@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::Parser;
 
-use super::{Reader, open};
+use super::{CaptureReader, open};
 use crate::api;
 use crate::cli::output;
 use crate::client::{Client, path};
 use crate::engine::wireshark::EXTCAP_LINK_NAME;
 
 /// An interface's name is this prefix and an endpoint's short id.
-const PREFIX: &str = "vxmesh-";
+const EXTCAP_INTERFACE_PREFIX: &str = "vxmesh-";
 
 /// The options that Wireshark gives. Later versions may add others.
 #[derive(Debug, Parser)]
 #[command(ignore_errors = true, disable_help_flag = true)]
-struct Call {
+struct ExtcapArgs {
     #[arg(long)]
     extcap_interfaces: bool,
     #[arg(long, num_args = 0..=1, default_missing_value = "")]
@@ -45,7 +45,7 @@ pub(in crate::cli) fn is_called(program: &Path) -> bool {
 
 /// Handles one invocation by Wireshark.
 pub(in crate::cli) fn run() -> anyhow::Result<()> {
-    let call = Call::parse();
+    let call = ExtcapArgs::parse();
     let client = Client::new(call.socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()))?;
     if call.extcap_interfaces {
         return output::print(&interfaces(&client));
@@ -62,23 +62,24 @@ pub(in crate::cli) fn run() -> anyhow::Result<()> {
         "containers take no capture filter: use a display filter"
     );
     let interface = call.extcap_interface.unwrap_or_default();
-    let endpoint = interface.strip_prefix(PREFIX).with_context(|| format!("{interface:?} is no container"))?;
-    let (reader, interface) = Reader::begin(&client, endpoint, None)?;
+    let endpoint =
+        interface.strip_prefix(EXTCAP_INTERFACE_PREFIX).with_context(|| format!("{interface:?} is no container"))?;
+    let (reader, interface) = CaptureReader::begin(&client, endpoint, None)?;
     reader.write(&interface, file)
 }
 
 /// Wireshark asks at each start, also where no daemon runs. The list is empty then.
 fn interfaces(client: &Client) -> String {
-    let patience = std::time::Duration::from_secs(2);
-    let endpoints: Vec<api::Endpoint> = client.get_soon(&path(&["endpoints"]), patience).unwrap_or_default();
+    let timeout = std::time::Duration::from_secs(2);
+    let endpoints: Vec<api::Endpoint> = client.get_soon(&path(&["endpoints"]), timeout).unwrap_or_default();
     let line = |endpoint: &api::Endpoint| {
         let node = match &endpoint.holder {
             api::Holder::Remote { node, .. } => node,
             _ => "this host",
         };
         let shown = format!("Container {} on {}, {node}", endpoint.name, endpoint.network);
-        let shown = output::visible(&shown).replace(['{', '}'], "_");
-        format!("interface {{value={PREFIX}{}}}{{display={shown}}}\n", output::short(&endpoint.id))
+        let shown = output::escape_control(&shown).replace(['{', '}'], "_");
+        format!("interface {{value={EXTCAP_INTERFACE_PREFIX}{}}}{{display={shown}}}\n", output::short(&endpoint.id))
     };
     format!("extcap {{version={}}}\n", env!("CARGO_PKG_VERSION")) + &endpoints.iter().map(line).collect::<String>()
 }

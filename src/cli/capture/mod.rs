@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use clap::Args;
 
-use self::describe::Names;
-use super::output::{self, Format, FormatArg};
+use self::describe::CaptureNames;
+use super::output::{self, FormatArg, OutputFormat};
 use crate::api::{self, CaptureRequest, CapturedFrame};
 use crate::client::{Client, path};
 use crate::wire::pcapng;
@@ -29,7 +29,7 @@ Examples:
   vxmesh capture web -c 1000 -w web.pcapng
   vxmesh capture web -w - | tcpdump -nr - port 5432
   sudo vxmesh capture web -w - | wireshark -k -i -")]
-pub(super) struct Capture {
+pub(super) struct CaptureArgs {
     /// The container, on any host: name, id or unique id prefix
     #[arg(value_name = "ENDPOINT")]
     endpoint: String,
@@ -43,11 +43,11 @@ pub(super) struct Capture {
     output: FormatArg,
 }
 
-impl Capture {
+impl CaptureArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (reader, interface) = Reader::begin(client, &self.endpoint, self.count)?;
+        let (reader, interface) = CaptureReader::begin(client, &self.endpoint, self.count)?;
         let file = self.write.as_deref().map(open).transpose()?;
-        anstream::eprintln!("capturing on {}", output::visible(&interface));
+        anstream::eprintln!("capturing on {}", output::escape_control(&interface));
         match file {
             Some(file) => reader.write(&interface, file),
             None => reader.print(self.output.format),
@@ -66,23 +66,26 @@ fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
 }
 
 /// A running capture, which is polled for frames.
-struct Reader<'a> {
+struct CaptureReader<'a> {
     client: &'a Client,
     path: String,
     request: CaptureRequest,
-    names: Names<'a>,
+    names: CaptureNames<'a>,
     /// How many more frames are wanted.
     wanted: u64,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> CaptureReader<'a> {
     /// Returns the reader, and the name of the interface.
-    fn begin(client: &'a Client, endpoint: &str, count: Option<u64>) -> anyhow::Result<(Reader<'a>, String)> {
+    fn begin(client: &'a Client, endpoint: &str, count: Option<u64>) -> anyhow::Result<(CaptureReader<'a>, String)> {
         let endpoint: api::Endpoint = client.get(&path(&["endpoints", endpoint]))?;
         let path = path(&["endpoints", &endpoint.id, "capture"]);
         let begun: api::Capture = client.post(&path, &CaptureRequest::default())?;
         let (request, wanted) = (CaptureRequest { id: Some(begun.id) }, count.unwrap_or(u64::MAX));
-        Ok((Reader { client, path, request, names: Names::new(client, endpoint), wanted }, begun.interface))
+        Ok((
+            CaptureReader { client, path, request, names: CaptureNames::new(client, endpoint), wanted },
+            begun.interface,
+        ))
     }
 
     /// The next frames; `None` after the last.
@@ -99,11 +102,11 @@ impl<'a> Reader<'a> {
         Ok(Some(frames))
     }
 
-    fn print(mut self, format: Format) -> anyhow::Result<()> {
+    fn print(mut self, format: OutputFormat) -> anyhow::Result<()> {
         while let Some(frames) = self.next()? {
             let text = match format {
-                Format::Table => frames.iter().map(|frame| self.names.line(frame) + "\n").collect(),
-                Format::Json => output::json_lines(&frames)?,
+                OutputFormat::Table => frames.iter().map(|frame| self.names.line(frame) + "\n").collect(),
+                OutputFormat::Json => output::json_lines(&frames)?,
             };
             if !output::write(&text)? {
                 break;
@@ -124,7 +127,7 @@ impl<'a> Reader<'a> {
             let Some(frames) = self.next()? else { return Ok(()) };
             for frame in frames {
                 let comment = self.names.comment(&frame);
-                blocks.extend(self.names.take_news().iter().map(|(ip, name)| pcapng::name(*ip, name)));
+                blocks.extend(self.names.take_new_names().iter().map(|(ip, name)| pcapng::name(*ip, name)));
                 blocks.push(pcapng::packet(frame.time_microseconds, frame.sent, &frame.bytes, &comment));
             }
         }

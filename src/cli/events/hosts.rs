@@ -11,14 +11,14 @@ use crate::api;
 use crate::client::{Client, path};
 
 /// How often new hosts are looked for, and hosts that have not answered are asked again.
-const REVIEW: Duration = Duration::from_secs(5);
+const EVENT_NODES_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How long events of several hosts are collected before they are printed.
-const COLLECT: Duration = Duration::from_millis(300);
+const EVENT_BATCH_WINDOW: Duration = Duration::from_millis(300);
 /// Between two requests to a host that answers at once instead of long-polling.
-const PAUSE: Duration = Duration::from_secs(1);
+const MIN_EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The hosts whose events are shown.
-pub(super) struct Hosts<'a> {
+pub(super) struct EventPoller<'a> {
     client: &'a Client,
     here: bool,
     follow: bool,
@@ -26,37 +26,37 @@ pub(super) struct Hosts<'a> {
     /// The last event of each host that has been shown.
     last: BTreeMap<String, u64>,
     /// Hosts that have a polling thread.
-    asked: BTreeSet<String>,
+    polling: BTreeSet<String>,
     /// Hosts for which a warning has been printed.
-    named: BTreeSet<String>,
-    answers: (Sender<Answer>, Receiver<Answer>),
+    warned: BTreeSet<String>,
+    answers: (Sender<EventPollResult>, Receiver<EventPollResult>),
     reviewed: Instant,
-    /// The error that ends [`Hosts::next`].
+    /// The error that ends [`EventPoller::next`].
     ended: Option<anyhow::Error>,
 }
 
-struct Answer {
+struct EventPollResult {
     /// The id of the node that was asked.
     id: String,
     events: anyhow::Result<Vec<api::Event>>,
 }
 
-impl<'a> Hosts<'a> {
-    /// `here`: this host only. `follow`: [`Hosts::next`] is going to be called.
-    pub(super) fn new(client: &'a Client, here: bool, follow: bool) -> anyhow::Result<Hosts<'a>> {
-        let mut hosts = Hosts {
+impl<'a> EventPoller<'a> {
+    /// `here`: this host only. `follow`: [`EventPoller::next`] is going to be called.
+    pub(super) fn new(client: &'a Client, here: bool, follow: bool) -> anyhow::Result<EventPoller<'a>> {
+        let mut hosts = EventPoller {
             client,
             here,
             follow,
             nodes: BTreeMap::new(),
             last: BTreeMap::new(),
-            asked: BTreeSet::new(),
-            named: BTreeSet::new(),
+            polling: BTreeSet::new(),
+            warned: BTreeSet::new(),
             answers: mpsc::channel(),
             reviewed: Instant::now(),
             ended: None,
         };
-        hosts.review()?;
+        hosts.refresh_nodes()?;
         Ok(hosts)
     }
 
@@ -70,7 +70,7 @@ impl<'a> Hosts<'a> {
     /// Returns the past events of all hosts that answer.
     pub(super) fn latest(&mut self) -> anyhow::Result<Vec<api::Event>> {
         let mut events = Vec::new();
-        for _ in 0..self.asked.len() {
+        for _ in 0..self.polling.len() {
             let answer = self.answers.1.recv()?;
             events.extend(self.take(answer)?);
         }
@@ -100,29 +100,29 @@ impl<'a> Hosts<'a> {
             if end.is_some_and(|end| now >= end) {
                 return Ok(());
             }
-            if now >= self.reviewed + REVIEW {
-                self.review()?;
+            if now >= self.reviewed + EVENT_NODES_REFRESH_INTERVAL {
+                self.refresh_nodes()?;
             }
-            let until = end.unwrap_or(self.reviewed + REVIEW);
+            let until = end.unwrap_or(self.reviewed + EVENT_NODES_REFRESH_INTERVAL);
             match self.answers.1.recv_timeout(until.saturating_duration_since(now)) {
                 Ok(answer) => events.extend(self.take(answer)?),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(e) => return Err(e.into()),
             }
             if !events.is_empty() {
-                end.get_or_insert(Instant::now() + COLLECT);
+                end.get_or_insert(Instant::now() + EVENT_BATCH_WINDOW);
             }
         }
     }
 
     /// Refreshes the list of nodes, and starts a thread for each that has none.
-    fn review(&mut self) -> anyhow::Result<()> {
+    fn refresh_nodes(&mut self) -> anyhow::Result<()> {
         self.reviewed = Instant::now();
         let nodes: Vec<api::Node> = self.client.get(&path(&["nodes"]))?;
         let nodes = nodes.into_iter().filter(|node| node.this || !self.here);
         self.nodes = nodes.map(|node| (node.id.clone(), node)).collect();
         for (id, node) in &self.nodes {
-            if self.asked.insert(id.clone()) {
+            if self.polling.insert(id.clone()) {
                 let place = match node.this {
                     true => path(&["events"]),
                     false => path(&["nodes", id, "events"]),
@@ -130,9 +130,9 @@ impl<'a> Hosts<'a> {
                 let (socket, last) = (self.client.socket().to_owned(), self.last.get(id).copied());
                 let (id, answers, follow) = (id.clone(), self.answers.0.clone(), self.follow);
                 thread::spawn(move || {
-                    ask(socket, &place, last, &|events| {
+                    poll_host(socket, &place, last, &|events| {
                         let goes_on = follow && events.is_ok();
-                        answers.send(Answer { id: id.clone(), events }).is_ok() && goes_on
+                        answers.send(EventPollResult { id: id.clone(), events }).is_ok() && goes_on
                     })
                 });
             }
@@ -141,7 +141,7 @@ impl<'a> Hosts<'a> {
     }
 
     /// Warns once about a host that does not answer. Fails if it is this host.
-    fn take(&mut self, Answer { id, events }: Answer) -> anyhow::Result<Vec<api::Event>> {
+    fn take(&mut self, EventPollResult { id, events }: EventPollResult) -> anyhow::Result<Vec<api::Event>> {
         let error = match events {
             Ok(events) => {
                 self.last.extend(events.last().map(|event| (id, event.id)));
@@ -149,22 +149,27 @@ impl<'a> Hosts<'a> {
             }
             Err(error) => error,
         };
-        self.asked.remove(&id);
+        self.polling.remove(&id);
         // A host that has left the cluster is not missed.
         let Some(node) = self.nodes.get(&id) else { return Ok(Vec::new()) };
         if node.this {
             return Err(error);
         }
-        if self.named.insert(id) {
+        if self.warned.insert(id) {
             let warning = format!("no events of {}: {error:#}", node.name);
-            anstream::eprintln!("warning: {}", output::visible(&warning));
+            anstream::eprintln!("warning: {}", output::escape_control(&warning));
         }
         Ok(Vec::new())
     }
 }
 
 /// Polls one host for the events after `last`, for as long as `tell` returns true.
-fn ask(socket: PathBuf, place: &str, mut last: Option<u64>, tell: &dyn Fn(anyhow::Result<Vec<api::Event>>) -> bool) {
+fn poll_host(
+    socket: PathBuf,
+    place: &str,
+    mut last: Option<u64>,
+    tell: &dyn Fn(anyhow::Result<Vec<api::Event>>) -> bool,
+) {
     let client = match Client::new(socket) {
         Ok(client) => client,
         Err(e) => {
@@ -182,7 +187,7 @@ fn ask(socket: PathBuf, place: &str, mut last: Option<u64>, tell: &dyn Fn(anyhow
         }
         last = newest.or(last).or(Some(0));
         if newest.is_none() {
-            thread::sleep(PAUSE.saturating_sub(asked.elapsed()));
+            thread::sleep(MIN_EVENT_POLL_INTERVAL.saturating_sub(asked.elapsed()));
         }
     }
 }

@@ -6,17 +6,17 @@ use std::time::{Duration, SystemTime};
 use crate::api;
 
 /// Equal events of several hosts share a line if they happened within this time.
-const TOGETHER: Duration = Duration::from_secs(10);
+const EVENT_MERGE_WINDOW: Duration = Duration::from_secs(10);
 
 /// A line of the table.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct EventLine {
     event: api::Event,
     /// How many more hosts report the same.
     others: usize,
 }
 
-impl Line {
+impl EventLine {
     /// `width` is the width of the column with the hosts' names.
     pub(super) fn text(&self, width: usize) -> String {
         let api::Event { node, time, level, message, fields, .. } = &self.event;
@@ -31,13 +31,13 @@ impl Line {
 }
 
 /// Level, message and fields. Events of several hosts are equal if these are.
-type Sentence = (String, String, BTreeMap<String, String>);
+type EventMergeKey = (String, String, BTreeMap<String, String>);
 
 /// Lines for events that are in the order of their times.
-pub(super) fn merge(events: Vec<api::Event>) -> Vec<Line> {
-    let mut lines: Vec<Line> = Vec::new();
+pub(super) fn merge(events: Vec<api::Event>) -> Vec<EventLine> {
+    let mut lines: Vec<EventLine> = Vec::new();
     // The last line of each sentence, and the hosts that report it.
-    let mut latest: HashMap<Sentence, (usize, Vec<String>)> = HashMap::new();
+    let mut latest: HashMap<EventMergeKey, (usize, Vec<String>)> = HashMap::new();
     for event in events {
         let sentence = (event.level.clone(), event.message.clone(), event.fields.clone());
         match latest.get_mut(&sentence) {
@@ -47,7 +47,7 @@ pub(super) fn merge(events: Vec<api::Event>) -> Vec<Line> {
             }
             _ => {
                 latest.insert(sentence, (lines.len(), vec![event.node.clone()]));
-                lines.push(Line { event, others: 0 });
+                lines.push(EventLine { event, others: 0 });
             }
         }
     }
@@ -56,7 +56,7 @@ pub(super) fn merge(events: Vec<api::Event>) -> Vec<Line> {
 
 fn are_together(first: &api::Event, later: &api::Event) -> bool {
     let times = time(first).zip(time(later));
-    times.is_some_and(|(first, later)| later.duration_since(first).is_ok_and(|between| between <= TOGETHER))
+    times.is_some_and(|(first, later)| later.duration_since(first).is_ok_and(|between| between <= EVENT_MERGE_WINDOW))
 }
 
 /// The time of an event; `None` if another host has sent something else in its place.

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use clap::Args;
 
-use self::hosts::Hosts;
-use super::output::{self, Format, FormatArg};
+use self::hosts::EventPoller;
+use super::output::{self, FormatArg, OutputFormat};
 use super::parse;
 use crate::api;
 use crate::client::Client;
@@ -25,7 +25,7 @@ Examples:
   vxmesh events --here --since 10m
   vxmesh events --follow
   vxmesh events --format json | jq -r 'select(.level != \"info\") | .message'")]
-pub(super) struct Events {
+pub(super) struct EventsArgs {
     /// Keep printing new events as they happen
     #[arg(short, long)]
     follow: bool,
@@ -42,9 +42,9 @@ pub(super) struct Events {
     output: FormatArg,
 }
 
-impl Events {
+impl EventsArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let mut hosts = Hosts::new(client, self.here, self.follow)?;
+        let mut hosts = EventPoller::new(client, self.here, self.follow)?;
         let mut events = hosts.latest()?;
         while self.print(events, hosts.width())? && self.follow {
             events = hosts.next()?;
@@ -57,8 +57,8 @@ impl Events {
         events.retain(|event| self.is_in_time(event));
         events.sort_by(|a, b| (&a.time, &a.node, a.id).cmp(&(&b.time, &b.node, b.id)));
         let text = match self.output.format {
-            Format::Table => output::lines(lines::merge(events).iter().map(|line| line.text(width))),
-            Format::Json => output::json_lines(&events)?,
+            OutputFormat::Table => output::lines(lines::merge(events).iter().map(|line| line.text(width))),
+            OutputFormat::Json => output::json_lines(&events)?,
         };
         output::write(&text)
     }

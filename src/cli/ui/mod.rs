@@ -24,13 +24,13 @@ use crate::api;
 use crate::client::{Client, path};
 use crate::host::http::{self, HttpResponse};
 
-const PAGE: &str = include_str!("page.html");
+const WEB_UI_HTML: &str = include_str!("page.html");
 /// Placeholder for the Content-Security-Policy nonce of the page's script and style.
-const NONCE: &str = "@NONCE@";
+const CSP_NONCE_PLACEHOLDER: &str = "@NONCE@";
 /// Longer than `explain` takes.
-const PATIENCE: Duration = Duration::from_secs(40);
-const TEXT: &str = "text/plain; charset=utf-8";
-const JSON: &str = "application/json";
+const WEB_UI_REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+const WEB_UI_TEXT_MIME: &str = "text/plain; charset=utf-8";
+const WEB_UI_JSON_MIME: &str = "application/json";
 
 /// Serve a web UI that shows hosts, containers and their traffic
 ///
@@ -41,13 +41,13 @@ const JSON: &str = "application/json";
 Examples:
   vxmesh ui
   ssh -tL 8047:127.0.0.1:8047 host-a sudo vxmesh ui --port 8047")]
-pub(super) struct Ui {
+pub(super) struct UiArgs {
     /// The TCP port [default: a free one]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
 }
 
-impl Ui {
+impl UiArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         // Fail in the terminal, not in the browser, if the daemon is down or too old to report traffic.
         client.get::<api::Traffic>(&path(&["traffic"]))?;
@@ -55,17 +55,17 @@ impl Ui {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("cannot listen at port {port}; give another --port"))?;
         listener.set_nonblocking(true)?;
-        let site = Arc::new(Site { socket: client.socket().to_owned(), token: secret()?, nonce: secret()? });
+        let site = Arc::new(WebUi { socket: client.socket().to_owned(), token: secret()?, nonce: secret()? });
         output::print(&format!("http://{}/{}/\n", listener.local_addr()?, site.token))?;
         anstream::eprintln!("Open this address in a browser. Ctrl-C stops the web UI.");
         let handler = move |request| {
             let site = site.clone();
             let answer = tokio::task::spawn_blocking(move || site.answer(&request));
-            let broken = |_| http::response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, "");
+            let broken = |_| http::response(StatusCode::INTERNAL_SERVER_ERROR, WEB_UI_TEXT_MIME, "");
             answer.map(move |answer| answer.unwrap_or_else(broken)).boxed()
         };
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-            http::serve(tokio::net::TcpListener::from_std(listener)?, PATIENCE, Arc::new(handler)).await;
+            http::serve(tokio::net::TcpListener::from_std(listener)?, WEB_UI_REQUEST_TIMEOUT, Arc::new(handler)).await;
             Ok(())
         })
     }
@@ -77,7 +77,7 @@ fn secret() -> anyhow::Result<String> {
     Ok(HEXLOWER.encode(&bytes))
 }
 
-struct Site {
+struct WebUi {
     socket: PathBuf,
     token: String,
     nonce: String,
@@ -85,7 +85,7 @@ struct Site {
 
 /// All that the web UI shows.
 #[derive(Serialize)]
-struct State {
+struct WebUiState {
     node: String,
     problems: Vec<api::Problem>,
     nodes: Box<RawValue>,
@@ -93,19 +93,25 @@ struct State {
     traffic: Box<RawValue>,
 }
 
-impl Site {
+impl WebUi {
     fn answer(&self, request: &Parts) -> HttpResponse {
         let mut parts = request.uri.path().splitn(3, '/').skip(1);
         let mut response = match (self.is_token(parts.next().unwrap_or_default()), parts.next()) {
             (true, _) if request.method != Method::GET => {
-                http::response(StatusCode::METHOD_NOT_ALLOWED, TEXT, "this page changes nothing: try GET\n")
+                http::response(StatusCode::METHOD_NOT_ALLOWED, WEB_UI_TEXT_MIME, "this page changes nothing: try GET\n")
             }
-            (true, None | Some("")) => {
-                http::response(StatusCode::OK, "text/html; charset=utf-8", PAGE.replace(NONCE, &self.nonce))
-            }
+            (true, None | Some("")) => http::response(
+                StatusCode::OK,
+                "text/html; charset=utf-8",
+                WEB_UI_HTML.replace(CSP_NONCE_PLACEHOLDER, &self.nonce),
+            ),
             (true, Some("state")) => json(self.state()),
             (true, Some("explain")) => json(self.explain(request.uri.query().unwrap_or_default())),
-            _ => http::response(StatusCode::NOT_FOUND, TEXT, "open the whole address that `vxmesh ui` has printed\n"),
+            _ => http::response(
+                StatusCode::NOT_FOUND,
+                WEB_UI_TEXT_MIME,
+                "open the whole address that `vxmesh ui` has printed\n",
+            ),
         };
         let own = format!("'nonce-{}'", self.nonce);
         let policy = format!(
@@ -126,12 +132,12 @@ impl Site {
         given.len() == self.token.len() && std::hint::black_box(differences) == 0
     }
 
-    fn state(&self) -> anyhow::Result<State> {
+    fn state(&self) -> anyhow::Result<WebUiState> {
         let client = Client::new(self.socket.clone())?;
         let status: api::Status = client.get(&path(&["status"]))?;
         let get = |what| client.get(&path(&[what]));
         let (nodes, services, traffic) = (get("nodes")?, get("services")?, get("traffic")?);
-        Ok(State { node: status.name, problems: status.problems, nodes, services, traffic })
+        Ok(WebUiState { node: status.name, problems: status.problems, nodes, services, traffic })
     }
 
     fn explain(&self, query: &str) -> anyhow::Result<api::Explanation> {
@@ -144,10 +150,10 @@ impl Site {
 /// An answer of the daemon, or its refusal as an [`api::Error`].
 fn json(answer: anyhow::Result<impl Serialize>) -> HttpResponse {
     match answer.and_then(|answer| Ok(serde_json::to_vec(&answer)?)) {
-        Ok(body) => http::response(StatusCode::OK, JSON, body),
+        Ok(body) => http::response(StatusCode::OK, WEB_UI_JSON_MIME, body),
         Err(error) => {
             let body = serde_json::to_vec(&api::Error { message: format!("{error:#}") });
-            http::response(StatusCode::BAD_GATEWAY, JSON, body.unwrap_or_default())
+            http::response(StatusCode::BAD_GATEWAY, WEB_UI_JSON_MIME, body.unwrap_or_default())
         }
     }
 }

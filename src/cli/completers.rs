@@ -1,6 +1,6 @@
 //! Shell completion of the names that the daemon knows, and of network namespaces.
 //!
-//! The script of `vxmesh completion` calls the binary again for each word, with [`VARIABLE`] set.
+//! The script of `vxmesh completion` calls the binary again for each word, with [`COMPLETION_ENV_VAR`] set.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -18,14 +18,14 @@ use crate::api;
 use crate::client::{Client, path};
 
 /// The environment variable that has the shell's name.
-pub(super) const VARIABLE: &str = "VXMESH_COMPLETE";
+pub(super) const COMPLETION_ENV_VAR: &str = "VXMESH_COMPLETE";
 
 /// Short, because the user waits at the prompt.
-const PATIENCE: Duration = Duration::from_millis(500);
+const COMPLETION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Prints the completions and exits, if a shell has asked for them.
 pub(super) fn answer_shell(command: fn() -> Command) {
-    CompleteEnv::with_factory(|| with_names(command())).var(VARIABLE).complete();
+    CompleteEnv::with_factory(|| with_names(command())).var(COMPLETION_ENV_VAR).complete();
 }
 
 /// Finds arguments by the names of their values, which the help shows too.
@@ -52,7 +52,7 @@ fn complete(arg: Arg) -> Arg {
 
 /// The name in any object of the API.
 #[derive(Deserialize)]
-struct Named {
+struct NamedApiObject {
     #[serde(alias = "Name")]
     name: String,
 }
@@ -61,7 +61,7 @@ struct Named {
 fn known(kind: &str) -> BTreeSet<String> {
     let socket = env::var_os("VXMESH_SOCKET").map_or(api::DEFAULT_SOCKET.into(), PathBuf::from);
     let client = Client::new(socket).ok();
-    let found = client.and_then(|c| c.get_soon::<Vec<Named>>(&path(&[kind]), PATIENCE));
+    let found = client.and_then(|c| c.get_soon::<Vec<NamedApiObject>>(&path(&[kind]), COMPLETION_TIMEOUT));
     found.into_iter().flatten().map(|named| named.name).collect()
 }
 
