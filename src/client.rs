@@ -44,23 +44,25 @@ use tokio::time::timeout;
 use crate::api;
 
 /// Longer than any request takes, except a detach that drains flows.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CLIENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// While a request is pending, the daemon's liveness is probed at this interval.
-const SLOW: Duration = Duration::from_secs(2);
+const LIVENESS_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// A daemon that takes longer to answer a trivial request counts as frozen.
-const SILENCE: Duration = Duration::from_secs(8);
+const LIVENESS_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a starting or restarting daemon may take to open its socket. Under a second, so that scripts fail fast if
 /// no daemon runs.
-const STARTING: Duration = Duration::from_millis(800);
-const PAUSE: Duration = Duration::from_millis(10);
+const DAEMON_STARTUP_WAIT: Duration = Duration::from_millis(800);
+const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-const OWN: &str = env!("CARGO_PKG_VERSION");
+const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The error for a request that the daemon does not know, because it runs an older version than this client.
 #[derive(Debug, thiserror::Error)]
-#[error("the daemon still runs vxmesh {0}, which does not know this request of vxmesh {OWN}: restart the daemon")]
+#[error(
+    "the daemon still runs vxmesh {0}, which does not know this request of vxmesh {CLIENT_VERSION}: restart the daemon"
+)]
 pub struct Unknown(String);
 
 /// The part of [`api::Status`] that no version changes.
@@ -135,15 +137,15 @@ impl Client {
 
     /// As [`Client::delete`], with the timeout extended by `patience`. Use it to detach a backend that drains.
     pub fn delete_in_time(&self, path: &str, patience: Duration) -> anyhow::Result<()> {
-        self.call_for(patience + PATIENCE, Method::DELETE, path, Bytes::new()).map(drop)
+        self.call_with_timeout(patience + CLIENT_REQUEST_TIMEOUT, Method::DELETE, path, Bytes::new()).map(drop)
     }
 
     /// Returns the body of a 2xx response. Any other status is an error.
     fn call(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
-        self.call_for(PATIENCE, method, path, body)
+        self.call_with_timeout(CLIENT_REQUEST_TIMEOUT, method, path, body)
     }
 
-    fn call_for(&self, patience: Duration, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
+    fn call_with_timeout(&self, patience: Duration, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
         let what = format!("{method} {path}");
         let request = Request::builder()
             .method(method)
@@ -184,14 +186,14 @@ impl Client {
 
     /// The daemon's version, if it differs from this client's.
     fn other_version(&self) -> Option<String> {
-        let status: Version = self.get_soon(&path(&["status"]), SILENCE)?;
-        Some(status.version).filter(|theirs| theirs != OWN)
+        let status: Version = self.get_soon(&path(&["status"]), LIVENESS_PROBE_TIMEOUT)?;
+        Some(status.version).filter(|theirs| theirs != CLIENT_VERSION)
     }
 
     fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> anyhow::Result<T> {
         serde_json::from_slice(body).map_err(|e| match self.other_version() {
             Some(theirs) => anyhow!(
-                "this program is vxmesh {OWN} and cannot read this answer of the daemon, which runs vxmesh {theirs}: \
+                "this program is vxmesh {CLIENT_VERSION} and cannot read this answer of the daemon, which runs vxmesh {theirs}: \
                  use one version for both"
             ),
             None => anyhow!(e).context("cannot decode the daemon's response"),
@@ -201,9 +203,9 @@ impl Client {
     /// Completes once the daemon fails a liveness probe.
     async fn frozen(&self) {
         loop {
-            tokio::time::sleep(SLOW).await;
+            tokio::time::sleep(LIVENESS_PROBE_INTERVAL).await;
             // `/` has no route, so a live daemon returns 404 at once.
-            if timeout(SILENCE, self.exchange(Request::new(Full::default()))).await.is_err() {
+            if timeout(LIVENESS_PROBE_TIMEOUT, self.exchange(Request::new(Full::default()))).await.is_err() {
                 return;
             }
         }
@@ -237,12 +239,12 @@ impl Client {
         }
     }
 
-    /// Connects to the daemon, retrying for [`STARTING`] in case it is about to listen.
+    /// Connects to the daemon, retrying for [`DAEMON_STARTUP_WAIT`] in case it is about to listen.
     async fn connect(&self) -> io::Result<UnixStream> {
-        let end = Instant::now() + STARTING;
+        let end = Instant::now() + DAEMON_STARTUP_WAIT;
         loop {
             match UnixStream::connect(&self.socket).await {
-                Err(e) if is_absent(&e) && Instant::now() < end => tokio::time::sleep(PAUSE).await,
+                Err(e) if is_absent(&e) && Instant::now() < end => tokio::time::sleep(CONNECT_RETRY_INTERVAL).await,
                 connected => return connected,
             }
         }

@@ -3,11 +3,11 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::{Capture, Destination, Explanation, Flow, Question, Traffic, UnderlayAnswer};
+use crate::api::{Capture, Destination, Explanation, Flow, PeerQuery, Traffic, UnderlayAnswer};
 
 /// Reads `input` as the daemon does, and uses what was read.
 pub fn run(input: &[u8]) {
-    if let Some(Question::Explain(request)) = read(input)
+    if let Some(PeerQuery::Explain(request)) = read(input)
         && let Ok(destination) = request.to.parse::<Destination>()
     {
         assert_eq!(destination.to_string().parse(), Ok(destination));

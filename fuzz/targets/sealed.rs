@@ -16,30 +16,30 @@ use zeroize::Zeroizing;
 /// The key of the datagrams among the seeds.
 const SECRET: [u8; 32] = [7; 32];
 /// Highest counter whose datagram is sealed again for comparison. More would take too long.
-const SOON: u64 = 16;
+const MAX_RESEALED_COUNTER: u64 = 16;
 
 fuzz_target!(|input: &[u8]| {
     let Some(([which, bit @ ..], bytes)) = input.split_first_chunk::<3>() else { return };
-    let ends = Ends::of(*which);
+    let ends = CipherBackends::of(*which);
     ends.strange(bytes);
     ends.sealed(bytes, u16::from_be_bytes(*bit).into());
 });
 
-struct Ends {
+struct CipherBackends {
     from: CipherBackend,
     to: CipherBackend,
     suite: CipherSuite,
 }
 
-impl Ends {
-    fn of(which: u8) -> Ends {
+impl CipherBackends {
+    fn of(which: u8) -> CipherBackends {
         let (from, to, suite) = match which % 4 {
             0 => (CipherBackend::Portable, CipherBackend::Ring, CipherSuite::ChaCha20Poly1305),
             1 => (CipherBackend::Ring, CipherBackend::Portable, CipherSuite::ChaCha20Poly1305),
             2 => (CipherBackend::Ring, CipherBackend::Ring, CipherSuite::Aes256Gcm),
             _ => (CipherBackend::Ring, CipherBackend::Ring, CipherSuite::Aegis256X2),
         };
-        Ends { from, to, suite }
+        CipherBackends { from, to, suite }
     }
 
     fn sender(&self, lane: u8, index: u32) -> LaneSender {
@@ -61,7 +61,7 @@ impl Ends {
         match receiver.open(&header, &mut datagram) {
             Ok(vni) => {
                 assert_eq!(again(&mut receiver, &header, bytes), Err(DropReason::SealedReplay));
-                if header.counter < SOON {
+                if header.counter < MAX_RESEALED_COUNTER {
                     assert_eq!(self.resealed(&header, vni, datagram), bytes);
                 }
             }

@@ -108,7 +108,7 @@ pub use known::{Known, as_it_came};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};
 
-pub(crate) use peer_query::{Question, UnderlayAnswer};
+pub(crate) use peer_query::{PeerQuery, UnderlayAnswer};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
 pub use traffic::{
     Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,

@@ -14,7 +14,7 @@ use crate::wire::protocol::Protocol;
 /// A query to another node, mostly about that node's own containers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Question {
+pub(crate) enum PeerQuery {
     /// Returns [`super::Traffic`].
     Traffic,
     /// Returns the node's part of [`super::Flows`].
@@ -30,7 +30,7 @@ pub(crate) enum Question {
     Underlay { call_back: bool },
 }
 
-/// How the receiver of [`Question::Underlay`] sees the path.
+/// How the receiver of [`PeerQuery::Underlay`] sees the path.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct UnderlayAnswer {
     pub(crate) data_port: u16,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Control;
-use super::peer_query::Question;
+use super::peer_query::PeerQuery;
 use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::core::connections::LocalEndpointKey;
@@ -27,7 +27,7 @@ impl Control {
             let control = self.clone();
             return blocking(move || control.capture_here(endpoint, request, None)).await;
         };
-        self.query_peer(&node, &Question::Capture { endpoint, request }).await
+        self.query_peer(&node, &PeerQuery::Capture { endpoint, request }).await
     }
 
     /// As [`Control::capture`], for a local endpoint. `by` is the requesting peer, if any. Blocks.

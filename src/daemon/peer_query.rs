@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::state::DaemonShared;
-pub(super) use crate::api::{Question, UnderlayAnswer};
+pub(super) use crate::api::{PeerQuery, UnderlayAnswer};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
@@ -19,17 +19,17 @@ impl UnderlayAnswer {
     }
 }
 
-impl Question {
+impl PeerQuery {
     pub(super) fn underlay(call_back: bool) -> RpcRequest {
         // Serializing a variant with one bool cannot fail.
-        RpcRequest::Question(serde_json::to_string(&Question::Underlay { call_back }).unwrap_or_default())
+        RpcRequest::Question(serde_json::to_string(&PeerQuery::Underlay { call_back }).unwrap_or_default())
     }
 
     /// The query's timeout. A slow node must not delay the results of all others.
     fn timeout(&self) -> Duration {
         Duration::from_secs(match self {
-            Question::Traffic => 2,
-            Question::Explain(_) => 25,
+            PeerQuery::Traffic => 2,
+            PeerQuery::Explain(_) => 25,
             _ => 5,
         })
     }
@@ -37,13 +37,13 @@ impl Question {
 
 impl DaemonShared {
     /// Queries another node. The error is that node's refusal, or says briefly why it did not answer.
-    pub(super) async fn query_peer<T: DeserializeOwned>(&self, node: &NodeId, query: &Question) -> Result<T, Error> {
+    pub(super) async fn query_peer<T: DeserializeOwned>(&self, node: &NodeId, query: &PeerQuery) -> Result<T, Error> {
         let json = self.query_peer_json(node, query).await.map_err(Error::Failed)?;
         serde_json::from_slice(json.as_bytes())
             .map_err(|e| Error::Failed(format!("cannot decode the host's response: {e}")))
     }
 
-    async fn query_peer_json(&self, node: &NodeId, query: &Question) -> Result<String, String> {
+    async fn query_peer_json(&self, node: &NodeId, query: &PeerQuery) -> Result<String, String> {
         let (name, release, contact) = {
             let machine = &self.lock().host.machine;
             let contact = machine.contact(node).filter(|_| machine.down_since(node).is_none());

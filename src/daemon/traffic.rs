@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::Control;
 use super::observer::HostFlows;
-use super::peer_query::Question;
+use super::peer_query::PeerQuery;
 use crate::api;
 use crate::core::cluster::entry::NodeId;
 use crate::host::error::{Error, blocking};
@@ -29,7 +29,7 @@ impl Control {
     pub(super) async fn traffic(self: &Arc<Self>) -> Result<api::Traffic, Error> {
         let observer = self.observer.clone();
         let here = blocking(move || Ok(observer.traffic()));
-        let (here, (told, missing)) = tokio::join!(here, self.ask_others(&|_| Question::Traffic));
+        let (here, (told, missing)) = tokio::join!(here, self.ask_others(&|_| PeerQuery::Traffic));
         let mut all = api::Traffic { missing, ..here? };
         for NodeResponse::<api::Traffic> { name, mut answer, .. } in told {
             // A node may report only its own containers.
@@ -58,7 +58,7 @@ impl Control {
         let me = self.lock().host.machine.me();
         let (observer, own, own_after) = (self.observer.clone(), filter.clone(), after(&me));
         let here = blocking(move || Ok(observer.flows(&own, own_after)));
-        let query = |node: &NodeId| Question::Flows { filter: filter.clone(), after: after(node) };
+        let query = |node: &NodeId| PeerQuery::Flows { filter: filter.clone(), after: after(node) };
         let (here, (mut told, missing)) = tokio::join!(here, self.ask_others(&query));
         told.push(NodeResponse { node: me, name: self.options.name.clone(), answer: here? });
         let (mut all, cursors) = (api::Flows { missing, ..Default::default() }, cursors.get_or_insert_default());
@@ -79,7 +79,7 @@ impl Control {
     /// Queries all other members. Returns the responses, and the nodes that gave none.
     async fn ask_others<T: DeserializeOwned>(
         &self,
-        query: &(dyn Fn(&NodeId) -> Question + Sync),
+        query: &(dyn Fn(&NodeId) -> PeerQuery + Sync),
     ) -> (Vec<NodeResponse<T>>, Vec<api::MissingNode>) {
         let others: Vec<(NodeId, String)> = {
             let machine = &self.lock().host.machine;

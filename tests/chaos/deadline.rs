@@ -5,18 +5,18 @@ use std::pin::pin;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::common::LONG;
+use crate::common::CONVERGENCE_WAIT;
 
-pub(crate) struct Deadline(Cell<Instant>);
+pub(crate) struct ProgressDeadline(Cell<Instant>);
 
-impl Deadline {
-    pub(crate) fn new() -> Deadline {
-        Deadline(Cell::new(Instant::now() + LONG))
+impl ProgressDeadline {
+    pub(crate) fn new() -> ProgressDeadline {
+        ProgressDeadline(Cell::new(Instant::now() + CONVERGENCE_WAIT))
     }
 
     /// A check calls this only when it has got further, so the deadline does come.
     pub(crate) fn renew(&self) {
-        self.0.set(Instant::now() + LONG);
+        self.0.set(Instant::now() + CONVERGENCE_WAIT);
     }
 
     pub(crate) fn has_passed(&self) -> bool {

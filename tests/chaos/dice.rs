@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 
-pub(crate) struct Dice(ChaCha8Rng);
+pub(crate) struct ChaosRng(ChaCha8Rng);
 
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Dice {
-        Dice(ChaCha8Rng::seed_from_u64(seed))
+impl ChaosRng {
+    pub(crate) fn new(seed: u64) -> ChaosRng {
+        ChaosRng(ChaCha8Rng::seed_from_u64(seed))
     }
 
     pub(crate) fn below(&mut self, n: usize) -> usize {

@@ -19,18 +19,21 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{Family, UNDERLAY, wait_members};
 use crate::common::netns::Netns;
-use crate::common::{LONG, holds_within, wait_until};
-use crate::model::{CONTAINERS, Container, Fault, HOSTS, Model, NETWORKS, Owner, Party, PortMode, Target, Way};
-use crate::operations::{Operation, Restart};
+use crate::common::{CONVERGENCE_WAIT, holds_within, wait_until};
+use crate::model::{
+    CONTAINERS, ChaosModel, ChaosParty, HOSTS, InjectedFault, ModelContainer, ModelPortMode, NETWORKS, PathTarget,
+    PublishedPortOwner, TrafficPath,
+};
+use crate::operations::{ChaosOperation, RestartKind};
 
 /// Where every party's server listens.
 pub(crate) const SERVER_PORT: u16 = 7000;
 const DATA_PORT: u16 = 4789;
 const CONTROL_PORT: u16 = 7946;
-const LAN: u8 = 100;
+const LAN_HOST_NUMBER: u8 = 100;
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
-pub(crate) struct Lab {
+pub(crate) struct ChaosLab {
     pub(crate) hosts: [Host; HOSTS],
     /// The last byte of each host's addresses.
     numbers: [u8; HOSTS],
@@ -39,13 +42,13 @@ pub(crate) struct Lab {
     lan: Netns,
     fabric: Fabric,
     /// The addresses of containers and virtual IPs. Those of removed ones stay until they are given again.
-    addresses: BTreeMap<IpAddr, Target>,
+    addresses: BTreeMap<IpAddr, PathTarget>,
 }
 
-impl Lab {
-    pub(crate) fn new(workers: [u8; HOSTS]) -> Lab {
+impl ChaosLab {
+    pub(crate) fn new(workers: [u8; HOSTS]) -> ChaosLab {
         let fabric = Fabric::new();
-        let lan = plug(&fabric, LAN);
+        let lan = plug(&fabric, LAN_HOST_NUMBER);
         let numbers = std::array::from_fn(port_number);
         let bridged = std::array::from_fn(|_| Netns::new("bridged"));
         let hosts: [Host; HOSTS] = std::array::from_fn(|host| {
@@ -60,32 +63,32 @@ impl Lab {
         wait_members(&hosts.each_ref());
         let containers = std::array::from_fn(|c| Netns::new(&format!("c{c}")));
         let addresses = BTreeMap::new();
-        let lab = Lab { hosts, numbers, bridged, containers, lan, fabric, addresses };
+        let lab = ChaosLab { hosts, numbers, bridged, containers, lan, fabric, addresses };
         (0..NETWORKS.len()).for_each(|network| lab.create_network(network));
         lab
     }
 
-    pub(crate) fn namespace(&self, party: Party) -> &Netns {
+    pub(crate) fn namespace(&self, party: ChaosParty) -> &Netns {
         match party {
-            Party::Container(container) => &self.containers[container],
-            Party::Host(host) => &self.hosts[host].ns,
-            Party::Bridged(host) => &self.bridged[host],
-            Party::Lan => &self.lan,
+            ChaosParty::Container(container) => &self.containers[container],
+            ChaosParty::Host(host) => &self.hosts[host].ns,
+            ChaosParty::Bridged(host) => &self.bridged[host],
+            ChaosParty::Lan => &self.lan,
         }
     }
 
     /// What a path's client calls. `None` if the target has no address of the family.
-    pub(crate) fn destination(&self, way: &Way) -> Option<SocketAddr> {
+    pub(crate) fn destination(&self, way: &TrafficPath) -> Option<SocketAddr> {
         let ip = match (way.called_host(), way.to) {
             (Some(host), _) => way.family.vtep(self.numbers[host]),
-            (None, Target::Direct(Party::Lan)) => way.family.vtep(LAN),
+            (None, PathTarget::Direct(ChaosParty::Lan)) => way.family.vtep(LAN_HOST_NUMBER),
             (None, target) => {
                 let is_v6 = way.family == Family::V6;
                 *self.addresses.iter().find(|(ip, t)| **t == target && ip.is_ipv6() == is_v6)?.0
             }
         };
         Some(match way.to {
-            Target::Port { owner, .. } => SocketAddr::new(ip, published_port(owner)),
+            PathTarget::Port { owner, .. } => SocketAddr::new(ip, published_port(owner)),
             _ => SocketAddr::new(ip, SERVER_PORT),
         })
     }
@@ -96,51 +99,51 @@ impl Lab {
     }
 
     /// `model` has the operation already.
-    pub(crate) fn perform(&mut self, operation: Operation, model: &Model) {
+    pub(crate) fn perform(&mut self, operation: ChaosOperation, model: &ChaosModel) {
         match operation {
-            Operation::Attach { container, place } => {
+            ChaosOperation::Attach { container, place } => {
                 self.attach(container, place);
                 self.route_from_lan(model);
             }
-            Operation::Detach { container, at } => {
+            ChaosOperation::Detach { container, at } => {
                 self.command(at, &format!("detach c{container} --drain 0"));
             }
-            Operation::CreateService { service, network, at } => {
+            ChaosOperation::CreateService { service, network, at } => {
                 self.create_service(service, network, at);
             }
-            Operation::RemoveService { service, at } => {
+            ChaosOperation::RemoveService { service, at } => {
                 self.command(at, &format!("service rm s{service}"));
             }
-            Operation::SetScheduler { service, scheduler, at } => {
+            ChaosOperation::SetScheduler { service, scheduler, at } => {
                 self.command(at, &format!("service update s{service} --scheduler {scheduler}"));
             }
-            Operation::Publish { service, mode, at } => {
-                let ports = publish("--publish-add", Owner::Service(service), mode);
+            ChaosOperation::Publish { service, mode, at } => {
+                let ports = publish("--publish-add", PublishedPortOwner::Service(service), mode);
                 self.command(at, &format!("service update s{service} {ports}"));
             }
-            Operation::Unpublish { service, at } => {
+            ChaosOperation::Unpublish { service, at } => {
                 let ports = format!("--publish-rm {SERVER_PORT}/tcp --publish-rm {SERVER_PORT}/udp");
                 self.command(at, &format!("service update s{service} {ports}"));
             }
-            Operation::AddSubnet { network, at } => {
+            ChaosOperation::AddSubnet { network, at } => {
                 let (name, n) = (NETWORKS[network].name, network + 1);
                 self.command(at, &format!("network update {name} --subnet 10.{n}.1.0/24"));
             }
-            Operation::Restart { host, how, workers } => self.restart(host, how, workers),
-            Operation::ChangeAddress { host } => {
+            ChaosOperation::Restart { host, how, workers } => self.restart(host, how, workers),
+            ChaosOperation::ChangeAddress { host } => {
                 self.change_address(host);
                 self.route_from_lan(model);
             }
-            Operation::Break { fault, .. } => self.begin(fault),
-            Operation::Heal { fault: Fault::Stopped(host) } => self.hosts[host].restart(),
-            Operation::Heal { .. } => self.fabric.heal(),
+            ChaosOperation::Break { fault, .. } => self.begin(fault),
+            ChaosOperation::Heal { fault: InjectedFault::Stopped(host) } => self.hosts[host].restart(),
+            ChaosOperation::Heal { .. } => self.fabric.heal(),
         }
     }
 
     /// Repeats a refused command: on a busy machine, the host that it needs may count as down for a moment.
     fn command(&self, at: usize, line: &str) {
         let mut error = String::new();
-        let done = holds_within(LONG, || {
+        let done = holds_within(CONVERGENCE_WAIT, || {
             let output = self.hosts[at].try_line(line);
             if !output.ok() && output.err != error {
                 println!("       h{at}: vxmesh {line}: {}", output.err.trim());
@@ -166,7 +169,7 @@ impl Lab {
         self.command(0, &line);
     }
 
-    fn attach(&mut self, container: usize, place: Container) {
+    fn attach(&mut self, container: usize, place: ModelContainer) {
         let (network, ns) = (NETWORKS[place.network].name, self.containers[container].name());
         let mut line = format!("attach {network} --netns {ns} --name c{container}");
         if place.in_second_subnet {
@@ -176,12 +179,12 @@ impl Lab {
             line += &format!(" --service s{service}");
         }
         if place.publishes {
-            line += &publish("--publish", Owner::Container(container), PortMode::Ingress);
+            line += &publish("--publish", PublishedPortOwner::Container(container), ModelPortMode::Ingress);
         }
         self.command(place.host, &line);
         let endpoint = self.hosts[place.host].endpoint(&format!("c{container}"));
         let addresses = endpoint.addresses.iter().map(|net| net.addr()).collect();
-        self.note(Target::Direct(Party::Container(container)), addresses);
+        self.note(PathTarget::Direct(ChaosParty::Container(container)), addresses);
     }
 
     fn create_service(&mut self, service: usize, network: usize, at: usize) {
@@ -189,22 +192,22 @@ impl Lab {
         self.command(at, &format!("service create s{service} --network {network}"));
         let answer = self.hosts[at].api("GET", &format!("/v1/services/s{service}"), &Value::Null);
         let mut shown: api::Service = serde_json::from_value(answer.body).unwrap();
-        self.note(Target::Vip(service), shown.networks.remove(0).vips);
+        self.note(PathTarget::Vip(service), shown.networks.remove(0).vips);
     }
 
-    fn note(&mut self, target: Target, addresses: Vec<IpAddr>) {
+    fn note(&mut self, target: PathTarget, addresses: Vec<IpAddr>) {
         assert!(!addresses.is_empty(), "{target:?} has no address");
         self.addresses.retain(|_, holder| *holder != target);
         self.addresses.extend(addresses.into_iter().map(|ip| (ip, target)));
     }
 
     /// Gives the LAN's machine its best chance: a route to each address by a host that has the network.
-    fn route_from_lan(&self, model: &Model) {
+    fn route_from_lan(&self, model: &ChaosModel) {
         let routes = self.addresses.iter().filter_map(|(ip, target)| {
             let container = match *target {
-                Target::Direct(container) => container,
-                Target::Vip(service) => *model.backends(service).first()?,
-                Target::Port { .. } => return None,
+                PathTarget::Direct(container) => container,
+                PathTarget::Vip(service) => *model.backends(service).first()?,
+                PathTarget::Port { .. } => return None,
             };
             let family = FAMILIES[usize::from(ip.is_ipv6())];
             let via = family.vtep(self.numbers[model.host_of(container)?]);
@@ -213,21 +216,21 @@ impl Lab {
         run_script(&self.lan, "ip -batch", &String::from_iter(routes));
     }
 
-    fn restart(&mut self, host: usize, how: Restart, workers: u8) {
+    fn restart(&mut self, host: usize, how: RestartKind, workers: u8) {
         let daemon = &mut self.hosts[host];
         daemon.arguments = arguments(host, workers);
         match how {
-            Restart::Kill9 => daemon.kill_9(),
+            RestartKind::Kill9 => daemon.kill_9(),
             _ => assert!(daemon.terminate().success()),
         }
         match how {
-            Restart::FailedStart => fail_to_start(daemon),
-            Restart::KilledStart { after_ms } => {
+            RestartKind::FailedStart => fail_to_start(daemon),
+            RestartKind::KilledStart { after_ms } => {
                 daemon.start_again();
                 std::thread::sleep(Duration::from_millis(after_ms));
                 daemon.kill_9();
             }
-            Restart::Orderly | Restart::Kill9 => {}
+            RestartKind::Orderly | RestartKind::Kill9 => {}
         }
         daemon.restart();
     }
@@ -244,14 +247,14 @@ impl Lab {
         self.numbers[host] = new;
     }
 
-    fn begin(&mut self, fault: Fault) {
+    fn begin(&mut self, fault: InjectedFault) {
         match fault {
-            Fault::Stopped(host) => assert!(self.hosts[host].terminate().success()),
-            Fault::Isolated(host) => self.fabric.cut(&[port_number(host)]),
-            Fault::DataPortClosed { from, to } => {
+            InjectedFault::Stopped(host) => assert!(self.hosts[host].terminate().success()),
+            InjectedFault::Isolated(host) => self.fabric.cut(&[port_number(host)]),
+            InjectedFault::DataPortClosed { from, to } => {
                 self.fabric.close_udp(DATA_PORT, Some((port_number(from), port_number(to))));
             }
-            Fault::ControlPortClosed => self.fabric.close_control(),
+            InjectedFault::ControlPortClosed => self.fabric.close_control(),
         }
     }
 }
@@ -261,16 +264,16 @@ fn port_number(host: usize) -> u8 {
     host as u8 + 1
 }
 
-fn published_port(owner: Owner) -> u16 {
+fn published_port(owner: PublishedPortOwner) -> u16 {
     match owner {
-        Owner::Service(service) => 8000 + service as u16,
-        Owner::Container(container) => 8100 + container as u16,
+        PublishedPortOwner::Service(service) => 8000 + service as u16,
+        PublishedPortOwner::Container(container) => 8100 + container as u16,
     }
 }
 
 /// The options that publish an owner's port for TCP and UDP.
-fn publish(option: &str, owner: Owner, mode: PortMode) -> String {
-    let mode = if mode == PortMode::Host { "mode=host," } else { "" };
+fn publish(option: &str, owner: PublishedPortOwner, mode: ModelPortMode) -> String {
+    let mode = if mode == ModelPortMode::Host { "mode=host," } else { "" };
     let ports = format!("published={},target={SERVER_PORT}", published_port(owner));
     format!(" {option} {mode}{ports},protocol=tcp {option} {mode}{ports},protocol=udp")
 }
@@ -288,7 +291,7 @@ fn plug(fabric: &Fabric, number: u8) -> Netns {
 
 fn add_default_routes(host: &Netns) {
     for family in FAMILIES {
-        host.ip(&format!("route replace default via {}", family.vtep(LAN)));
+        host.ip(&format!("route replace default via {}", family.vtep(LAN_HOST_NUMBER)));
     }
 }
 

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant, SystemTime};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use crate::dice::Dice;
-use crate::known::{self, History};
-use crate::lab::Lab;
-use crate::model::{Class, Expect, HOSTS, Model, Party, Protocol, Target, Way};
-use crate::operations::{Operation, Restart};
-use crate::probes::{FIRST_TIMEOUT, Prober, RETRY_PAUSE};
-use crate::sockets::{Client, ServerEnd, Servers, Token};
+use crate::dice::ChaosRng;
+use crate::known::{self, ConnectionHistory};
+use crate::lab::ChaosLab;
+use crate::model::{ChaosModel, ChaosParty, HOSTS, PathClass, PathExpectation, PathProtocol, PathTarget, TrafficPath};
+use crate::operations::{ChaosOperation, RestartKind};
+use crate::probes::{FIRST_PROBE_TIMEOUT, PathProber, RETRY_PAUSE};
+use crate::sockets::{EchoClient, EchoServers, ProbeToken, ServerEnd};
 use crate::status::excuses;
 
 /// A UDP flow to a backend whose host counts as down is kept for 30 s after the last answer.
@@ -31,17 +31,17 @@ enum Speaker {
 
 /// What an operation means for a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Demand {
+enum ExpectedFate {
     GoesOn,
     /// The client gets an error instead of waiting for ever.
     Ends,
 }
 
-struct Connection {
-    way: Way,
-    class: Class,
+struct LastingConnection {
+    way: TrafficPath,
+    class: PathClass,
     first: Speaker,
-    client: Client,
+    client: EchoClient,
     end: ServerEnd,
     opened: SystemTime,
     opened_in_step: usize,
@@ -49,17 +49,17 @@ struct Connection {
 }
 
 #[derive(Default)]
-pub(crate) struct Lasting {
-    connections: Vec<Connection>,
+pub(crate) struct LastingConnections {
+    connections: Vec<LastingConnection>,
     /// Those that the last operation has ended, and whose clients must learn it.
-    ended: Vec<Connection>,
+    ended: Vec<LastingConnection>,
     /// The last two times at which each host was seen to have saved its flows, the earlier one first.
     saves: [[Option<SystemTime>; 2]; HOSTS],
 }
 
-impl Lasting {
+impl LastingConnections {
     /// Lets go of the connections that need not outlive an operation. Call this before the lab has the operation.
-    pub(crate) fn prepare(&mut self, operation: Operation, lab: &Lab, model: &Model) {
+    pub(crate) fn prepare(&mut self, operation: ChaosOperation, lab: &ChaosLab, model: &ChaosModel) {
         for (host, saves) in self.saves.iter_mut().enumerate() {
             let latest = lab.flows_saved(host);
             if latest > saves[1] {
@@ -68,55 +68,60 @@ impl Lasting {
         }
         for connection in std::mem::take(&mut self.connections) {
             match self.demand(&connection, operation, model) {
-                Some(Demand::GoesOn) => self.connections.push(connection),
-                Some(Demand::Ends) => self.ended.push(connection),
+                Some(ExpectedFate::GoesOn) => self.connections.push(connection),
+                Some(ExpectedFate::Ends) => self.ended.push(connection),
                 None => {}
             }
         }
     }
 
-    fn demand(&self, connection: &Connection, operation: Operation, model: &Model) -> Option<Demand> {
-        let Connection { way, end, .. } = connection;
-        let ends = (way.protocol == Protocol::Tcp && model.outage.is_none()).then_some(Demand::Ends);
+    fn demand(
+        &self,
+        connection: &LastingConnection,
+        operation: ChaosOperation,
+        model: &ChaosModel,
+    ) -> Option<ExpectedFate> {
+        let LastingConnection { way, end, .. } = connection;
+        let ends = (way.protocol == PathProtocol::Tcp && model.outage.is_none()).then_some(ExpectedFate::Ends);
         let expect = model.expect(way)?;
-        if !matches!(expect, Expect::Open(servers) if servers.contains(&end.server)) {
+        if !matches!(expect, PathExpectation::Open(servers) if servers.contains(&end.server)) {
             // A backend that is detached resets its clients, unless their path goes with it.
-            let is_detached = matches!(operation, Operation::Detach { .. });
-            let is_served = matches!((way.from, way.to), (Party::Container(_), Target::Vip(_)));
+            let is_detached = matches!(operation, ChaosOperation::Detach { .. });
+            let is_served = matches!((way.from, way.to), (ChaosParty::Container(_), PathTarget::Vip(_)));
             return ends.filter(|_| is_detached && is_served);
         }
         match operation {
-            Operation::ChangeAddress { host } => {
+            ChaosOperation::ChangeAddress { host } => {
                 let is_client = model.host_of(way.from) == Some(host);
                 if is_client && way.is_egress() {
                     return ends;
                 }
-                let calls_lan = way.called_host().is_some() || way.to == Target::Direct(Party::Lan);
+                let calls_lan = way.called_host().is_some() || way.to == PathTarget::Direct(ChaosParty::Lan);
                 let has_address = way.called_host() == Some(host) || (is_client && calls_lan);
-                (!has_address).then_some(Demand::GoesOn)
+                (!has_address).then_some(ExpectedFate::GoesOn)
             }
-            Operation::Restart { host, how: Restart::Kill9, .. } => {
+            ChaosOperation::Restart { host, how: RestartKind::Kill9, .. } => {
                 let is_there = model.entries(way).contains(&host) || model.host_of(end.server) == Some(host);
                 // The flows of a save may be older than its file. Those of the next save are not.
                 let is_saved = self.saves[host][0] > Some(connection.opened);
-                (!is_there || is_saved || !needs_saved_flows(way)).then_some(Demand::GoesOn)
+                (!is_there || is_saved || !needs_saved_flows(way)).then_some(ExpectedFate::GoesOn)
             }
-            _ => Some(Demand::GoesOn),
+            _ => Some(ExpectedFate::GoesOn),
         }
     }
 
     /// Speaks on all connections that no fault is in the way of, and returns the failures.
-    pub(crate) async fn check(&mut self, prober: Prober<'_>, operation: Option<Operation>) -> Vec<String> {
-        let is_fresh = |c: &Connection| c.spoken.elapsed() < MAX_UDP_SILENCE;
-        self.connections.retain(|c| c.way.protocol == Protocol::Tcp || is_fresh(c));
-        let going_on = self.connections.drain(..).map(|c| (c, Demand::GoesOn));
-        let all = going_on.chain(self.ended.drain(..).map(|c| (c, Demand::Ends)));
+    pub(crate) async fn check(&mut self, prober: PathProber<'_>, operation: Option<ChaosOperation>) -> Vec<String> {
+        let is_fresh = |c: &LastingConnection| c.spoken.elapsed() < MAX_UDP_SILENCE;
+        self.connections.retain(|c| c.way.protocol == PathProtocol::Tcp || is_fresh(c));
+        let going_on = self.connections.drain(..).map(|c| (c, ExpectedFate::GoesOn));
+        let all = going_on.chain(self.ended.drain(..).map(|c| (c, ExpectedFate::Ends)));
         let checks = all.map(|(mut connection, demand)| async move {
-            let (way, must_end) = (connection.way, demand == Demand::Ends);
-            let known = known::find(&History { way, last_operation: operation, must_end });
+            let (way, must_end) = (connection.way, demand == ExpectedFate::Ends);
+            let known = known::find(&ConnectionHistory { way, last_operation: operation, must_end });
             let meets = connection.meets(demand, prober);
             let outcome = match known {
-                Some(_) => timeout(FIRST_TIMEOUT, meets).await.unwrap_or(Err(String::new())),
+                Some(_) => timeout(FIRST_PROBE_TIMEOUT, meets).await.unwrap_or(Err(String::new())),
                 None => meets.await,
             };
             (connection, demand, known, outcome)
@@ -124,7 +129,7 @@ impl Lasting {
         let (mut failures, mut known) = (Vec::new(), BTreeSet::new());
         for (connection, demand, behaviour, outcome) in join_all(checks).await {
             match (outcome, behaviour) {
-                (Ok(()), _) if demand == Demand::GoesOn => self.connections.push(connection),
+                (Ok(()), _) if demand == ExpectedFate::GoesOn => self.connections.push(connection),
                 (Ok(()), _) => {}
                 (Err(_), Some(behaviour)) => _ = known.insert(behaviour),
                 (Err(error), None) => failures.push(format!("{connection}: {error}")),
@@ -135,15 +140,15 @@ impl Lasting {
     }
 
     /// Opens a connection for each class that has none, and returns the failures.
-    pub(crate) async fn fill(&mut self, prober: Prober<'_>, dice: &mut Dice, step: usize) -> Vec<String> {
-        let Prober { lab, model, .. } = prober;
+    pub(crate) async fn fill(&mut self, prober: PathProber<'_>, rng: &mut ChaosRng, step: usize) -> Vec<String> {
+        let PathProber { lab, model, .. } = prober;
         let present = BTreeSet::from_iter(self.connections.iter().map(|c| (c.class, c.first)));
         let mut missing = Vec::new();
         for (way, expect) in model.ways() {
-            let Expect::Open(servers) = &expect else { continue };
+            let PathExpectation::Open(servers) = &expect else { continue };
             let mut class = model.class(&way, &expect);
             // Each restart shall meet processes of its own host.
-            if matches!(way.from, Party::Host(_)) && way.called_host().is_none() {
+            if matches!(way.from, ChaosParty::Host(_)) && way.called_host().is_none() {
                 class.from = way.from;
             }
             for first in [Speaker::Client, Speaker::Server] {
@@ -152,10 +157,10 @@ impl Lasting {
                 }
             }
         }
-        let open = async |(way, class, first, servers): (Way, Class, Speaker, Vec<Party>)| {
+        let open = async |(way, class, first, servers): (TrafficPath, PathClass, Speaker, Vec<ChaosParty>)| {
             let works = prober.works(&way, &servers).await?;
             let (opened, spoken) = (SystemTime::now(), Instant::now());
-            Ok(works.map(|(client, end)| Connection {
+            Ok(works.map(|(client, end)| LastingConnection {
                 way,
                 class,
                 first,
@@ -167,7 +172,7 @@ impl Lasting {
             }))
         };
         let mut failures = Vec::new();
-        for outcome in join_all(dice.one_of_each(missing).into_iter().map(open)).await {
+        for outcome in join_all(rng.one_of_each(missing).into_iter().map(open)).await {
             match outcome {
                 Ok(connection) => self.connections.extend(connection),
                 Err(failure) => failures.push(failure),
@@ -183,27 +188,27 @@ impl Lasting {
 
 /// Whether `kill -9` may end a connection that is younger than the last save. Direct connections have no state in the
 /// daemon, and the edge process keeps that of its own ones.
-fn needs_saved_flows(way: &Way) -> bool {
+fn needs_saved_flows(way: &TrafficPath) -> bool {
     match (way.from, way.to) {
-        (Party::Container(_), Target::Direct(_)) => false,
-        (Party::Container(_), _) => true,
-        (_, Target::Port { .. }) => way.protocol == Protocol::Udp,
+        (ChaosParty::Container(_), PathTarget::Direct(_)) => false,
+        (ChaosParty::Container(_), _) => true,
+        (_, PathTarget::Port { .. }) => way.protocol == PathProtocol::Udp,
         _ => true,
     }
 }
 
-impl fmt::Display for Connection {
+impl fmt::Display for LastingConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Connection { way, first, opened_in_step, end: ServerEnd { server, peer, .. }, .. } = self;
+        let LastingConnection { way, first, opened_in_step, end: ServerEnd { server, peer, .. }, .. } = self;
         write!(f, "{way}, open since step {opened_in_step} from {}", self.client.address())?;
         write!(f, " to {server:?}, which sees {peer}; {first:?} speaks first")
     }
 }
 
-impl Connection {
-    async fn meets(&mut self, demand: Demand, prober: Prober<'_>) -> Result<(), String> {
-        if demand == Demand::Ends {
-            return match prober.deadline.limit(self.client.exchange(Token::new())).await {
+impl LastingConnection {
+    async fn meets(&mut self, demand: ExpectedFate, prober: PathProber<'_>) -> Result<(), String> {
+        if demand == ExpectedFate::Ends {
+            return match prober.deadline.limit(self.client.exchange(ProbeToken::new())).await {
                 Some(Err(_)) => Ok(()),
                 Some(Ok(())) => Err("it goes on, and should have ended".to_owned()),
                 None => Err("it hangs, and should have been reset".to_owned()),
@@ -225,12 +230,12 @@ impl Connection {
     }
 
     /// Sends a message from one side. Only that side repeats a lost datagram.
-    async fn speak(&mut self, speaker: Speaker, servers: &Servers) -> io::Result<()> {
-        let token = Token::new();
-        if self.way.protocol == Protocol::Tcp {
+    async fn speak(&mut self, speaker: Speaker, servers: &EchoServers) -> io::Result<()> {
+        let token = ProbeToken::new();
+        if self.way.protocol == PathProtocol::Tcp {
             self.send(speaker, token).await?;
         } else {
-            while !matches!(timeout(FIRST_TIMEOUT, self.send(speaker, token)).await, Ok(Ok(()))) {
+            while !matches!(timeout(FIRST_PROBE_TIMEOUT, self.send(speaker, token)).await, Ok(Ok(()))) {
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -242,7 +247,7 @@ impl Connection {
         }
     }
 
-    async fn send(&mut self, speaker: Speaker, token: Token) -> io::Result<()> {
+    async fn send(&mut self, speaker: Speaker, token: ProbeToken) -> io::Result<()> {
         match speaker {
             Speaker::Client => self.client.exchange(token).await,
             Speaker::Server => {

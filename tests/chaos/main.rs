@@ -37,7 +37,7 @@ mod status;
 use std::collections::HashSet;
 use std::mem::discriminant;
 
-use operations::{Operation, Script};
+use operations::{ChaosOperation, ChaosScript};
 
 const FIXED_SEEDS: [u64; 3] = [57, 58, 59];
 const FIXED_STEPS: usize = 16;
@@ -68,11 +68,11 @@ fn the_third_fixed_seed_keeps_to_the_model() {
 /// Whether these seeds have every kind of operation, fault and restart between them.
 fn have_everything(seeds: &[u64]) -> bool {
     let (mut operations, mut faults, mut restarts) = (HashSet::new(), HashSet::new(), HashSet::new());
-    for operation in seeds.iter().flat_map(|seed| Script::new(*seed, FIXED_STEPS).steps) {
+    for operation in seeds.iter().flat_map(|seed| ChaosScript::new(*seed, FIXED_STEPS).steps) {
         operations.insert(discriminant(&operation));
         match operation {
-            Operation::Break { fault, .. } => faults.insert(discriminant(&fault)),
-            Operation::Restart { how, .. } => restarts.insert(discriminant(&how)),
+            ChaosOperation::Break { fault, .. } => faults.insert(discriminant(&fault)),
+            ChaosOperation::Restart { how, .. } => restarts.insert(discriminant(&how)),
             _ => false,
         };
     }

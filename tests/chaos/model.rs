@@ -12,22 +12,22 @@ pub(crate) const HOSTS: usize = 3;
 pub(crate) const CONTAINERS: usize = 9;
 pub(crate) const SERVICES: usize = 3;
 
-pub(crate) struct Network {
+pub(crate) struct ModelNetwork {
     pub(crate) name: &'static str,
     pub(crate) has_ipv6: bool,
     pub(crate) is_encrypted: bool,
     pub(crate) is_internal: bool,
 }
 
-pub(crate) const NETWORKS: [Network; 4] = [
-    Network { name: "plain", has_ipv6: true, is_encrypted: false, is_internal: false },
-    Network { name: "encrypted", has_ipv6: true, is_encrypted: true, is_internal: false },
-    Network { name: "ipv4", has_ipv6: false, is_encrypted: false, is_internal: false },
-    Network { name: "internal", has_ipv6: true, is_encrypted: false, is_internal: true },
+pub(crate) const NETWORKS: [ModelNetwork; 4] = [
+    ModelNetwork { name: "plain", has_ipv6: true, is_encrypted: false, is_internal: false },
+    ModelNetwork { name: "encrypted", has_ipv6: true, is_encrypted: true, is_internal: false },
+    ModelNetwork { name: "ipv4", has_ipv6: false, is_encrypted: false, is_internal: false },
+    ModelNetwork { name: "internal", has_ipv6: true, is_encrypted: false, is_internal: true },
 ];
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Container {
+pub(crate) struct ModelContainer {
     pub(crate) host: usize,
     pub(crate) network: usize,
     pub(crate) in_second_subnet: bool,
@@ -37,20 +37,20 @@ pub(crate) struct Container {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Service {
+pub(crate) struct ModelService {
     pub(crate) network: usize,
-    pub(crate) port: Option<PortMode>,
+    pub(crate) port: Option<ModelPortMode>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PortMode {
+pub(crate) enum ModelPortMode {
     Ingress,
     Host,
 }
 
 /// A fault that the test makes, and that lasts for some steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum InjectedFault {
     /// The host's daemon does not run.
     Stopped(usize),
     /// The host reaches neither the other hosts nor the LAN.
@@ -62,20 +62,20 @@ pub(crate) enum Fault {
     ControlPortClosed,
 }
 
-impl Fault {
+impl InjectedFault {
     /// Whether two hosts do not hear of each other's changes.
     pub(crate) fn stops_gossip(self, a: usize, b: usize) -> bool {
         match self {
-            Fault::Stopped(host) | Fault::Isolated(host) => (a == host) != (b == host),
-            Fault::DataPortClosed { .. } => false,
-            Fault::ControlPortClosed => a != b,
+            InjectedFault::Stopped(host) | InjectedFault::Isolated(host) => (a == host) != (b == host),
+            InjectedFault::DataPortClosed { .. } => false,
+            InjectedFault::ControlPortClosed => a != b,
         }
     }
 
     /// Whether containers of two hosts may be out of each other's reach.
     pub(crate) fn separates(self, a: usize, b: usize) -> bool {
         match self {
-            Fault::DataPortClosed { from, to } => [(from, to), (to, from)].contains(&(a, b)),
+            InjectedFault::DataPortClosed { from, to } => [(from, to), (to, from)].contains(&(a, b)),
             _ => self.stops_gossip(a, b),
         }
     }
@@ -83,7 +83,7 @@ impl Fault {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outage {
-    pub(crate) fault: Fault,
+    pub(crate) fault: InjectedFault,
     /// The only host that takes commands meanwhile: of two changes on both sides of a cut, one is lost.
     pub(crate) writer: usize,
     pub(crate) has_changes: bool,
@@ -91,7 +91,7 @@ pub(crate) struct Outage {
 
 /// A namespace with a client and a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Party {
+pub(crate) enum ChaosParty {
     Container(usize),
     /// A process of this host.
     Host(usize),
@@ -103,56 +103,59 @@ pub(crate) enum Party {
 
 /// Whose published port it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Owner {
+pub(crate) enum PublishedPortOwner {
     Service(usize),
     Container(usize),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Target {
-    Direct(Party),
+pub(crate) enum PathTarget {
+    Direct(ChaosParty),
     Vip(usize),
-    Port { host: usize, owner: Owner },
+    Port { host: usize, owner: PublishedPortOwner },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Protocol {
+pub(crate) enum PathProtocol {
     Tcp,
     Udp,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Way {
-    pub(crate) from: Party,
-    pub(crate) to: Target,
-    pub(crate) protocol: Protocol,
+pub(crate) struct TrafficPath {
+    pub(crate) from: ChaosParty,
+    pub(crate) to: PathTarget,
+    pub(crate) protocol: PathProtocol,
     pub(crate) family: Family,
 }
 
-impl Way {
+impl TrafficPath {
     /// The host whose address the client connects to.
     pub(crate) fn called_host(&self) -> Option<usize> {
         match self.to {
-            Target::Port { host, .. } | Target::Direct(Party::Host(host)) => Some(host),
+            PathTarget::Port { host, .. } | PathTarget::Direct(ChaosParty::Host(host)) => Some(host),
             _ => None,
         }
     }
 
     pub(crate) fn is_egress(&self) -> bool {
-        matches!((self.from, self.to), (Party::Container(_), Target::Direct(Party::Host(_) | Party::Lan)))
+        matches!(
+            (self.from, self.to),
+            (ChaosParty::Container(_), PathTarget::Direct(ChaosParty::Host(_) | ChaosParty::Lan))
+        )
     }
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for TrafficPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} -> {:?}, {:?} {:?}", self.from, self.to, self.protocol, self.family)
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Expect {
+pub(crate) enum PathExpectation {
     /// One of these servers answers.
-    Open(Vec<Party>),
+    Open(Vec<ChaosParty>),
     /// Nothing arrives, once the hosts have heard of the last change.
     Closed,
     /// Nothing arrives at any time.
@@ -161,36 +164,36 @@ pub(crate) enum Expect {
 
 /// An equivalence class of paths that take the same code through the product.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Class {
-    pub(crate) from: Party,
-    to: Target,
-    protocol: Protocol,
+pub(crate) struct PathClass {
+    pub(crate) from: ChaosParty,
+    to: PathTarget,
+    protocol: PathProtocol,
     calls_own_host: bool,
     has_remote_server: bool,
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Model {
-    pub(crate) containers: BTreeMap<usize, Container>,
-    pub(crate) services: BTreeMap<usize, Service>,
+pub(crate) struct ChaosModel {
+    pub(crate) containers: BTreeMap<usize, ModelContainer>,
+    pub(crate) services: BTreeMap<usize, ModelService>,
     pub(crate) has_second_subnet: [bool; NETWORKS.len()],
     pub(crate) outage: Option<Outage>,
 }
 
-impl Model {
+impl ChaosModel {
     /// All paths from the parties that have an address, with what the model expects.
-    pub(crate) fn ways(&self) -> Vec<(Way, Expect)> {
-        let mut targets = Vec::from_iter(parties().map(Target::Direct));
-        targets.extend((0..SERVICES).map(Target::Vip));
-        let services = (0..SERVICES).map(Owner::Service);
-        for owner in services.chain((0..CONTAINERS).map(Owner::Container)) {
-            targets.extend((0..HOSTS).map(|host| Target::Port { host, owner }));
+    pub(crate) fn ways(&self) -> Vec<(TrafficPath, PathExpectation)> {
+        let mut targets = Vec::from_iter(parties().map(PathTarget::Direct));
+        targets.extend((0..SERVICES).map(PathTarget::Vip));
+        let services = (0..SERVICES).map(PublishedPortOwner::Service);
+        for owner in services.chain((0..CONTAINERS).map(PublishedPortOwner::Container)) {
+            targets.extend((0..HOSTS).map(|host| PathTarget::Port { host, owner }));
         }
         let mut ways = Vec::new();
         for (from, &to) in parties().flat_map(|from| targets.iter().map(move |to| (from, to))) {
-            for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for protocol in [PathProtocol::Tcp, PathProtocol::Udp] {
                 for family in [Family::V4, Family::V6] {
-                    let way = Way { from, to, protocol, family };
+                    let way = TrafficPath { from, to, protocol, family };
                     ways.extend(self.expect(&way).map(|expect| (way, expect)));
                 }
             }
@@ -199,58 +202,58 @@ impl Model {
     }
 
     /// `None` for a path that does not exist, or that is none of vxmesh's business.
-    pub(crate) fn expect(&self, way: &Way) -> Option<Expect> {
-        if !self.has_family(way.from, way.family) || way.to == Target::Direct(way.from) {
+    pub(crate) fn expect(&self, way: &TrafficPath) -> Option<PathExpectation> {
+        if !self.has_family(way.from, way.family) || way.to == PathTarget::Direct(way.from) {
             return None;
         }
         let client = self.container(way.from);
         let is_confined = client.is_some_and(|client| NETWORKS[client.network].is_internal);
         Some(match way.to {
-            Target::Direct(server @ Party::Container(_)) => match self.container(server) {
+            PathTarget::Direct(server @ ChaosParty::Container(_)) => match self.container(server) {
                 Some(container) => self.reach_network(way.from, container.network, vec![server]),
-                None => Expect::Closed,
+                None => PathExpectation::Closed,
             },
-            Target::Vip(service) => match self.services.get(&service) {
+            PathTarget::Vip(service) => match self.services.get(&service) {
                 Some(s) => self.reach_network(way.from, s.network, self.backends(service)),
-                None => Expect::Closed,
+                None => PathExpectation::Closed,
             },
-            Target::Direct(Party::Bridged(_)) => return None,
-            _ if is_confined => Expect::Forbidden,
-            Target::Port { host, owner } => open_to(self.behind_port(host, owner)),
-            Target::Direct(server @ Party::Host(host)) => match client?.host == host {
-                true => Expect::Closed,
-                false => Expect::Open(vec![server]),
+            PathTarget::Direct(ChaosParty::Bridged(_)) => return None,
+            _ if is_confined => PathExpectation::Forbidden,
+            PathTarget::Port { host, owner } => open_to(self.behind_port(host, owner)),
+            PathTarget::Direct(server @ ChaosParty::Host(host)) => match client?.host == host {
+                true => PathExpectation::Closed,
+                false => PathExpectation::Open(vec![server]),
             },
             // Also for hosts and their bridges: vxmesh must not disturb them.
-            Target::Direct(Party::Lan) => Expect::Open(vec![Party::Lan]),
+            PathTarget::Direct(ChaosParty::Lan) => PathExpectation::Open(vec![ChaosParty::Lan]),
         })
     }
 
-    fn reach_network(&self, from: Party, network: usize, servers: Vec<Party>) -> Expect {
+    fn reach_network(&self, from: ChaosParty, network: usize, servers: Vec<ChaosParty>) -> PathExpectation {
         match from {
-            Party::Container(c) if self.containers[&c].network == network => open_to(servers),
-            Party::Host(host) if !NETWORKS[network].is_internal => {
+            ChaosParty::Container(c) if self.containers[&c].network == network => open_to(servers),
+            ChaosParty::Host(host) if !NETWORKS[network].is_internal => {
                 let mut containers = self.containers.values();
                 match containers.any(|c| c.host == host && c.network == network) {
                     true => open_to(servers),
-                    false => Expect::Closed,
+                    false => PathExpectation::Closed,
                 }
             }
-            _ => Expect::Forbidden,
+            _ => PathExpectation::Forbidden,
         }
     }
 
-    fn behind_port(&self, host: usize, owner: Owner) -> Vec<Party> {
+    fn behind_port(&self, host: usize, owner: PublishedPortOwner) -> Vec<ChaosParty> {
         match owner {
-            Owner::Container(c) => {
+            PublishedPortOwner::Container(c) => {
                 let publishes = self.containers.get(&c).is_some_and(|c| c.publishes);
-                Vec::from_iter(publishes.then_some(Party::Container(c)))
+                Vec::from_iter(publishes.then_some(ChaosParty::Container(c)))
             }
-            Owner::Service(service) => {
+            PublishedPortOwner::Service(service) => {
                 let mut backends = self.backends(service);
                 backends.retain(|backend| match self.services[&service].port {
-                    Some(PortMode::Ingress) => true,
-                    Some(PortMode::Host) => self.host_of(*backend) == Some(host),
+                    Some(ModelPortMode::Ingress) => true,
+                    Some(ModelPortMode::Host) => self.host_of(*backend) == Some(host),
                     None => false,
                 });
                 backends
@@ -258,75 +261,76 @@ impl Model {
         }
     }
 
-    pub(crate) fn backends(&self, service: usize) -> Vec<Party> {
+    pub(crate) fn backends(&self, service: usize) -> Vec<ChaosParty> {
         let backends = self.containers.iter().filter(|(_, c)| c.service == Some(service));
-        backends.map(|(c, _)| Party::Container(*c)).collect()
+        backends.map(|(c, _)| ChaosParty::Container(*c)).collect()
     }
 
-    fn container(&self, party: Party) -> Option<&Container> {
+    fn container(&self, party: ChaosParty) -> Option<&ModelContainer> {
         match party {
-            Party::Container(c) => self.containers.get(&c),
+            ChaosParty::Container(c) => self.containers.get(&c),
             _ => None,
         }
     }
 
-    fn has_family(&self, party: Party, family: Family) -> bool {
-        let has = |c: &Container| family == Family::V4 || NETWORKS[c.network].has_ipv6;
-        !matches!(party, Party::Container(_)) || self.container(party).is_some_and(has)
+    fn has_family(&self, party: ChaosParty, family: Family) -> bool {
+        let has = |c: &ModelContainer| family == Family::V4 || NETWORKS[c.network].has_ipv6;
+        !matches!(party, ChaosParty::Container(_)) || self.container(party).is_some_and(has)
     }
 
-    pub(crate) fn host_of(&self, party: Party) -> Option<usize> {
+    pub(crate) fn host_of(&self, party: ChaosParty) -> Option<usize> {
         match party {
-            Party::Container(_) => self.container(party).map(|c| c.host),
-            Party::Host(host) | Party::Bridged(host) => Some(host),
-            Party::Lan => None,
+            ChaosParty::Container(_) => self.container(party).map(|c| c.host),
+            ChaosParty::Host(host) | ChaosParty::Bridged(host) => Some(host),
+            ChaosParty::Lan => None,
         }
     }
 
     /// The hosts whose daemons handle a client's packets before the server's host does.
-    pub(crate) fn entries(&self, way: &Way) -> Vec<usize> {
+    pub(crate) fn entries(&self, way: &TrafficPath) -> Vec<usize> {
         let client = match (way.from, way.to) {
-            (Party::Container(_), _) | (Party::Host(_), Target::Vip(_) | Target::Direct(Party::Container(_))) => {
+            (ChaosParty::Container(_), _)
+            | (ChaosParty::Host(_), PathTarget::Vip(_) | PathTarget::Direct(ChaosParty::Container(_))) => {
                 self.host_of(way.from)
             }
             _ => None,
         };
-        let port = way.called_host().filter(|_| matches!(way.to, Target::Port { .. }));
+        let port = way.called_host().filter(|_| matches!(way.to, PathTarget::Port { .. }));
         client.into_iter().chain(port).collect()
     }
 
     /// Whether the manual promises that the server sees the client's own address.
-    pub(crate) fn keeps_source(&self, way: &Way, server: Party) -> bool {
+    pub(crate) fn keeps_source(&self, way: &TrafficPath, server: ChaosParty) -> bool {
         let is_promised = matches!(
             (way.from, way.to),
-            (Party::Container(_), Target::Vip(_) | Target::Direct(Party::Container(_)))
-                | (Party::Lan, Target::Port { .. })
+            (ChaosParty::Container(_), PathTarget::Vip(_) | PathTarget::Direct(ChaosParty::Container(_)))
+                | (ChaosParty::Lan, PathTarget::Port { .. })
         );
         is_promised && server != way.from && self.has_family(server, way.family)
     }
 
-    pub(crate) fn class(&self, way: &Way, expect: &Expect) -> Class {
+    pub(crate) fn class(&self, way: &TrafficPath, expect: &PathExpectation) -> PathClass {
         let kind = |party| match party {
-            Party::Container(_) => Party::Container(0),
-            Party::Host(_) => Party::Host(0),
-            Party::Bridged(_) => Party::Bridged(0),
-            Party::Lan => Party::Lan,
+            ChaosParty::Container(_) => ChaosParty::Container(0),
+            ChaosParty::Host(_) => ChaosParty::Host(0),
+            ChaosParty::Bridged(_) => ChaosParty::Bridged(0),
+            ChaosParty::Lan => ChaosParty::Lan,
         };
         let servers = match (expect, way.to) {
-            (Expect::Open(servers), _) => servers.clone(),
-            (_, Target::Direct(party)) => vec![party],
-            (_, Target::Vip(service)) => self.backends(service),
-            (_, Target::Port { .. }) => Vec::new(),
+            (PathExpectation::Open(servers), _) => servers.clone(),
+            (_, PathTarget::Direct(party)) => vec![party],
+            (_, PathTarget::Vip(service)) => self.backends(service),
+            (_, PathTarget::Port { .. }) => Vec::new(),
         };
         let client = self.host_of(way.from);
         let entry = way.called_host().or(client);
         let mut containers = servers.iter().filter_map(|server| self.container(*server));
-        Class {
+        PathClass {
             from: kind(way.from),
             to: match way.to {
-                Target::Direct(party) => Target::Direct(kind(party)),
-                Target::Vip(_) => Target::Vip(0),
-                Target::Port { .. } => Target::Port { host: 0, owner: Owner::Service(0) },
+                PathTarget::Direct(party) => PathTarget::Direct(kind(party)),
+                PathTarget::Vip(_) => PathTarget::Vip(0),
+                PathTarget::Port { .. } => PathTarget::Port { host: 0, owner: PublishedPortOwner::Service(0) },
             },
             protocol: way.protocol,
             calls_own_host: entry == client,
@@ -335,11 +339,11 @@ impl Model {
     }
 }
 
-fn open_to(servers: Vec<Party>) -> Expect {
-    if servers.is_empty() { Expect::Closed } else { Expect::Open(servers) }
+fn open_to(servers: Vec<ChaosParty>) -> PathExpectation {
+    if servers.is_empty() { PathExpectation::Closed } else { PathExpectation::Open(servers) }
 }
 
-pub(crate) fn parties() -> impl Iterator<Item = Party> {
-    let of_hosts = (0..HOSTS).flat_map(|host| [Party::Host(host), Party::Bridged(host)]);
-    (0..CONTAINERS).map(Party::Container).chain(of_hosts).chain([Party::Lan])
+pub(crate) fn parties() -> impl Iterator<Item = ChaosParty> {
+    let of_hosts = (0..HOSTS).flat_map(|host| [ChaosParty::Host(host), ChaosParty::Bridged(host)]);
+    (0..CONTAINERS).map(ChaosParty::Container).chain(of_hosts).chain([ChaosParty::Lan])
 }

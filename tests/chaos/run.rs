@@ -7,23 +7,23 @@ use futures_util::future::{join_all, join3};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 
-use crate::common::{LONG, holds_within};
-use crate::deadline::Deadline;
-use crate::dice::Dice;
-use crate::lab::Lab;
-use crate::lasting::Lasting;
-use crate::model::{Expect, Model, Way};
-use crate::operations::{Operation, Script};
-use crate::probes::{self, MAX_ATTEMPTS, Prober};
-use crate::sockets::{Servers, Token};
-use crate::status::{Statuses, tables};
+use crate::common::{CONVERGENCE_WAIT, holds_within};
+use crate::deadline::ProgressDeadline;
+use crate::dice::ChaosRng;
+use crate::lab::ChaosLab;
+use crate::lasting::LastingConnections;
+use crate::model::{ChaosModel, PathExpectation, TrafficPath};
+use crate::operations::{ChaosOperation, ChaosScript};
+use crate::probes::{self, MAX_ATTEMPTS, PathProber};
+use crate::sockets::{EchoServers, ProbeToken};
+use crate::status::{DaemonStatuses, tables};
 
 /// Runs the steps of a seed, and panics at the first one that breaks an invariant.
 pub(crate) fn seed(seed: u64, steps: usize) {
-    let script = Script::new(seed, steps);
+    let script = ChaosScript::new(seed, steps);
     // Dropped after the lab, so that the report stands below the daemons' logs.
-    let mut report = Report { seed, steps, script: &script, step: 0, failures: Vec::new() };
-    let mut run = Run::new(seed, &script);
+    let mut report = FailureReport { seed, steps, script: &script, step: 0, failures: Vec::new() };
+    let mut run = ChaosRun::new(seed, &script);
     for operation in std::iter::once(None).chain(script.steps.iter().copied().map(Some)) {
         let begin = Instant::now();
         report.failures = run.step(report.step, operation);
@@ -35,51 +35,51 @@ pub(crate) fn seed(seed: u64, steps: usize) {
     }
 }
 
-struct Run {
-    checks: Checks,
-    servers: Servers,
+struct ChaosRun {
+    checks: StepChecks,
+    servers: EchoServers,
     runtime: Runtime,
-    model: Model,
-    lab: Lab,
+    model: ChaosModel,
+    lab: ChaosLab,
 }
 
 /// What the checks keep from step to step.
-struct Checks {
-    dice: Dice,
-    lasting: Lasting,
+struct StepChecks {
+    rng: ChaosRng,
+    lasting: LastingConnections,
     /// The tokens that were sent by forbidden paths.
-    forbidden: HashMap<Token, Way>,
+    forbidden: HashMap<ProbeToken, TrafficPath>,
 }
 
-impl Run {
-    fn new(seed: u64, script: &Script) -> Run {
-        let (mut lab, mut model) = (Lab::new(script.workers), Model::default());
+impl ChaosRun {
+    fn new(seed: u64, script: &ChaosScript) -> ChaosRun {
+        let (mut lab, mut model) = (ChaosLab::new(script.workers), ChaosModel::default());
         for operation in &script.setup {
             let agree = || lab.hosts.iter().all(|host| tables(host) == tables(&lab.hosts[0]));
-            assert!(holds_within(LONG, agree), "the hosts' tables differ");
+            assert!(holds_within(CONVERGENCE_WAIT, agree), "the hosts' tables differ");
             operation.apply(&mut model);
             lab.perform(*operation, &model);
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let servers = runtime.block_on(async { Servers::start(&lab) });
+        let servers = runtime.block_on(async { EchoServers::start(&lab) });
         let (lasting, forbidden) = Default::default();
-        let checks = Checks { dice: Dice::new(!seed), lasting, forbidden };
-        Run { checks, servers, runtime, model, lab }
+        let checks = StepChecks { rng: ChaosRng::new(!seed), lasting, forbidden };
+        ChaosRun { checks, servers, runtime, model, lab }
     }
 
     /// Returns the failures. Step 0 has no operation: it checks the setup.
-    fn step(&mut self, step: usize, operation: Option<Operation>) -> Vec<String> {
-        let Run { checks, servers, runtime, model, lab } = self;
+    fn step(&mut self, step: usize, operation: Option<ChaosOperation>) -> Vec<String> {
+        let ChaosRun { checks, servers, runtime, model, lab } = self;
         let before = model.clone();
         if let Some(operation) = operation {
             operation.apply(model);
             checks.lasting.prepare(operation, lab, model);
             lab.perform(operation, model);
         }
-        let ways = probes::choose(&mut checks.dice, lab, &before, model);
-        Statuses::during(&lab.hosts, model, |statuses| {
-            let (attempts, deadline) = (&Semaphore::new(MAX_ATTEMPTS), &Deadline::new());
-            let prober = Prober { lab, model, servers, statuses, attempts, deadline };
+        let ways = probes::choose(&mut checks.rng, lab, &before, model);
+        DaemonStatuses::during(&lab.hosts, model, |statuses| {
+            let (attempts, deadline) = (&Semaphore::new(MAX_ATTEMPTS), &ProgressDeadline::new());
+            let prober = PathProber { lab, model, servers, statuses, attempts, deadline };
             let mut failures = runtime.block_on(checks.all(prober, &ways, step, operation));
             if !failures.is_empty() {
                 failures.extend(statuses.lines());
@@ -89,21 +89,21 @@ impl Run {
     }
 }
 
-impl Checks {
+impl StepChecks {
     async fn all(
         &mut self,
-        prober: Prober<'_>,
-        ways: &[(Way, Expect)],
+        prober: PathProber<'_>,
+        ways: &[(TrafficPath, PathExpectation)],
         step: usize,
-        operation: Option<Operation>,
+        operation: Option<ChaosOperation>,
     ) -> Vec<String> {
-        let with = |wanted: Expect| ways.iter().filter(move |(_, e)| *e == wanted).map(|(way, _)| way);
-        let knock = async |way: &Way| (prober.knock(way).await, *way);
-        let knocks = || join_all(with(Expect::Forbidden).map(knock));
+        let with = |wanted: PathExpectation| ways.iter().filter(move |(_, e)| *e == wanted).map(|(way, _)| way);
+        let knock = async |way: &TrafficPath| (prober.knock(way).await, *way);
+        let knocks = || join_all(with(PathExpectation::Forbidden).map(knock));
 
         // While the hosts follow the step, forbidden paths must be closed already.
         let open = join_all(ways.iter().filter_map(|(way, expect)| match expect {
-            Expect::Open(servers) => Some(async move { prober.works(way, servers).await.map(drop) }),
+            PathExpectation::Open(servers) => Some(async move { prober.works(way, servers).await.map(drop) }),
             _ => None,
         }));
         let (open, status, knocked) = join3(open, prober.status_is_ok(), knocks()).await;
@@ -113,7 +113,7 @@ impl Checks {
         // Silence means something only now that the open paths work.
         if failures.is_empty() {
             prober.deadline.renew();
-            let closed = join_all(with(Expect::Closed).map(|way| prober.is_closed(way)));
+            let closed = join_all(with(PathExpectation::Closed).map(|way| prober.is_closed(way)));
             let lasting = self.lasting.check(prober, operation);
             let (closed, lasting, knocked) = join3(closed, lasting, knocks()).await;
             failures.extend(closed.into_iter().filter_map(Result::err).chain(lasting));
@@ -127,28 +127,28 @@ impl Checks {
             );
         }
         if failures.is_empty() && prober.model.outage.is_none() {
-            failures = self.lasting.fill(prober, &mut self.dice, step).await;
+            failures = self.lasting.fill(prober, &mut self.rng, step).await;
         }
         failures
     }
 }
 
 /// Prints what repeats a failure, whatever has panicked.
-struct Report<'a> {
+struct FailureReport<'a> {
     seed: u64,
     steps: usize,
-    script: &'a Script,
+    script: &'a ChaosScript,
     /// The step that runs.
     step: usize,
     failures: Vec<String>,
 }
 
-impl Drop for Report<'_> {
+impl Drop for FailureReport<'_> {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
         }
-        let Report { seed, steps, script, step, failures } = self;
+        let FailureReport { seed, steps, script, step, failures } = self;
         eprintln!("\nseed {seed} fails in step {step}; the workers at first: {:?}", script.workers);
         script.setup.iter().for_each(|operation| eprintln!("   0 {operation:?}"));
         for (number, operation) in (1..=*step).zip(&script.steps) {

@@ -16,28 +16,28 @@ use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
 use crate::common::netns::Netns;
-use crate::lab::{Lab, SERVER_PORT};
-use crate::model::{Party, Protocol, Way, parties};
+use crate::lab::{ChaosLab, SERVER_PORT};
+use crate::model::{ChaosParty, PathProtocol, TrafficPath, parties};
 
 /// More than one segment.
 const TCP_MESSAGE: usize = 2048;
 const UDP_MESSAGE: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Token(u64);
+pub(crate) struct ProbeToken(u64);
 
-impl Token {
-    pub(crate) fn new() -> Token {
+impl ProbeToken {
+    pub(crate) fn new() -> ProbeToken {
         static NEXT: AtomicU64 = AtomicU64::new(1);
-        Token(NEXT.fetch_add(1, Ordering::Relaxed))
+        ProbeToken(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 
     fn message(self, length: usize) -> Vec<u8> {
         self.0.to_be_bytes().repeat(length / 8)
     }
 
-    fn of(message: &[u8]) -> Option<Token> {
-        let token = Token(u64::from_be_bytes(*message.first_chunk()?));
+    fn of(message: &[u8]) -> Option<ProbeToken> {
+        let token = ProbeToken(u64::from_be_bytes(*message.first_chunk()?));
         (token.message(message.len()) == message).then_some(token)
     }
 }
@@ -45,37 +45,37 @@ impl Token {
 /// The server's end of a connection.
 #[derive(Clone)]
 pub(crate) struct ServerEnd {
-    pub(crate) server: Party,
+    pub(crate) server: ChaosParty,
     /// The client, as the server sees it.
     pub(crate) peer: SocketAddr,
-    writer: Writer,
+    writer: ServerWriter,
 }
 
 #[derive(Clone)]
-enum Writer {
+enum ServerWriter {
     Tcp(Arc<tokio::sync::Mutex<OwnedWriteHalf>>),
     Udp(Arc<UdpSocket>),
 }
 
 impl ServerEnd {
-    pub(crate) async fn send(&self, token: Token) -> io::Result<()> {
+    pub(crate) async fn send(&self, token: ProbeToken) -> io::Result<()> {
         match &self.writer {
-            Writer::Tcp(stream) => stream.lock().await.write_all(&token.message(TCP_MESSAGE)).await,
-            Writer::Udp(socket) => socket.send_to(&token.message(UDP_MESSAGE), self.peer).await.map(drop),
+            ServerWriter::Tcp(stream) => stream.lock().await.write_all(&token.message(TCP_MESSAGE)).await,
+            ServerWriter::Udp(socket) => socket.send_to(&token.message(UDP_MESSAGE), self.peer).await.map(drop),
         }
     }
 }
 
 /// The servers of all parties.
 #[derive(Clone, Default)]
-pub(crate) struct Servers {
-    arrivals: Arc<Mutex<HashMap<Token, ServerEnd>>>,
+pub(crate) struct EchoServers {
+    arrivals: Arc<Mutex<HashMap<ProbeToken, ServerEnd>>>,
 }
 
-impl Servers {
+impl EchoServers {
     /// Call this on the runtime. The servers end with the runtime.
-    pub(crate) fn start(lab: &Lab) -> Servers {
-        let servers = Servers::default();
+    pub(crate) fn start(lab: &ChaosLab) -> EchoServers {
+        let servers = EchoServers::default();
         let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, SERVER_PORT));
         for party in parties() {
             let (tcp, udp) = inside(lab.namespace(party), || (TcpSocket::new_v6(), bind_udp(any)));
@@ -88,26 +88,26 @@ impl Servers {
     }
 
     /// Where a token has arrived.
-    pub(crate) fn take(&self, token: Token) -> Option<ServerEnd> {
+    pub(crate) fn take(&self, token: ProbeToken) -> Option<ServerEnd> {
         self.arrivals.lock().unwrap().remove(&token)
     }
 
     /// The arrivals that no client has asked for.
-    pub(crate) fn take_all(&self) -> HashMap<Token, ServerEnd> {
+    pub(crate) fn take_all(&self) -> HashMap<ProbeToken, ServerEnd> {
         std::mem::take(&mut self.arrivals.lock().unwrap())
     }
 
-    async fn accept(self, server: Party, listener: TcpListener) {
+    async fn accept(self, server: ChaosParty, listener: TcpListener) {
         loop {
             let (stream, peer) = listener.accept().await.unwrap();
             tokio::spawn(self.clone().echo_tcp(server, stream, peer));
         }
     }
 
-    async fn echo_tcp(self, server: Party, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
+    async fn echo_tcp(self, server: ChaosParty, stream: TcpStream, peer: SocketAddr) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let (mut reader, writer) = stream.into_split();
-        let end = ServerEnd { server, peer, writer: Writer::Tcp(Arc::new(writer.into())) };
+        let end = ServerEnd { server, peer, writer: ServerWriter::Tcp(Arc::new(writer.into())) };
         let mut message = vec![0; TCP_MESSAGE];
         loop {
             reader.read_exact(&mut message).await?;
@@ -115,76 +115,76 @@ impl Servers {
         }
     }
 
-    async fn echo_udp(self, server: Party, socket: Arc<UdpSocket>) {
+    async fn echo_udp(self, server: ChaosParty, socket: Arc<UdpSocket>) {
         let mut message = vec![0; UDP_MESSAGE];
         loop {
             let (length, peer) = socket.recv_from(&mut message).await.unwrap();
-            let end = ServerEnd { server, peer, writer: Writer::Udp(socket.clone()) };
+            let end = ServerEnd { server, peer, writer: ServerWriter::Udp(socket.clone()) };
             // The container may have been detached meanwhile. The client judges a missing answer.
             let _ = self.echo(&message[..length], &end).await;
         }
     }
 
     async fn echo(&self, message: &[u8], end: &ServerEnd) -> io::Result<()> {
-        let token = Token::of(message).ok_or(io::ErrorKind::InvalidData)?;
+        let token = ProbeToken::of(message).ok_or(io::ErrorKind::InvalidData)?;
         self.arrivals.lock().unwrap().insert(token, end.clone());
         end.send(token).await
     }
 }
 
-pub(crate) enum Client {
+pub(crate) enum EchoClient {
     Tcp(TcpStream),
     Udp(UdpSocket),
 }
 
-impl Client {
-    pub(crate) async fn connect(lab: &Lab, way: &Way) -> io::Result<Client> {
+impl EchoClient {
+    pub(crate) async fn connect(lab: &ChaosLab, way: &TrafficPath) -> io::Result<EchoClient> {
         let (ns, to) = (lab.namespace(way.from), lab.destination(way).unwrap());
         match way.protocol {
-            Protocol::Tcp => {
+            PathProtocol::Tcp => {
                 let new = if to.is_ipv6() { TcpSocket::new_v6 } else { TcpSocket::new_v4 };
                 let stream = inside(ns, new)?.connect(to).await?;
                 stream.set_nodelay(true)?;
-                Ok(Client::Tcp(stream))
+                Ok(EchoClient::Tcp(stream))
             }
-            Protocol::Udp => {
+            PathProtocol::Udp => {
                 let any: IpAddr = match to {
                     SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                     SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
                 };
                 let socket = inside(ns, || bind_udp(SocketAddr::new(any, 0)))?;
                 socket.connect(to).await?;
-                Ok(Client::Udp(socket))
+                Ok(EchoClient::Udp(socket))
             }
         }
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
         match self {
-            Client::Tcp(stream) => stream.local_addr().unwrap(),
-            Client::Udp(socket) => socket.local_addr().unwrap(),
+            EchoClient::Tcp(stream) => stream.local_addr().unwrap(),
+            EchoClient::Udp(socket) => socket.local_addr().unwrap(),
         }
     }
 
     /// Sends a token, and waits for its echo.
-    pub(crate) async fn exchange(&mut self, token: Token) -> io::Result<()> {
+    pub(crate) async fn exchange(&mut self, token: ProbeToken) -> io::Result<()> {
         match self {
-            Client::Tcp(stream) => stream.write_all(&token.message(TCP_MESSAGE)).await?,
-            Client::Udp(socket) => _ = socket.send(&token.message(UDP_MESSAGE)).await?,
+            EchoClient::Tcp(stream) => stream.write_all(&token.message(TCP_MESSAGE)).await?,
+            EchoClient::Udp(socket) => _ = socket.send(&token.message(UDP_MESSAGE)).await?,
         }
         self.receive(token).await
     }
 
-    pub(crate) async fn receive(&mut self, token: Token) -> io::Result<()> {
+    pub(crate) async fn receive(&mut self, token: ProbeToken) -> io::Result<()> {
         let mut message = vec![0; TCP_MESSAGE];
         match self {
-            Client::Tcp(stream) => {
+            EchoClient::Tcp(stream) => {
                 stream.read_exact(&mut message).await?;
                 let is_right = message == token.message(TCP_MESSAGE);
                 if is_right { Ok(()) } else { Err(io::Error::other("wrong bytes arrive")) }
             }
             // Answers to earlier attempts may come first.
-            Client::Udp(socket) => loop {
+            EchoClient::Udp(socket) => loop {
                 let length = socket.recv(&mut message).await?;
                 if message[..length] == token.message(UDP_MESSAGE) {
                     return Ok(());

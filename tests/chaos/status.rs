@@ -8,7 +8,7 @@ use serde_json::Value;
 use vxmesh::api::Problem;
 
 use crate::common::host::Host;
-use crate::model::{Fault, HOSTS, Model, Party, SERVICES, Target, Way};
+use crate::model::{ChaosModel, ChaosParty, HOSTS, InjectedFault, PathTarget, SERVICES, TrafficPath};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -22,10 +22,10 @@ pub(crate) enum Excuse {
 }
 
 /// The excuses that would explain why a path reaches none of `servers`, or why it is not closed yet.
-pub(crate) fn excuses(model: &Model, way: &Way, servers: &[Party]) -> Vec<Excuse> {
+pub(crate) fn excuses(model: &ChaosModel, way: &TrafficPath, servers: &[ChaosParty]) -> Vec<Excuse> {
     let Some(outage) = model.outage else { return Vec::new() };
     let (fault, entries) = (outage.fault, model.entries(way));
-    if entries.iter().any(|host| fault == Fault::Stopped(*host)) {
+    if entries.iter().any(|host| fault == InjectedFault::Stopped(*host)) {
         return Vec::from_iter((!servers.is_empty()).then_some(Excuse::NoDaemon));
     }
     let mut pairs = Vec::new();
@@ -34,7 +34,7 @@ pub(crate) fn excuses(model: &Model, way: &Way, servers: &[Party]) -> Vec<Excuse
         pairs.extend(uninformed.map(|at| (*at, outage.writer)));
     }
     if !servers.is_empty() {
-        let containers = servers.iter().filter(|server| matches!(server, Party::Container(_)));
+        let containers = servers.iter().filter(|server| matches!(server, ChaosParty::Container(_)));
         let backends = Vec::from_iter(containers.filter_map(|server| model.host_of(*server)));
         for &at in &entries {
             // While one backend is in reach, a service must use that one.
@@ -47,7 +47,7 @@ pub(crate) fn excuses(model: &Model, way: &Way, servers: &[Party]) -> Vec<Excuse
         {
             pairs.push((client, called));
         }
-        if let Fault::Isolated(host) = fault
+        if let InjectedFault::Isolated(host) = fault
             && uses_cable(model, way, host)
         {
             pairs.extend((0..HOSTS).filter(|node| *node != host).map(|node| (host, node)));
@@ -57,32 +57,32 @@ pub(crate) fn excuses(model: &Model, way: &Way, servers: &[Party]) -> Vec<Excuse
 }
 
 /// Whether a client's packets to an address of the LAN leave or enter this host.
-fn uses_cable(model: &Model, way: &Way, host: usize) -> bool {
-    let calls_lan = way.called_host().is_some() || way.to == Target::Direct(Party::Lan);
+fn uses_cable(model: &ChaosModel, way: &TrafficPath, host: usize) -> bool {
+    let calls_lan = way.called_host().is_some() || way.to == PathTarget::Direct(ChaosParty::Lan);
     calls_lan && (model.host_of(way.from) == Some(host)) != (way.called_host() == Some(host))
 }
 
 /// What a daemon has said last.
 #[derive(Clone, Debug, Default)]
-struct Said {
+struct LatestStatus {
     problems: Vec<Problem>,
     tables: Vec<String>,
 }
 
 /// The latest answers of the daemons that run, all of them from after the step.
 #[derive(Default)]
-pub(crate) struct Statuses(Mutex<[Said; HOSTS]>);
+pub(crate) struct DaemonStatuses(Mutex<[LatestStatus; HOSTS]>);
 
-impl Statuses {
+impl DaemonStatuses {
     /// Asks the daemons again and again while `work` runs. The requests block, so they have a thread.
-    pub(crate) fn during<T>(hosts: &[Host], model: &Model, work: impl FnOnce(&Statuses) -> T) -> T {
-        let statuses = &Statuses::default();
+    pub(crate) fn during<T>(hosts: &[Host], model: &ChaosModel, work: impl FnOnce(&DaemonStatuses) -> T) -> T {
+        let statuses = &DaemonStatuses::default();
         let ask = move || {
             let begin = Instant::now();
-            let runs = |host| model.outage.is_none_or(|o| o.fault != Fault::Stopped(host));
+            let runs = |host| model.outage.is_none_or(|o| o.fault != InjectedFault::Stopped(host));
             let said = std::array::from_fn(|host| match runs(host) {
-                true => Said { problems: hosts[host].status().problems, tables: tables(&hosts[host]) },
-                false => Said::default(),
+                true => LatestStatus { problems: hosts[host].status().problems, tables: tables(&hosts[host]) },
+                false => LatestStatus::default(),
             });
             *statuses.0.lock().unwrap() = said;
             // Slow daemons are asked less often.
@@ -108,7 +108,7 @@ impl Statuses {
     }
 
     /// Without a fault, all hosts have the same tables, and no problem but services without containers.
-    pub(crate) fn are_ok(&self, model: &Model) -> Result<(), String> {
+    pub(crate) fn are_ok(&self, model: &ChaosModel) -> Result<(), String> {
         let is_empty = |name: &str| (0..SERVICES).any(|s| name == format!("s{s}") && model.backends(s).is_empty());
         let is_true =
             |p: &Problem| p.kind == "service" && p.object.as_ref().is_some_and(|o| o.split(',').all(is_empty));

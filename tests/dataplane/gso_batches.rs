@@ -49,7 +49,7 @@ fn what_follows_a_good_frame_is_no_better_for_it() {
     lab.plans[1].store(Plan::new(SEED, vtep, [twin(5000, 7), twin(5001, 8)]).into());
     let at = SocketAddr::new(lab.containers[1].v4, PORT);
     let listener = lab.containers[1].netns.run(move || UdpSocket::bind(at).unwrap());
-    listener.set_read_timeout(Some(SOON)).unwrap();
+    listener.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let good = |payload| datagram(&lab, 5000, |_| (), payload);
     send(
         &lab,

@@ -60,7 +60,7 @@ fn small_datagrams_between_two_containers_of_one_host_are_joined_on_their_way() 
         // While a kernel resolves an address, it may reorder packets itself.
         a.netns.ping(to);
         let receiver = b.netns.run(move || UdpSocket::bind(SocketAddr::new(to, 0)).unwrap());
-        receiver.set_read_timeout(Some(SOON)).unwrap();
+        receiver.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let at = receiver.local_addr().unwrap();
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let sender = a.netns.run(move || UdpSocket::bind(any).unwrap());

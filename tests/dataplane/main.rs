@@ -68,11 +68,11 @@ fn able() -> bool {
 }
 
 /// Long enough for anything that should happen at once, even on a busy machine.
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` holds, and panics with `what` if it never does.
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    assert!(until(SOON, || condition().then_some(())).is_some(), "not within {SOON:?}: {what}");
+    assert!(until(WAIT_TIMEOUT, || condition().then_some(())).is_some(), "not within {WAIT_TIMEOUT:?}: {what}");
 }
 
 /// Runs `ip` with the arguments in `line`; panics with its error message.
@@ -288,7 +288,7 @@ fn pattern(at: usize) -> [u8; 8] {
 
 /// Sends `len` bytes over TCP and checks every one of them.
 fn transfer(from: &Netns, to: &Netns, at: IpAddr, len: usize) {
-    let timeout = SOON;
+    let timeout = WAIT_TIMEOUT;
     let listener = to.run(move || TcpListener::bind(SocketAddr::new(at, 0)).unwrap());
     let at = listener.local_addr().unwrap();
     let received = thread::spawn(move || {

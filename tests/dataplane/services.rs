@@ -98,8 +98,8 @@ fn serve(netns: &Netns, listen: &str, name: u8) {
 }
 
 fn connect(to: &str) -> std::io::Result<(TcpStream, u8)> {
-    let mut stream = TcpStream::connect_timeout(&to.parse().unwrap(), SOON)?;
-    stream.set_read_timeout(Some(SOON))?;
+    let mut stream = TcpStream::connect_timeout(&to.parse().unwrap(), WAIT_TIMEOUT)?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let mut name = [0];
     stream.read_exact(&mut name)?;
     Ok((stream, name[0]))
@@ -148,7 +148,7 @@ fn bulk(from: &Netns, to: &Netns, vip: &str, any: &str) {
     });
     let own = from.run(move || {
         let mut stream = TcpStream::connect((vip, port)).unwrap();
-        stream.set_write_timeout(Some(SOON)).unwrap();
+        stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
         for start in (0..BULK).step_by(1 << 16) {
             let chunk: Vec<u8> = (start..start + (1 << 16)).step_by(8).flat_map(pattern).collect();
             stream.write_all(&chunk).unwrap();
@@ -232,7 +232,7 @@ fn a_drain_ends_with_resets_on_both_sides() {
     assert_eq!(world.planes[0].flows(vni, &[b.v4]), 1);
     world.planes[0].reset_flows(vni, &[b.v4]);
     for stream in [&mut client, &mut server] {
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let end = read(stream);
         assert_eq!(end, Err(ErrorKind::ConnectionReset));
     }

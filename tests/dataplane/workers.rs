@@ -50,7 +50,7 @@ impl Busy {
             let ip = container.v4;
             container.netns.run(move || UdpSocket::bind((ip, 0)).unwrap())
         };
-        let numbered = Numbered::start(socket(a), self.more.iter().chain([b]).map(socket).collect(), SOON);
+        let numbered = Numbered::start(socket(a), self.more.iter().chain([b]).map(socket).collect(), WAIT_TIMEOUT);
         let (planes, enough) = (&self.lab.planes, AtomicBool::new(false));
         thread::scope(|scope| {
             let _enough = Raise(&enough);

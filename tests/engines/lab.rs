@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::ability;
 
 /// Longer than anything that dockerd does at its start, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the directories that survive a reboot.
 const DISK: &str = r#"
@@ -113,9 +113,9 @@ grep -v -e 'unknown to memberlist' -e 'kernel parameter' /var/log/dockerd.log | 
 
 /// Waits until `condition` holds, and panics with `what` if it never does.
 pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + ENGINE_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "not within {ENGINE_TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
 /// How long a client waits for its answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CLIENT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client that asks until [`Load::end`].
 pub(crate) struct Load {
@@ -56,7 +56,7 @@ async fn keep_asking(server: SocketAddr, per_second: u32, stop: Receiver<()>) ->
         pace.tick().await;
         requests.spawn(async move {
             let began = Instant::now();
-            let asked = timeout(PATIENCE, ask(server)).await;
+            let asked = timeout(CLIENT_ANSWER_TIMEOUT, ask(server)).await;
             let lost = asked.unwrap_or_else(|_| Err("no answer".to_owned())).err();
             Request { began, took: began.elapsed(), lost: lost.map(|e| format!("{server}: {e}")) }
         });

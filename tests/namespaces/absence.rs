@@ -4,7 +4,7 @@ use crate::common::cluster::{all_ping, container, ip};
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Another container has got one of the addresses meanwhile.
 #[test]
@@ -26,7 +26,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     wait_until("all vote", || hosts[0].nodes().iter().all(|node| node.votes));
 
     hosts[2].kill_9();
-    let removed = holds_within(LONG, || hosts[..2].iter().all(|host| host.nodes().len() == 2));
+    let removed = holds_within(CONVERGENCE_WAIT, || hosts[..2].iter().all(|host| host.nodes().len() == 2));
     assert!(removed, "the others remove the host: {:?}", hosts[0].nodes());
     let mut other = None;
     wait_until("the address is free", || {
@@ -37,7 +37,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     });
 
     hosts[2].restart();
-    let back = holds_within(LONG, || hosts.iter().all(|host| host.nodes().len() == 3));
+    let back = holds_within(CONVERGENCE_WAIT, || hosts.iter().all(|host| host.nodes().len() == 3));
     assert!(back, "the host comes back:\n{}", hosts[2].log());
     assert_ne!(id(&hosts[2]), before);
     wait_until("the other hosts know the endpoint", || {

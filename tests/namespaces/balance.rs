@@ -15,7 +15,7 @@ use crate::common::host::Host;
 use crate::common::lab::{attach_known, one_host, wait_network};
 use crate::common::netns::Netns;
 use crate::common::pages::{Call, Load, PORT, Page, ask_udp, calls};
-use crate::common::{LONG, holds_within, resumed, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, resumed, root, wait_until};
 
 /// Three hosts with network `red` and its service `shop`.
 struct Shop {
@@ -158,7 +158,7 @@ fn a_killed_host_costs_nothing_once_it_is_known() {
         held.push(Call::new(&client, shop.v4).unwrap());
     }
     shop.hosts[2].kill_9();
-    let known = holds_within(LONG, || shown(&shop.hosts[0], "shop").ready == 2);
+    let known = holds_within(CONVERGENCE_WAIT, || shown(&shop.hosts[0], "shop").ready == 2);
     assert!(known, "{:?}", shown(&shop.hosts[0], "shop"));
     let failed = load.so_far().failures.len();
     let mark = load.made();
@@ -222,7 +222,7 @@ fn a_thousand_services_across_three_hosts() {
         (0..1000).filter(|n| n % 3 == i).for_each(create);
     }
     for host in &shop.hosts {
-        let all = holds_within(LONG, || host.status().services == 1001);
+        let all = holds_within(CONVERGENCE_WAIT, || host.status().services == 1001);
         assert!(all, "{} of 1001", host.status().services);
     }
     let pages: Vec<Page> =

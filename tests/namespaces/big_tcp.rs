@@ -9,7 +9,7 @@ use vxmesh::api::Traffic;
 use crate::common::lab::{Family, Pair};
 use crate::common::netns::{Netns, cable};
 use crate::common::transfer::transfer;
-use crate::common::{LONG, holds_within, root, tool, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 const BYTES: u64 = 20 << 20;
 const SUBNETS: &str = "--subnet 10.1.0.0/24 --subnet fd01::/64";
@@ -36,7 +36,7 @@ pub(crate) fn transfer_until<T>(
     // Segments are joined only if their timestamps are equal, and BBR would pace them apart.
     sender.run("sysctl -w net.ipv4.tcp_timestamps=0 net.ipv4.tcp_congestion_control=reno");
     let (before, mut last) = (pair.b.counter(counter), None);
-    let has_risen = holds_within(LONG, || {
+    let has_risen = holds_within(CONVERGENCE_WAIT, || {
         let (receiver, address, _) = last.insert(prepare());
         transfer(&sender, receiver, *address, BYTES);
         pair.b.counter(counter) > before

@@ -132,7 +132,7 @@ fn a_host_is_killed_with_a_full_disk() {
     host.kill_9();
     host.start_again();
     // The daemon may start, or end with an error.
-    let told = holds_within(crate::common::SOON, || host.has_ended() || host.vx(&["status"]).ok());
+    let told = holds_within(crate::common::SHORT_WAIT, || host.has_ended() || host.vx(&["status"]).ok());
     assert!(told, "neither ready nor ended: {}", host.log());
     assert!(!host.log().contains("panicked"), "{}", host.log());
     disk.free();
@@ -175,7 +175,7 @@ fn a_damaged_state_file_is_a_sentence() {
         fs::write(&path, bytes).unwrap();
         let logged = host.log().len();
         host.start_again();
-        let told = holds_within(crate::common::SOON, || host.has_ended() || host.vx(&["status"]).ok());
+        let told = holds_within(crate::common::SHORT_WAIT, || host.has_ended() || host.vx(&["status"]).ok());
         let log = host.log().split_off(logged);
         assert!(told, "{what}: neither ready nor ended: {log}");
         assert!(!log.contains("panicked"), "{what}: {log}");

@@ -8,7 +8,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::netns::Netns;
-use crate::common::{LONG, holds_within, root, tool, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with network `red`.
 fn lab() -> (Fabric, [Host; 3]) {
@@ -28,7 +28,7 @@ fn the_underlay_is_cut_and_heals() {
     wait_agreement(&hosts.each_ref());
     for round in 0..2 {
         fabric.cut(&[3]);
-        let hidden = holds_within(LONG, || {
+        let hidden = holds_within(CONVERGENCE_WAIT, || {
             !hosts[0].knows(&before[2].endpoint)
                 && !hosts[1].knows(&before[2].endpoint)
                 && !hosts[2].knows(&before[0].endpoint)
@@ -181,7 +181,7 @@ fn a_fifth_of_all_frames_is_lost() {
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     for host in &hosts[1..] {
         let line = format!("cluster join --token {} {}", hosts[0].token(), hosts[0].vtep);
-        let joined = holds_within(LONG, || host.try_line(&line).ok());
+        let joined = holds_within(CONVERGENCE_WAIT, || host.try_line(&line).ok());
         assert!(joined, "{} cannot join", host.ns.name());
     }
     wait_network("red", &hosts.each_ref());
@@ -190,7 +190,7 @@ fn a_fifth_of_all_frames_is_lost() {
         for i in 0..5 {
             let name = format!("e{n}{i}");
             let line = format!("attach red --netns {} --name {name} --ifname {name}", sandbox.name());
-            let attached = holds_within(LONG, || host.try_line(&line).ok());
+            let attached = holds_within(CONVERGENCE_WAIT, || host.try_line(&line).ok());
             assert!(attached, "{} cannot attach", host.ns.name());
         }
     }

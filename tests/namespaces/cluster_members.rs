@@ -9,7 +9,7 @@ use crate::common::host::Host;
 use crate::common::lab::{UNDERLAY, wait_members, wait_network};
 use crate::common::netns::{Netns, Output};
 use crate::common::problems::wait_named;
-use crate::common::{LONG, holds_within, root, tool, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with network `red`.
 fn lab() -> (Fabric, [Host; 3]) {
@@ -253,7 +253,7 @@ fn one_removal_at_a_time() {
     let (asked, slow) = (&hosts[0], &hosts[1]);
     // On a busy machine, the slow member may stop for so long that it counts as down, or answers
     // too late. Then the first removal fails, too, and the test tries again.
-    let seen = holds_within(LONG, || {
+    let seen = holds_within(CONVERGENCE_WAIT, || {
         wait_until("the slow one is up", || {
             let up = |n: &Node| n.name == slow.ns.name() && n.state == NodeState::Up;
             asked.nodes().iter().any(up)
@@ -293,7 +293,7 @@ fn no_node_is_removed_while_half_of_the_voters_cannot_be_asked() {
     refused(&hosts[0].vx(&["node", "rm", &third]), &[&second, "voters must agree"]);
     assert_eq!(hosts[0].nodes().len(), 3);
     fabric.heal();
-    let removed = holds_within(LONG, || hosts[0].vx(&["node", "rm", &third]).ok());
+    let removed = holds_within(CONVERGENCE_WAIT, || hosts[0].vx(&["node", "rm", &third]).ok());
     assert!(removed, "it can be asked again");
     let rest = [&hosts[0], &hosts[1]];
     wait_members(&rest);

@@ -13,7 +13,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{attach_known, wait_network};
 use crate::common::netns::{Netns, Output, command};
-use crate::common::{SOON, root, tool, wait_until};
+use crate::common::{SHORT_WAIT, root, tool, wait_until};
 
 /// The most that a daemon may grow in each test, in KiB.
 const GROWTH: u64 = 32 << 10;
@@ -135,11 +135,11 @@ fn connections_of_strangers_get_no_answer() {
         if let Some(first) = bytes.first_mut() {
             *first = (round % 5) as u8;
         }
-        let mut stream = lab.far.enter(|| TcpStream::connect_timeout(&lab.target(), SOON).unwrap());
+        let mut stream = lab.far.enter(|| TcpStream::connect_timeout(&lab.target(), SHORT_WAIT).unwrap());
         // The member may close the connection before all bytes are written.
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
-        assert_eq!(answer(&mut stream, SOON), [0_u8; 0], "round {round}: {length} bytes");
+        assert_eq!(answer(&mut stream, SHORT_WAIT), [0_u8; 0], "round {round}: {length} bytes");
     }
     lab.members_work();
 }
@@ -153,7 +153,7 @@ fn thousands_of_connections_cost_little() {
     let kept = lab.hosts.each_ref().map(|host| container(host, "red", ""));
     let before = memory(&lab.hosts[0], "VmRSS:");
     let mut held: Vec<TcpStream> = lab.far.enter(|| {
-        let connect = |_| TcpStream::connect_timeout(&lab.target(), SOON).ok();
+        let connect = |_| TcpStream::connect_timeout(&lab.target(), SHORT_WAIT).ok();
         (0..CONNECTIONS).filter_map(connect).collect()
     });
     assert!(held.len() > CONNECTIONS / 2, "only {} connections", held.len());
@@ -167,7 +167,7 @@ fn thousands_of_connections_cost_little() {
     assert!(lab.grown_by(before) < GROWTH, "grown by {} KiB", lab.grown_by(before));
     lab.wait_up();
     for stream in &mut held {
-        assert_eq!(answer(stream, SOON), [0_u8; 0], "a stranger was answered");
+        assert_eq!(answer(stream, SHORT_WAIT), [0_u8; 0], "a stranger was answered");
     }
     lab.members_work();
 }
@@ -214,7 +214,7 @@ fn flood(target: SocketAddr, ended: &AtomicBool) -> usize {
     let mut held = VecDeque::new();
     let mut opened = 0;
     while !ended.load(Ordering::Relaxed) || opened <= CONNECTIONS {
-        if let Ok(stream) = TcpStream::connect_timeout(&target, SOON) {
+        if let Ok(stream) = TcpStream::connect_timeout(&target, SHORT_WAIT) {
             held.push_back(stream);
             opened += 1;
         }

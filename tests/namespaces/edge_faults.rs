@@ -9,8 +9,8 @@ use nix::unistd::Pid;
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::problems::{wait_named, wait_over};
-use crate::common::{SOON, holds_within, root, wait_until};
-use crate::edges::{Lab, Mirror, OUTSIDE, PORT, call_in, see, talk};
+use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
+use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, call_in, see, talk};
 
 /// The host's edge process, or `None` if there is not exactly one.
 fn edge_of(host: &Host) -> Option<Pid> {
@@ -37,12 +37,12 @@ fn strike(host: &Host, signal: Signal) -> Pid {
 #[test]
 fn one_edge_process_is_left_whatever_dies() {
     need!(root());
-    let mut lab = Lab::<1>::new();
+    let mut lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "--publish 8080:80");
-    let _mirrors = [Mirror::start(&container), Mirror::start(&lab.outside)];
-    type Fault = fn(&mut Host);
-    let faults: [(&str, Fault); 6] = [
+    let _mirrors = [AddressMirror::start(&container), AddressMirror::start(&lab.outside)];
+    type EdgeFault = fn(&mut Host);
+    let faults: [(&str, EdgeFault); 6] = [
         ("it is killed twice", |host| {
             let first = strike(host, Signal::SIGKILL);
             wait_until("the next one starts", || edge_of(host).is_some_and(|pid| pid != first));
@@ -94,8 +94,8 @@ fn one_edge_process_is_left_whatever_dies() {
                 && is_open(&container, Fabric::vtep(OUTSIDE))
         };
         let problems = || host.status().problems;
-        assert!(holds_within(SOON, works), "{what}: {:?}", problems());
-        let healed = holds_within(SOON, || problems().is_empty());
+        assert!(holds_within(SHORT_WAIT, works), "{what}: {:?}", problems());
+        let healed = holds_within(SHORT_WAIT, || problems().is_empty());
         assert!(healed, "{what}: {:?}", problems());
         assert_eq!(host.ns.processes().len(), 2, "{what}");
     }
@@ -104,7 +104,7 @@ fn one_edge_process_is_left_whatever_dies() {
 #[test]
 fn an_edge_process_that_hangs_without_traffic_is_named() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let (host, _container) = (&lab.hosts[0], lab.container(0, ""));
     wait_until("there is one edge process", || edge_of(host).is_some());
@@ -124,14 +124,14 @@ fn an_edge_process_that_hangs_without_traffic_is_named() {
 #[test]
 fn connections_are_reset_when_the_edge_process_dies() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create sink --network red --publish 9000:9000");
     let container = lab.container(0, "--service sink");
     let server = lab.outside.enter(|| TcpListener::bind(("0.0.0.0", PORT)).unwrap());
     for host in [0, 1] {
         let to = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
-        let inside = container.enter(|| TcpStream::connect_timeout(&to, SOON).unwrap());
+        let inside = container.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT).unwrap());
         let mut pairs = vec![(inside, server.accept().unwrap().0)];
         pairs.extend([1, 2].map(|host| call_in(&lab, &container, host)));
         pairs.iter_mut().for_each(talk);

@@ -8,8 +8,8 @@ use crate::common::host::{Host, with_memory, without_ipv6};
 use crate::common::lab::{UNDERLAY, wait_members, wait_network};
 use crate::common::netns::Netns;
 use crate::common::transfer::{SOME, Transfer};
-use crate::common::{SOON, holds_within, root, wait_until};
-use crate::edges::{Mirror, OUTSIDE, PORT, see, see_large, see_udp, v6};
+use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
+use crate::edges::{AddressMirror, OUTSIDE, PORT, see, see_large, see_udp, v6};
 
 #[test]
 fn nobody_uses_up_the_connections_of_others() {
@@ -25,7 +25,7 @@ fn nobody_uses_up_the_connections_of_others() {
         container
     });
     let [named, web, greedy] = &boxes;
-    let _mirrors = [Mirror::start(&outside), Mirror::start(named), Mirror::start(web)];
+    let _mirrors = [AddressMirror::start(&outside), AddressMirror::start(named), AddressMirror::start(web)];
     let at = |port| SocketAddr::new(Fabric::vtep(1), port);
     let away = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
     let works = || {
@@ -34,7 +34,8 @@ fn nobody_uses_up_the_connections_of_others() {
     };
     works();
     let names = |name: &str| {
-        let named = holds_within(SOON, || host.status().problems.iter().any(|problem| problem.what.starts_with(name)));
+        let named =
+            holds_within(SHORT_WAIT, || host.status().problems.iter().any(|problem| problem.what.starts_with(name)));
         assert!(named, "{name}: {:?}", host.status().problems);
     };
 
@@ -83,7 +84,7 @@ fn narrow(mtu: u16, vteps: fn(u8) -> IpAddr, options: &str) {
         hosts[host].attach("red", &ns, more);
         ns
     });
-    let _mirrors = [Mirror::start(&outside), Mirror::start(&far)];
+    let _mirrors = [AddressMirror::start(&outside), AddressMirror::start(&far)];
     let there = hosts[1].endpoint(far.name()).addresses;
     wait_until("the container is known", || hosts[0].knows(&hosts[1].endpoint(far.name())));
     for (family, container) in there.iter().map(|net| net.addr()).enumerate() {
@@ -97,7 +98,7 @@ fn narrow(mtu: u16, vteps: fn(u8) -> IpAddr, options: &str) {
         ] {
             for see in [see, see_udp, see_large] {
                 let mut seen = None;
-                let answered = holds_within(SOON, || {
+                let answered = holds_within(SHORT_WAIT, || {
                     seen = Some(see(from, to));
                     matches!(seen, Some(Ok(_)))
                 });
@@ -129,7 +130,7 @@ fn a_kernel_without_ipv6_is_asked_for_no_such_address() {
     host.ok("network create red --subnet 10.1.0.0/24");
     let (container, outside) = (Netns::new("box"), fabric.plug(OUTSIDE));
     let inside = host.attach("red", &container, "--publish 80:80").addresses[0].addr();
-    let _mirrors = [&container, &outside].map(Mirror::start);
+    let _mirrors = [&container, &outside].map(AddressMirror::start);
     for (from, to) in [(&container, Fabric::vtep(OUTSIDE)), (&outside, host.vtep), (&host.ns, inside)] {
         wait_until(&format!("{to} answers"), || see(from, SocketAddr::new(to, PORT)).is_ok());
     }

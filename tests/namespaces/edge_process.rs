@@ -21,29 +21,29 @@ use vxmesh::core::edge::{EDGE_FLOW_PORT, EDGE_INGRESS_SOURCE_PORT, EDGE_V4, EDGE
 use crate::common::edge::{EdgeLab, HOST, OUTSIDE, bound, container};
 use crate::common::netns::{Netns, cable};
 use crate::common::transfer::pattern;
-use crate::common::{SOON, resumed, root, tool, wait_until};
+use crate::common::{SHORT_WAIT, resumed, root, tool, wait_until};
 
 const EDGE: [IpAddr; 2] = [IpAddr::V4(EDGE_V4), IpAddr::V6(EDGE_V6)];
 
 /// Both ends of a connection through the edge.
-struct Pair {
+struct ProxiedStreams {
     flow: EdgeFlowId,
     inside: TcpStream,
     outside: TcpStream,
 }
 
-impl Pair {
+impl ProxiedStreams {
     /// Opens a connection from a container.
-    fn out(lab: &mut EdgeLab, flow: EdgeFlowId, family: usize) -> Pair {
+    fn out(lab: &mut EdgeLab, flow: EdgeFlowId, family: usize) -> ProxiedStreams {
         let server = lab.server(family);
         let inside = lab.connect(flow, server.local_addr().unwrap());
-        Pair::new(flow, inside, server.accept().unwrap().0)
+        ProxiedStreams::new(flow, inside, server.accept().unwrap().0)
     }
 
     /// Opens a connection from outside.
-    fn into(lab: &mut EdgeLab, listener: u32, family: usize) -> Pair {
+    fn into(lab: &mut EdgeLab, listener: u32, family: usize) -> ProxiedStreams {
         let (at, container) = lab.publish(listener, family);
-        let outside = lab.outside.enter(|| TcpStream::connect_timeout(&at, SOON).unwrap());
+        let outside = lab.outside.enter(|| TcpStream::connect_timeout(&at, SHORT_WAIT).unwrap());
         let (inside, edge) = container.accept().unwrap();
         // The switch needs the report before the container's first packet.
         let heard = lab.daemon.heard();
@@ -51,21 +51,21 @@ impl Pair {
         assert!(flow.0 >= FIRST_INGRESS_FLOW);
         assert_eq!(edge.port(), EDGE_INGRESS_SOURCE_PORT);
         assert_eq!(inside.local_addr().unwrap().ip(), flow.address(family == 1));
-        Pair::new(flow, inside, outside)
+        ProxiedStreams::new(flow, inside, outside)
     }
 
-    fn new(flow: EdgeFlowId, inside: TcpStream, outside: TcpStream) -> Pair {
+    fn new(flow: EdgeFlowId, inside: TcpStream, outside: TcpStream) -> ProxiedStreams {
         for stream in [&inside, &outside] {
-            stream.set_read_timeout(Some(SOON)).unwrap();
-            stream.set_write_timeout(Some(SOON)).unwrap();
+            stream.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+            stream.set_write_timeout(Some(SHORT_WAIT)).unwrap();
         }
-        Pair { flow, inside, outside }
+        ProxiedStreams { flow, inside, outside }
     }
 
     /// Opens a connection for each direction and family.
-    fn all(lab: &mut EdgeLab) -> Vec<Pair> {
-        let mut pairs = vec![Pair::out(lab, EdgeFlowId(1), 0), Pair::out(lab, EdgeFlowId(2), 1)];
-        pairs.extend([Pair::into(lab, 1, 0), Pair::into(lab, 2, 1)]);
+    fn all(lab: &mut EdgeLab) -> Vec<ProxiedStreams> {
+        let mut pairs = vec![ProxiedStreams::out(lab, EdgeFlowId(1), 0), ProxiedStreams::out(lab, EdgeFlowId(2), 1)];
+        pairs.extend([ProxiedStreams::into(lab, 1, 0), ProxiedStreams::into(lab, 2, 1)]);
         pairs
     }
 }
@@ -120,7 +120,7 @@ fn the_process_has_no_privileges() {
 fn bytes_go_both_ways_and_each_side_ends_alone() {
     need!(root());
     let mut lab = EdgeLab::new();
-    for (i, mut pair) in Pair::all(&mut lab).into_iter().enumerate() {
+    for (i, mut pair) in ProxiedStreams::all(&mut lab).into_iter().enumerate() {
         say(&mut pair.inside, &mut pair.outside, "a question");
         say(&mut pair.outside, &mut pair.inside, "an answer");
         let (mut first, mut last) = (pair.inside, pair.outside);
@@ -160,7 +160,7 @@ fn interrupt(mut from: &TcpStream, mut to: &TcpStream, before: usize) {
 fn urgent_bytes_stay_urgent() {
     need!(root());
     let mut lab = EdgeLab::new();
-    for pair in Pair::all(&mut lab) {
+    for pair in ProxiedStreams::all(&mut lab) {
         for before in [0, 1, 16 << 10, 20_000, 3_000_000] {
             interrupt(&pair.inside, &pair.outside, before);
             interrupt(&pair.outside, &pair.inside, before);
@@ -173,7 +173,7 @@ fn resets_pass_both_ways() {
     need!(root());
     let mut lab = EdgeLab::new();
     for _ in 0..2 {
-        for (i, mut pair) in Pair::all(&mut lab).into_iter().enumerate() {
+        for (i, mut pair) in ProxiedStreams::all(&mut lab).into_iter().enumerate() {
             say(&mut pair.inside, &mut pair.outside, "a question");
             let (first, mut last) = match i % 2 {
                 0 => (pair.inside, pair.outside),
@@ -190,7 +190,7 @@ fn resets_pass_both_ways() {
 fn what_was_said_before_a_reset_arrives() {
     need!(root());
     let mut lab = EdgeLab::new();
-    for mut pair in Pair::all(&mut lab) {
+    for mut pair in ProxiedStreams::all(&mut lab) {
         // Closing with unread bytes resets, after the answer.
         pair.inside.write_all(b"a question").unwrap();
         pair.outside.read_exact(&mut [0; 3]).unwrap();
@@ -290,7 +290,7 @@ fn drain(stream: &mut TcpStream, bytes: u64) {
 fn a_sender_waits_for_a_reader_that_does_not_read() {
     need!(root());
     let mut lab = EdgeLab::new();
-    for (i, pair) in Pair::all(&mut lab).into_iter().enumerate() {
+    for (i, pair) in ProxiedStreams::all(&mut lab).into_iter().enumerate() {
         let (mut first, mut last) = match i % 2 {
             0 => (pair.inside, pair.outside),
             _ => (pair.outside, pair.inside),
@@ -340,7 +340,7 @@ fn a_thousand_connections_live_side_by_side() {
 fn connections_outlive_the_daemon() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let mut pairs = Pair::all(&mut lab);
+    let mut pairs = ProxiedStreams::all(&mut lab);
     let client = "203.0.113.9:999".parse().unwrap();
     let backend = "10.1.0.9".parse().unwrap();
     let at = IngressMapping { client, service: container(EdgeFlowId(9)), backend };
@@ -386,13 +386,13 @@ fn connections_outlive_the_daemon() {
 fn a_new_process_takes_over_all_connections() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let mut pairs = Pair::all(&mut lab);
+    let mut pairs = ProxiedStreams::all(&mut lab);
     // One side has ended already, and says so only once.
-    let mut half = Pair::out(&mut lab, EdgeFlowId(3), 0);
+    let mut half = ProxiedStreams::out(&mut lab, EdgeFlowId(3), 0);
     half.inside.shutdown(Shutdown::Write).unwrap();
     assert_eq!(half.outside.read(&mut [0; 9]).unwrap(), 0);
     // Nobody reads, so bytes wait in the process.
-    let mut full = Pair::out(&mut lab, EdgeFlowId(4), 0);
+    let mut full = ProxiedStreams::out(&mut lab, EdgeFlowId(4), 0);
     let waiting = fill(&mut full.inside);
     let datagrams = udp(&mut lab, EdgeFlowId(5));
     let ends = pairs.iter().map(|pair| (pair.inside.try_clone(), pair.outside.try_clone()));
@@ -418,7 +418,7 @@ fn a_new_process_takes_over_all_connections() {
     inside.send(b"a question").unwrap();
     assert_eq!(hear(&outside).0, b"a question");
     // New flows of both sides.
-    let mut later = [Pair::out(&mut lab, EdgeFlowId(6), 1), Pair::into(&mut lab, 9, 0)];
+    let mut later = [ProxiedStreams::out(&mut lab, EdgeFlowId(6), 1), ProxiedStreams::into(&mut lab, 9, 0)];
     later.iter_mut().for_each(|pair| say(&mut pair.inside, &mut pair.outside, "a question"));
 }
 
@@ -443,8 +443,8 @@ fn a_published_port_stays_open_while_a_new_process_takes_over() {
     let ends = over.clone();
     let call = move || {
         while !ends.load(Ordering::Relaxed) {
-            let mut client = TcpStream::connect_timeout(&at, SOON).unwrap();
-            client.set_read_timeout(Some(SOON)).unwrap();
+            let mut client = TcpStream::connect_timeout(&at, SHORT_WAIT).unwrap();
+            client.set_read_timeout(Some(SHORT_WAIT)).unwrap();
             client.read_exact(&mut [0]).unwrap();
         }
     };
@@ -476,8 +476,8 @@ fn a_silent_connection_is_kept_alive_outside_as_the_container_does_it() {
     let mut lab = EdgeLab::new();
     for family in 0..2 {
         let pair = match family {
-            0 => Pair::out(&mut lab, EdgeFlowId(1), family),
-            _ => Pair::into(&mut lab, 1, family),
+            0 => ProxiedStreams::out(&mut lab, EdgeFlowId(1), family),
+            _ => ProxiedStreams::into(&mut lab, 1, family),
         };
         wait_until("the host sends keepalives every two minutes", || {
             keepalive(&lab.host).is_some_and(|seconds| (61..=120).contains(&seconds))
@@ -497,7 +497,7 @@ fn an_order_of_a_later_version_harms_no_others() {
     need!(root());
     let mut lab = EdgeLab::new();
     lab.daemon.send(&[99, 1, 2, 3]);
-    let mut pair = Pair::out(&mut lab, EdgeFlowId(1), 0);
+    let mut pair = ProxiedStreams::out(&mut lab, EdgeFlowId(1), 0);
     say(&mut pair.inside, &mut pair.outside, "a question");
 }
 
@@ -505,7 +505,7 @@ fn an_order_of_a_later_version_harms_no_others() {
 fn a_process_that_nobody_relieves_goes_on() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let mut pair = Pair::out(&mut lab, EdgeFlowId(1), 0);
+    let mut pair = ProxiedStreams::out(&mut lab, EdgeFlowId(1), 0);
     let (given, taken) = Socket::pair(Domain::UNIX, Type::SEQPACKET, None).unwrap();
     drop(taken);
     lab.daemon.order_with(&EdgeOrder::HandOver, given.as_fd());
@@ -528,7 +528,7 @@ fn send(stream: &mut TcpStream, bytes: u64) {
 fn the_daemon_ends_flows_and_the_process() {
     need!(root());
     let mut lab = EdgeLab::new();
-    let mut pair = Pair::out(&mut lab, EdgeFlowId(5), 0);
+    let mut pair = ProxiedStreams::out(&mut lab, EdgeFlowId(5), 0);
     lab.daemon.order(&EdgeOrder::End { flow: EdgeFlowId(5) });
     assert!(is_reset(&mut pair.inside) && is_reset(&mut pair.outside));
     lab.daemon.expect(&EdgeReport::Ended { flow: EdgeFlowId(5) });
@@ -546,13 +546,13 @@ fn port(lab: &EdgeLab, flow: EdgeFlowId, family: usize) -> UdpSocket {
     let at = SocketAddr::new(flow.address(family == 1), EDGE_FLOW_PORT);
     let socket = lab.containers.enter(|| UdpSocket::from(bound(at, Type::DGRAM)));
     socket.connect((EDGE[family], EDGE_FLOW_PORT)).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     socket
 }
 
 fn peer(lab: &EdgeLab, family: usize) -> UdpSocket {
     let socket = lab.outside.enter(|| UdpSocket::bind((OUTSIDE[family], 0)).unwrap());
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     socket
 }
 

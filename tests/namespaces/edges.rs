@@ -14,19 +14,19 @@ use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{UNDERLAY, wait_network};
 use crate::common::netns::Netns;
 use crate::common::transfer::{SOME, Transfer};
-use crate::common::{SOON, holds_within, resumed, root, wait_until};
+use crate::common::{SHORT_WAIT, holds_within, resumed, root, wait_until};
 
 pub(crate) const PORT: u16 = 80;
 
 /// A server that answers with the client's address, over TCP and UDP. UDP answers are as long as the
 /// question.
-pub(crate) struct Mirror {
+pub(crate) struct AddressMirror {
     end: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Mirror {
-    pub(crate) fn start(ns: &Netns) -> Mirror {
+impl AddressMirror {
+    pub(crate) fn start(ns: &Netns) -> AddressMirror {
         let (tcp, udp) =
             ns.enter(|| (TcpListener::bind(("::", PORT)).unwrap(), UdpSocket::bind(("::", PORT)).unwrap()));
         tcp.set_nonblocking(true).unwrap();
@@ -51,11 +51,11 @@ impl Mirror {
                 }
             }
         });
-        Mirror { end, threads: vec![streams, datagrams] }
+        AddressMirror { end, threads: vec![streams, datagrams] }
     }
 }
 
-impl Drop for Mirror {
+impl Drop for AddressMirror {
     fn drop(&mut self) {
         self.end.store(true, Ordering::Relaxed);
         self.threads.drain(..).for_each(|thread| thread.join().unwrap());
@@ -114,7 +114,7 @@ fn see_datagram(from: &Netns, to: SocketAddr, len: usize) -> std::io::Result<(So
 }
 
 /// Hosts with addresses of both families, and a namespace outside the cluster.
-pub(crate) struct Lab<const N: usize> {
+pub(crate) struct EgressLab<const N: usize> {
     pub(crate) hosts: [Host; N],
     pub(crate) outside: Netns,
     _fabric: Fabric,
@@ -126,8 +126,8 @@ pub(crate) fn v6(number: u8) -> IpAddr {
     format!("2001:db8::{number}").parse().unwrap()
 }
 
-impl<const N: usize> Lab<N> {
-    pub(crate) fn new() -> Lab<N> {
+impl<const N: usize> EgressLab<N> {
+    pub(crate) fn new() -> EgressLab<N> {
         let fabric = Fabric::new();
         let hosts = fabric.cluster::<N>();
         for (number, host) in (1..).zip(&hosts) {
@@ -135,7 +135,7 @@ impl<const N: usize> Lab<N> {
         }
         let outside = fabric.plug(OUTSIDE);
         outside.address(&format!("{}/64", v6(OUTSIDE)), UNDERLAY);
-        Lab { hosts, outside, _fabric: fabric }
+        EgressLab { hosts, outside, _fabric: fabric }
     }
 
     pub(crate) fn network(&self, options: &str) {
@@ -159,10 +159,10 @@ pub(crate) fn addresses(number: u8) -> [IpAddr; 2] {
 #[test]
 fn containers_reach_the_outside_and_hear_the_truth() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
-    let mirror = Mirror::start(&lab.outside);
+    let mirror = AddressMirror::start(&lab.outside);
     for (family, to) in addresses(OUTSIDE).into_iter().enumerate() {
         let host = addresses(1)[family];
         let to = SocketAddr::new(to, PORT);
@@ -189,12 +189,12 @@ fn containers_reach_the_outside_and_hear_the_truth() {
 #[test]
 fn only_a_tftp_server_may_answer_from_another_port() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
     let bind = |ns: &Netns, port| ns.bind(|| UdpSocket::bind(("::", port)));
     let hear = |socket: &UdpSocket| {
-        socket.set_read_timeout(Some(SOON)).unwrap();
+        socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         canonical(resumed(|| socket.recv_from(&mut [0; 9])).unwrap().1)
     };
     let [tftp, other, transfer] = [69, 70, 5000].map(|port| bind(&lab.outside, port));
@@ -217,12 +217,12 @@ fn only_a_tftp_server_may_answer_from_another_port() {
 #[test]
 fn closed_places_stay_closed() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
     let host = &lab.hosts[0];
     host.ns.address("169.254.169.254/32", "lo");
-    let _mirror = Mirror::start(&host.ns);
+    let _mirror = AddressMirror::start(&host.ns);
     let before = host.drops("egress");
     let data = SocketAddr::new(Fabric::vtep(1), 4789);
     let own = addresses(1).map(|ip| SocketAddr::new(ip, PORT));
@@ -237,7 +237,7 @@ fn closed_places_stay_closed() {
     let shut = Netns::new("shut");
     host.attach("quiet", &shut, "");
     shut.ip("route replace default via 10.2.0.1");
-    let _outside = Mirror::start(&lab.outside);
+    let _outside = AddressMirror::start(&lab.outside);
     assert!(see(&shut, SocketAddr::new(Fabric::vtep(OUTSIDE), PORT)).is_err());
 }
 
@@ -245,16 +245,16 @@ fn closed_places_stay_closed() {
 fn a_published_port_answers_on_every_host_and_the_container_sees_the_client() {
     need!(root());
     for options in ["", "--opt encrypted"] {
-        let lab = Lab::<3>::new();
+        let lab = EgressLab::<3>::new();
         lab.network(options);
         lab.hosts[0].ok("service create web --network red --publish 8080:80 --publish 8080:80/udp");
         let container = lab.container(1, "--service web");
-        let _mirror = Mirror::start(&container);
+        let _mirror = AddressMirror::start(&container);
         for number in 1..=3 {
             for at in addresses(number) {
                 let to = SocketAddr::new(at, 8080);
                 let mut seen = None;
-                let answers = holds_within(SOON, || {
+                let answers = holds_within(SHORT_WAIT, || {
                     seen = see(&lab.outside, to).ok();
                     seen.is_some()
                 });
@@ -291,7 +291,7 @@ fn a_published_port_answers_on_every_host_and_the_container_sees_the_client() {
     }
 }
 
-impl<const N: usize> Lab<N> {
+impl<const N: usize> EgressLab<N> {
     /// Calls port 8080 of all hosts from another network than that of the service.
     fn containers_of_another_network_keep_their_addresses(&self) {
         self.hosts[0].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64");
@@ -313,7 +313,7 @@ impl<const N: usize> Lab<N> {
 }
 
 /// Opens a connection through a published port. Returns the client's end and the container's.
-pub(crate) fn call_in(lab: &Lab<2>, container: &Netns, host: u8) -> (TcpStream, TcpStream) {
+pub(crate) fn call_in(lab: &EgressLab<2>, container: &Netns, host: u8) -> (TcpStream, TcpStream) {
     let listener = container.bind(|| TcpListener::bind(("0.0.0.0", 9000)));
     let to = SocketAddr::new(Fabric::vtep(host), 9000);
     let mut client = None;
@@ -326,7 +326,7 @@ pub(crate) fn call_in(lab: &Lab<2>, container: &Netns, host: u8) -> (TcpStream, 
 
 pub(crate) fn talk((client, container): &mut (TcpStream, TcpStream)) {
     for (from, to) in [(&*client, &*container), (&*container, &*client)] {
-        to.set_read_timeout(Some(SOON)).unwrap();
+        to.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         (&mut &*from).write_all(b"still there?").unwrap();
         (&mut &*to).read_exact(&mut [0; 12]).unwrap();
     }
@@ -335,7 +335,7 @@ pub(crate) fn talk((client, container): &mut (TcpStream, TcpStream)) {
 #[test]
 fn connections_outlive_the_daemon() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create sink --network red --publish 9000:9000");
     let container = lab.container(0, "--service sink");
@@ -355,11 +355,11 @@ fn connections_outlive_the_daemon() {
 #[test]
 fn programs_of_the_host_reach_containers() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create web --network red");
     let [near, far] = [0, 1].map(|host| lab.container(host, "--service web"));
-    let _mirrors = [Mirror::start(&near), Mirror::start(&far)];
+    let _mirrors = [AddressMirror::start(&near), AddressMirror::start(&far)];
     let host = &lab.hosts[0];
     let gateways = ["10.1.0.1", "fd01::1"].map(|ip| ip.parse::<IpAddr>().unwrap());
     for (container, name) in [(&near, near.name()), (&far, far.name())] {
@@ -389,10 +389,10 @@ fn programs_of_the_host_reach_containers() {
 #[test]
 fn the_hosts_interface_outlives_network_managers() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     let host = &lab.hosts[0];
     let addresses = host.endpoint(container.name()).addresses;
     let reached = || {
@@ -415,12 +415,12 @@ fn the_hosts_interface_outlives_network_managers() {
 #[test]
 fn a_port_that_somebody_else_has_is_named_and_opened_later() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let held = lab.hosts[0].ns.enter(|| TcpListener::bind(("0.0.0.0", 8080)).unwrap());
     lab.hosts[0].ok("service create web --network red --publish 8080:80");
     let container = lab.container(0, "--service web");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     let open = |host| see(&lab.outside, SocketAddr::new(Fabric::vtep(host), 8080)).is_ok();
     wait_until("the other host serves", || open(2));
     let holder = format!("(process {}) has it", std::process::id());
@@ -435,7 +435,7 @@ fn a_port_that_somebody_else_has_is_named_and_opened_later() {
 #[test]
 fn connections_outlive_an_upgrade() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create sink --network red --publish 9000:9000");
     let container = lab.container(0, "--service sink");

@@ -11,7 +11,7 @@ use crate::common::lab::{Family, Pair, UNDERLAY, wait_network};
 use crate::common::netns::{Netns, cable};
 use crate::common::raw::PacketSocket;
 use crate::common::transfer::{Transfer, pattern, transfer};
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 const VNI: u32 = 5000;
 const GOLD: &str = "--subnet 10.1.0.0/24 --opt encrypted";
@@ -26,7 +26,7 @@ const INITIATION: usize = 161;
 
 /// Waits until a host can seal frames for all other hosts of its encrypted networks.
 fn wait_sealed(host: &Host) {
-    let sealed = holds_within(LONG, || {
+    let sealed = holds_within(CONVERGENCE_WAIT, || {
         let networks = host.status().encrypted.networks;
         !networks.is_empty() && networks.iter().all(|n| n.unreachable.is_empty())
     });

@@ -11,12 +11,12 @@ use crate::common::cluster::wait_down;
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::{root, wait_until};
-use crate::edges::{Lab, PORT, see};
+use crate::edges::{EgressLab, PORT, see};
 
 #[test]
 fn events_are_followed_until_the_daemon_ends() {
     need!(root());
-    let mut lab = Lab::<1>::new();
+    let mut lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
     let host = &lab.hosts[0];

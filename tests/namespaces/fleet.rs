@@ -12,7 +12,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::netns::Output;
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// A fabric, and the files that all hosts of the fleet have.
 struct Fleet {
@@ -102,7 +102,7 @@ fn the_first_host_joins_its_cluster_again_without_its_disk() {
     hosts[0].kill_9();
     fs::remove_dir_all(hosts[0].data_dir()).unwrap();
     hosts[0].restart();
-    let back = holds_within(LONG, || {
+    let back = holds_within(CONVERGENCE_WAIT, || {
         let status = hosts[0].status().cluster;
         (status.id == cluster) && status.up == 3
     });

@@ -11,7 +11,7 @@ use crate::common::lab::{UNDERLAY, wait_members};
 use crate::common::netns::{Netns, cable};
 use crate::common::problems::{wait_named, wait_over};
 use crate::common::{root, tool, wait_until};
-use crate::edges::{Lab, Mirror, PORT, addresses, see};
+use crate::edges::{AddressMirror, EgressLab, PORT, addresses, see};
 
 fn addresses_of(host: &Host, container: &Netns) -> Vec<IpAddr> {
     host.endpoint(container.name()).addresses.iter().map(IpNet::addr).collect()
@@ -43,11 +43,11 @@ fn assert_shut_out(host: &Host, from: &Netns, to: IpAddr) {
 fn a_host_that_forwards_lets_nobody_else_into_a_network() {
     need!(root());
     need!(tool("nft"));
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let host = &lab.hosts[0];
     let container = lab.container(0, "");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     host.ns.run("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
     // A machine of the LAN that sets a route, and a container behind a masquerading bridge, as with docker0.
     for (net, via) in ["10.1.0.0/24", "fd01::/64"].iter().zip(addresses(1)) {
@@ -74,7 +74,7 @@ fn a_host_that_forwards_lets_nobody_else_into_a_network() {
 #[test]
 fn programs_of_the_host_get_in_with_any_ttl_and_source() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let host = &lab.hosts[0];
     let container = lab.container(0, "");
@@ -100,7 +100,7 @@ fn programs_of_the_host_get_in_with_any_ttl_and_source() {
 #[test]
 fn the_main_table_alone_lets_the_host_in_also_with_the_routes_of_0_2() {
     need!(root());
-    let mut lab = Lab::<1>::new();
+    let mut lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "");
     let host = &mut lab.hosts[0];

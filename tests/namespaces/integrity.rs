@@ -77,7 +77,7 @@ mod long {
     use crate::common::machine::machines;
     use crate::common::netns::Output;
     use crate::common::transfer::{Transfer, pattern};
-    use crate::common::{LONG, wait_until};
+    use crate::common::{CONVERGENCE_WAIT, wait_until};
     use crate::machines::{backend, boot};
 
     /// `VXMESH_MEGABYTES` sets another amount, as for `tests/kernels`.
@@ -198,8 +198,8 @@ mod long {
 
     fn send_and_compare(mut sender: &TcpStream, mut receiver: &TcpStream) {
         const CHUNK: usize = 128 << 10;
-        sender.set_write_timeout(Some(LONG)).unwrap();
-        receiver.set_read_timeout(Some(LONG)).unwrap();
+        sender.set_write_timeout(Some(CONVERGENCE_WAIT)).unwrap();
+        receiver.set_read_timeout(Some(CONVERGENCE_WAIT)).unwrap();
         let chunks = || {
             (0..bytes()).step_by(CHUNK).map(|at| {
                 let mut chunk = vec![0; CHUNK];

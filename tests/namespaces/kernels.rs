@@ -20,8 +20,8 @@ use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{Family, Pair, one_host, underlay, wait_members};
 use crate::common::netns::{Netns, Output};
 use crate::common::transfer::transfer;
-use crate::common::{SOON, resumed, root, tool, wait_until};
-use crate::edges::{Lab, Mirror, OUTSIDE, PORT, addresses, see};
+use crate::common::{SHORT_WAIT, resumed, root, tool, wait_until};
+use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, addresses, see};
 use crate::machines_old::open_tap;
 
 /// A script that runs vxmesh. It is gone when this value is dropped.
@@ -79,7 +79,7 @@ fn restart_as(host: &mut Host, program: PathBuf) {
 fn burst(from: &Netns, to: &Netns, address: IpAddr, gro: bool) -> Vec<usize> {
     let receiver = to.enter(|| UdpSocket::bind((address, 0)).unwrap());
     setsockopt(&receiver, UdpGroSegment, &gro).unwrap();
-    receiver.set_read_timeout(Some(SOON)).unwrap();
+    receiver.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     let sender = from.enter(|| UdpSocket::bind("[::]:0").unwrap());
     setsockopt(&sender, UdpGsoSegment, &100).unwrap();
     // Neighbours and sessions are known afterwards, so that nothing is lost.
@@ -157,11 +157,11 @@ fn on_linux_4_4_containers_of_two_hosts_talk_also_after_a_restart() {
 fn on_linux_4_4_containers_reach_the_outside_in_both_families() {
     need!(can());
     let old = Wrapper::linux_4_4();
-    let mut lab = Lab::<1>::new();
+    let mut lab = EgressLab::<1>::new();
     restart_as(&mut lab.hosts[0], old.path());
     lab.network("");
     let web = lab.container(0, "");
-    let _mirror = Mirror::start(&lab.outside);
+    let _mirror = AddressMirror::start(&lab.outside);
     for address in addresses(OUTSIDE) {
         assert_eq!(burst(&web, &lab.outside, address, false), [100; 10]);
         see(&web, SocketAddr::new(address, PORT)).unwrap();
@@ -179,7 +179,7 @@ fn on_linux_4_4_a_virtual_machine_is_heard() {
     let db = Netns::new("db");
     let (from, to) = (host.endpoint("vm0"), host.attach("red", &db, "--ip 10.1.0.9"));
     let socket = db.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap());
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     let packet = ipv4([10, 1, 0, 8].into(), [10, 1, 0, 9].into(), UDP, &udp(9, 9, b"hello"));
     let frame = [vec![0; 10], ethernet(to.mac.0, from.mac.0, IPV4, &packet)].concat();
     let mut tap = host.ns.enter(open_tap);
@@ -250,10 +250,10 @@ fn the_daemon_raises_its_limit_of_locked_memory() {
 fn udp_gso_off_reaches_an_edge_process_that_outlives_its_daemon() {
     need!(root());
     let off = Wrapper::new(r#"[ "$1" != daemon ] || set -- "$@" --udp-gso off; exec $vxmesh "$@""#);
-    let mut lab = Lab::<1>::new();
+    let mut lab = EgressLab::<1>::new();
     lab.network("");
     let web = lab.container(0, "");
-    let joins = |lab: &Lab<1>| burst(&web, &lab.outside, Fabric::vtep(OUTSIDE), true) != [100; 10];
+    let joins = |lab: &EgressLab<1>| burst(&web, &lab.outside, Fabric::vtep(OUTSIDE), true) != [100; 10];
     if missing(&lab.hosts[0]).iter().any(|name| name == "udp-gso" || name == "tap-uso") {
         return crate::common::skip("this kernel does not keep datagrams joined");
     }

@@ -13,7 +13,7 @@ use crate::common::host::Host;
 use crate::common::lab::{Family, Pair, one_host};
 use crate::common::netns::{Netns, Output};
 use crate::common::transfer::{BULK, Transfer};
-use crate::common::{SOON, holds_within, root, wait_until};
+use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
 
 const SECOND: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 3);
 
@@ -57,7 +57,7 @@ fn containers_have_their_network_back_after_a_restart() {
     wait_until("the API answers", || hosts.a.vx(&["status"]).ok());
     // After a restart, endpoints of another host are shown only once that host is up.
     let now = || (hosts.a.networks(), hosts.a.endpoints());
-    assert!(holds_within(SOON, || now() == before), "{:#?}, not {before:#?}", now());
+    assert!(holds_within(SHORT_WAIT, || now() == before), "{:#?}, not {before:#?}", now());
 }
 
 /// The interfaces stay while the daemon is away. Without an owner, any user who may open /dev/net/tun could take

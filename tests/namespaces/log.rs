@@ -6,7 +6,7 @@ use crate::common::cluster::{container, wait_down};
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
-use crate::common::{LONG, holds_within, root};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root};
 
 /// Returns the lines of a host's log. Each line must be one JSON object with these four keys.
 fn lines(host: &Host) -> Vec<Value> {
@@ -29,7 +29,7 @@ fn wait_line(host: &Host, level: &str, message: &str, (field, value): (&str, &st
             && line["message"].as_str().unwrap().starts_with(message)
             && line["fields"][field] == value
     };
-    let told = holds_within(LONG, || lines(host).iter().any(is_it));
+    let told = holds_within(CONVERGENCE_WAIT, || lines(host).iter().any(is_it));
     assert!(told, "no {level} {message:?} with {field}={value}");
 }
 

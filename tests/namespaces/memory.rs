@@ -12,7 +12,7 @@ use crate::common::cluster::memory;
 use crate::common::host::Host;
 use crate::common::lab::one_host;
 use crate::common::netns::Netns;
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 const MB: u64 = 1 << 20;
 
@@ -60,7 +60,7 @@ fn silence_of_a_restart(host: &mut Host, from: &Netns, to: &Netns) -> Duration {
             host.terminate();
             host.restart();
         });
-        let is_back = holds_within(LONG, || {
+        let is_back = holds_within(CONVERGENCE_WAIT, || {
             // A datagram says whether the restart was over. Sending may fail before.
             let _ = sender.send_to(&[restart.is_finished().into()], at);
             let mut over = [0];

@@ -11,7 +11,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::{root, tool, wait_until};
-use crate::edges::{Lab, Mirror, OUTSIDE, PORT, see, see_udp};
+use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_udp};
 
 /// Returns the value of a metric with its labels.
 fn value(page: &str, sample: &str) -> u64 {
@@ -22,12 +22,12 @@ fn value(page: &str, sample: &str) -> u64 {
 #[test]
 fn metrics_count_connections_with_the_outside_in_both_directions() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     let container = lab.container(0, "--publish 8080:80");
     let host = &lab.hosts[0];
     let outside = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
-    let _mirrors = [Mirror::start(&lab.outside), Mirror::start(&container)];
+    let _mirrors = [AddressMirror::start(&lab.outside), AddressMirror::start(&container)];
     see(&container, outside).unwrap();
     see(&container, outside).unwrap();
     see_udp(&container, outside).unwrap();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::dns::{ELSEWHERE, Manner, Upstream, can, code, data, host};
 use crate::common::netns::Netns;
-use crate::common::{SOON, resumed, wait_until};
+use crate::common::{SHORT_WAIT, resumed, wait_until};
 
 /// Returns a question for an A record.
 fn question(id: u16, name: &str) -> Vec<u8> {
@@ -19,7 +19,7 @@ fn question(id: u16, name: &str) -> Vec<u8> {
 fn client(ns: &Netns) -> UdpSocket {
     let socket = ns.enter(|| UdpSocket::bind(("127.0.0.1", 0)).unwrap());
     socket.connect(("127.0.0.11", 53)).unwrap();
-    socket.set_read_timeout(Some(SOON)).unwrap();
+    socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     socket
 }
 

@@ -20,7 +20,7 @@ const FILLING: Duration = Duration::from_secs(1);
 const MEASURED: Duration = Duration::from_millis(1500);
 /// The largest median delay, and the largest share of lost packets. Both are far above what
 /// an attack does to a busy machine. Where a container can stop others, one is exceeded.
-const MOST: (Duration, f64) = (Duration::from_millis(250), 0.8);
+const MAX_DELAY_AND_LOSS: (Duration, f64) = (Duration::from_millis(250), 0.8);
 
 /// Prevents two attacks at once, which would leave no core for the victim.
 static ALONE: Mutex<()> = Mutex::new(());
@@ -71,7 +71,7 @@ fn endures(attack: Attack) {
     lab.victim.measure(FILLING).unwrap();
     let seen = lab.victim.measure(MEASURED).unwrap();
     println!("{attack:?}, {} packets: {seen:?}", running.sent().unwrap());
-    assert!(seen.p50.is_some_and(|p50| p50 < MOST.0) && seen.loss < MOST.1, "{seen:?}");
+    assert!(seen.p50.is_some_and(|p50| p50 < MAX_DELAY_AND_LOSS.0) && seen.loss < MAX_DELAY_AND_LOSS.1, "{seen:?}");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::netns::Netns;
 use crate::common::pages::{Call, Page, calls};
-use crate::common::{LONG, holds_within, root, tool, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with a page of the service `shop` on each. The third host pauses.
 struct Lab {
@@ -30,7 +30,7 @@ fn shop(host: &Host) -> Service {
 
 fn wait_ready(host: &Host, count: usize) {
     let what = format!("{} sees {count} backends ready", host.ns.name());
-    assert!(holds_within(LONG, || shop(host).ready == count), "not in time: {what}");
+    assert!(holds_within(CONVERGENCE_WAIT, || shop(host).ready == count), "not in time: {what}");
 }
 
 /// Opens a connection through a virtual IP to this page.

@@ -150,7 +150,7 @@ fn connect_many(from: &Netns, to: &Netns, address: IpAddr, count: usize) {
     let at = listener.local_addr().unwrap();
     from.enter(|| {
         for _ in 0..count {
-            TcpStream::connect_timeout(&at, crate::common::SOON).unwrap();
+            TcpStream::connect_timeout(&at, crate::common::SHORT_WAIT).unwrap();
         }
     });
 }

@@ -89,7 +89,7 @@ impl OpenVSwitch {
     }
 
     fn wait(&self, program: &str, ready: impl FnMut() -> bool) -> Result<(), String> {
-        if holds_within(crate::common::SOON, ready) {
+        if holds_within(crate::common::SHORT_WAIT, ready) {
             return Ok(());
         }
         let log = std::fs::read_to_string(self.file(&format!("{program}.log"))).unwrap_or_default();

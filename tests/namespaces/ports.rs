@@ -13,7 +13,7 @@ use vxmesh::api::Service;
 use crate::common::lab::one_host;
 use crate::common::netns::Netns;
 use crate::common::{root, wait_until};
-use crate::edges::{Lab, Mirror, PORT, addresses, see, see_udp};
+use crate::edges::{AddressMirror, EgressLab, PORT, addresses, see, see_udp};
 
 /// Calls a mirror from a port. Returns the client's address as the mirror sees it.
 fn see_from(client: &Netns, port: u16, to: SocketAddr) -> SocketAddr {
@@ -55,11 +55,11 @@ fn refused_for_age(container: &Netns) -> u64 {
 #[test]
 fn one_source_port_serves_for_every_address_of_a_container() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create web --network red --publish 8080:80 --publish 8080:80/udp");
     let container = lab.container(1, "--service web");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     let client = lab.container(0, "");
     for number in [1, 2] {
         for at in addresses(number) {
@@ -95,11 +95,11 @@ fn one_source_port_serves_for_every_address_of_a_container() {
 #[test]
 fn a_client_outside_uses_its_ports_again_and_again() {
     need!(root());
-    let lab = Lab::<1>::new();
+    let lab = EgressLab::<1>::new();
     lab.network("");
     lab.hosts[0].ok("service create web --network red --publish 8080:80");
     let container = lab.container(0, "--service web");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     let to = SocketAddr::new(addresses(1)[0], 8080);
     wait_until("the port is open", || see(&lab.outside, to).is_ok());
     for port in (40_000..40_010).cycle().take(40) {

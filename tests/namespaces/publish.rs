@@ -9,8 +9,8 @@ use crate::common::host::Host;
 use crate::common::lab::UNDERLAY;
 use crate::common::netns::Netns;
 use crate::common::pages::{Load, Page, calls};
-use crate::common::{SOON, holds_within, root, wait_until};
-use crate::edges::{Lab, Mirror, addresses, see, see_udp};
+use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
+use crate::edges::{AddressMirror, EgressLab, addresses, see, see_udp};
 
 fn at(host: u8, port: u16) -> SocketAddr {
     SocketAddr::new(Fabric::vtep(host), port)
@@ -18,9 +18,9 @@ fn at(host: u8, port: u16) -> SocketAddr {
 
 /// Waits until a client outside gets an answer from `to`. The server must see the client's own
 /// address.
-fn answers<const N: usize>(lab: &Lab<N>, to: SocketAddr) {
+fn answers<const N: usize>(lab: &EgressLab<N>, to: SocketAddr) {
     let mut seen = None;
-    let answered = holds_within(SOON, || {
+    let answered = holds_within(SHORT_WAIT, || {
         seen = see(&lab.outside, to).ok();
         seen.is_some()
     });
@@ -29,7 +29,7 @@ fn answers<const N: usize>(lab: &Lab<N>, to: SocketAddr) {
     assert_eq!(seen, client, "{to}");
 }
 
-fn refuses(lab: &Lab<2>, to: SocketAddr) -> bool {
+fn refuses(lab: &EgressLab<2>, to: SocketAddr) -> bool {
     see(&lab.outside, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
@@ -41,11 +41,11 @@ fn closed(listed: &str) -> &str {
 #[test]
 fn thousands_of_ports_are_one_range() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     lab.network("");
     // Only the range's first and last port have a server.
     let container = lab.container(0, "--publish 30000-31999:80-2079/udp");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     let last = container.enter(|| UdpSocket::bind(("::", 2079)).unwrap());
     let client = lab.outside.enter(|| UdpSocket::bind(("::", 0)).unwrap());
     last.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
@@ -92,10 +92,10 @@ fn to_v6(ip: IpAddr) -> IpAddr {
 #[test]
 fn a_containers_own_ports_are_open_on_every_host() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let container = lab.container(0, "--publish 8080:80 --publish 8080:80/udp --publish 8081-8082:80-81");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     for host in [1, 2] {
         for ip in addresses(host) {
             answers(&lab, SocketAddr::new(ip, 8080));
@@ -127,7 +127,7 @@ fn a_containers_own_ports_are_open_on_every_host() {
 #[test]
 fn a_port_answers_on_a_network_without_the_default_route() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64");
     let container = lab.container(0, "");
@@ -139,7 +139,7 @@ fn a_port_answers_on_a_network_without_the_default_route() {
     container.run("sysctl -qw net.ipv4.conf.all.rp_filter=1");
     let name = container.name();
     lab.hosts[0].ok(&format!("attach blue --netns {name} --name second --ifname eth1 --publish 8080:80"));
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     for ip in [1, 2].into_iter().flat_map(crate::edges::addresses) {
         wait_until(&format!("{ip} answers"), || see(&lab.outside, SocketAddr::new(ip, 8080)).is_ok());
     }
@@ -151,10 +151,10 @@ fn a_port_answers_on_a_network_without_the_default_route() {
 #[test]
 fn a_client_with_a_link_local_address_is_shown_as_the_gateway() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let container = lab.container(0, "--publish 8080:80 --publish 8080:80/udp");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     lab.outside.address("fe80::99/64", UNDERLAY);
     let link = lab.outside.enter(|| nix::net::if_::if_nametoindex(UNDERLAY).unwrap());
     for (number, host) in (1..).zip(&lab.hosts) {
@@ -171,7 +171,7 @@ fn a_client_with_a_link_local_address_is_shown_as_the_gateway() {
 #[test]
 fn containers_of_several_hosts_have_one_port() {
     need!(root());
-    let lab = Lab::<3>::new();
+    let lab = EgressLab::<3>::new();
     lab.network("");
     let options = "--publish 8080:80 --publish 8080:80/udp";
     let containers = [0, 1].map(|host| lab.container(host, options));
@@ -181,7 +181,7 @@ fn containers_of_several_hosts_have_one_port() {
     let older = usize::from((second.created, second.id) < (first.created, first.id));
     // Only one of the two has a server. The third host has no container, and leads to the older one.
     for served in [0, 1] {
-        let _mirror = Mirror::start(&containers[served]);
+        let _mirror = AddressMirror::start(&containers[served]);
         for (host, container) in [(1, 0), (2, 1), (3, older)] {
             for (caller, from) in callers.iter().chain([&lab.outside]).enumerate() {
                 // A host knows the container of its own first.
@@ -203,18 +203,18 @@ fn containers_of_several_hosts_have_one_port() {
     let taken = lab.hosts[0].try_line(&format!("attach red --netns {} {options}", second.name()));
     assert!(taken.err.contains("is published by endpoint"), "{}", taken.err);
     lab.hosts[0].ok(&format!("detach {} --drain 0", containers[0].name()));
-    let _mirror = Mirror::start(&containers[1]);
+    let _mirror = AddressMirror::start(&containers[1]);
     [1, 2, 3].into_iter().for_each(|host| answers(&lab, at(host, 8080)));
 }
 
 #[test]
 fn a_port_with_mode_host_is_open_where_its_container_is() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create web --network red --publish mode=host,published=8080,target=80");
     let containers = [0, 1].map(|host| lab.container(host, "--service web"));
-    let _mirrors = containers.each_ref().map(Mirror::start);
+    let _mirrors = containers.each_ref().map(AddressMirror::start);
     answers(&lab, at(1, 8080));
     answers(&lab, at(2, 8080));
     lab.hosts[0].ok(&format!("detach {}", containers[0].name()));
@@ -227,12 +227,12 @@ fn a_port_with_mode_host_is_open_where_its_container_is() {
 #[test]
 fn a_port_is_open_at_one_address_or_interface_only() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let [near, far] = [1, 2].map(Fabric::vtep);
     let container =
         lab.container(0, &format!("--publish {near}:8080:80 --publish 127.0.0.1:8081:80 --publish {UNDERLAY}:8082:80"));
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     answers(&lab, SocketAddr::new(near, 8080));
     answers(&lab, SocketAddr::new(far, 8082));
     assert!(refuses(&lab, SocketAddr::new(far, 8080)));
@@ -245,13 +245,13 @@ fn a_port_is_open_at_one_address_or_interface_only() {
 #[test]
 fn a_port_is_chosen_if_none_is_named() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create web --network red --publish 80");
     let listed = lab.hosts[0].ok("service ls");
     assert!(closed(&listed).contains("*:30000->80/tcp   no container is ready"), "{listed}");
     let container = lab.container(1, "--service web");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     answers(&lab, at(1, 30_000));
     let listed = lab.hosts[0].ok("service ls");
     assert!(listed.contains("*:30000->80/tcp") && closed(&listed).is_empty(), "{listed}");
@@ -260,12 +260,12 @@ fn a_port_is_chosen_if_none_is_named() {
 #[test]
 fn service_ls_names_the_program_that_has_the_port() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let _held = lab.hosts[0].ns.enter(|| TcpListener::bind(("0.0.0.0", 8080)).unwrap());
     lab.hosts[0].ok("service create web --network red --publish 8080:80");
     let container = lab.container(0, "--service web");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     answers(&lab, at(2, 8080));
     let holder = format!("(process {}) has it", std::process::id());
     wait_until("the list names the program", || lab.hosts[0].ok("service ls").contains(&holder));
@@ -283,11 +283,11 @@ fn wait_ready(host: &Host, count: usize) {
 #[test]
 fn another_container_answers_for_one_that_does_not_listen() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create shop --network red --publish 8080:80");
     let containers = [1, 0, 1, 0, 1, 0].map(|host| lab.container(host, "--service shop"));
-    let _mirror = Mirror::start(&containers[0]);
+    let _mirror = AddressMirror::start(&containers[0]);
     wait_ready(&lab.hosts[0], 6);
     answers(&lab, at(1, 8080));
     for host in [1, 2, 1, 2, 1, 2] {
@@ -301,7 +301,7 @@ fn another_container_answers_for_one_that_does_not_listen() {
 #[test]
 fn clients_outside_notice_neither_a_replacement_nor_a_killed_daemon() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create shop --network red --publish 80:80 --health tcp:80,interval=200ms --drain 10");
     let mut pages: Vec<(usize, Page)> = [0, 1].map(|host| (host, Page::start(&lab.hosts[host], "red", "shop"))).into();
@@ -333,7 +333,7 @@ fn clients_outside_notice_neither_a_replacement_nor_a_killed_daemon() {
 }
 
 /// Waits until both hosts answer.
-fn answers_call(lab: &Lab<2>) {
+fn answers_call(lab: &EgressLab<2>) {
     wait_until("both hosts have the port open", || {
         [1, 2].iter().all(|host| calls(&lab.outside, Fabric::vtep(*host), 1).failures.is_empty())
     });
@@ -342,11 +342,11 @@ fn answers_call(lab: &Lab<2>) {
 #[test]
 fn an_unspecified_address_opens_a_port_for_its_family() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[0].ok("service create shop --network red --publish 0.0.0.0:8080:80");
     let container = lab.container(0, "--service shop --publish [::]:8081:80");
-    let _mirror = Mirror::start(&container);
+    let _mirror = AddressMirror::start(&container);
     for [v4, v6] in [1, 2].map(addresses) {
         answers(&lab, SocketAddr::new(v4, 8080));
         answers(&lab, SocketAddr::new(v6, 8081));

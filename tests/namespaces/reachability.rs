@@ -14,7 +14,7 @@ use crate::common::lab::wait_network;
 use crate::common::netns::Netns;
 use crate::common::pages::{Page, ask_udp, calls};
 use crate::common::problems::wait_named;
-use crate::common::{LONG, holds_within, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, wait_until};
 
 fn shop(host: &Host) -> Service {
     serde_json::from_value(host.api("GET", "/v1/services/shop", &Value::Null).body).unwrap()
@@ -23,7 +23,7 @@ fn shop(host: &Host) -> Service {
 fn wait_ready(host: &Host, count: usize) {
     let is_known = || host.try_line("service inspect shop").ok();
     wait_until("the service is known", is_known);
-    let ready = holds_within(LONG, || {
+    let ready = holds_within(CONVERGENCE_WAIT, || {
         let shop = shop(host);
         (shop.ready, shop.backends.len()) == (count, 2)
     });
@@ -135,9 +135,9 @@ fn udp_clients_outlive(fault: fn(&Fabric)) {
     let tcp_is_open = || hosts[0].ns.run("ss --tcp --listening --numeric").contains("0.0.0.0:82 ");
     wait_until("the TCP ports are open", tcp_is_open);
     fault(&fabric);
-    assert!(holds_within(LONG, || !tcp_is_open()), "the TCP ports close");
+    assert!(holds_within(CONVERGENCE_WAIT, || !tcp_is_open()), "the TCP ports close");
     fabric.heal();
-    assert!(holds_within(LONG, tcp_is_open), "the TCP ports open again");
+    assert!(holds_within(CONVERGENCE_WAIT, tcp_is_open), "the TCP ports open again");
     for (client, server) in conversations {
         wait_until("the client hears its server again", || {
             server.send(b"again").is_ok() && client.recv(&mut [0; 9]).is_ok()

@@ -12,7 +12,7 @@ use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{Family, underlay};
 use crate::common::netns::{Netns, Output};
 use crate::common::problems::{wait_named, wait_over};
-use crate::common::{SOON, root, wait_until};
+use crate::common::{SHORT_WAIT, root, wait_until};
 
 /// Sends SIGHUP to all processes of a host, as `systemctl kill` does.
 fn hang_up(host: &Host) {
@@ -36,7 +36,7 @@ fn sighup_applies_what_can_change_and_names_the_rest() {
     host.attach("red", &container, "");
     let own = SocketAddr::new(host.vtep, 8000);
     let listener = host.ns.enter(|| TcpListener::bind(own).unwrap());
-    let call = || container.enter(|| TcpStream::connect_timeout(&own, SOON));
+    let call = || container.enter(|| TcpStream::connect_timeout(&own, SHORT_WAIT));
     call().unwrap_err();
     assert!(!host.log().contains("INFO ready"), "{}", host.log());
 
@@ -63,7 +63,7 @@ fn sighup_applies_what_can_change_and_names_the_rest() {
     wait_over(&host, "runs with its old settings");
     wait_until("the host is closed again", || call().is_err());
     // The edge process has outlived the signals.
-    client.set_read_timeout(Some(SOON)).unwrap();
+    client.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     server.write_all(b"x").unwrap();
     client.read_exact(&mut [0]).unwrap();
 }

@@ -13,8 +13,8 @@ use vxmesh::api::Service;
 
 use crate::common::host::Host;
 use crate::common::netns::Netns;
-use crate::common::{SOON, resumed, root, wait_until};
-use crate::edges::{Lab, PORT, addresses};
+use crate::common::{SHORT_WAIT, resumed, root, wait_until};
+use crate::edges::{EgressLab, PORT, addresses};
 
 /// A container of the service `web`, which is published at port 8080.
 struct Server {
@@ -34,7 +34,7 @@ struct Connection {
 
 impl Server {
     /// Starts the server on the first host.
-    fn start<const N: usize>(lab: &Lab<N>) -> Server {
+    fn start<const N: usize>(lab: &EgressLab<N>) -> Server {
         let host = &lab.hosts[0];
         lab.network("");
         host.ok("service create web --network red --publish 8080:80 --publish 8080:80/udp");
@@ -56,7 +56,7 @@ impl Server {
             let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
             socket.set_reuse_address(true)?;
             socket.bind(&any(to, port).into())?;
-            socket.connect_timeout(&to.into(), SOON).map(|()| TcpStream::from(socket))
+            socket.connect_timeout(&to.into(), SHORT_WAIT).map(|()| TcpStream::from(socket))
         };
         let mut client = None;
         wait_until(&format!("{to} answers"), || {
@@ -64,7 +64,7 @@ impl Server {
             client.is_some()
         });
         let mut connection = Connection { client: client.unwrap(), server: self.tcp.accept().unwrap().0 };
-        connection.client.set_read_timeout(Some(SOON)).unwrap();
+        connection.client.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         connection.push();
         connection
     }
@@ -117,7 +117,7 @@ fn await_checkpoint(host: &Host, mut call: impl FnMut()) {
 #[test]
 fn clients_that_only_listen_outlive_the_daemon() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     let server = Server::start(&lab);
     // The second host has routes to the network only with a container of its own.
     let _other = lab.container(1, "");
@@ -158,7 +158,7 @@ fn clients_that_only_listen_outlive_the_daemon() {
 #[test]
 fn connections_of_the_last_moment_before_kill_9_go_on() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     let server = Server::start(&lab);
     let client = lab.container(1, "");
     let mut connections = Vec::new();
@@ -184,7 +184,7 @@ fn connections_of_the_last_moment_before_kill_9_go_on() {
 #[test]
 fn a_start_that_fails_leaves_the_flows_to_the_next() {
     need!(root());
-    let mut lab = Lab::<1>::new();
+    let mut lab = EgressLab::<1>::new();
     let server = Server::start(&lab);
     let client = lab.container(0, "");
     let mut connection = server.connect(&client, 0, server.vips[0]);

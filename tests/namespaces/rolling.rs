@@ -234,9 +234,9 @@ fn only_the_healthy_are_called_and_named() {
 }
 
 /// Ends a thread, also when the test has failed.
-struct Ends<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -253,7 +253,7 @@ fn health_is_asked_over_http() {
     listener.set_nonblocking(true).unwrap();
     let end = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _ends = Ends(&end);
+        let _ends = StopOnDrop(&end);
         scope.spawn(|| {
             while !end.load(Ordering::Relaxed) {
                 let Ok((mut stream, _)) = listener.accept() else {

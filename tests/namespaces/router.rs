@@ -76,7 +76,7 @@ fn the_gateway_answers_pings_and_refuses_the_rest() {
     assert!(says.contains("Host Unreachable"), "{says}");
     // A TCP port of the gateway.
     let address = (GATEWAY, 80);
-    let refused = box1.enter(|| std::net::TcpStream::connect_timeout(&address.into(), crate::common::SOON));
+    let refused = box1.enter(|| std::net::TcpStream::connect_timeout(&address.into(), crate::common::SHORT_WAIT));
     assert!(refused.is_err_and(|e| e.kind() != std::io::ErrorKind::TimedOut), "an answer, not silence");
 }
 

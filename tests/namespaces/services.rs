@@ -12,7 +12,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{attach_known, one_host, wait_network};
 use crate::common::netns::{Netns, Output};
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Returns a service as a host shows it.
 fn service(host: &Host, name: &str) -> Service {
@@ -190,7 +190,7 @@ fn a_change_undoes_none_that_gossip_has_not_told_of() {
     }
     fabric.heal();
     for host in &hosts {
-        let all = holds_within(LONG, || services(host).len() == 151);
+        let all = holds_within(CONVERGENCE_WAIT, || services(host).len() == 151);
         assert!(all, "{} of 151 services on {}", services(host).len(), host.ns.name());
     }
     let vips: BTreeSet<IpAddr> = services(&hosts[0]).iter().flat_map(|s| s.networks[0].vips.clone()).collect();
@@ -224,7 +224,7 @@ fn a_service_that_is_not_well_says_so() {
     // The endpoints of a lost host are away, and the host is named.
     let gone = c.ns.name().to_owned();
     shop.fabric.cut(&[3]);
-    let seen = holds_within(LONG, || service(a, "shop").ready == 2);
+    let seen = holds_within(CONVERGENCE_WAIT, || service(a, "shop").ready == 2);
     assert!(seen, "{:?}", service(a, "shop"));
     let away = service(a, "shop").backends;
     let away = away.iter().find(|b| b.state == BackendState::Away).unwrap();
@@ -233,7 +233,7 @@ fn a_service_that_is_not_well_says_so() {
     assert!(a.ok("service ls").contains("   2/3   "));
     assert_eq!(data(&shop.boxes[0], "tasks.shop").len(), 2);
     shop.fabric.heal();
-    let back = holds_within(LONG, || service(a, "shop").ready == 3);
+    let back = holds_within(CONVERGENCE_WAIT, || service(a, "shop").ready == 3);
     assert!(back, "{:?}", service(a, "shop"));
 }
 

@@ -14,7 +14,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::problems::{wait_named, wait_over};
-use crate::common::{LONG, SOON, holds_within, http, resumed, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, http, resumed, root, wait_until};
 
 /// Runs `work` while the daemon's workers stand still. The kernel lets them go on when the tracing thread ends.
 fn without_workers(host: &Host, work: impl FnOnce() + Send) {
@@ -92,7 +92,7 @@ fn systemd_hears_keep_alives_until_a_worker_stalls_and_is_then_asked_for_a_resta
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
-    systemd.set_read_timeout(Some(LONG)).unwrap();
+    systemd.set_read_timeout(Some(CONVERGENCE_WAIT)).unwrap();
     let fabric = Fabric::new();
     let notify = format!("NOTIFY_SOCKET={}", path.display());
     let host = Host::start(fabric.plug(1), Fabric::vtep(1), &[&notify, "WATCHDOG_USEC=60000000"]);
@@ -121,12 +121,12 @@ fn a_pause_of_the_whole_daemon_is_no_stall() {
     let before = host.status().uptime;
     kill(host.pid(), Signal::SIGSTOP).unwrap();
     // The pause is the input: longer than a stall needs to be found.
-    thread::sleep(SOON / 4);
+    thread::sleep(SHORT_WAIT / 4);
     kill(host.pid(), Signal::SIGCONT).unwrap();
     let is_over = || {
         let status = host.status();
         assert_eq!(status.problems, []);
         status.uptime > before + 6
     };
-    assert!(holds_within(SOON, is_over));
+    assert!(holds_within(SHORT_WAIT, is_over));
 }

@@ -10,7 +10,7 @@ use crate::common::lab::{Family, Pair};
 use crate::common::netns::Netns;
 use crate::common::transfer::transfer;
 use crate::common::{root, wait_until};
-use crate::edges::{Mirror, PORT, see_udp};
+use crate::edges::{AddressMirror, PORT, see_udp};
 
 /// The high UDP ports that are bound at the host's IPv4 address. Published ports are bound at all addresses.
 fn source_ports(host: &Host) -> BTreeSet<u16> {
@@ -52,7 +52,7 @@ fn a_port_that_is_published_later_is_given_up() {
     pair.b.ok(&format!("service create media --network red{publish}"));
     let media = Netns::new("media");
     pair.b.attach("red", &media, "--service media");
-    let _mirror = Mirror::start(&media);
+    let _mirror = AddressMirror::start(&media);
     for port in &taken {
         let published = SocketAddr::new(pair.a.vtep, *port);
         wait_until(&format!("{published} answers"), || see_udp(&pair.a.ns, published).is_ok());

@@ -11,7 +11,7 @@ use nix::unistd::Pid;
 use crate::common::fabric::Fabric;
 use crate::common::host::{Host, VXMESH};
 use crate::common::netns::Netns;
-use crate::common::{SOON, root, wait_until};
+use crate::common::{SHORT_WAIT, root, wait_until};
 use crate::{for_each_release, host_of, released};
 
 /// A host whose only container has the published ports 9000 and 9001, and a namespace outside.
@@ -74,12 +74,12 @@ impl Lab {
 }
 
 fn connect(to: IpAddr, port: u16) -> Option<TcpStream> {
-    TcpStream::connect_timeout(&SocketAddr::new(to, port), SOON).ok()
+    TcpStream::connect_timeout(&SocketAddr::new(to, port), SHORT_WAIT).ok()
 }
 
 fn talk((client, server): &mut Pair) {
     for (from, to) in [(&*client, &*server), (&*server, &*client)] {
-        to.set_read_timeout(Some(SOON)).unwrap();
+        to.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         (&mut &*from).write_all(b"still there?").unwrap();
         (&mut &*to).read_exact(&mut [0; 12]).unwrap();
     }

@@ -11,7 +11,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::pages::{Call, Page, calls};
-use crate::common::{LONG, holds_within, tool, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 use crate::tables::compare;
 use crate::{RELEASED, for_each_release, host_of, released};
 
@@ -55,7 +55,7 @@ impl Mixed {
             rows.into()
         };
         let mut differences = Vec::new();
-        let same = holds_within(LONG, || {
+        let same = holds_within(CONVERGENCE_WAIT, || {
             differences.clear();
             for what in tables {
                 // A released host is the model, since later versions may show more.

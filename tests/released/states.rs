@@ -18,7 +18,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::wait_members;
 use crate::common::netns::{Netns, Output};
-use crate::common::{LONG, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 use crate::tables::{LIVE, compare};
 use crate::{RELEASED, recorded};
 
@@ -208,7 +208,7 @@ fn a_recorded_cluster_goes_on_whole() {
         wait_members(&[&hosts[0], &hosts[1]]);
         for ((name, host), containers) in HOSTS.iter().zip(&hosts).zip([&north, &south]) {
             let mut found = Vec::new();
-            let same = holds_within(LONG, || {
+            let same = holds_within(CONVERGENCE_WAIT, || {
                 found = differences(&files, containers, name, host);
                 found.is_empty()
             });

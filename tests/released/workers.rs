@@ -11,7 +11,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::transfer::Transfer;
-use crate::common::{LONG, SOON, holds_within, wait_until};
+use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, wait_until};
 use crate::numbered::Numbered;
 use crate::{for_each_release, host_of, released};
 
@@ -25,7 +25,7 @@ fn numbered([ours, theirs]: &[[Container; 4]; 2], patience: Duration) -> [Number
 fn wait_more(datagrams: &[Numbered]) {
     for numbered in datagrams {
         let before = numbered.arrived();
-        assert!(holds_within(LONG, || numbered.arrived() > before + 1000), "no datagrams arrive");
+        assert!(holds_within(CONVERGENCE_WAIT, || numbered.arrived() > before + 1000), "no datagrams arrive");
     }
 }
 
@@ -33,7 +33,7 @@ fn wait_more(datagrams: &[Numbered]) {
 fn move_groups(host: &Host) {
     let moved = || host.status().counters["groups_moved"];
     let before = moved();
-    let have_moved = holds_within(LONG, || {
+    let have_moved = holds_within(CONVERGENCE_WAIT, || {
         kill(host.pid(), Signal::SIGSTOP).unwrap();
         std::thread::sleep(Duration::from_millis(15));
         kill(host.pid(), Signal::SIGCONT).unwrap();
@@ -61,7 +61,7 @@ fn flows_keep_their_order(released: &Path, options: &str) {
         }
     }
 
-    let datagrams = numbered(&containers, SOON);
+    let datagrams = numbered(&containers, SHORT_WAIT);
     wait_more(&datagrams);
     move_groups(&hosts[0]);
     wait_more(&datagrams);

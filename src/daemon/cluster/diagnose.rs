@@ -21,7 +21,7 @@ use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::{ClusterState, ProbeDirection};
 use crate::core::pmtu::{self, PathStatus};
 use crate::daemon::Control;
-use crate::daemon::peer_query::{Question, UnderlayAnswer};
+use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, PeerDiagnosis, UnreachableCause};
 use crate::host::error::{Error, blocking};
 use crate::host::netlink::Netlink;
@@ -226,7 +226,7 @@ impl Control {
         if Release::of(&peer.program) < Release::WITH_UNDERLAY_QUESTION {
             return None;
         }
-        let request = Question::underlay(call_back);
+        let request = PeerQuery::underlay(call_back);
         UnderlayAnswer::of(&self.ask_within(peer, &request, 2 * DIAGNOSIS_TCP_TIMEOUT).await?)
     }
 

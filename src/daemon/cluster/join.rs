@@ -10,7 +10,7 @@ use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
-use crate::daemon::peer_query::Question;
+use crate::daemon::peer_query::PeerQuery;
 use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
@@ -98,7 +98,7 @@ impl Control {
             for at in addresses {
                 let refused = |why| Error::conflict(format!("{host} did not admit this host: {why}"));
                 let ask = |request| self.runtime.block_on(peer_rpc::join(identity, token, at, request));
-                let underlay = Question::underlay(false);
+                let underlay = PeerQuery::underlay(false);
                 let answer = match ask(&underlay) {
                     Ok(answer) => {
                         admission::check_family(vtep, at.ip()).map_err(refused)?;

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::daemon::Control;
-use crate::daemon::peer_query::{Question, UnderlayAnswer};
+use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::host::error::{Error, blocking, failed};
 
 /// Limits concurrent queries, which share the blocking thread pool with users' commands.
@@ -29,14 +29,14 @@ impl Control {
         };
         let control = self.clone();
         let answer = match query {
-            Question::Explain(request) => self.explain_here(&request).await.and_then(json),
-            Question::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
-            Question::Traffic => blocking(move || json(control.observer.traffic())).await,
-            Question::Flows { filter, after } => blocking(move || json(control.observer.flows(&filter, after))).await,
-            Question::Listeners { endpoint, protocol } => {
+            PeerQuery::Explain(request) => self.explain_here(&request).await.and_then(json),
+            PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
+            PeerQuery::Traffic => blocking(move || json(control.observer.traffic())).await,
+            PeerQuery::Flows { filter, after } => blocking(move || json(control.observer.flows(&filter, after))).await,
+            PeerQuery::Listeners { endpoint, protocol } => {
                 blocking(move || json(control.listeners(&endpoint, protocol)?)).await
             }
-            Question::Capture { endpoint, request } => {
+            PeerQuery::Capture { endpoint, request } => {
                 blocking(move || json(control.capture_here(endpoint, request, Some(peer))?)).await
             }
         };
@@ -45,7 +45,7 @@ impl Control {
 
     /// Answers a host that has the token, and has not joined yet.
     pub(super) fn answer_newcomer(&self, query: &str) -> Option<RpcResponse> {
-        let Ok(Question::Underlay { .. }) = serde_json::from_slice(query.as_bytes()) else {
+        let Ok(PeerQuery::Underlay { .. }) = serde_json::from_slice(query.as_bytes()) else {
             return None;
         };
         let answer = UnderlayAnswer { data_port: self.options.data_port, source: None, unreached: None };

@@ -22,7 +22,7 @@ use self::source::TraceSource;
 use self::steps::StepLog;
 use self::trace::PathTrace;
 use super::Control;
-use super::peer_query::Question;
+use super::peer_query::PeerQuery;
 use crate::api::{self, Destination, Explanation};
 use crate::host::error::Error;
 
@@ -44,7 +44,7 @@ impl Control {
             }
         };
         let Some(node) = node else { return self.explain_here(&request).await };
-        let answer = self.query_peer(&node, &Question::Explain(request)).await;
+        let answer = self.query_peer(&node, &PeerQuery::Explain(request)).await;
         Ok(answer.unwrap_or_else(|why| self.without_source(&name, why.to_string())))
     }
 

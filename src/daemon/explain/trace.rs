@@ -18,7 +18,7 @@ use crate::api::{self, Destination, StepResult};
 use crate::core::cluster::entry::NodeId;
 use crate::core::tables::{Id, listed};
 use crate::daemon::Control;
-use crate::daemon::peer_query::Question;
+use crate::daemon::peer_query::PeerQuery;
 use crate::daemon::service::view::ServiceIndex;
 use crate::host::dns::{DnsLookupError, look_up};
 use crate::host::error::{Error, blocking};
@@ -277,7 +277,7 @@ async fn sockets_of(
 ) -> Result<Option<Vec<SocketAddr>>, Error> {
     let endpoint = target.id;
     match &target.node {
-        Some(node) => control.query_peer(node, &Question::Listeners { endpoint, protocol }).await,
+        Some(node) => control.query_peer(node, &PeerQuery::Listeners { endpoint, protocol }).await,
         None => {
             let control = control.clone();
             blocking(move || control.listeners(&endpoint, protocol)).await

@@ -7,7 +7,7 @@ use vxmesh::api::{Capacity, Endpoint, Holder, NodeState};
 
 use super::host::Host;
 use super::netns::Netns;
-use super::{LONG, holds_within};
+use super::{CONVERGENCE_WAIT, holds_within};
 
 /// An endpoint, as every host must show it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +64,7 @@ const COMPARED_SOON: usize = 3;
 /// their tables. Then checks that no address is used twice.
 pub(crate) fn wait_agreement(hosts: &[&Host]) {
     let count = hosts.len();
-    let agree = holds_within(LONG, || {
+    let agree = holds_within(CONVERGENCE_WAIT, || {
         let held = held(hosts);
         let first = view(hosts[0]);
         hosts.iter().all(|host| {
@@ -78,7 +78,7 @@ pub(crate) fn wait_agreement(hosts: &[&Host]) {
     });
     assert!(
         agree,
-        "no agreement within {LONG:?}; held: {:#?}; shown: {:#?}; differing: {:?}",
+        "no agreement within {CONVERGENCE_WAIT:?}; held: {:#?}; shown: {:#?}; differing: {:?}",
         held(hosts),
         hosts.iter().map(|h| view(h)).collect::<Vec<_>>(),
         hosts.iter().map(|h| h.status().cluster.differing).collect::<Vec<_>>(),
@@ -94,7 +94,7 @@ pub(crate) fn wait_agreement(hosts: &[&Host]) {
 
 /// Waits until `host` says that the node of `other` is down.
 pub(crate) fn wait_down(host: &Host, other: &Host) {
-    let down = holds_within(LONG, || {
+    let down = holds_within(CONVERGENCE_WAIT, || {
         let is_down = |n: &vxmesh::api::Node| n.name == other.ns.name() && matches!(n.state, NodeState::Down { .. });
         host.nodes().iter().any(is_down)
     });

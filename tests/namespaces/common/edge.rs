@@ -32,7 +32,7 @@ pub(crate) const HOST: [&str; 2] = ["198.51.100.1", "2001:db8:51::1"];
 /// The edge process on a host, killed when dropped.
 pub(crate) struct EdgeLab {
     process: Child,
-    pub(crate) daemon: Daemon,
+    pub(crate) daemon: FakeEdgeDaemon,
     pub(crate) host: Netns,
     pub(crate) outside: Netns,
     pub(crate) containers: Netns,
@@ -68,8 +68,8 @@ impl EdgeLab {
         let dir = tempfile::Builder::new().prefix("vxmesh-edge-").tempdir().unwrap();
         let socket = dir.path().join("edge.sock");
         let process = host.enter(|| spawn(program, &dir, "", Stdio::null()));
-        wait_until("the edge process listens", || Daemon::connect(&socket).is_some());
-        let daemon = Daemon::connect(&socket).unwrap();
+        wait_until("the edge process listens", || FakeEdgeDaemon::connect(&socket).is_some());
+        let daemon = FakeEdgeDaemon::connect(&socket).unwrap();
         daemon.enter(|| plug_in(&containers));
         for route in ["local 100.64.0.0/10 dev lo", "local fd76:786d:6573:6801::/64 dev lo"] {
             containers.ip(&format!("route add {route}"));
@@ -94,7 +94,7 @@ impl EdgeLab {
     /// Connects as another daemon, as after a restart. Returns the reports about earlier flows and
     /// listeners.
     pub(crate) fn reconnect(&mut self) -> Vec<EdgeReport> {
-        self.daemon = Daemon::connect(&self.dir.path().join("edge.sock")).unwrap();
+        self.daemon = FakeEdgeDaemon::connect(&self.dir.path().join("edge.sock")).unwrap();
         self.daemon.known()
     }
 
@@ -207,14 +207,14 @@ fn plug_in(containers: &Netns) {
 }
 
 /// The daemon's end of the connection to the edge.
-pub(crate) struct Daemon {
+pub(crate) struct FakeEdgeDaemon {
     socket: OwnedFd,
     namespace: OwnedFd,
     reports: VecDeque<EdgeReport>,
 }
 
-impl Daemon {
-    fn connect(path: &PathBuf) -> Option<Daemon> {
+impl FakeEdgeDaemon {
+    fn connect(path: &PathBuf) -> Option<FakeEdgeDaemon> {
         let flags = SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
         let limit = Some(Duration::from_millis(100));
@@ -229,7 +229,7 @@ impl Daemon {
         assert_eq!(reports.pop_front(), Some(EdgeReport::Hello));
         let version = env!("CARGO_PKG_VERSION").to_owned();
         assert_eq!(reports.pop_front(), Some(EdgeReport::Program { version }));
-        Some(Daemon { socket, namespace: namespace.unwrap(), reports })
+        Some(FakeEdgeDaemon { socket, namespace: namespace.unwrap(), reports })
     }
 
     /// Runs `f` on a thread in the edge's namespace.

@@ -15,7 +15,7 @@ use vxmesh::api::{Endpoint, Holder, Network, Node, Status};
 
 use super::http::{self, Answer};
 use super::netns::{Netns, Output};
-use super::{SOON, holds_within, wait_until};
+use super::{SHORT_WAIT, holds_within, wait_until};
 
 /// The program under test.
 pub(crate) const VXMESH: &str = env!("CARGO_BIN_EXE_vxmesh");
@@ -81,7 +81,7 @@ impl Host {
 
     /// Waits until the latest daemon answers.
     pub(crate) fn wait_ready(&mut self) {
-        let ready = holds_within(SOON, || self.vx(&["status"]).ok() || self.has_ended());
+        let ready = holds_within(SHORT_WAIT, || self.vx(&["status"]).ok() || self.has_ended());
         assert!(ready && !self.has_ended(), "the daemon does not answer:\n{}", self.log());
     }
 
@@ -209,7 +209,7 @@ impl Host {
 
     /// Waits until the counter of a drop reason exceeds `before`.
     pub(crate) fn wait_drop(&self, reason: &str, before: u64, what: &str) {
-        let counted = holds_within(SOON, || self.drops(reason) > before);
+        let counted = holds_within(SHORT_WAIT, || self.drops(reason) > before);
         assert!(counted, "{what}: not counted as {reason}; drops are {:?}", self.status().drops);
     }
 

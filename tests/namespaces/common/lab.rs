@@ -6,7 +6,7 @@ use vxmesh::api::{Endpoint, NodeState};
 
 use super::host::Host;
 use super::netns::{Netns, cable};
-use super::{LONG, holds_within, wait_until};
+use super::{CONVERGENCE_WAIT, holds_within, wait_until};
 
 /// The underlay's interface in every namespace that has one.
 pub(crate) const UNDERLAY: &str = "u0";
@@ -96,7 +96,7 @@ impl Pair {
 pub(crate) fn wait_members(hosts: &[&Host]) {
     let count = hosts.len();
     for host in hosts {
-        let all_up = holds_within(LONG, || {
+        let all_up = holds_within(CONVERGENCE_WAIT, || {
             let nodes = host.nodes();
             nodes.len() == count && nodes.iter().all(|n| n.state == NodeState::Up)
         });

@@ -27,14 +27,14 @@ use std::time::{Duration, Instant};
 pub(crate) use ability::{root, skip, tool};
 
 /// Long enough for anything that should happen at once, on a busy machine.
-pub(crate) const SOON: Duration = Duration::from_secs(20);
+pub(crate) const SHORT_WAIT: Duration = Duration::from_secs(20);
 
 /// Long enough for probes, suspicions and repairs.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+pub(crate) const CONVERGENCE_WAIT: Duration = Duration::from_secs(60);
 
 /// Waits until `condition` holds, and panics with `what` if it never does.
 pub(crate) fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within(SOON, condition), "not within {SOON:?}: {what}");
+    assert!(holds_within(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
 }
 
 /// Returns whether `condition` holds before `limit` has passed.

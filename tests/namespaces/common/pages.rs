@@ -12,12 +12,12 @@ use vxmesh::api::Endpoint;
 
 use super::host::Host;
 use super::netns::Netns;
-use super::{LONG, SOON, resumed, wait_until};
+use super::{CONVERGENCE_WAIT, SHORT_WAIT, resumed, wait_until};
 
 /// The port of all pages.
 pub(crate) const PORT: u16 = 80;
 /// The time after which a call without an answer counts as failed.
-const PATIENCE: Duration = SOON;
+const PAGE_REQUEST_TIMEOUT: Duration = SHORT_WAIT;
 
 /// A container with a server. Over TCP, the server sends its name, and then echoes until the caller
 /// ends. Over UDP, the server answers with its name and the question's length.
@@ -162,8 +162,8 @@ impl Call {
 
     /// Connects from the namespace of the calling thread.
     fn here(to: IpAddr) -> io::Result<Call> {
-        let stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), PATIENCE)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let stream = TcpStream::connect_timeout(&SocketAddr::new(to, PORT), PAGE_REQUEST_TIMEOUT)?;
+        stream.set_read_timeout(Some(PAGE_REQUEST_TIMEOUT))?;
         let mut stream = BufReader::new(stream);
         let mut name = String::new();
         stream.read_line(&mut name)?;
@@ -187,7 +187,7 @@ impl Call {
     /// Waits for the echo. After a pause, TCP may retransmit only when as much time again has
     /// passed.
     pub(crate) fn wait(&mut self) -> io::Result<()> {
-        self.stream.get_ref().set_read_timeout(Some(LONG))?;
+        self.stream.get_ref().set_read_timeout(Some(CONVERGENCE_WAIT))?;
         let mut line = String::new();
         self.stream.read_line(&mut line)?;
         if line == "hello\n" { Ok(()) } else { Err(io::Error::other(format!("{line:?} came"))) }
@@ -201,7 +201,7 @@ pub(crate) fn ask_udp(from: &Netns, to: IpAddr, len: usize) -> io::Result<(Strin
         let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
         let socket = UdpSocket::bind((any, 0))?;
         socket.connect((to, PORT))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(PAGE_REQUEST_TIMEOUT))?;
         socket.send(&vec![7; len])?;
         let mut buffer = [0; 200];
         let read = resumed(|| socket.recv(&mut buffer))?;

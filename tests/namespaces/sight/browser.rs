@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::Running;
 use crate::common::netns::{Netns, Output};
-use crate::common::{SOON, holds_within};
+use crate::common::{SHORT_WAIT, holds_within};
 
 /// WebDriver's codes of keys.
 pub(super) const TAB: &str = "\u{e004}";
@@ -89,7 +89,7 @@ impl Browser<'_> {
     }
 
     pub(super) fn wait_text(&self, selector: &str, words: &str) {
-        let is_shown = holds_within(SOON, || self.text(selector).contains(words));
+        let is_shown = holds_within(SHORT_WAIT, || self.text(selector).contains(words));
         assert!(is_shown, "{selector} has no {words:?}:\n{}\n{:?}", self.text("body"), self.complaints());
     }
 

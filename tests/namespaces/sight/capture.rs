@@ -14,7 +14,7 @@ use crate::common::lab::{wait_members, wait_network};
 use crate::common::netns::{Netns, Output};
 use crate::common::transfer::transfer;
 use crate::common::{root, tool, wait_until};
-use crate::edges::{Mirror, PORT, see};
+use crate::edges::{AddressMirror, PORT, see};
 
 /// `web` on host-a and `db` on host-b. Only host-b lets others capture all.
 fn lab(fabric: &Fabric, options: &str) -> ([Host; 2], [Netns; 2]) {
@@ -48,7 +48,7 @@ fn a_capture_of_an_encrypted_network_has_names_verdicts_and_readable_payload() {
     need!(root().and(tool("tshark")).and(tool("tcpdump")));
     let (fabric, dir) = (Fabric::new(), tempfile::tempdir().unwrap());
     let (hosts, [web, db]) = lab(&fabric, "--opt encrypted");
-    let (file, _mirror) = (dir.path().join("web.pcapng"), Mirror::start(&db));
+    let (file, _mirror) = (dir.path().join("web.pcapng"), AddressMirror::start(&db));
     let writer = capture(&hosts[0], &format!("web -w {}", file.display()));
     let printer = capture(&hosts[0], "db");
     let (client, _) = see(&web, at(&hosts[0], "db", PORT)).unwrap();

@@ -13,21 +13,21 @@ use crate::common::host::Host;
 use crate::common::lab::wait_network;
 use crate::common::netns::Netns;
 use crate::common::problems::{wait_named, wait_over};
-use crate::common::{SOON, holds_within, root, tool, wait_until};
-use crate::edges::{Lab, Mirror, OUTSIDE, PORT, see, see_large, see_udp, v6};
+use crate::common::{SHORT_WAIT, holds_within, root, tool, wait_until};
+use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_large, see_udp, v6};
 
 const IPERF: u16 = 5201;
 
 /// Sends 60 MB with iperf3. The connection, the link and the sums of `ends` must have them, to 1 %. iperf3 ends without
 /// waiting for bytes on the way, so its two ends may differ. The window and the rate keep these bytes few.
-fn agrees(lab: &Lab<2>, (client, server): (&Netns, &Netns), to: SocketAddr, ends: [&str; 2]) -> Flow {
+fn agrees(lab: &EgressLab<2>, (client, server): (&Netns, &Netns), to: SocketAddr, ends: [&str; 2]) -> Flow {
     let host = &lab.hosts[1];
     let report = iperf(client, server, to, "--bytes 60M --window 64K --bitrate 600M");
     let [sent, received] = ["sum_sent", "sum_received"].map(|end| report[end]["bytes"].as_u64().unwrap());
     let is_near = |counted: u64| (received - received / 100..=sent + sent / 100).contains(&counted);
     let filter = format!("--from {} --to {}", ends[0], ends[1]);
     let flow = wait_flow(host, &filter, |flow| !flow.open && is_near(flow.amounts.sent_bytes));
-    let agrees = holds_within(SOON, || {
+    let agrees = holds_within(SHORT_WAIT, || {
         let traffic = top(host);
         let links =
             traffic.links.iter().filter(|link| (&link.source, &link.destination) == (&flow.source, &flow.destination));
@@ -46,7 +46,7 @@ fn agrees(lab: &Lab<2>, (client, server): (&Netns, &Netns), to: SocketAddr, ends
 fn bytes_agree_with_iperf_on_plain_and_encrypted_networks() {
     need!(root().and(tool("iperf3")));
     for options in ["", "--opt encrypted"] {
-        let lab = Lab::<2>::new();
+        let lab = EgressLab::<2>::new();
         lab.network(options);
         let [web, db, near, other] = [(0, "web"), (1, "db"), (0, "near"), (0, "other")]
             .map(|(host, name)| named(&lab.hosts, host, "red", name, ""));
@@ -62,7 +62,7 @@ fn bytes_agree_with_iperf_on_plain_and_encrypted_networks() {
 #[test]
 fn bytes_agree_with_iperf_by_virtual_ip_published_port_and_the_way_out() {
     need!(root().and(tool("iperf3")));
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     lab.hosts[1].ok("service create shop --network red");
     lab.hosts[1].ok("service create front --network red --publish 8080:5201");
@@ -90,10 +90,10 @@ fn bytes_agree_with_iperf_by_virtual_ip_published_port_and_the_way_out() {
 #[test]
 fn datagrams_fragments_and_pings_are_connections_too() {
     need!(root());
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&lab.hosts, host, "red", name, ""));
-    let (_mirrors, host) = ([Mirror::start(&db), Mirror::start(&lab.outside)], &lab.hosts[1]);
+    let (_mirrors, host) = ([AddressMirror::start(&db), AddressMirror::start(&lab.outside)], &lab.hosts[1]);
     let (client, _) = see_large(&web, at(host, "db", PORT)).unwrap();
     let is_it = |flow: &Flow| flow.l4.get("UDP").is_some_and(|udp| udp.source_port == Some(client.port()));
     // Fragments count with the header of UDP.
@@ -109,7 +109,7 @@ fn datagrams_fragments_and_pings_are_connections_too() {
 #[test]
 fn each_refusal_has_its_verdict_and_its_reason() {
     need!(root().and(tool("nft")));
-    let lab = Lab::<2>::new();
+    let lab = EgressLab::<2>::new();
     lab.network("");
     let host = &lab.hosts[1];
     host.ok("network create blue --subnet 10.2.0.0/24");
@@ -148,7 +148,7 @@ fn each_refusal_has_its_verdict_and_its_reason() {
 #[test]
 fn followers_hear_of_lasting_and_of_ended_connections_with_the_names_of_their_time() {
     need!(root());
-    let mut lab = Lab::<2>::new();
+    let mut lab = EgressLab::<2>::new();
     lab.network("");
     let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&lab.hosts, host, "red", name, ""));
     let follower = Running::start(&mut lab.hosts[1].command(&["flows", "--follow", "--to", "db"]));
@@ -190,7 +190,7 @@ fn the_flow_log_has_each_connection_once_and_says_when_it_cannot() {
     wait_over(&hosts[0], "connections cannot be written to ");
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     let [web, db] = ["web", "db"].map(|name| named(&hosts, 0, "red", name, ""));
-    let (_mirror, to) = (Mirror::start(&db), at(&hosts[0], "db", PORT));
+    let (_mirror, to) = (AddressMirror::start(&db), at(&hosts[0], "db", PORT));
     let logged = || -> Vec<Flow> {
         let text = std::fs::read_to_string(&file).unwrap();
         text.split_inclusive('\n')

@@ -9,7 +9,7 @@ use crate::common::host::Host;
 use crate::common::lab::one_host;
 use crate::common::netns::Netns;
 use crate::common::problems::wait_named;
-use crate::common::{LONG, holds_within, root, tool, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// The ports of the server. Each socket of the client has a connection to each.
 const PORTS: std::ops::Range<u16> = 1000..1500;
@@ -50,7 +50,7 @@ impl Crowd {
     /// Talks until `top` has so many connections of the server.
     fn gather(&self, host: &Host, connections: u64) {
         let has_all = || top_of(host, "server").connections >= connections;
-        let gathered = holds_within(2 * LONG, || {
+        let gathered = holds_within(2 * CONVERGENCE_WAIT, || {
             self.talk();
             holds_within(Duration::from_secs(3), has_all)
         });

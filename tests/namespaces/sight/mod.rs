@@ -17,7 +17,7 @@ use vxmesh::api::{ContainerTraffic, Flow, Traffic};
 
 use crate::common::host::Host;
 use crate::common::netns::{Netns, command};
-use crate::common::{SOON, holds_within, wait_until};
+use crate::common::{SHORT_WAIT, holds_within, wait_until};
 
 /// A process that runs beside a test, killed when dropped.
 struct Running {
@@ -44,7 +44,7 @@ impl Running {
     fn line_with(&self, words: &str) -> String {
         let mut others = Vec::new();
         loop {
-            match self.lines.recv_timeout(SOON) {
+            match self.lines.recv_timeout(SHORT_WAIT) {
                 Ok(line) if line.contains(words) => return line,
                 Ok(line) => others.push(line),
                 Err(e) => panic!("no line with {words:?}: {e}; there were {others:#?}"),
@@ -104,7 +104,7 @@ fn flows(host: &Host, filter: &str) -> Vec<Flow> {
 /// Waits until a filter has a connection that is wanted.
 fn wait_flow(host: &Host, filter: &str, wanted: impl Fn(&Flow) -> bool) -> Flow {
     let mut found = None;
-    holds_within(SOON, || {
+    holds_within(SHORT_WAIT, || {
         found = flows(host, filter).into_iter().find(&wanted);
         found.is_some()
     });

@@ -75,7 +75,7 @@ fn shop(fabric: &Fabric) -> (Vec<Host>, Vec<Netns>) {
         boxes.push(named(&hosts, host, "shop", name, if name.starts_with("api") { "--service api" } else { "" }));
     }
     let ns = |name| &boxes[NAMES.as_flattened().iter().position(|own| *own == name).unwrap()];
-    let api = ["api-1", "api-2", "api-3"].map(|name| crate::edges::Mirror::start(ns(name)));
+    let api = ["api-1", "api-2", "api-3"].map(|name| crate::edges::AddressMirror::start(ns(name)));
     for web in ["web-1", "web-2", "web-3", "web-4", "web-5", "web-6"] {
         send(ns("proxy"), ns(web), at(&hosts[0], web, 8080), 900_000);
         see(ns(web), vip(&hosts[0], "api", 80)).unwrap();

@@ -11,7 +11,7 @@ use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
 use crate::common::netns::Netns;
-use crate::common::{LONG, SOON, holds_within, root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, wait_until};
 
 /// Maps whose keys are no names of fields.
 const ANY_KEY: &[&str] = &["Containers", "Labels", "Options", "labels", "labels_add", "options", "events ->[].fields"];
@@ -111,7 +111,7 @@ fn create(hosts: &[Host; 2], sandboxes: &[Netns; 2], lines: &mut BTreeSet<String
 /// Makes connections of each outcome while a capture runs, and has one of them explained.
 fn observe(host: &Host, [client, server]: &[Netns; 2], lines: &mut BTreeSet<String>) {
     let begun = host.api("POST", "/v1/endpoints/box0/capture", &json!({})).body;
-    let connect = |to: SocketAddr| client.enter(|| TcpStream::connect_timeout(&to, SOON));
+    let connect = |to: SocketAddr| client.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT));
     // No endpoint has this address, so the switch drops the packet.
     client.ping_says([10, 1, 0, 33], "-W 1");
     assert!(connect(([10, 1, 0, 101], 81).into()).is_err());
@@ -236,7 +236,7 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
     // Some fields, such as the time of a round trip, come later than others.
     let other = hosts[1].ns.name();
     let is_new = std::env::var_os(super::RECORD).is_some();
-    holds_within(if is_new { LONG / 4 } else { LONG }, || {
+    holds_within(if is_new { CONVERGENCE_WAIT / 4 } else { CONVERGENCE_WAIT }, || {
         read(&hosts[0], other, &mut lines);
         series.extend(metrics(&hosts[0].metrics()));
         let is_read = |list, today| lost(list, today).iter().all(|line| !line.contains("GET "));

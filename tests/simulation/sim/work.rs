@@ -22,7 +22,7 @@ use super::services;
 use super::world::{What, World};
 
 /// The number of times that a user repeats a refused command.
-const PATIENCE: usize = 6;
+const MAX_COMMAND_RETRIES: usize = 6;
 /// The time of all creations: services with the same name and time are ordered by their ids.
 const CREATED: SystemTime = SystemTime::UNIX_EPOCH;
 
@@ -154,7 +154,7 @@ impl World {
     /// Plans another try of a refused command, or gives the command up.
     fn give_up(&mut self, number: u64, mut job: Job) {
         job.retries += 1;
-        if job.retries > PATIENCE || !self.hosts[job.host].is_up() {
+        if job.retries > MAX_COMMAND_RETRIES || !self.hosts[job.host].is_up() {
             self.jobs.refused += 1;
             return;
         }
