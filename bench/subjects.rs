@@ -11,8 +11,8 @@ use vxmesh::core::connections::{ConnectionTable, ObservedFrame, RecordCount, Tap
 use vxmesh::core::plan::{
     ForwardTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet,
 };
+use vxmesh::core::stats::traffic::TrafficVolume;
 use vxmesh::core::switch::{Encap, FrameVerdict, Switch};
-use vxmesh::core::traffic::TrafficVolume;
 use vxmesh::wire::checksum;
 use vxmesh::wire::coalesce::{Append, Checksum, GroFlow};
 use vxmesh::wire::frame::View;

@@ -52,7 +52,7 @@
 //!
 //! * No panic, whatever a container or the underlay sends; every parser in
 //!   [`wire`] has a fuzz target.
-//! * Every frame that is dropped raises one counter of [`core::drops::DropReason`].
+//! * Every frame that is dropped raises one counter of [`core::stats::drops::DropReason`].
 //! * `unsafe` stands only in the few files that talk to the kernel, and in the one
 //!   that wipes keys.
 

@@ -12,6 +12,7 @@ pub mod api;
 #[path = "../../src/core/balance/testing.rs"]
 pub mod balance;
 #[path = "../../src/core/mod.rs"]
+#[allow(dead_code, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod core;
 pub mod edge;
 pub mod hosts;

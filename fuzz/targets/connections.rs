@@ -7,9 +7,9 @@ use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::core::connections::{
     ConnectionKey, ConnectionStage, ConnectionTable, ObservedFrame, RecordCount, TapDirection,
 };
-use vxmesh_fuzz::core::drops::DropReason;
 use vxmesh_fuzz::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId};
-use vxmesh_fuzz::core::traffic::TrafficVolume;
+use vxmesh_fuzz::core::stats::drops::DropReason;
+use vxmesh_fuzz::core::stats::traffic::TrafficVolume;
 use vxmesh_fuzz::wire::frame::View;
 use vxmesh_fuzz::wire::mac::Mac;
 use vxmesh_fuzz::wire::vxlan::Vni;

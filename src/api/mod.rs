@@ -120,7 +120,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
-pub use crate::core::guest::GuestAddress;
+pub use crate::core::frames::guest_nat::GuestAddress;
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::tables::{
     Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe, Protocol, PublishMode,

@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::{named, traffic};
+use crate::core::named;
+use crate::core::stats::traffic;
 
 named! {
     /// What is at one end of a connection.

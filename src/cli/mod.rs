@@ -69,7 +69,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::api;
 use crate::client::Client;
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 use crate::engine::{cni, netavark};
 use crate::host::Error;
 use crate::host::config::LogFormat;

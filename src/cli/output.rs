@@ -11,7 +11,7 @@ use clap::{Args, ValueEnum};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde::Serialize;
 
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 use crate::host::progress::ProgressLine;
 
 /// Requests that the daemon gets concurrently, at most.

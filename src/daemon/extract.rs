@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api;
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 use crate::core::tables::Refusal;
 use crate::host::error::Error;
 

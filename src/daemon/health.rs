@@ -1,5 +1,5 @@
 //! TCP and HTTP health checks of local backends. A probe connects to the backend's own address, from a socket in its
-//! network namespace. [`crate::core::health`] schedules the probes, and derives the backend's state.
+//! network namespace. [`crate::core::node::health`] schedules the probes, and derives the backend's state.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use tokio::time::{sleep, timeout};
 use super::state::{DaemonShared, DaemonState};
 use crate::core::Now;
 use crate::core::balance::BackendHealth;
-use crate::core::health::{HealthCheckAttempt, HealthScheduler};
 use crate::core::node::Sandbox;
+use crate::core::node::health::{HealthCheckAttempt, HealthScheduler};
 use crate::core::tables::{self, EndpointRecord, Id, Probe, ServiceMembership};
 use crate::host::error::blocking;
 use crate::host::sockets;

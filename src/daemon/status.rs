@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::state::DaemonState;
 use super::{Control, cluster, problems, seal};
 use crate::api;
-use crate::core::drops::DropReason;
 use crate::core::node::TapKind;
+use crate::core::stats::drops::DropReason;
 use crate::dataplane::WorkerState;
 use crate::host::config::OffloadMode;
 

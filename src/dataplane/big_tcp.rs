@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use super::tap::Tap;
-use crate::core::envelope::FrameEnvelope;
+use crate::core::frames::envelope::FrameEnvelope;
 use crate::wire::coalesce::MAX_BIG_TCP_PACKET;
 use crate::wire::frame::{Net, View, protocol, tcp};
 use crate::wire::vnet::{Kind, Offload};

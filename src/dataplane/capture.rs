@@ -12,8 +12,8 @@ use crossbeam::queue::SegQueue;
 
 use super::tap;
 use crate::core::connections::{LocalEndpointKey, TapDirection};
-use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
+use crate::core::stats::drops::DropReason;
 
 /// Most bytes that wait for a capture's reader. Further frames are only counted.
 const MAX_CAPTURE_QUEUE_BYTES: usize = 8 << 20;

@@ -24,8 +24,8 @@ use crate::core::connections::{ConnectionCursor, ConnectionReport, ConnectionSna
 use crate::core::edge::message::EdgeQuotaReached;
 use crate::core::plan::PortId;
 use crate::core::seal;
+use crate::core::stats::traffic::TrafficTotals;
 use crate::core::switch::RefusedPacket;
-use crate::core::traffic::TrafficTotals;
 use crate::wire::vxlan::Vni;
 
 /// The serialized flows and the TAPs that are left at the end.

@@ -6,9 +6,9 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
-use crate::core::drops::DropReason;
 use crate::core::edge::message::EdgeShortage;
 use crate::core::plan::PortId;
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::FlowTally;
 
 /// A counter with a single writer and any number of readers.

@@ -9,9 +9,9 @@ use std::ops::Range;
 
 use super::sessions::ShardSessions;
 use crate::core::Now;
-use crate::core::drops::DropReason;
 use crate::core::seal::SealedRoute;
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::Encap;
 use crate::wire::gso::Split;
 use crate::wire::sealed::{HEADROOM, TAG};

@@ -11,9 +11,9 @@ use bytes::BytesMut;
 use super::counters::Counters;
 use super::mailbox::{FrameBatch, HandoffAction, MailboxSource, PortIdentity};
 use super::shared::SharedByShards;
-use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
 use crate::core::shard::{PerShard, ShardId};
+use crate::core::stats::drops::DropReason;
 use crate::wire::vnet::Offload;
 
 /// Bytes of a buffer: two of the longest frames fit.

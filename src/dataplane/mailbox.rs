@@ -15,9 +15,9 @@ use mio::{Poll, Token, Waker};
 
 use super::encap::TunnelKey;
 use crate::core::connections::ConnectionKey;
-use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::FdbUpdate;
 use crate::wire::ecn::Ecn;
 use crate::wire::mac::Mac;

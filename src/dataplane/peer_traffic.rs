@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::core::map::{SeededMap, map};
-use crate::core::traffic::{TrafficTotals, TrafficVolume};
+use crate::core::collections::map::{SeededMap, map};
+use crate::core::stats::traffic::{TrafficTotals, TrafficVolume};
 
 /// Most VTEPs in the table. Beyond the limit, counting starts anew: a member that keeps changing
 /// its address must not fill the memory.

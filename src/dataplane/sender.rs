@@ -12,7 +12,7 @@ use super::mmsg::{self, UdpSendMessage};
 use super::source_ports::SourcePorts;
 use super::udp::{self, VXLAN_PORT_SOCKET};
 use crate::core::Now;
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::wire::ecn::Ecn;
 
 /// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.

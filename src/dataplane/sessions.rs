@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::core::Now;
-use crate::core::drops::DropReason;
 use crate::core::seal::{OpenedFrame, Seal, SealedRoute, ShardSeal};
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::{self, Header};
 use crate::wire::vxlan::Vni;
 

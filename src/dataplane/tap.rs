@@ -17,7 +17,7 @@ use super::fallback::KernelFeature;
 use super::packet_socket;
 use super::queue_limit::TapQueueLimit;
 use crate::core::Now;
-use crate::core::guest::GuestNat;
+use crate::core::frames::guest_nat::GuestNat;
 use crate::core::node::TapKind;
 use crate::wire::vnet;
 

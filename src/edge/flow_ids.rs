@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW, FLOW_ID_LIMIT};
-use crate::core::map::{SeededMap, map};
 
 /// Ids that are quarantined together. The time at which a flow ended is kept for each block only.
 const FLOW_ID_BLOCK_LEN: u32 = 1 << 14;

@@ -15,9 +15,9 @@ use super::shared::{EdgeContext, EdgeEventSource};
 use super::shortages::ShortageTracker;
 use super::socket;
 use super::tcp::{AcceptedClient, TcpProxy};
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::handover::HandoverItem;
 use crate::core::edge::message::EdgeReport;
-use crate::core::map::{SeededMap, map};
 
 /// The number of clients that a listener accepts before the next listener has its turn.
 const ACCEPTS_PER_TURN: usize = 64;

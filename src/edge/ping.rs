@@ -9,9 +9,9 @@ use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use super::echo::{self, EchoResponse};
 use super::shared::EdgeContext;
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::{EdgeReport, EdgeShortage};
-use crate::core::map::{SeededMap, map};
 
 /// The idle timeout of a flow.
 const PING_PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

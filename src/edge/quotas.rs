@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::message::{EdgeFlowOrigin, EdgeQuotaOwner};
-use crate::core::map::{SeededMap, map};
 
 /// One user may have this many times as many flows as there are free slots, so some always remain for others.
 const QUOTA_FREE_SLOT_FACTOR: usize = 3;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use mio::Token;
 use rustix::io::Errno;
 
-use crate::core::bounds::is_overload;
 use crate::core::edge::message::EdgeShortage;
+use crate::core::limits::bounds::is_overload;
 
 #[derive(Debug, Default)]
 pub(super) struct ShortageTracker {

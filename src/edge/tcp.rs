@@ -17,12 +17,12 @@ use super::quotas::FlowInitiator;
 use super::relay::{RelayBuffers, RelaySocket};
 use super::shared::{EdgeContext, EdgeEventSource};
 use super::socket;
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::handover::{self, HandoverItem, ProxyStage};
 use crate::core::edge::message::{
     ContainerSocket, EdgeFlowOrigin, EdgeReport, EdgeShortage, EgressFailure, IngressMapping,
 };
 use crate::core::edge::{EDGE_FLOW_PORT, EdgeFlowId};
-use crate::core::map::{SeededMap, map};
 
 #[derive(Debug)]
 pub(super) struct TcpProxy {

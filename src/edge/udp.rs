@@ -19,10 +19,10 @@ use super::socket::address;
 use super::udp_recv::{ReceivedDatagrams, groups};
 use super::udp_send::{UdpSendOptions, UdpSendResult, send};
 use super::udp_sockets::OuterUdpSockets;
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::handover::{self, HandoverItem, UdpSocketOwner};
 use crate::core::edge::message::{ContainerSocket, EdgeFlowOrigin, EdgeReport, EdgeShortage, IngressMapping};
 use crate::core::edge::{EDGE_FLOW_PORT, EdgeFlowId};
-use crate::core::map::{SeededMap, map};
 
 /// The idle timeout of a flow.
 const UDP_PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(300);

@@ -11,9 +11,9 @@ use super::handover_socket::HandoverSocket;
 use super::quotas::FlowInitiator;
 use super::shared::{EdgeContext, EdgeEventSource};
 use super::socket::{self, address};
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::handover::{HandoverItem, UdpSocketOwner};
 use crate::core::edge::message::{ContainerSocket, EdgeReport};
-use crate::core::map::{SeededMap, map};
 
 /// All outer UDP sockets, by sequential numbers.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use super::netlink::{InterfaceSetup, KernelLink, Netlink, has_ipv6};
 use super::netns::Namespace;
-use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::node::TapKind;
 use crate::dataplane::big_tcp::{self, BigTcpFamilies};
 use crate::dataplane::fallback::KernelFeature;

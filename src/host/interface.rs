@@ -15,7 +15,7 @@ use super::config::OffloadMode;
 use super::error::{Error, failed};
 use super::netlink::{InterfaceSetup, KernelLink, Netlink};
 use super::netns;
-use crate::core::guest::{GuestAddress, GuestNat};
+use crate::core::frames::guest_nat::{GuestAddress, GuestNat};
 use crate::core::node::{Attachment, TapKind, interface_exists};
 use crate::core::tables::EndpointRecord;
 use crate::dataplane::fallback::KernelFeature;

@@ -10,7 +10,7 @@ use std::{env, fs};
 
 use clap::{Arg, Command, CommandFactory};
 use vxmesh::cli::Cli;
-use vxmesh::core::drops::DropReason;
+use vxmesh::core::stats::drops::DropReason;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const UPDATE: &str = "VXMESH_UPDATE_DOCS=1 tests/quick --lib --test docs -- reference";
@@ -151,7 +151,7 @@ fn the_drop_reasons_are_up_to_date() {
     for reason in reasons {
         writeln!(page, "| `{}` | {} |", reason.name(), cell(reason.explain())).unwrap();
     }
-    check_generated("drop-reasons.md", "src/core/drops.rs", &page);
+    check_generated("drop-reasons.md", "src/core/stats/drops.rs", &page);
 }
 
 /// The names in backticks in the first column of a section's table.

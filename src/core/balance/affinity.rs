@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
 use crate::wire::vxlan::Vni;
 
 /// The maximum number of pairs of client and service that are remembered.

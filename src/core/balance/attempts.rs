@@ -8,8 +8,8 @@ use foldhash::fast::FixedState;
 
 use super::flow::ConntrackEntry;
 use crate::core::Now;
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::conntrack::FlowTuple;
-use crate::core::map::{self, SeededMap};
 use crate::wire::vxlan::Vni;
 
 /// Flows whose first packet is remembered. At the highest rate of one container, they last for 50 ms.

@@ -8,9 +8,9 @@ use super::context::{DnatRoute, OriginalDestination, PacketContext};
 use super::flow::{ConntrackEntry, FlowOrigin};
 use crate::core::Now;
 use crate::core::conntrack::{FlowSide, TcpSegment};
-use crate::core::drops::DropReason;
 use crate::core::plan::schedule::{hash_ip, mix};
 use crate::core::plan::{ForwardTarget, Neighbor, NetworkPlan, PortId, Scheduler, Vip, VipBackend};
+use crate::core::stats::drops::DropReason;
 
 /// The maximum number of backends that are tried for a new flow.
 const MAX_SCHEDULING_TRIES: usize = 256;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::ipam;
-use crate::core::map::{self, SeededMap};
 use crate::core::plan::schedule::mix;
 use crate::wire::vxlan::Vni;
 

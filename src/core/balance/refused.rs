@@ -14,7 +14,7 @@ use super::packet::TransportPacket;
 use super::sweep::service;
 use crate::core::Now;
 use crate::core::conntrack::{FlowSide, FlowTuple};
-use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::plan::{ForwardTarget, NetworkPlan, Vip};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::mss;

@@ -1,7 +1,7 @@
 //! Writes TCP resets and bare ACKs on behalf of a connection's other end.
 
 use super::context::SocketPair;
-use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crate::core::Now;
 use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
-use crate::core::drops::DropReason;
 use crate::core::plan::{
     ForwardTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet,
 };
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::{Encap, FrameVerdict, Switch};
 use crate::wire::checksum;
 use crate::wire::frame::View;

@@ -12,8 +12,8 @@ use super::report::{
     TrafficLink,
 };
 use crate::core::Now;
-use crate::core::map::{self, SeededMap};
-use crate::core::traffic::{TrafficTotals, TrafficVolume};
+use crate::core::collections::map::{self, SeededMap};
+use crate::core::stats::traffic::{TrafficTotals, TrafficVolume};
 use crate::wire::frame::View;
 
 /// The number of a container's hash tables. Rehashing or sweeping a single large one would stall the worker.

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::core::plan::schedule::mix;
-use crate::core::traffic::TrafficVolume;
+use crate::core::stats::traffic::TrafficVolume;
 use crate::wire::frame::tcp::{ACK, FIN, FLAGS, RST, SYN};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::quote::Quote;

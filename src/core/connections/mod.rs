@@ -34,9 +34,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::Now;
-use super::drops::DropReason;
 use super::plan::{Plan, PortId};
-use super::traffic::TrafficVolume;
+use super::stats::drops::DropReason;
+use super::stats::traffic::TrafficVolume;
 use crate::wire::frame::{Net, View};
 pub use account::BackendLookup;
 use account::{ContainerAccount, TABLES_PER_ACCOUNT};

@@ -7,8 +7,8 @@ use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::report::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey};
 use crate::core::Now;
 use crate::core::conntrack::{ConntrackTimeouts, FlowSide, TcpState};
-use crate::core::drops::DropReason;
-use crate::core::traffic::{TrafficTotals, TrafficVolume};
+use crate::core::stats::drops::DropReason;
+use crate::core::stats::traffic::{TrafficTotals, TrafficVolume};
 use crate::wire::frame::protocol;
 
 /// After this time, a connection counts as long-lived, a SYN as unanswered, and an idle failed connection as over.

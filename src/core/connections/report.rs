@@ -4,9 +4,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::drops::DropReason;
 use crate::core::plan::{Plan, PortId};
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::drops::DropReason;
+use crate::core::stats::traffic::TrafficTotals;
 use crate::wire::mac::Mac;
 use crate::wire::protocol::Protocol;
 use crate::wire::vxlan::Vni;

@@ -2,7 +2,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::*;
 use crate::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec};
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::traffic::TrafficTotals;
 use crate::wire::mac::Mac;
 use crate::wire::testing::{Packet, Sum, flag};
 use crate::wire::vxlan::Vni;

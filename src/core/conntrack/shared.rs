@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::key::FlowKey;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
 
 /// A set that all clones share. Each call takes a lock, so the packets of an established flow should not need one.
 #[derive(Clone, Debug, Default)]

@@ -1,7 +1,7 @@
 //! DNS at a network's gateway address, for VMs and processes of the host, which cannot use the resolver at
 //! 127.0.0.11. Queries and answers are whole frames with UDP datagrams. An answer never exceeds the network's MTU.
 
-use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::wire::frame::{View, protocol};
 
 const GATEWAY_DNS_PORT: u16 = 53;

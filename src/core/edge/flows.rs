@@ -6,9 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::{EdgeFlowId, FIRST_INGRESS_FLOW};
 use crate::core::Now;
+use crate::core::collections::map::{self, SeededMap};
 pub use crate::core::conntrack::FlowKey;
 use crate::core::conntrack::{NAT_CLOSED_TIMEOUT, SharedFlowKeys};
-use crate::core::map::{self, SeededMap};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 

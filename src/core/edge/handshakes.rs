@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::EdgeFlowId;
 use crate::core::Now;
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::conntrack::{FlowKey, INGRESS_SYN_TIMEOUT, TcpSegment};
-use crate::core::map::{self, SeededMap};
 
 const MAX_INGRESS_HANDSHAKES: usize = 8192;
 /// The minimum time between two searches for expired handshakes.

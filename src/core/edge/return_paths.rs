@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 use super::flows::{ExternalClientKey, MAX_CLIENT_PORT_TRIES, client_of};
 use crate::core::Now;
-use crate::core::bounds;
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::conntrack::{ConntrackTimeouts, FlowKey, FlowSide, TcpPhase, TcpSegment, TcpState};
-use crate::core::map::{self, SeededMap};
+use crate::core::limits::bounds;
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 

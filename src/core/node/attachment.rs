@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::guest::GuestAddress;
+use crate::core::frames::guest_nat::GuestAddress;
 use crate::core::tables::{EndpointRecord, Origin, Sandbox};
 use crate::wire::mac::Mac;
 

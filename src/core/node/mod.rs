@@ -14,6 +14,7 @@
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services` | the commands |
 //! | `default_route` | which of a container's networks has the default route |
+//! | [`health`] | when local backends are probed, and which state follows |
 //! | `attachment` | the namespace and interface of a local endpoint |
 
 mod allocation;
@@ -22,6 +23,7 @@ mod default_route;
 mod departure;
 mod endpoint_owners;
 mod endpoints;
+pub mod health;
 mod networks;
 mod range_request;
 mod reachability;

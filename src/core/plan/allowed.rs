@@ -12,8 +12,8 @@ use arc_swap::ArcSwap;
 use ipnet::IpNet;
 
 use super::target::{ForwardTarget, Neighbor};
-use crate::core::bounds::MAX_SHARED_ADDRESSES;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
+use crate::core::limits::bounds::MAX_SHARED_ADDRESSES;
 
 /// A longest-prefix-match table of a network's allowed addresses.
 #[derive(Debug)]

@@ -27,10 +27,10 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::ledger::EncryptionCounters;
-use super::map::{self, SeededMap};
+use super::collections::map::{self, SeededMap};
 use super::shard::ShardId;
-use super::traffic::TrafficMeter;
+use super::stats::encryption::EncryptionCounters;
+use super::stats::traffic::TrafficMeter;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 

@@ -29,7 +29,7 @@ use super::noise::{COOKIE_NONCE_LEN, HANDSHAKE_MAC_LEN, SEALED_COOKIE_LEN};
 use crate::core::Now;
 use crate::core::cluster::entry::ClusterSecret;
 use crate::core::cluster::secret::derive;
-use crate::core::limit::TokenRate;
+use crate::core::limits::token_bucket::TokenRate;
 use crate::wire::sealed;
 
 /// Rate of initiations without a cookie.

@@ -12,7 +12,7 @@ use super::noise::{
 use super::peer::MAX_FORGED_RESPONSES;
 use super::session::{SealSession, SessionParams};
 use crate::core::Now;
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 
 /// The drop reason, and the peer's index in `links` if it is known.
 type HandshakeDrop = (DropReason, Option<usize>);

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use super::keys::{OpenedStats, SealedRoute, SealedStats, SessionKeys, ShardLanes};
 use crate::core::Now;
-use crate::core::drops::DropReason;
-use crate::core::map::{SeededMap, map};
+use crate::core::collections::map::{SeededMap, map};
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 

@@ -11,8 +11,8 @@ use super::cipher::{CipherBackend, CipherSuite};
 use super::lane::{LANES_PER_ROW, LaneReceiver, LaneSender};
 use super::noise::TransportKeys;
 use crate::core::Now;
-use crate::core::drops::DropReason;
 use crate::core::shard::{PerShard, ShardId};
+use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 

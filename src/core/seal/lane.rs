@@ -10,8 +10,8 @@ use zeroize::Zeroizing;
 
 use super::cipher::{Aead, AeadConstructor, CipherBackend, CipherSuite};
 use crate::core::cluster::secret::derive;
-use crate::core::drops::DropReason;
-use crate::core::window;
+use crate::core::collections::replay_window::ReplayWindow;
+use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::{self, HEADER, HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
@@ -21,7 +21,7 @@ pub const LANES_PER_ROW: u8 = 16;
 /// The replay window of a lane, in datagrams: as large as WireGuard's. At 4 million datagrams a second this is 2 ms.
 pub const LANE_REPLAY_WINDOW: u64 = LaneReplayWindow::SIZE;
 
-type LaneReplayWindow = window::ReplayWindow<129>;
+type LaneReplayWindow = ReplayWindow<129>;
 
 /// Derives the key of a lane from its direction's.
 fn lane_key(secret: &Zeroizing<[u8; 32]>, lane: u8) -> Zeroizing<[u8; 32]> {

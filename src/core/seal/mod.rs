@@ -59,9 +59,9 @@ use self::seeds::SeedRatchet;
 use self::session::LocalSessionParams;
 use super::Now;
 use super::cluster::entry::{ClusterSecret, NodeId};
-use super::drops::DropReason;
-use super::map::{SeededMap, map};
+use super::collections::map::{SeededMap, map};
 use super::shard::ShardId;
+use super::stats::drops::DropReason;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 

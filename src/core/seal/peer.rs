@@ -25,8 +25,8 @@ use super::noise::{HANDSHAKE_MAC_LEN, HandshakeInitiator, InitiationStamp};
 use super::session::SealSession;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::drops::DropReason;
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 

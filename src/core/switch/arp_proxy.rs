@@ -9,9 +9,9 @@ use super::gratuitous_arp;
 use super::guard;
 use super::neighbor::{self, NeighborMessage, NeighborMessageKind, owner};
 use super::overlay::OverlayState;
-use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, LocalPort, NetworkPlan};
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::wire::mac::Mac;
 
 impl OverlayState {

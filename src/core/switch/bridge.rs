@@ -2,8 +2,8 @@
 
 use super::arrival::{FrameContext, FrameVerdict};
 use super::overlay::OverlayState;
-use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, NetworkPlan};
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::View;
 
 impl OverlayState {

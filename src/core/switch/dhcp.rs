@@ -10,7 +10,7 @@ use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
 use super::arrival::{FrameContext, FrameVerdict};
 use super::overlay::OverlayState;
 use crate::core::dns::{CLUSTER_DOMAIN, gateway};
-use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::plan::{LocalPort, NetworkPlan};
 use crate::wire::frame::{View, protocol};
 

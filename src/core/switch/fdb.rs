@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use super::neighbor::NeighborMessage;
 use crate::core::Now;
-use crate::core::bounds;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
+use crate::core::limits::bounds;
 use crate::core::plan::{NetworkPlan, Plan};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;

@@ -2,10 +2,10 @@
 
 use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpPeek, v6};
-use crate::core::bounds;
-use crate::core::drops::DropReason;
-use crate::core::limit::{KeyedRateLimiter, TokenRate};
+use crate::core::limits::bounds;
+use crate::core::limits::token_bucket::{KeyedRateLimiter, TokenRate};
 use crate::core::plan::{ForwardTarget, NetworkPlan};
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::{Net, View};
 use crate::wire::vxlan::Vni;
 

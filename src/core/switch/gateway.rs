@@ -5,8 +5,8 @@ use super::icmp::{self, IcmpError, IcmpPeek};
 use super::overlay::OverlayState;
 use super::replies::router_address;
 use crate::core::dns::gateway;
-use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, PortId};
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::protocol;
 
 impl OverlayState {

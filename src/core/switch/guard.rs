@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use super::VtepAdmission;
 use super::icmp::{IcmpPeek, peek, v6};
 use super::neighbor::{self, NeighborMessage, NeighborMessageKind};
-use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, LocalPort, Neighbor, NetworkPlan};
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use crate::core::drops::DropReason;
-use crate::core::envelope::FrameEnvelope;
+use crate::core::frames::envelope::FrameEnvelope;
 use crate::core::plan::NetworkPlan;
+use crate::core::stats::drops::DropReason;
 use crate::wire::checksum;
 use crate::wire::frame::{Net, View, protocol};
 

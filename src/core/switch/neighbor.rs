@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use smoltcp::wire::{ArpOperation, ArpPacket, ArpRepr, EthernetAddress, EthernetProtocol};
 
 use super::icmp::{self, IcmpPeek, v6};
-use crate::core::drops::DropReason;
-use crate::core::envelope::{FrameEnvelope, ethernet};
+use crate::core::frames::envelope::{FrameEnvelope, ethernet};
 use crate::core::plan::NetworkPlan;
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 

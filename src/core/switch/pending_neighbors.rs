@@ -13,7 +13,7 @@ use super::gratuitous_arp::AdvertisedMacs;
 use super::neighbor::{self, NeighborMessage, owner};
 use crate::core::Now;
 use crate::core::balance::GeneratedFrame;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::plan::{ForwardTarget, LocalPort, Plan, PortId};
 use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;

@@ -2,9 +2,9 @@
 
 use super::arrival::{FrameContext, FrameVerdict};
 use crate::core::balance::FragmentKey;
-use crate::core::drops::DropReason;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::plan::ForwardTarget;
+use crate::core::stats::drops::DropReason;
 
 /// At most one incomplete echo request for each container.
 pub(super) struct PingReassembly(SeededMap<ForwardTarget, (FragmentKey, Vec<u8>)>);

@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::arrival::{FrameContext, FrameVerdict};
 use super::neighbor;
 use crate::core::Now;
-use crate::core::drops::DropReason;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
 use crate::core::plan::{ForwardTarget, PortId};
+use crate::core::stats::drops::DropReason;
 
 /// Shortest time between two reports about one container and reason.
 const REFUSAL_REPORT_INTERVAL: Duration = Duration::from_secs(10);

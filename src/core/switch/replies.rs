@@ -6,9 +6,9 @@ use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, IcmpError, is_link_local};
 use crate::core::balance::TransportPacket;
 use crate::core::balance::reset::{self, SeqAckFlags};
-use crate::core::drops::DropReason;
-use crate::core::limit::{KeyedRateLimiter, TokenRate};
+use crate::core::limits::token_bucket::{KeyedRateLimiter, TokenRate};
 use crate::core::plan::{ForwardTarget, NetworkPlan};
+use crate::core::stats::drops::DropReason;
 use crate::wire::vxlan::Vni;
 
 /// ICMP errors and answers to `network verify` for one sender. Path MTU discovery and traceroute

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::arrival::{FrameContext, FrameVerdict};
 use super::icmp::{self, v6};
 use super::overlay::OverlayState;
-use crate::core::envelope::FrameEnvelope;
+use crate::core::frames::envelope::FrameEnvelope;
 use crate::core::plan::NetworkPlan;
 use crate::wire::frame::View;
 

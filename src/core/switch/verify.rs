@@ -3,7 +3,7 @@
 
 use super::arrival::{FrameContext, FrameVerdict};
 use super::overlay::OverlayState;
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::wire::verify::{Kind, frame, parse};
 
 impl OverlayState {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use super::{EndpointRecord, Id, ServiceRecord};
 use crate::core::balance::Vip;
 use crate::core::dns::DnsZone;
-use crate::core::ledger::EncryptionCounters;
 use crate::core::plan;
-use crate::core::traffic::TrafficMeter;
+use crate::core::stats::encryption::EncryptionCounters;
+use crate::core::stats::traffic::TrafficMeter;
 
 /// A cache of what was built from the records. Changing a record invalidates its entries.
 #[derive(Debug, Default)]

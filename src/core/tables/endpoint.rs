@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{Id, NetworkRecord, Published, ServiceMembership, ServiceRecord};
-use crate::core::guest::GuestAddress;
+use crate::core::frames::guest_nat::GuestAddress;
 use crate::wire::mac::Mac;
 
 /// The record of an endpoint.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::cache::{NetworkRuntime, PlanCache};
 use super::index::EndpointIndex;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
-use crate::core::ledger::EncryptionStats;
 use crate::core::plan::{self, PortId};
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::encryption::EncryptionStats;
+use crate::core::stats::traffic::TrafficTotals;
 
 /// All networks, endpoints and services that this host knows.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::traffic::TrafficTotals;
 use crate::daemon::Control;
 
 impl Control {

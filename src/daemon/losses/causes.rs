@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use super::history::LossThreshold::{self, Once, Repeated};
 use super::history::TrafficLoss;
-use crate::core::bounds::{
+use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
+use crate::core::limits::bounds::{
     CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_RETURN_PATHS,
     MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
-use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::daemon::state::ActiveProblem;
 
 /// The name of the replica's counter among the others.

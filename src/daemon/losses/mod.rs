@@ -15,7 +15,7 @@ use self::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
 use super::state::DaemonShared;
 use super::watchdog::every;
 use crate::core::cluster::replica::EntryRefusal;
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 
 /// Samples the counters until the runtime ends. Waits for neither the workers nor the disk.
 pub(super) async fn run(shared: Arc<DaemonShared>) {

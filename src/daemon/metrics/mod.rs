@@ -16,9 +16,10 @@ use super::state::DaemonState;
 use super::{Control, cluster};
 use crate::api;
 use crate::core::cluster::entry::NodeId;
-use crate::core::drops::DropReason;
-use crate::core::traffic::TrafficTotals;
-use crate::core::{ledger, tables};
+use crate::core::stats::drops::DropReason;
+use crate::core::stats::encryption::EncryptionStats;
+use crate::core::stats::traffic::TrafficTotals;
+use crate::core::tables;
 use crate::dataplane::counters::TRAFFIC;
 
 pub(super) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -52,7 +53,7 @@ struct NetworkMetrics {
     label: String,
     traffic: TrafficTotals,
     /// `None` unless the network is encrypted.
-    ledger: Option<ledger::EncryptionStats>,
+    ledger: Option<EncryptionStats>,
     /// Each subnet with its cluster-wide address usage.
     subnets: Vec<(IpNet, api::Capacity)>,
 }
@@ -178,7 +179,7 @@ fn networks(page: &mut MetricsPage, networks: &[NetworkMetrics]) {
     let free = addresses(|capacity| capacity.total.saturating_sub(capacity.used));
     page.gauges("network_addresses_free", help, free);
 
-    let clear = |counted: fn(&ledger::EncryptionStats) -> u64| {
+    let clear = |counted: fn(&EncryptionStats) -> u64| {
         let encrypted = networks.iter().filter_map(|n| Some((n, n.ledger.as_ref()?)));
         encrypted.map(move |(n, ledger)| (labels(&[("network", &n.label)]), counted(ledger)))
     };

@@ -10,7 +10,7 @@ use super::parties::{FlowParties, NamedFlow};
 use crate::api::{self, PartyKind};
 use crate::core::Now;
 use crate::core::connections::{ConnectionOutcome, ConnectionReport, ConnectionStage, LinkTraffic, TrafficLink};
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::traffic::TrafficTotals;
 
 /// Link traffic is summed in time buckets of this length.
 const LINK_BUCKET: Duration = Duration::from_secs(5);

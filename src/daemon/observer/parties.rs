@@ -8,7 +8,7 @@ use super::directory::{NameDirectory, NamedParty, bare};
 use crate::api::{self, Fate, Party, PartyKind, Verdict};
 use crate::core::Now;
 use crate::core::connections::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, TrafficLink};
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::protocol;
 use crate::wire::protocol::Protocol;
 use crate::wire::vxlan::Vni;

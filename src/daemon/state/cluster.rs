@@ -19,7 +19,7 @@ use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::ClusterTag;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use crate::core::node::Attachment;
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::traffic::TrafficTotals;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};

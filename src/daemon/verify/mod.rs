@@ -19,7 +19,7 @@ use self::capture::UnderlayCapture;
 use super::state::random;
 use super::{Control, cluster};
 use crate::api::{Check, PeerVerification, Verification, Verify};
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::host::error::{Error, failed};
 use crate::wire::mac::Mac;
 use crate::wire::verify::{self, Kind};

@@ -9,12 +9,12 @@ use socket2::Socket;
 
 use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, send_own};
 use crate::core::Now;
-use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
 use crate::core::seal::{OpenedFrame, opener};
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
+use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::{Encap, FrameVerdict, Switch, VtepAdmission};
-use crate::core::traffic::TrafficVolume;
 use crate::dataplane::encap::TunnelKey;
 use crate::dataplane::gro::is_rewritten;
 use crate::dataplane::gro_layout::layout;

@@ -43,8 +43,8 @@ use crate::core::balance::SharedFlowState;
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{self, Seal, ShardSeal};
 use crate::core::shard::{MAX_WORKERS, ShardId};
+use crate::core::stats::traffic::TrafficTotals;
 use crate::core::switch::Switch;
-use crate::core::traffic::TrafficTotals;
 
 #[derive(Clone, Debug)]
 pub struct DataplaneConfig {

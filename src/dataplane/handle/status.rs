@@ -10,11 +10,11 @@ use arc_swap::ArcSwap;
 use crossbeam::channel;
 
 use super::{Dataplane, ShardHandle};
-use crate::core::drops::DropReason;
 use crate::core::plan::PortId;
 use crate::core::seal;
 use crate::core::shard::ShardId;
-use crate::core::traffic::TrafficTotals;
+use crate::core::stats::drops::DropReason;
+use crate::core::stats::traffic::TrafficTotals;
 use crate::dataplane::command::ShardCommand;
 use crate::dataplane::counters::{CounterSnapshot, Counters};
 use crate::dataplane::worker_pool::WorkerPool;

@@ -17,7 +17,7 @@ use super::paths::root_of_dockerd;
 use super::replies::{self, DriverScope};
 use super::state::{DockerDriver, provide_network};
 use super::{ids, options};
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 use crate::core::tables::{AddressAllocator, Id, NewNetwork, Refusal};
 use crate::daemon::engine::EngineEndpoint;
 use crate::host::Error;

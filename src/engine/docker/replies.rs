@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::messages::DriverNetworkRequest;
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 
 /// The media type of calls and replies.
 pub(super) const PLUGIN_MEDIA_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";

@@ -20,7 +20,7 @@ use self::request::{NetavarkExec, NetavarkNetwork};
 use super::containers;
 use crate::api;
 use crate::client::Client;
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 
 /// The name of the driver, and of the plug-in's file.
 pub const NETAVARK_DRIVER: &str = "vxmesh";

@@ -12,7 +12,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
-use crate::core::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::dataplane::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;

@@ -13,7 +13,7 @@ use super::topology::{
 use super::world::{DemoLab, counter, drops};
 use super::{outside, service};
 use crate::api::{Session, Status, Verification, Verify};
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::lab::bulk::{TransferLimit, TransferResult};
 use crate::lab::cleanup::until;
 use crate::lab::link;

@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 
 use super::topology::{self, DEMO_HOSTS, DemoContainer, DemoNetwork};
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox, Status};
-use crate::core::drops::DropReason;
+use crate::core::stats::drops::DropReason;
 use crate::host::netns::Namespace;
 use crate::lab::bulk::{TransferLimit, VerifiedTransfer};
 use crate::lab::cleanup::{LabGuard, until};

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::core::cluster::entry::NodeId;
-use crate::core::window;
+use crate::core::collections::replay_window::ReplayWindow;
 
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,7 @@ pub const MAX_LIVE_REPLAY_SESSIONS: usize = 2;
 pub const MAX_RETIRED_REPLAY_SESSIONS: usize = 32;
 
 /// The last 1024 counters of a session.
-type GossipReplayWindow = window::ReplayWindow<17>;
+type GossipReplayWindow = ReplayWindow<17>;
 
 /// The random half of the nonce, which identifies one run of a sender.
 pub type NoncePrefix = [u8; 16];

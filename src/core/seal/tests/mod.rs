@@ -20,8 +20,8 @@ use super::cipher::{CipherBackend, CipherSuite};
 use super::{CipherOffer, OpenedFrame, Seal, SealConfig, SealPeer, SealedRoute, SessionReport};
 use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, NodeId};
-use crate::core::drops::DropReason;
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::wire::sealed::{HEADROOM, TAG};
 use crate::wire::vxlan::Vni;
 

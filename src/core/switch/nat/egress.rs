@@ -5,10 +5,10 @@ use super::packet::{EchoKind, OutboundPacket, completed, container, outbound_key
 use super::state::{NAT_STARTUP_GRACE, Nat};
 use crate::core::balance::{OriginalDestination, TransportPacket};
 use crate::core::conntrack::FlowKey;
-use crate::core::drops::DropReason;
 use crate::core::edge::flows::NatFlowPhase;
 use crate::core::edge::message::{self, EdgeOrder};
 use crate::core::plan::{Egress, ForwardTarget, IngressTarget, Neighbor};
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
 use crate::wire::frame::protocol;

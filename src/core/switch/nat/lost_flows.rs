@@ -6,9 +6,9 @@
 
 use super::state::Nat;
 use crate::core::balance::{GeneratedFrame, reset};
-use crate::core::drops::DropReason;
 use crate::core::edge::EdgeFlowId;
 use crate::core::plan::ForwardTarget;
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::{View, protocol, tcp};
 use crate::wire::vnet::Offload;

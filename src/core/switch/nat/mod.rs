@@ -31,8 +31,8 @@ use std::net::IpAddr;
 
 use super::arrival::FrameVerdict;
 use crate::core::balance::{GeneratedFrame, TransportPacket};
-use crate::core::drops::DropReason;
 use crate::core::plan::{ForwardTarget, Plan, PortId};
+use crate::core::stats::drops::DropReason;
 use crate::wire::frame::View;
 use crate::wire::vnet::Offload;
 use packet::{for_edge, outbound_key};

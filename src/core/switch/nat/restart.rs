@@ -13,10 +13,10 @@ use super::packet::{EchoKind, OutboundPacket, outbound_key};
 use super::state::{NAT_STARTUP_GRACE, Nat, NatState};
 use crate::core::Now;
 use crate::core::balance::{GeneratedFrame, reset};
-use crate::core::drops::DropReason;
 use crate::core::edge::return_paths::SavedPathEntry;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
 use crate::core::plan::{Egress, ForwardTarget};
+use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::tcp;
 

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use smoltcp::wire::{DhcpMessageType, DhcpPacket, DhcpRepr, EthernetAddress};
 
 use super::*;
-use crate::core::envelope::FrameEnvelope;
+use crate::core::frames::envelope::FrameEnvelope;
 
 const NONE: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 

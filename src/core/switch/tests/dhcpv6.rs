@@ -1,7 +1,7 @@
 //! Router advertisements and DHCPv6, as the clients of virtual machines use them.
 
 use super::*;
-use crate::core::envelope::FrameEnvelope;
+use crate::core::frames::envelope::FrameEnvelope;
 
 const CLIENT: [u8; 10] = [0, 3, 0, 1, 2, 66, 10, 0, 1, 10];
 /// The number that the client gives its interface.

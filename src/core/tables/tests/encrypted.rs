@@ -1,8 +1,8 @@
 //! Encrypted networks.
 
 use super::*;
-use crate::core::ledger::EncryptionStats;
 use crate::core::shard::ShardId;
+use crate::core::stats::encryption::EncryptionStats;
 
 fn encrypted(name: &str, value: &str, subnets: &[&str]) -> NewNetwork {
     NewNetwork { options: [("encrypted".to_owned(), value.to_owned())].into(), ..named(name, subnets) }

@@ -10,7 +10,7 @@ use hyper::{Response, StatusCode};
 use serde_json::Value;
 
 use super::error::ProxyError;
-use crate::core::abridge::abridge;
+use crate::core::limits::abridge::abridge;
 
 /// The size limit of a response that is rewritten, in bytes. Other responses are streamed.
 pub(super) const MAX_REWRITTEN_RESPONSE: usize = 16 << 20;

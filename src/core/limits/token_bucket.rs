@@ -4,7 +4,7 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use crate::core::Now;
-use crate::core::map::{self, SeededMap};
+use crate::core::collections::map::{self, SeededMap};
 
 /// The refill rate and the burst size of a token bucket.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::shard::{PerShard, ShardId};
+use crate::core::shard::{PerShard, ShardId};
 
 /// Counters of one encrypted network. Each shard writes its own, and readers get the sums.
 ///

@@ -7,8 +7,8 @@
 use std::hash::Hash;
 use std::time::Duration;
 
-use super::Now;
-use super::map::{self, SeededMap};
+use crate::core::Now;
+use crate::core::collections::map::{self, SeededMap};
 
 /// The target queueing delay. One bulk TCP stream keeps a queue of 4 to 6 ms, and a worker that was descheduled for
 /// some milliseconds finds a longer one.

@@ -14,9 +14,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Now;
-use super::balance::BackendHealth;
-use super::tables::{Health, Probe};
+use crate::core::Now;
+use crate::core::balance::BackendHealth;
+use crate::core::tables::{Health, Probe};
 
 /// The longest interval while the state of a backend is unknown.
 const STARTING_CHECK_INTERVAL: Duration = Duration::from_secs(1);

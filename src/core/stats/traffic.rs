@@ -3,7 +3,7 @@
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::shard::{PerShard, ShardId};
+use crate::core::shard::{PerShard, ShardId};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TrafficVolume {

@@ -1,0 +1,4 @@
+//! Data structures whose keys an attacker may choose.
+
+pub mod map;
+pub mod replay_window;
