@@ -56,25 +56,29 @@
 //! * `unsafe` stands only in the few files that talk to the kernel, and in the one
 //!   that wipes keys.
 
+#[macro_use]
+#[cfg_attr(test, allow(unused, unreachable_pub, reason = "see `released_names!`"))]
+mod compat;
+
 #[warn(missing_docs)]
 pub mod api;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod cli;
 #[warn(missing_docs)]
 pub mod client;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod core;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod daemon;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod dataplane;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod edge;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod engine;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod host;
-#[doc(hidden)]
+#[cfg_attr(not(internals), doc(hidden))]
 pub mod lab;
 #[warn(missing_docs)]
 pub mod wire;

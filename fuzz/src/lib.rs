@@ -7,6 +7,11 @@ use testing::ones_sum;
 use wire::frame::{Net, View};
 use wire::vnet::Kind;
 
+/// The targets need no names of released versions.
+macro_rules! released_names {
+    ($module:ident) => {};
+}
+
 #[path = "../../src/api/mod.rs"]
 pub mod api;
 #[path = "../../src/core/balance/testing.rs"]

@@ -5,7 +5,7 @@
 //!
 //! # Getting started
 //!
-//! In Rust, look up a route in the table below, and send its request type with [`Client`](crate::client::ProxyClient).
+//! In Rust, look up a route in the table below, and send its request type with [`Client`](crate::client::Client).
 //! [`crate::client`] has a short example, and `examples/attach.rs` is a whole program that creates a network and
 //! attaches a network namespace. Where a request type implements `Default`, fill it up with `..Default::default()`,
 //! since later versions add fields.
@@ -127,6 +127,8 @@ pub use crate::core::tables::{
     Published, ServiceCreate,
 };
 use crate::wire::mac::Mac;
+
+released_names!(api);
 
 /// The socket at which the daemon listens by default.
 pub const DEFAULT_SOCKET: &str = "/run/vxmesh/vxmesh.sock";

@@ -52,7 +52,7 @@ pub(super) fn print(text: &str) -> anyhow::Result<()> {
     write(text).map(drop)
 }
 
-/// As [`print`]. Returns whether there still is a reader.
+/// As [`print()`]. Returns whether there still is a reader.
 pub(super) fn write(text: &str) -> anyhow::Result<bool> {
     let mut stdout = anstream::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {

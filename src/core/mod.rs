@@ -48,5 +48,7 @@ pub mod tables;
 
 pub(crate) use named::named;
 
+released_names!(core);
+
 /// Monotonic time since an arbitrary start, the same for all calls to one state machine.
 pub type Now = std::time::Duration;

@@ -28,6 +28,8 @@ use crate::host::netns::{self, Namespace};
 use crate::host::store::ENGINE_NETWORKS;
 use crate::wire::mac::Mac;
 
+released_names!(daemon_engine);
+
 /// How long an engine may take to configure an interface.
 const ENGINE_SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(1);

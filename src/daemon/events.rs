@@ -21,6 +21,8 @@ use crate::api;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::host::error::Error;
 
+released_names!(daemon_events);
+
 const MAX_LOGGED_EVENTS: usize = 1000;
 /// Counts messages and fields only.
 const MAX_EVENT_LOG_BYTES: usize = 256 << 10;

@@ -1,8 +1,8 @@
 //! The control plane: shared state, HTTP API, background tasks and metrics. Frames are left to [`crate::dataplane`].
 //!
-//! Calls run one way: from the commands to the components, and from both to `Shared`.
+//! Calls run one way: from the commands to the components, and from both to `DaemonShared`.
 //!
-//! | `Shared` | what it does |
+//! | `DaemonShared` | what it does |
 //! | --- | --- |
 //! | `state` | the state and its lock, the store, the data plane's handle |
 //! | `change` | transactions: apply, commit, roll back, publish |
@@ -12,12 +12,12 @@
 //!
 //! | component, with state of its own | what it does |
 //! | --- | --- |
-//! | `edge::Edge` | supervises the edge process, the socket proxy for egress and ingress |
+//! | `edge::EdgeSupervisor` | supervises the edge process, the socket proxy for egress and ingress |
 //! | `dns::ContainerDns` | DNS sockets in the containers |
 //! | `subnet_routes::SubnetRoutes` | containers' routes to the other subnets of their networks |
 //! | `reattach::Reattacher` | reattaches restarted containers |
 //! | `observer::TrafficObserver` | local traffic: statistics, flow log, packet captures |
-//! | `health::Health`, `drain::Drains` | health checks and connection draining of backends |
+//! | `health::HealthChecker`, `drain::Drains` | health checks and connection draining of backends |
 //!
 //! | commands of [`Control`], which owns the components | what they do |
 //! | --- | --- |
@@ -82,7 +82,7 @@ mod rpc;
 mod seal;
 pub mod server;
 mod service;
-mod state;
+pub mod state;
 mod status;
 mod subnet_routes;
 pub mod sweep;
@@ -95,3 +95,5 @@ mod view;
 mod watchdog;
 
 pub use self::control::Control;
+
+released_names!(daemon);

@@ -24,6 +24,8 @@ use crate::host::error::{Error, blocking, blocking_reserved, failed};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http::{self, UnixPeer};
 
+released_names!(daemon_server);
+
 /// Access to the socket is the API's authorization: root and the socket's group.
 const API_SOCKET_MODE: u32 = 0o660;
 

@@ -9,6 +9,8 @@ use socket2::Socket;
 
 use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
 
+released_names!(dataplane_edge);
+
 /// Bytes of orders that may wait while the edge process is busy. More orders are lost.
 const MAX_EDGE_BACKLOG_BYTES: usize = 1 << 20;
 

@@ -82,3 +82,5 @@ pub(crate) use read_ahead::try_read_ahead;
 pub use reply::{NoWaiting, PendingReply};
 pub use udp::{gso_distrust, never_fragment};
 pub(crate) use udp::{gso_unsupported, try_underlay};
+
+released_names!(dataplane);

@@ -4,7 +4,7 @@
 //! port. A pool of sockets sends. RFC 7348 section 5 recommends to hash the inner flow into the source port, so that
 //! ECMP and RSS spread flows. UDP_SEGMENT only works with the socket's own source port, so each port has a socket.
 //!
-//! With several workers, each shard owns a receiving socket ([`steering`](super::steering)). All shards share the
+//! With several workers, each shard owns a receiving socket ([`steering`]). All shards share the
 //! sending ones ([`source_ports`](super::source_ports)).
 
 use std::io;

@@ -37,7 +37,7 @@
 //! | `error_queue` | ICMP errors from a socket's error queue |
 //! | `ping` | echo requests |
 //! | `echo` | ICMP messages |
-//! | `failure` | errno values and ICMP errors as `Failure` |
+//! | `failure` | errno values and ICMP errors as `EgressFailure` |
 
 mod connection;
 mod echo;
@@ -91,6 +91,8 @@ use state::EdgeState;
 use tcp::TcpProxy;
 use udp::UdpProxy;
 use udp_recv::UdpRecvBuffers;
+
+released_names!(edge);
 
 /// File descriptors that no flow may take: the process's own, listeners, the daemon's connection.
 const EDGE_RESERVED_FDS: usize = 256;

@@ -6,6 +6,8 @@ use serde::Serialize;
 
 use crate::host::doctor::{KernelFinding, KernelPart};
 
+released_names!(engine_features);
+
 /// Software that provides container networking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]

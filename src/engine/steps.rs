@@ -7,6 +7,8 @@ use std::path::Path;
 
 use anyhow::{Context, ensure};
 
+released_names!(engine_steps);
+
 /// Runs and reports installation steps.
 pub struct InstallSteps<'a> {
     /// Only tell what would be done.

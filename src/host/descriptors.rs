@@ -41,7 +41,7 @@ pub fn affordable_workers(wanted: usize) -> usize {
     }
 }
 
-/// Fails if a container's new descriptor is within [`RESERVED_FDS`] of the limit. The kernel returns the lowest free number,
+/// Fails if a container's new descriptor is within `RESERVED_FDS` of the limit. The kernel returns the lowest free number,
 /// so all lower ones are in use.
 pub fn check_room(newest: &impl AsRawFd) -> Result<(), Error> {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(()) };

@@ -61,3 +61,5 @@ pub(crate) mod unix_http;
 pub(crate) mod upstream;
 
 pub use error::Error;
+
+released_names!(host);

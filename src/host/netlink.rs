@@ -31,6 +31,8 @@ use super::error::{Error, failed};
 use crate::wire::mac::Mac;
 pub use routes::KernelRoute;
 
+released_names!(host_netlink);
+
 /// The IFLA_IFALIAS that marks vxmesh's interfaces. `ip link` shows it.
 const VXMESH_IFALIAS: &str = "vxmesh";
 

@@ -22,6 +22,8 @@ use super::error::{Error, failed};
 use super::flows;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
 
+released_names!(host_store);
+
 /// A table of JSON records by id.
 pub type StoreTable = TableDefinition<'static, &'static str, &'static [u8]>;
 

@@ -17,6 +17,8 @@ pub(crate) use self::select::VtepSelection;
 use super::error::Error;
 use super::netlink::{KernelLink, KernelRoute, Netlink};
 
+released_names!(host_underlay);
+
 /// Finds the VTEP. The error is a [`Error::Refused`] if this host has no address to advertise at present.
 pub(crate) fn select(netlink: &Netlink, selection: &VtepSelection) -> Result<HostUnderlay, Error> {
     InterfaceSnapshot::read(netlink)?.select(selection)

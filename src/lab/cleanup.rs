@@ -21,6 +21,8 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::core::edge::message::{self, EdgeOrder};
 
+released_names!(lab_cleanup);
+
 /// How long an edge process may take to exit.
 const LAB_EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 

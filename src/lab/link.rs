@@ -15,6 +15,8 @@ use crate::host::netlink::{KernelLink, Netlink};
 use crate::host::netns::Namespace;
 use crate::wire::mac::Mac;
 
+released_names!(lab_link);
+
 /// One end of a veth pair.
 #[derive(Clone, Copy, Debug)]
 pub struct VethEnd<'a> {

@@ -8,6 +8,8 @@ use std::time::Duration;
 use crate::host::netns::Namespace;
 use crate::host::ping::{EchoOutcome, EchoSocket};
 
+released_names!(lab_ping);
+
 /// The results of some echo requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PingStats {

@@ -7,6 +7,8 @@ use anyhow::{anyhow, bail};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getegid, geteuid};
 
+released_names!(lab_privilege);
+
 /// For links and TAPs, raw sockets, and namespaces. The numbers are those of linux/capability.h.
 const LAB_CAPABILITIES: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_SYS_ADMIN];
 const CAP_NET_ADMIN: u32 = 12;

@@ -49,7 +49,7 @@ pub fn readdress(frame: &mut [u8], view: &View, partial: bool, side: Side, new: 
     }
 }
 
-/// As [`nat`], and also replaces the port. Later fragments have no ports.
+/// As [`readdress`], and also replaces the port. Later fragments have no ports.
 pub fn translate(frame: &mut [u8], view: &View, partial: bool, side: Side, new: SocketAddr) {
     readdress(frame, view, partial, side, new.ip());
     if !matches!(view.protocol, protocol::TCP | protocol::UDP) {

@@ -30,6 +30,7 @@
 //! | [`network_update`] | networks that change while containers run |
 //! | [`detach`] | endpoints that are detached, from any host and several at once |
 //! | [`followed`] | endpoints that come back when their container starts again |
+//! | [`library`] | the Rust library's example program |
 //! | [`refusals`] | bad command lines and bad API requests |
 //! | [`api_bounds`] | many clients, unfinished bodies, long input |
 //! | [`machines`] | virtual machines, with QEMU as their monitor |
@@ -112,6 +113,7 @@ mod hostile_wire;
 mod identity;
 mod integrity;
 mod kernels;
+mod library;
 mod lifecycle;
 mod log;
 mod losses;

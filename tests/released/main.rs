@@ -5,9 +5,11 @@
 //! | --- | --- |
 //! | `program` | prints the path of a released program, and builds it if necessary |
 //! | `record` | records the state of a small cluster, once for each release |
+//! | `record-library` | its part for the Rust library |
 //! | `VERSION/` | what was recorded of a release |
 //! | [`bytes`] | everything on disk and network is read and written as before |
 //! | [`lists`] | command line, API, metrics and configuration only grow |
+//! | [`library`] | programs for each release's Rust library compile |
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`mixed`] | hosts of all versions in one cluster |
 //! | [`verbs`] | each version's command line at the other's daemon |
@@ -27,6 +29,7 @@ mod common;
 mod bytes;
 mod checksums;
 mod edge_process;
+mod library;
 mod lists;
 mod mixed;
 #[path = "../dataplane/numbered.rs"]

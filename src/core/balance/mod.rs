@@ -63,3 +63,5 @@ pub use saved::{SaveScope, deal_saved, join_saved};
 
 pub use super::conntrack::TcpSegment;
 pub use super::plan::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
+
+released_names!(core_balance);

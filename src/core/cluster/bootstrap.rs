@@ -6,14 +6,16 @@
 //! | answers | the host |
 //! | --- | --- |
 //! | a member of the cluster answers | joins |
-//! | no member answers, a quorum (more than half) of the list waits, this host is the first of the list | founds the
-//! cluster | | otherwise | retries with exponential backoff |
+//! | no member answers, a quorum (more than half) of the list waits, this host is its first | founds the cluster |
+//! | otherwise | retries with exponential backoff |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::entry::NodeId;
 use super::rpc::RpcResponse;
+
+released_names!(core_cluster_bootstrap);
 
 /// The backoff after the first round. It doubles with each further round.
 const INITIAL_BOOTSTRAP_BACKOFF: Duration = Duration::from_millis(500);
@@ -31,7 +33,7 @@ pub enum BootstrapAnswer {
 }
 
 impl BootstrapAnswer {
-    /// The answer in a response to [`Request::Ping`](super::rpc::RpcRequest::Ping).
+    /// The answer in a response to [`RpcRequest::Ping`](super::rpc::RpcRequest::Ping).
     pub fn of(response: &RpcResponse) -> BootstrapAnswer {
         match response {
             RpcResponse::Done => BootstrapAnswer::Member,

@@ -17,6 +17,8 @@ use super::voting::{AcceptorState, QuorumDecision};
 pub use crate::core::tables::EndpointBody;
 use crate::core::tables::{Id, NetworkBody, ServiceBody};
 
+released_names!(core_cluster_entry);
+
 impl SignedEntry {
     /// The merge rule: whether this entry replaces `other`, an entry with the same key. Last writer wins, with
     /// exceptions for services and admissions. The order is total, so replicas converge whatever the order of arrival.

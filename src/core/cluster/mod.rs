@@ -29,3 +29,5 @@ pub mod rpc;
 pub mod secret;
 pub mod state;
 pub mod voting;
+
+released_names!(core_cluster);

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::node_id::{NodeId, NodeSignature};
 
+released_names!(core_cluster_voting);
+
 pub const MAX_VOTERS: usize = 7;
 
 /// A Paxos ballot (proposal number). The greater of two is the later one.

@@ -48,6 +48,8 @@ pub use report::{
     TrafficLink,
 };
 
+released_names!(core_connections);
+
 /// The maximum number of records of one container. Its tables then take 18 MB.
 pub const MAX_RECORDS_PER_CONTAINER: usize = 110_000;
 /// The maximum number of records of all containers, beside the guaranteed ones.

@@ -21,6 +21,8 @@ use hickory_proto::rr::RecordType;
 use super::message::{DnsRequest, DnsTransport};
 use crate::core::Now;
 
+released_names!(core_dns_forward);
+
 /// The most queries that wait for upstream resolvers.
 pub const MAX_PENDING_QUERIES: usize = 1024;
 /// The most pending queries of one client, so that others still get answers while it floods.

@@ -46,6 +46,8 @@ use records::{DnsLookup, any, shuffle_and_take, to_name};
 use reverse::ReverseName;
 pub use zone::{DnsView, DnsZone, KnownNames, ZoneEndpoint, ZoneService, ZoneTask};
 
+released_names!(core_dns);
+
 /// The domain of all names of the cluster. Programs that look up a name without a dot only in search domains find
 /// `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so no public name collides.
 pub const CLUSTER_DOMAIN: &str = "vxmesh.internal";

@@ -12,6 +12,8 @@ use crate::core::conntrack::{NAT_CLOSED_TIMEOUT, SharedFlowKeys};
 use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
+released_names!(core_edge_flows);
+
 /// The limit of egress flows until the edge process reports its capacity. Version 0.1 never does.
 const DEFAULT_MAX_EGRESS_FLOWS: usize = 8192;
 

@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 use super::EdgeFlowId;
 use super::message::{ContainerSocket, EdgeFlowOrigin};
 
+released_names!(core_edge_handover);
+
 pub const HANDOVER_READY: &[u8] = &[1];
 pub const HANDOVER_TAKEN: &[u8] = &[2];
 /// The most descriptors in a message.

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::EdgeFlowId;
 
+released_names!(core_edge_message);
+
 /// The largest message in bytes.
 pub const MAX_EDGE_MESSAGE_LEN: usize = 32 << 10;
 

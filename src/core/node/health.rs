@@ -18,6 +18,8 @@ use crate::core::Now;
 use crate::core::balance::BackendHealth;
 use crate::core::tables::{Health, Probe};
 
+released_names!(core_node_health);
+
 /// The longest interval while the state of a backend is unknown.
 const STARTING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -52,6 +52,8 @@ use super::cluster::state::ClusterState;
 use super::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
 
+released_names!(core_node);
+
 /// The control-plane state of one node. Each command is a method.
 #[derive(Debug)]
 pub struct NodeState {

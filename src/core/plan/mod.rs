@@ -40,6 +40,8 @@ pub use self::deny_list::EgressDenyList;
 pub use self::target::{ForwardTarget, Neighbor, PortId};
 pub use self::vip::{Vip, VipSpec};
 
+released_names!(core_plan);
+
 /// All networks that have an endpoint on this host.
 #[derive(Debug)]
 pub struct Plan {

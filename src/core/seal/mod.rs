@@ -65,6 +65,8 @@ use super::stats::drops::DropReason;
 use crate::wire::sealed::Header;
 use crate::wire::vxlan::Vni;
 
+released_names!(core_seal);
+
 /// Most handshakes that start in one tick.
 const MAX_HANDSHAKES_PER_TICK: usize = 4;
 /// Most datagrams that wait to be sent.

@@ -22,7 +22,7 @@ pub enum FrameVerdict {
     Consumed,
     /// Send the frame to this target. The switch may have rewritten its headers in place.
     To(ForwardTarget),
-    /// Send the frame to this VTEP, as a frame of the network [`Outside::entered`](super::NatState::entered).
+    /// Send the frame to this VTEP, as a frame of the network [`NatState::entered`](super::NatState::entered).
     /// Only frames of the edge process and of the host get this verdict.
     Tunnel(IpAddr),
     /// Send a copy to each of [`Switch::targets`](super::Switch::targets).

@@ -73,3 +73,5 @@ pub use refusal::{Refusal, listed};
 pub use service::{Health, Mode, Probe, ServiceCreate, ServiceMembership, ServiceRecord};
 pub use state::Tables;
 pub use underlay::LocalUnderlay;
+
+released_names!(core_tables);

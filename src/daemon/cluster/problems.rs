@@ -39,7 +39,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
 
 /// Sentences about nodes that claim the address of another.
 fn address_conflicts(machine: &ClusterState) -> Vec<ActiveProblem> {
-    // `twins` tells of this host's own address.
+    // `duplicates` tells of this host's own address.
     let others = machine.false_claims().filter(|(_, holder)| *holder != machine.me());
     let sentence = |(id, holder)| {
         let (name, holder_name) = (machine.name_of(&id), machine.name_of(&holder));

@@ -48,6 +48,8 @@ use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
 use crate::host::underlay::HostUnderlay;
 
+released_names!(daemon_state);
+
 /// The daemon's shared parts: the locked state, the disk and the data plane.
 #[derive(Debug)]
 pub struct DaemonShared {

@@ -29,7 +29,7 @@ const CONNECTION_REPORT_QUEUE_LEN: usize = 64;
 
 impl Dataplane {
     /// Hands a TAP to its worker. `group` is the container's ([`ShardId::of`]), or the common one for other TAPs.
-    /// [`Event::PortGone`](crate::dataplane::DataplaneEvent::PortGone) follows if the TAP cannot be polled.
+    /// [`DataplaneEvent::PortGone`](crate::dataplane::DataplaneEvent::PortGone) follows if the TAP cannot be polled.
     pub fn add_port(&self, id: PortId, shard: ShardId, tap: Tap) {
         let shard = if self.shared.is_sharded() { shard } else { ShardId::COMMON };
         self.ports().insert(id, shard);

@@ -14,6 +14,8 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
+released_names!(engine_docker_api);
+
 /// The size limit of a response body, in bytes.
 const MAX_DOCKER_RESPONSE_SIZE: usize = 64 << 20;
 /// Applies to the response's head, and again to its body.

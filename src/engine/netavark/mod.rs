@@ -22,6 +22,8 @@ use crate::api;
 use crate::client::Client;
 use crate::core::limits::abridge::abridge;
 
+released_names!(engine_netavark);
+
 /// The name of the driver, and of the plug-in's file.
 pub const NETAVARK_DRIVER: &str = "vxmesh";
 /// The name of the directory with netavark's plug-ins.

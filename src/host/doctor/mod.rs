@@ -25,6 +25,8 @@ use serde::Serialize;
 use super::netlink::Netlink;
 use crate::wire::vxlan;
 
+released_names!(host_doctor);
+
 const OWN_NETNS_PATH: &str = "/proc/self/ns/net";
 const TUN_PATH: &str = "/dev/net/tun";
 const IP_VS_PROC_PATH: &str = "/proc/net/ip_vs";

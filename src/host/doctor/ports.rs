@@ -7,6 +7,8 @@ use serde::Serialize;
 use crate::core::tables::{ListenSocket, Protocol};
 use crate::host::bindings;
 
+released_names!(host_doctor_ports);
+
 /// A port that the daemon needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct PortFinding {

@@ -12,6 +12,8 @@ use crate::lab::ethtool;
 use crate::lab::host::LabHost;
 use crate::lab::noisy_neighbour::NoisyTenant;
 
+released_names!(lab_bench_lanes);
+
 /// The kind of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]

@@ -13,6 +13,8 @@ use super::rows::{BenchRow, BenchTarget};
 use super::sample::BenchSample;
 use super::stats::{SampleSummary, ratios};
 
+released_names!(lab_bench_report);
+
 /// The result of a run.
 #[derive(Debug, Serialize)]
 pub struct BenchReport {

@@ -15,6 +15,8 @@ use super::load::tcp::BulkStreams;
 use super::load::udp::DatagramShape;
 use crate::lab::noisy_neighbour::Attack;
 
+released_names!(lab_bench_rows);
+
 /// A line of the result.
 #[derive(Debug)]
 pub struct BenchRow {

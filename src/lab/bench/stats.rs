@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+released_names!(lab_bench_stats);
+
 /// A summary of a few numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct SampleSummary {

@@ -18,6 +18,8 @@ use crate::core::ipam::{self, IpamPool};
 use crate::core::tables::{FIRST_VNI, Refusal, listed};
 use crate::wire::vxlan::Vni;
 
+released_names!(core_cluster_allocate);
+
 /// All VNIs but 0, which no network has.
 pub const ALL_VNIS: NumberRange = NumberRange { first: 1, last: Vni::MAX as u128 };
 pub const ALL_IPV4: NumberRange = NumberRange { first: 0, last: u32::MAX as u128 };

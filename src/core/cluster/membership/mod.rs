@@ -53,6 +53,8 @@ use self::{health::LocalHealth, health::SwimProbe, timers::SwimTimers};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
+released_names!(core_cluster_membership);
+
 /// Actions and events for the caller, to be handled in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwimOutput {

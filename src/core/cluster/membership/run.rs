@@ -88,7 +88,7 @@ impl Membership {
         self.timers.due(self.health).map_or(self.reconnect, |due| due.min(self.reconnect))
     }
 
-    /// Reports how an [`Output::Stream`](super::SwimOutput::Stream) has ended. An answer ends this node's
+    /// Reports how an [`SwimOutput::Stream`](super::SwimOutput::Stream) has ended. An answer ends this node's
     /// suspicion of the peer.
     pub fn reached(&mut self, now: Now, peer: NodeId, answered: bool) {
         if !self.asked.remove(&peer) || !answered {

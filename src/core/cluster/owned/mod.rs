@@ -28,6 +28,8 @@ use serde::{Deserialize, Serialize};
 use super::node_id::NodeId;
 pub use ranges::{NumberRange, RangeSet};
 
+released_names!(core_cluster_owned);
+
 /// The most blocks in one transfer.
 const MAX_TRANSFER_BLOCKS: u128 = 256;
 /// A node with this many ranges or transfers gives and takes no more. The limit is well below

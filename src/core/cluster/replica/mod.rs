@@ -27,6 +27,8 @@ use super::secret::identity::NodeIdentity;
 use super::voting::MembershipChange;
 use crate::core::tables::{Id, NetworkBody};
 
+released_names!(core_cluster_replica);
+
 /// Entries that were replaced, by key; `None` for keys that had no entry.
 pub type ReplacedEntries = BTreeMap<EntryKey, Option<SignedEntry>>;
 

@@ -24,6 +24,8 @@ use crate::core::named;
 #[cfg(test)]
 mod tests;
 
+released_names!(core_cluster_secret_envelope);
+
 const ENVELOPE_FORMAT: u8 = 1;
 const ENVELOPE_HEADER_LEN: usize = 29;
 const ENVELOPE_SENDER_LEN: usize = 32;

@@ -10,6 +10,8 @@ use crate::core::collections::replay_window::ReplayWindow;
 #[cfg(test)]
 mod tests;
 
+released_names!(core_cluster_secret_replay);
+
 /// The tolerated reordering: how many later datagrams of a session may overtake an earlier one.
 pub const GOSSIP_REPLAY_WINDOW: u64 = GossipReplayWindow::SIZE;
 

@@ -14,6 +14,8 @@ use super::derive;
 #[cfg(test)]
 mod tests;
 
+released_names!(core_cluster_secret_resolver);
+
 const NOISE_KEY_LEN: usize = 32;
 const CHACHAPOLY_TAG_LEN: usize = 16;
 

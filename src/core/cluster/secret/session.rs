@@ -20,6 +20,8 @@ use crate::core::cluster::rpc::MAX_RPC_MESSAGE_LEN;
 #[cfg(test)]
 mod tests;
 
+released_names!(core_cluster_secret_session);
+
 const NOISE_LENGTH_PREFIX_LEN: usize = 2;
 const NOISE_TAG_LEN: usize = 16;
 const NOISE_END_FLAG_LEN: usize = 1;

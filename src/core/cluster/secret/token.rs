@@ -15,6 +15,8 @@ use super::derive;
 #[cfg(test)]
 mod tests;
 
+released_names!(core_cluster_secret_token);
+
 /// The prefix of all tokens in this format.
 const PREFIX: &str = "vxmesh-1-";
 const CLUSTER_TAG_LEN: usize = 5;

@@ -1,6 +1,6 @@
 //! Confirms that a data path is closed, before services stop using it.
 //!
-//! A [`DataPath`](super::DataPathState) only raises the suspicion. Its probes are answered at the control port, which may be
+//! A [`DataPathState`](super::DataPathState) only raises the suspicion. Its probes are answered at the control port, which may be
 //! the closed one, and what the other host reports of its own probes is outdated for a while after each outage. An echo
 //! goes to the data port and returns to the data port, as a connection's frames do.
 

@@ -53,9 +53,9 @@ pub enum ClusterOutput {
         /// The bytes, sealed.
         bytes: Vec<u8>,
     },
-    /// An answer to the probe of [`Machine::ping`](super::ClusterState::ping) with this nonce.
+    /// An answer to the probe of [`ClusterState::ping`](super::ClusterState::ping) with this nonce.
     Pong(u64),
-    /// Send a request over a connection, and pass the response to [`Machine::answered`](super::ClusterState::answered).
+    /// Send a request over a connection, and pass the response to [`ClusterState::answered`](super::ClusterState::answered).
     Call {
         id: CallId,
         /// The node that must answer.
@@ -66,7 +66,7 @@ pub enum ClusterOutput {
         request: RpcRequest,
     },
     /// Another host has a copy of this host's data directory or memory. Replace all keys that exist only in
-    /// this host's memory, and call [`Machine::reseed`](super::ClusterState::reseed).
+    /// this host's memory, and call [`ClusterState::reseed`](super::ClusterState::reseed).
     Copied {
         /// The other host's control address.
         at: SocketAddr,
@@ -81,12 +81,12 @@ pub enum ClusterOutput {
         /// The other host's control address.
         other: SocketAddr,
     },
-    /// The result of a removal that [`Machine::remove`](super::ClusterState::remove) or a leaving node has begun.
+    /// The result of a removal that [`ClusterState::remove`](super::ClusterState::remove) or a leaving node has begun.
     Removal(Result<(), String>),
     /// This node was removed because it has been away for too long. The host may join again.
     Forgotten,
-    /// [`Machine::is_visible`](super::ClusterState::is_visible) or
-    /// [`Machine::is_silent`](super::ClusterState::is_silent) may have changed for a node.
+    /// [`ClusterState::is_visible`](super::ClusterState::is_visible) or
+    /// [`ClusterState::is_silent`](super::ClusterState::is_silent) may have changed for a node.
     Visible,
     /// The confirmed path MTU to a VTEP has changed.
     PathMtu {

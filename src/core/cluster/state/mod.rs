@@ -42,7 +42,7 @@
 //! | `probes`, `echoes` | `PathProbes` | probes of the data paths, and path MTU discovery |
 //! | `upkeep` | | transfers of ranges, and what deleted networks and services free |
 //! | `local` | `ClusterContext` | what the parts work with: entries, liveness, calls, outputs, random numbers |
-//! | `keys` | `Keys` | the keys that seal datagrams |
+//! | `keys` | `KeyRingState` | the keys that seal datagrams |
 //! | `io`, `packet` | | the start, outputs, and the contents of datagrams |
 
 mod absent;
@@ -94,6 +94,8 @@ use super::replica::Replica;
 use super::secret::envelope::{EnvelopeOpener, EnvelopeSealer};
 use crate::core::Now;
 use crate::core::tables::{Id, NetworkBody};
+
+released_names!(core_cluster_state);
 
 /// The time between two calls of [`ClusterState::stir`].
 const ENTROPY_MIX_INTERVAL: Duration = Duration::from_secs(1);

@@ -26,13 +26,13 @@ const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PATH_CHECKS_PER_ROUND: usize = 5;
 /// The most hosts that are checked at once because they do not answer containers.
 const MAX_TRIGGERED_PATH_CHECKS: usize = 64;
-/// The limit of outstanding probes of [`Machine::ping`](super::ClusterState::ping).
+/// The limit of outstanding probes of [`ClusterState::ping`](super::ClusterState::ping).
 const MAX_PENDING_PINGS: usize = 256;
 const PROBE_UDP_HEADER_LEN: usize = 8;
 /// The type byte that precedes a probe on the data port.
 const PROBE_MARK_LEN: usize = 1;
 
-/// The ports for a [`Machine::ping`](super::ClusterState::ping) and its answer.
+/// The ports for a [`ClusterState::ping`](super::ClusterState::ping) and its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeDirection {
     /// The control port, there and back.
@@ -69,7 +69,7 @@ pub(super) struct PathProbes {
     unheard: BTreeSet<NodeId>,
     /// Members that advertise another member's VTEP address, each with the holder.
     pub(super) claims: BTreeMap<NodeId, NodeId>,
-    /// Nonces of the outstanding probes of [`Machine::ping`](super::ClusterState::ping), the latest last.
+    /// Nonces of the outstanding probes of [`ClusterState::ping`](super::ClusterState::ping), the latest last.
     pings: VecDeque<u64>,
     pub(super) echoes: PathEchoes,
     /// Networks of the routing mesh: every host forwards clients of published ports into them.

@@ -21,7 +21,7 @@ const MAX_VOTER_CANDIDATES: usize = 16;
 /// After this time, another member takes the place of a voter that is down.
 const VOTER_REPLACEMENT_DELAY: Duration = Duration::from_secs(60);
 
-/// Paxos phase 1: answers [`Request::Promise`](crate::core::cluster::rpc::RpcRequest::Promise).
+/// Paxos phase 1: answers [`RpcRequest::Promise`](crate::core::cluster::rpc::RpcRequest::Promise).
 pub(super) fn promise(local: &mut ClusterContext, number: u64, ballot: Ballot) -> Result<RpcResponse, String> {
     let mut record = own_record(local, number, ballot)?;
     record.promised = record.promised.max(ballot);
@@ -29,7 +29,7 @@ pub(super) fn promise(local: &mut ClusterContext, number: u64, ballot: Ballot) -
     Ok(RpcResponse::Promise(record))
 }
 
-/// Paxos phase 2: answers [`Request::Vote`](crate::core::cluster::rpc::RpcRequest::Vote).
+/// Paxos phase 2: answers [`RpcRequest::Vote`](crate::core::cluster::rpc::RpcRequest::Vote).
 pub(super) fn sign(
     local: &mut ClusterContext,
     now: Now,

@@ -12,6 +12,8 @@ use zeroize::Zeroizing;
 
 pub use self::aead::Aead;
 
+released_names!(core_seal_cipher);
+
 /// A cipher suite. The discriminant is its number in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]

@@ -51,7 +51,7 @@ impl Nat<'_> {
         if !flow_key.is_connection() {
             visitors.forget(&flow_key);
         }
-        // The kernel's RST in answer to `find_program` must not hide the connection of another host's process.
+        // The kernel's RST in answer to `probe_host_process` must not hide the connection of another host's process.
         if segment.is_some_and(|tcp| tcp.flags == RST) && !programs.is_known(&flow_key, program) {
             return FrameVerdict::Consumed;
         }

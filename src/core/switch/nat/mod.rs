@@ -3,18 +3,18 @@
 //! processes of this host.
 //!
 //! [`NatState`] has the state, and only this module sees its fields. Packets and reports come in by a
-//! [`Nat`], which lives for one call. The translator uses `Inside`, which never calls back.
+//! [`Nat`], which lives for one call. It uses `OverlayState`, which never calls back.
 //!
 //! | what arrives | method | file |
 //! | --- | --- | --- |
-//! | a packet from the TAP of the edge process or of the host | `take` | enter, host |
-//! | a container's packet to an address outside its network | `egress` | leave |
-//! | a container's packet to the gateway, or from another host to the router | `answer` | answers |
-//! | another host's packet from an address that no endpoint has | `visits` | visitors |
-//! | a backend's refusal of an external client | `tell_other_host`, `note_move` | answers, enter |
+//! | a packet from the TAP of the edge process or of the host | `take` | ingress, host |
+//! | a container's packet to an address outside its network | `egress` | egress |
+//! | a container's packet to the gateway, or from another host to the router | `answer` | reverse |
+//! | another host's packet from an address that no endpoint has | `admit_remote_client` | remote_clients |
+//! | a backend's refusal of an external client | `tell_other_host`, `note_move` | reverse, ingress |
 //! | a report of the edge process | `hear` | reports |
-//! | a tick after the exit of the edge process | `ask_lost` | lost |
-//! | a reply whose return path is older than this daemon | `find_program` | restart |
+//! | a tick after the exit of the edge process | `probe_lost_flows` | lost_flows |
+//! | a reply whose return path is older than this daemon | `probe_host_process` | restart |
 
 mod egress;
 mod host;

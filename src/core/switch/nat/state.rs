@@ -129,7 +129,7 @@ impl NatState {
     }
 
     /// The network of the last frame from outside, after
-    /// [`Verdict::Tunnel`](crate::core::switch::FrameVerdict::Tunnel).
+    /// [`FrameVerdict::Tunnel`](crate::core::switch::FrameVerdict::Tunnel).
     pub fn entered(&self) -> Option<Vni> {
         self.entered
     }

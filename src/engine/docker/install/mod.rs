@@ -32,6 +32,8 @@ pub use crate::engine::steps::InstallSteps;
 use crate::host::config::{DEFAULT_DOCKER, docker_socket};
 use crate::host::socket_file;
 
+released_names!(engine_docker_install);
+
 /// Swarm's own VXLAN and gossip ports.
 const SWARM_PORTS: [u16; 2] = [4789, 7946];
 /// How long Swarm may take to notice a plug-in.

@@ -47,6 +47,8 @@ pub use label::{PUBLISH_LABEL, published};
 
 pub use super::ids::SWARM_DRIVER;
 
+released_names!(engine_docker_proxy);
+
 /// Each connection takes up to three file descriptors.
 const MAX_PROXY_CLIENTS: usize = 500;
 

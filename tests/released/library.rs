@@ -1,0 +1,22 @@
+//! Programs that were written against a released version's Rust library still compile.
+//!
+//! `VERSION/library` names every public path of that release, and uses each function, field and variant with its
+//! types. The compiler is the test: nothing here runs. `src/compat.rs` has the aliases that keep old paths alive.
+
+#![allow(unused, reason = "the recorded code is compiled, and never called")]
+#![allow(clippy::all, reason = "it is generated, and frozen")]
+
+// A new release needs a function below.
+const _: () = assert!(crate::RELEASED.len() == 2);
+
+fn any<T>() -> T {
+    unreachable!()
+}
+
+async fn written_against_0_1() {
+    include!("0.1/library")
+}
+
+async fn written_against_0_2() {
+    include!("0.2/library")
+}
