@@ -193,8 +193,8 @@ impl Client {
     fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> anyhow::Result<T> {
         serde_json::from_slice(body).map_err(|e| match self.other_version() {
             Some(theirs) => anyhow!(
-                "this program is vxmesh {CLIENT_VERSION} and cannot read this answer of the daemon, which runs vxmesh {theirs}: \
-                 use one version for both"
+                "this program is vxmesh {CLIENT_VERSION} and cannot read this answer of the daemon, which runs \
+                 vxmesh {theirs}: use one version for both"
             ),
             None => anyhow!(e).context("cannot decode the daemon's response"),
         })

@@ -71,7 +71,8 @@ fn plan() -> Plan {
     Plan::new(1, [192, 0, 2, 1].into(), networks)
 }
 
-/// Runs the steps in `input`. A step is a byte with flags and the sender, the frame's length in two bytes, and the frame.
+/// Runs the steps in `input`. A step is a byte with flags and the sender, the frame's length in two bytes, and the
+/// frame.
 pub fn run(mut input: &[u8]) {
     let (plan, mut switch, mut now) = (plan(), Switch::new(1), Duration::from_secs(100));
     switch.replan(&plan, Duration::ZERO);

@@ -65,7 +65,8 @@ pub(super) struct AttachArgs {
     /// send from any source address.
     #[arg(long, value_name = "CIDR", value_parser = destination)]
     allow_address: Vec<IpNet>,
-    #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
+    #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
+    #[arg(help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
     publish: Vec<PublishSpec>,
     /// Point this resolv.conf at the embedded DNS server, 127.0.0.11, until the detach [default:
     /// /etc/netns/NAME/resolv.conf for --netns NAME]

@@ -124,7 +124,8 @@ pub(super) struct ServiceCreateArgs {
     /// An additional DNS name, which others may share; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
-    #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
+    #[arg(long, short, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
+    #[arg(help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
     publish: Vec<PublishSpec>,
     #[command(flatten)]
     output: FormatArg,
@@ -176,7 +177,8 @@ pub(super) struct ServiceUpdateArgs {
     /// An additional DNS name to remove; repeat for more
     #[arg(long, value_name = "NAME")]
     alias_rm: Vec<String>,
-    #[arg(long, value_name = PUBLISH_VALUE_NAME, value_parser = ports, help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
+    #[arg(long, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
+    #[arg(help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
     publish_add: Vec<PublishSpec>,
     /// A published port to close, by the port at the endpoints; repeat for more
     #[arg(long, value_name = "TARGET[/PROTOCOL]", value_parser = targets)]

@@ -63,8 +63,8 @@ impl DaemonShared {
         Ok(made)
     }
 
-    /// As [`DaemonShared::change`], for changes that cannot be rolled back. If the write fails, the caller gets the error,
-    /// but the change stays and is written with the next successful commit.
+    /// As [`DaemonShared::change`], for changes that cannot be rolled back. If the write fails, the caller gets the
+    /// error, but the change stays and is written with the next successful commit.
     pub(super) fn change_without_rollback<T>(
         &self,
         work: impl FnOnce(&mut DaemonState) -> Result<T, Error>,

@@ -168,8 +168,8 @@ impl Control {
         )))
     }
 
-    /// Handles a peer's [`RpcRequest::Detach`]. Responds when the endpoint is gone, or when its drain has begun. A later
-    /// request replaces the drain timeout.
+    /// Handles a peer's [`RpcRequest::Detach`]. Responds when the endpoint is gone, or when its drain has begun. A
+    /// later request replaces the drain timeout.
     pub(super) async fn answer_detach(self: &Arc<Self>, id: Id, drain: Option<u32>) -> RpcResponse {
         let begun = self.clone();
         let timeout = match blocking(move || begun.begin_drain(&id, drain)).await {

@@ -46,8 +46,8 @@
 //!
 //! # Panics
 //!
-//! A command that blocks on another node panics if it is called from an async task. [`lifecycle::run`] aborts the process on
-//! any panic.
+//! A command that blocks on another node panics if it is called from an async task. [`lifecycle::run`] aborts the
+//! process on any panic.
 
 mod address;
 pub mod attach;

@@ -42,8 +42,8 @@ pub(super) fn watchdog_timeout() -> Option<Duration> {
     number("WATCHDOG_USEC").filter(|usec| is_ours && *usec > 0).map(Duration::from_micros)
 }
 
-/// Reports why the daemon exits, for `systemctl status`. Then waits until `MIN_UPTIME_BEFORE_EXIT` has passed since `started`, or a
-/// signal arrives.
+/// Reports why the daemon exits, for `systemctl status`. Then waits until `MIN_UPTIME_BEFORE_EXIT` has passed since
+/// `started`, or a signal arrives.
 pub fn give_up(started: Instant, why: &str) {
     // A newline would start another assignment in the message.
     notify(&format!("STATUS={}", why.replace('\n', " ")));

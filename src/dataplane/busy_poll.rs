@@ -2,9 +2,9 @@
 //!
 //! An idle CPU halts, and takes tens of microseconds to wake up, especially in a VM. A request and its response pass
 //! two daemons each, so four such wake-ups make up about half of the round-trip latency. If the last wait was short,
-//! the worker therefore spins for up to [`BUSY_POLL_WINDOW`], with sched_yield(2) between polls. If it does not get the CPU back
-//! soon, other threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later than one
-//! that is woken.
+//! the worker therefore spins for up to [`BUSY_POLL_WINDOW`], with sched_yield(2) between polls. If it does not get the
+//! CPU back soon, other threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later
+//! than one that is woken.
 
 use std::io;
 use std::thread;

@@ -1,7 +1,7 @@
 //! Software GRO: coalesces the frames of a flow into one write to a TAP.
 //!
-//! Up to [`MAX_GRO_FLOWS`] flows are open at a time. All are flushed at the end of the batch, so no frame waits for later ones.
-//! A frame that does not continue its flow flushes the flow first, so nothing is reordered.
+//! Up to [`MAX_GRO_FLOWS`] flows are open at a time. All are flushed at the end of the batch, so no frame waits for
+//! later ones. A frame that does not continue its flow flushes the flow first, so nothing is reordered.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

@@ -199,7 +199,8 @@ impl UdpInbox {
                 (self.controls[i].as_mut_ptr(), self.controls[i].len()),
             )
         });
-        // SAFETY: each header points to its own name, iovec of `RECEIVE_SLOT_BYTES` bytes and two controls, which outlive the call.
+        // SAFETY: each header points to its own name, iovec of `RECEIVE_SLOT_BYTES` bytes and two controls, which
+        // outlive the call.
         let received = unsafe {
             libc::recvmmsg(
                 socket.as_raw_fd(),

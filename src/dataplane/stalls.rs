@@ -21,8 +21,8 @@ const STALL_WINDOW: Duration = Duration::from_secs(1);
 /// Writes may keep the worker for this long in one turn.
 const MAX_WRITE_TIME_PER_TURN: Duration = Duration::from_millis(1);
 
-/// Reading the thread's CPU time costs a system call. Unless there has been a stall within [`STALL_WINDOW`], a reading may be
-/// this old.
+/// Reading the thread's CPU time costs a system call. Unless there has been a stall within [`STALL_WINDOW`], a reading
+/// may be this old.
 const MAX_CPU_READING_AGE: Duration = Duration::from_millis(5);
 
 /// The stalls of one TAP within a window.

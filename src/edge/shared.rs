@@ -91,8 +91,8 @@ impl EdgeContext {
         registered.inspect_err(|_| self.shortages.note(EdgeShortage::Memory))
     }
 
-    /// As [`EdgeContext::watch`], until it succeeds. The daemon sends a published port's socket only once, so closing it
-    /// would leave the port closed for good.
+    /// As [`EdgeContext::watch`], until it succeeds. The daemon sends a published port's socket only once, so closing
+    /// it would leave the port closed for good.
     pub(super) fn watch_published(&mut self, socket: &impl AsRawFd, source: EdgeEventSource) {
         if self.watch(socket, source).is_err() {
             self.unwatched.push((socket.as_raw_fd(), source));

@@ -38,8 +38,8 @@ impl UdpRecvBuffers {
         UdpRecvBuffers(vec![0; UDP_PROXY_SLOT_LEN * UDP_PROXY_RECV_BATCH])
     }
 
-    /// Receives a batch. Fewer than [`UDP_PROXY_RECV_BATCH`] messages mean that the queue is empty. The number is the socket's total
-    /// of dropped messages, if it has SO_RXQ_OVFL.
+    /// Receives a batch. Fewer than [`UDP_PROXY_RECV_BATCH`] messages mean that the queue is empty. The number is the
+    /// socket's total of dropped messages, if it has SO_RXQ_OVFL.
     pub(super) fn receive(&mut self, socket: &OwnedFd) -> Result<(Vec<ReceivedDatagrams<'_>>, u32), Errno> {
         // The kernel changes the headers, so each call needs fresh ones.
         let space = cmsg_space!(i32, i32, u32, libc::in6_pktinfo);

@@ -41,8 +41,8 @@ pub fn affordable_workers(wanted: usize) -> usize {
     }
 }
 
-/// Fails if a container's new descriptor is within `RESERVED_FDS` of the limit. The kernel returns the lowest free number,
-/// so all lower ones are in use.
+/// Fails if a container's new descriptor is within `RESERVED_FDS` of the limit. The kernel returns the lowest free
+/// number, so all lower ones are in use.
 pub fn check_room(newest: &impl AsRawFd) -> Result<(), Error> {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(()) };
     match u64::try_from(newest.as_raw_fd()).unwrap_or(0) + RESERVED_FDS < limit {

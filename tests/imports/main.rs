@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
-mod circles;
+mod cycles;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,8 @@ use std::path::Path;
 use source::Source;
 
 /// The top-level modules, and the modules that each may import.
-const ROOMS: &[(&str, &[&str])] = &[
+const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
+    ("compat", &["api", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "wire"]),
     ("wire", &[]),
     ("core", &["wire"]),
     ("dataplane", &["core", "wire"]),
@@ -27,8 +28,8 @@ const ROOMS: &[(&str, &[&str])] = &[
     ("cli", &["api", "client", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "wire"]),
 ];
 
-/// The only files outside the laboratory that use it.
-const VISITORS: &[&str] = &["src/cli/bench.rs", "src/cli/demo.rs"];
+/// The only files outside `lab` that use it.
+const LAB_USERS: &[&str] = &["src/cli/bench.rs", "src/cli/demo.rs", "src/compat.rs"];
 
 /// Modules that a simulator must be able to run: without I/O, clock, threads or randomness of their
 /// own, except in tests.
@@ -91,17 +92,17 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
         let lines = source.lines_with("unsafe");
         offences.extend(lines.iter().map(|line| format!("{file}:{line} holds unsafe")));
     }
-    let Some(room) = module.first() else { return offences };
-    let allowed = ROOMS.iter().find(|(name, _)| name == room).map_or(&[][..], |(_, may)| may);
-    let pure = PURE.contains(&room.as_str()) && !test;
+    let Some(top) = module.first() else { return offences };
+    let allowed = ALLOWED_IMPORTS.iter().find(|(name, _)| name == top).map_or(&[][..], |(_, may)| may);
+    let pure = PURE.contains(&top.as_str()) && !test;
     for path in source.paths(&module) {
         let at = format!("{file}:{}", path.line);
         if let [root, other, ..] = &path.segments[..]
             && root == "crate"
-            && other != room
-            && (!allowed.contains(&other.as_str()) || other == "lab" && !VISITORS.contains(&file))
+            && other != top
+            && (!allowed.contains(&other.as_str()) || other == "lab" && !LAB_USERS.contains(&file))
         {
-            offences.push(format!("{at} imports {other} into {room}"));
+            offences.push(format!("{at} imports {other} into {top}"));
         }
         let name = path.segments.join("::");
         let named = |bad: &&&str| name == **bad || name.starts_with(&format!("{bad}::"));
@@ -109,7 +110,7 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
             && pure
             && !path.test
         {
-            offences.push(format!("{at} names {bad} in {room}"));
+            offences.push(format!("{at} names {bad} in {top}"));
         }
     }
     offences.dedup();
@@ -135,7 +136,7 @@ fn sources(directory: &Path, found: &mut Vec<(String, String)>) {
     }
 }
 
-fn house() -> Vec<(String, String)> {
+fn all_sources() -> Vec<(String, String)> {
     let mut found = Vec::new();
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
     found.sort();
@@ -144,33 +145,33 @@ fn house() -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_house_keeps_its_rules() {
-    let house = house();
+fn imports_io_and_unsafe_are_where_they_may_be() {
+    let files = all_sources();
     let mut for_tests = BTreeSet::new();
-    for (file, text) in &house {
+    for (file, text) in &files {
         let module = module_of(file);
         let children = Source::parse(text).test_modules();
         for_tests.extend(children.into_iter().map(|child| [&module[..], &[child]].concat()));
     }
     let offences: Vec<String> =
-        house.iter().flat_map(|(file, text)| offences(file, text, for_tests.contains(&module_of(file)))).collect();
+        files.iter().flat_map(|(file, text)| offences(file, text, for_tests.contains(&module_of(file)))).collect();
     assert!(offences.is_empty(), "\n{}", offences.join("\n"));
 }
 
-/// Modules whose children do not import each other in a circle.
+/// Modules whose children do not import each other in a cycle.
 const LAYERED: &[&str] = &["core", "core::plan", "core::tables", "host", "daemon"];
 
 /// Returns the imports between the children of a module, without tests.
-fn imports_within(scope: &str, house: &[(String, String)]) -> BTreeMap<String, BTreeSet<String>> {
+fn imports_within(scope: &str, files: &[(String, String)]) -> BTreeMap<String, BTreeSet<String>> {
     let scope: Vec<&str> = scope.split("::").collect();
     let child = |path: &[String]| {
         let inside = path.len() > scope.len() && path.iter().zip(&scope).all(|(a, b)| a == b);
         inside.then(|| path[scope.len()].clone())
     };
     let mut imports: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    let children: BTreeSet<String> = house.iter().filter_map(|(file, _)| child(&module_of(file))).collect();
+    let children: BTreeSet<String> = files.iter().filter_map(|(file, _)| child(&module_of(file))).collect();
     let for_tests = ["tests", "testing"];
-    for (file, text) in house {
+    for (file, text) in files {
         let module = module_of(file);
         let Some(from) = child(&module) else { continue };
         if module.iter().any(|part| for_tests.contains(&part.as_str())) {
@@ -184,8 +185,8 @@ fn imports_within(scope: &str, house: &[(String, String)]) -> BTreeMap<String, B
     imports
 }
 
-/// Removes modules that import no remaining one, until none is left, or a circle.
-fn circle(mut imports: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
+/// Removes modules that import no remaining one, until none is left, or a cycle.
+fn cycle(mut imports: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
     loop {
         let left: BTreeSet<String> = imports.keys().cloned().collect();
         let before = left.len();
@@ -197,31 +198,37 @@ fn circle(mut imports: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
 }
 
 #[test]
-fn no_modules_import_each_other_in_a_circle() {
-    let house = house();
+fn no_modules_import_each_other_in_a_cycle() {
+    let files = all_sources();
     for scope in LAYERED {
-        assert_eq!(circle(imports_within(scope, &house)), [""; 0], "in {scope}");
+        assert_eq!(cycle(imports_within(scope, &files)), [""; 0], "in {scope}");
     }
     let file = |name: &str, text: &str| (format!("src/host/{name}.rs"), text.to_owned());
-    let house = [file("a", "use super::b;"), file("b", "use crate::host::a::A;"), file("c", "use super::a;")];
-    assert_eq!(circle(imports_within("host", &house)), ["a", "b", "c"]);
-}
-
-/// The only rooms whose files may use each other in a circle.
-const WITH_CIRCLES: &[&str] = &["cli", "core::balance", "edge", "engine", "host", "lab"];
-
-#[test]
-fn no_files_use_each_other_in_a_circle() {
-    let mut circles = circles::circles(&house());
-    circles.retain(|line| !WITH_CIRCLES.iter().any(|room| line.starts_with(room)));
-    assert!(circles.is_empty(), "\n{}", circles.join("\n"));
+    let files = [file("a", "use super::b;"), file("b", "use crate::host::a::A;"), file("c", "use super::a;")];
+    assert_eq!(cycle(imports_within("host", &files)), ["a", "b", "c"]);
 }
 
 #[test]
-fn every_room_is_in_the_plan() {
-    let rooms: BTreeSet<String> = house().iter().filter_map(|(file, _)| module_of(file).into_iter().next()).collect();
-    let planned: BTreeSet<String> = ROOMS.iter().map(|(room, _)| (*room).into()).collect();
-    assert_eq!(rooms, planned);
+fn no_files_use_each_other_in_a_cycle() {
+    let cycles = cycles::cycles(&all_sources());
+    assert!(cycles.is_empty(), "\n{}", cycles.join("\n"));
+}
+
+/// rustfmt leaves comments and strings as they are, and with a long string the whole expression around it.
+#[test]
+fn no_line_is_wider_than_rustfmt_allows() {
+    for (file, text) in all_sources() {
+        let wide = text.lines().position(|line| line.chars().count() > 120);
+        assert_eq!(wide.map(|index| index + 1), None, "this line of {file} has over 120 columns");
+    }
+}
+
+#[test]
+fn every_top_level_module_has_a_rule() {
+    let top_level: BTreeSet<String> =
+        all_sources().iter().filter_map(|(file, _)| module_of(file).into_iter().next()).collect();
+    let planned: BTreeSet<String> = ALLOWED_IMPORTS.iter().map(|(top, _)| (*top).into()).collect();
+    assert_eq!(top_level, planned);
 }
 
 #[test]
@@ -241,8 +248,8 @@ fn imports_against_the_direction_are_found() {
         ("src/cli/ping.rs", "use crate::lab::ping;", "lab"),
     ];
     for (file, text, other) in cases {
-        let room = module_of(file).remove(0);
-        let expected = format!("{file}:1 imports {other} into {room}");
+        let top = module_of(file).remove(0);
+        let expected = format!("{file}:1 imports {other} into {top}");
         assert_eq!(offences(file, text, false), [expected], "{text}");
     }
 }

@@ -722,7 +722,7 @@ fn one_container_takes_no_connections_from_another() {
     // No host answers there, so the connections stay half-open.
     let (to, from) = ("198.51.100.9:80".parse().unwrap(), container(EdgeFlowId(1)));
     let mut flows = (100..).map(EdgeFlowId);
-    let refused = |report: &EdgeReport| matches!(report, EdgeReport::Failed { failure, .. } if *failure == EgressFailure::Silence);
+    let refused = |report: &EdgeReport| matches!(report, EdgeReport::Failed { failure: EgressFailure::Silence, .. });
     for flow in flows.by_ref() {
         lab.daemon.order(&EdgeOrder::Connect { flow, from, to });
         if flow.0 % 64 == 0 && lab.daemon.heard().iter().any(refused) {

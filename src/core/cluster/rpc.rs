@@ -92,8 +92,8 @@ pub enum RpcRequest {
         number: u64,
         ballot: Ballot,
         change: Box<MembershipChange>,
-        /// The [`EntryKey::Node`] entries of the voters and of the members to remove: they show who vouches for a new voter,
-        /// and who wants to leave.
+        /// The [`EntryKey::Node`] entries of the voters and of the members to remove: they show who vouches for a new
+        /// voter, and who wants to leave.
         entries: Vec<SignedEntry>,
     },
     /// Asks for a digest of all ranges that the receiver knows, once the receiver has settled the removal

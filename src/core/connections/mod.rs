@@ -14,13 +14,13 @@
 //! # Contracts
 //!
 //! * A [`ObservedFrame`]'s `view` must have the offsets of its `frame`. The addresses in the view may be out of date.
-//! * Call [`ConnectionTable::sweep`] when [`ConnectionTable::due`] says so, and [`ConnectionTable::close`] when a TAP is removed.
-//!   Both produce reports for [`ConnectionTable::take_reports`].
+//! * Call [`ConnectionTable::sweep`] when [`ConnectionTable::due`] says so, and [`ConnectionTable::close`] when a TAP
+//!   is removed. Both produce reports for [`ConnectionTable::take_reports`].
 //!
 //! # Bounds
 //!
-//! A container has at most [`MAX_RECORDS_PER_CONTAINER`] records, and the host [`MAX_RECORDS_PER_HOST`]. Each container may always have
-//! [`GUARANTEED_RECORDS`]. Packets without a record still count for their container.
+//! A container has at most [`MAX_RECORDS_PER_CONTAINER`] records, and the host [`MAX_RECORDS_PER_HOST`]. Each container
+//! may always have [`GUARANTEED_RECORDS`]. Packets without a record still count for their container.
 
 mod account;
 mod key;

@@ -6,15 +6,15 @@
 //! | --- | --- | --- | --- | --- |
 //! | `balance::conntrack` | DNAT to a service's backends | `FlowTuple` | `TcpState` | `ConntrackTimeouts::BALANCER` |
 //! | `edge::flows` | egress and ingress NAT | [`FlowKey`] | the edge's socket | `NAT_CLOSED_TIMEOUT` |
-//! | `edge::return_paths` | where a client's replies go | [`FlowKey`] | `TcpState` | `ConntrackTimeouts::RETURN_PATHS` |
+//! | `edge::return_paths` | where replies go | [`FlowKey`] | `TcpState` | `ConntrackTimeouts::RETURN_PATHS` |
 //! | `edge::handshakes` | unanswered ingress SYNs | [`FlowKey`] | the SYN's number | `INGRESS_SYN_TIMEOUT` |
 //! | `connections` | counters for `top` and `flows` | its own | `TcpState` | `ConntrackTimeouts::ACCOUNTING` |
 //!
 //! # Where the tables differ
 //!
 //! * **Keys.** [`FlowKey`] is the same for both directions of a flow. The balancer rewrites addresses and ports, so it
-//!   indexes each direction by a `FlowTuple`, as Linux does with its original and reply tuples. `connections` sees every
-//!   packet of every container: its key keeps the bytes in wire order, and needs no VNI, since each container has
+//!   indexes each direction by a `FlowTuple`, as Linux does with its original and reply tuples. `connections` sees
+//!   every packet of every container: its key keeps the bytes in wire order, and needs no VNI, since each container has
 //!   its own table.
 //! * **The handshake.** Only the balancer follows all three steps, because it evicts half-open flows first and moves
 //!   refused ones to another backend. `connections` counts a plain ACK without looking at the state, so there the

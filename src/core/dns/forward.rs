@@ -33,10 +33,10 @@ pub const MAX_CLIENT_BACKOFFS: usize = 4096;
 pub const UPSTREAM_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of all attempts together. Most clients retry after five seconds, and should get an error before that.
 pub const UPSTREAM_TOTAL_TIMEOUT: Duration = Duration::from_secs(4);
-/// After this many consecutive failures, a resolver is in backoff for [`UPSTREAM_BACKOFF`]. Then a single query probes it.
-/// Failures are counted per client, and for all together. A client that has put a resolver into backoff has waited
-/// long enough: it skips the resolver, and gets errors at once. Other clients only try that resolver last, since
-/// the first one may have asked for names that no resolver can answer.
+/// After this many consecutive failures, a resolver is in backoff for [`UPSTREAM_BACKOFF`]. Then a single query probes
+/// it. Failures are counted per client, and for all together. A client that has put a resolver into backoff has waited
+/// long enough: it skips the resolver, and gets errors at once. Other clients only try that resolver last, since the
+/// first one may have asked for names that no resolver can answer.
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
 /// The backoff of a failing resolver.
 pub const UPSTREAM_BACKOFF: Duration = Duration::from_secs(2);

@@ -15,8 +15,8 @@
 //!    endpoint for `tasks.` and DNS round robin.
 //! 6. The reverse name of such an endpoint's or service's address: PTR to `name.network`.
 //! 7. Any of these names below [`CLUSTER_DOMAIN`]: the same.
-//! 8. Anything else below [`CLUSTER_DOMAIN`] or in a subnet of the cluster, or a name that a network of the cluster has or
-//!    had: NXDOMAIN, never forwarded.
+//! 8. Anything else below [`CLUSTER_DOMAIN`] or in a subnet of the cluster, or a name that a network of the cluster has
+//!    or had: NXDOMAIN, never forwarded.
 //! 9. From a container that is on internal networks only: NXDOMAIN.
 //! 10. At a gateway, from an endpoint of an internal network: REFUSED, and later [`nxdomain_after_refusal`].
 //! 11. At a gateway, from a process of the host: REFUSED.

@@ -8,8 +8,8 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::tables::{EndpointLocation, Refusal};
 
-/// An attempt to leave. Send each request of [`LeaveAttempt::next`], pass the answers to [`LeaveAttempt::answered`], and
-/// call [`LeaveAttempt::end`].
+/// An attempt to leave. Send each request of [`LeaveAttempt::next`], pass the answers to [`LeaveAttempt::answered`],
+/// and call [`LeaveAttempt::end`].
 #[derive(Debug)]
 pub struct LeaveAttempt {
     request: Option<RpcRequest>,

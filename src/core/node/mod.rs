@@ -101,7 +101,8 @@ pub struct UndoLog {
 }
 
 impl NodeState {
-    /// A host with an empty list of endpoints, networks and services. Call [`NodeState::follow_all`] to fill the tables.
+    /// A host with an empty list of endpoints, networks and services. Call [`NodeState::follow_all`] to fill the
+    /// tables.
     pub fn new(machine: ClusterState, tables: Tables, attachments: BTreeMap<Id, Attachment>) -> NodeState {
         NodeState {
             machine,

@@ -33,8 +33,8 @@ use crate::wire::vxlan::Vni;
 /// The first retransmission timeout of an initiation. Exponential backoff raises it up to sixteenfold.
 const INITIATION_RETRY: Now = Duration::from_secs(1);
 /// The initiator sends a keepalive to confirm a session, and repeats it after this time, with exponential backoff,
-/// until the peer sends a datagram in the session. After [`MIN_INITIATION_INTERVAL`] it starts a new handshake, since the peer may
-/// have restarted right after its response.
+/// until the peer sends a datagram in the session. After [`MIN_INITIATION_INTERVAL`] it starts a new handshake, since
+/// the peer may have restarted right after its response.
 const CONFIRM_KEEPALIVE_RETRY: Now = Duration::from_secs(1);
 /// How long the responder waits for the first datagram in a session before it initiates its own.
 const SESSION_CONFIRM_TIMEOUT: Now = Duration::from_secs(3);

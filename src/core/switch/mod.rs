@@ -16,8 +16,8 @@
 //!
 //! # Shards
 //!
-//! With one worker, one switch decides everything. Otherwise each [`ShardId`] has a switch, with the flows and the limits
-//! of its own containers. Two shards work together as two hosts do:
+//! With one worker, one switch decides everything. Otherwise each [`ShardId`] has a switch, with the flows and the
+//! limits of its own containers. Two shards work together as two hosts do:
 //!
 //! * The sender's switch decides where a frame goes. If the receiver belongs to another shard, that shard's switch must
 //!   see the frame too ([`Switch::from_group`]). Any switch can decide about a frame from a VTEP.

@@ -6,7 +6,8 @@ use std::net::IpAddr;
 use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::daemon::state::{DaemonState, UnreachableCause};
 
-/// The [`ActiveProblem::kind`](crate::daemon::state::ActiveProblem::kind) of hosts that run, but whose addresses or ports do not fit.
+/// The [`ActiveProblem::kind`](crate::daemon::state::ActiveProblem::kind) of hosts that run, but whose addresses or
+/// ports do not fit.
 pub(super) const UNDERLAY_PROBLEM_KIND: &str = "underlay";
 
 /// What is known to be wrong with a member. [`UnreachableCause::None`] also while the tests have not ended.

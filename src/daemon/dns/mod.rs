@@ -1,5 +1,5 @@
-//! Keeps a DNS server at 127.0.0.11 in each container. [`ContainerDns::serve`] reconciles the sockets with the attachments
-//! after every change and in every sweep, so a failed step is retried.
+//! Keeps a DNS server at 127.0.0.11 in each container. [`ContainerDns::serve`] reconciles the sockets with the
+//! attachments after every change and in every sweep, so a failed step is retried.
 
 pub(super) mod gateway;
 

@@ -62,7 +62,8 @@ impl CounterSample<'_> {
             | NotHere => return None,
             // Signals that the sender acts on, and frames of no container.
             TimeExceeded | TooBig | Congestion | PortInUse | VerifyRate => return None,
-            // Named with their service, container or network by `service::view`, `edge::quota_problems` and `seal::view`.
+            // Named with their service, container or network by `service::view`, `edge::quota_problems` and
+            // `seal::view`.
             NoBackend | EdgeFull | ClearLeaving => return None,
             // Strangers can cause these. If a member's traffic suffers, its host counts `NoSession`.
             SealedUnknownKey | SealedExpired | HandshakeFlood | HandshakeCipher => return None,
@@ -263,8 +264,8 @@ impl CounterSample<'_> {
                 "dns",
                 Once,
                 format!(
-                    "DNS queries for outside names fail, because {MAX_PENDING_QUERIES_PER_CLIENT} of one container or {MAX_PENDING_QUERIES} \
-                     of all already wait for an answer: give the daemon a faster resolver with --dns"
+                    "DNS queries for outside names fail, because {MAX_PENDING_QUERIES_PER_CLIENT} of one container \
+                     or {MAX_PENDING_QUERIES} of all already wait for an answer: give the daemon a faster resolver with --dns"
                 ),
             ),
             self.when(

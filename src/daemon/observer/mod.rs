@@ -227,8 +227,8 @@ impl TrafficObserver {
         let names = locked(&self.crowded).clone();
         let crowded = (!names.is_empty()).then(|| {
             let what = format!(
-                "`vxmesh flows` lacks connections of {}, because a container has {MAX_RECORDS_PER_CONTAINER} at most there, \
-                 and a host {MAX_RECORDS_PER_HOST}; they work, and `vxmesh top` shows who has so many",
+                "`vxmesh flows` lacks connections of {}, because a container has {MAX_RECORDS_PER_CONTAINER} at \
+                 most there, and a host {MAX_RECORDS_PER_HOST}; they work, and `vxmesh top` shows who has so many",
                 listed(&names)
             );
             ActiveProblem::of("traffic", &names.join(","), what)

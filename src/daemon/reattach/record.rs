@@ -1,7 +1,7 @@
 //! The reattach record of a container, in memory and on disk.
 //!
-//! [`StoredReattach`] and [`StoredAttachRequest`] are the on-disk format of all versions. Version 0.1 rejects unknown fields inside the
-//! request, but ignores them next to it. Add new fields to [`StoredReattach`], with a default.
+//! [`StoredReattach`] and [`StoredAttachRequest`] are the on-disk format of all versions. Version 0.1 rejects unknown
+//! fields inside the request, but ignores them next to it. Add new fields to [`StoredReattach`], with a default.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -31,7 +31,8 @@ impl DaemonShared {
         }
     }
 
-    /// A cheaper [`DaemonShared::sync_peer_config`], for when only the key ring may have changed. Keys rotate without a command.
+    /// A cheaper [`DaemonShared::sync_peer_config`], for when only the key ring may have changed. Keys rotate without a
+    /// command.
     pub(super) fn sync_key_ring(&self, state: &mut DaemonState) {
         if !state.told.has_keys_of(&state.host.machine) {
             self.sync_peer_config(state);

@@ -17,8 +17,8 @@ use crate::wire::frame::View;
 const MAX_MAILBOX_BATCH_BYTES: usize = 384 << 10;
 
 impl ShardForwarder {
-    /// Takes the next batches from the mailbox. Call [`ShardForwarder::refresh`] afterwards: their senders may have used a
-    /// newer plan.
+    /// Takes the next batches from the mailbox. Call [`ShardForwarder::refresh`] afterwards: their senders may have
+    /// used a newer plan.
     pub(crate) fn collect(&mut self) {
         let mailbox = self.shared.mailbox(self.shard);
         if self.handed_batches.is_empty() && mailbox.is_filled() {

@@ -32,8 +32,8 @@ const MAX_DNS_TCP_CONNECTIONS: usize = 16;
 const DNS_TCP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after a socket error, such as EMFILE from accept(2).
 pub(crate) const DNS_SOCKET_BACKOFF: Duration = Duration::from_millis(100);
-/// How long [`DnsServerTask::close`] waits for the task. The task ends at once, unless the caller blocks the runtime's own
-/// thread.
+/// How long [`DnsServerTask::close`] waits for the task. The task ends at once, unless the caller blocks the runtime's
+/// own thread.
 const DNS_TASK_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]

@@ -59,8 +59,8 @@ impl Membership {
         }
     }
 
-    /// Does everything that is due. A tick that is later than `SWIM_PROBE_TIMEOUT` worsens the local health, and suspects
-    /// get the delay as extra time.
+    /// Does everything that is due. A tick that is later than `SWIM_PROBE_TIMEOUT` worsens the local health, and
+    /// suspects get the delay as extra time.
     pub fn tick(&mut self, now: Now) {
         let late = self.timers.due(self.health).map_or(Now::ZERO, |due| now.saturating_sub(due));
         if late > settings::SWIM_PROBE_TIMEOUT {

@@ -1,9 +1,9 @@
 //! The memory budget for entries, and the eviction policy that keeps one member from crowding out others.
 //!
-//! All entries of a replica together may take [`MAX_REPLICA_BYTES`]. Beyond that, entries are evicted from the heaviest subtree of
-//! the admission tree, in which a member's children are the members that it has admitted. The search descends from the
-//! heaviest root into the heaviest subtree, and ends at an author that outweighs each of its subtrees. That author's
-//! last entry, in key order, is evicted.
+//! All entries of a replica together may take [`MAX_REPLICA_BYTES`]. Beyond that, entries are evicted from the heaviest
+//! subtree of the admission tree, in which a member's children are the members that it has admitted. The search
+//! descends from the heaviest root into the heaviest subtree, and ends at an author that outweighs each of its
+//! subtrees. That author's last entry, in key order, is evicted.
 //!
 //! A member that floods the tables therefore loses its own entries, and those of its fake (Sybil) members. Other
 //! members keep theirs, as long as they need less than half of the budget together.

@@ -1,7 +1,7 @@
 //! Noise handshakes for TCP connections: IK between members, XXpsk0 to join.
 //!
-//! The first byte of a connection is its [`HandshakeKind`]. The messages of the handshake follow without framing. All have fixed
-//! lengths, so an unauthenticated peer cannot lie about a length.
+//! The first byte of a connection is its [`HandshakeKind`]. The messages of the handshake follow without framing. All
+//! have fixed lengths, so an unauthenticated peer cannot lie about a length.
 //!
 //! | | member | join |
 //! | --- | --- | --- |

@@ -41,7 +41,8 @@ impl ClusterState {
         now.saturating_sub(self.down_since(id).unwrap_or(self.local.started))
     }
 
-    /// Emits an output when a grace period has expired, which changes [`ClusterState::is_silent`] without any other event.
+    /// Emits an output when a grace period has expired, which changes [`ClusterState::is_silent`] without any other
+    /// event.
     pub(super) fn review_silence(&mut self, now: Now) {
         if self.next_silence.is_some_and(|at| at <= now) {
             self.local.outputs.push_back(ClusterOutput::Visible);

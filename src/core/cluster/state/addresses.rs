@@ -126,8 +126,8 @@ impl ClusterState {
         up.filter(|id| self.data_path(id).is_some_and(is_faulty)).collect()
     }
 
-    /// Tests the [`ClusterState::suspect_paths`], and returns those that earlier calls have found closed. Call this once a
-    /// second.
+    /// Tests the [`ClusterState::suspect_paths`], and returns those that earlier calls have found closed. Call this
+    /// once a second.
     pub fn confirm_closed_paths(&mut self, now: Now) -> BTreeSet<NodeId> {
         let suspects = self.suspect_paths();
         self.probes.echoes.round(&mut self.local, now, &suspects)

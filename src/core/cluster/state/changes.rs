@@ -16,7 +16,8 @@ use crate::core::cluster::rpc::RpcResponse;
 pub(super) const MIN_GOSSIP_GAP: Duration = Duration::from_millis(5);
 
 impl ClusterState {
-    /// Writes and gossips an entry. `None` writes a tombstone. An extension may have to wait: see [`ClusterState::level`].
+    /// Writes and gossips an entry. `None` writes a tombstone. An extension may have to wait: see
+    /// [`ClusterState::level`].
     pub fn write(&mut self, now: Now, key: EntryKey, body: Option<EntryBody>) {
         match key {
             EntryKey::Extension(_) => self.write_extension(key, body),

@@ -34,8 +34,8 @@ const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time between failed attempts, and between two requests to another start.
 const CLONE_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Detects other hosts that run as this node. Call [`CloneDetector::decide`] after each request about starts, and after each
-/// response.
+/// Detects other hosts that run as this node. Call [`CloneDetector::decide`] after each request about starts, and after
+/// each response.
 #[derive(Debug, Default)]
 pub(super) struct CloneDetector {
     standing: CloneStatus,

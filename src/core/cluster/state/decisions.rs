@@ -17,8 +17,8 @@ const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const AUTO_REMOVAL_STAGGER: Duration = Duration::from_secs(2);
 
 impl ClusterState {
-    /// Begins to remove nodes. [`ClusterOutput::Removal`](super::ClusterOutput::Removal) reports the result. Fails if the
-    /// removal cannot begin.
+    /// Begins to remove nodes. [`ClusterOutput::Removal`](super::ClusterOutput::Removal) reports the result. Fails if
+    /// the removal cannot begin.
     pub fn remove(&mut self, now: Now, nodes: Vec<NodeId>) -> Result<(), String> {
         self.begin_removal(now, nodes.into_iter().collect(), RemovalReason::Command)
     }

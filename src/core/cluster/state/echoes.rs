@@ -1,8 +1,8 @@
 //! Confirms that a data path is closed, before services stop using it.
 //!
-//! A [`DataPathState`](super::DataPathState) only raises the suspicion. Its probes are answered at the control port, which may be
-//! the closed one, and what the other host reports of its own probes is outdated for a while after each outage. An echo
-//! goes to the data port and returns to the data port, as a connection's frames do.
+//! A [`DataPathState`](super::DataPathState) only raises the suspicion. Its probes are answered at the control port,
+//! which may be the closed one, and what the other host reports of its own probes is outdated for a while after each
+//! outage. An echo goes to the data port and returns to the data port, as a connection's frames do.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -55,7 +55,8 @@ pub enum ClusterOutput {
     },
     /// An answer to the probe of [`ClusterState::ping`](super::ClusterState::ping) with this nonce.
     Pong(u64),
-    /// Send a request over a connection, and pass the response to [`ClusterState::answered`](super::ClusterState::answered).
+    /// Send a request over a connection, and pass the response to
+    /// [`ClusterState::answered`](super::ClusterState::answered).
     Call {
         id: CallId,
         /// The node that must answer.

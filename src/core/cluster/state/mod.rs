@@ -6,7 +6,8 @@
 //! * After each call that changes the state, drain [`ClusterState::output`], and ask [`ClusterState::due`] again.
 //! * Store the entries of [`ClusterState::take_changes`] before a call, a response or the result of a removal leaves
 //!   the host.
-//! * Pass the end of every [`ClusterOutput::Call`] to [`ClusterState::answered`], also a failure. Calls have no timer here.
+//! * Pass the end of every [`ClusterOutput::Call`] to [`ClusterState::answered`], also a failure. Calls have no timer
+//!   here.
 //! * Allocate only while [`ClusterState::check_sole`] succeeds.
 //! * Datagrams, requests and responses may come at any time and in any order. Bad ones are refused, and cause no
 //!   panic.
@@ -32,7 +33,8 @@
 //! | `level` | the lowest release among the members, and what waits for it |
 //! | `mod` | the state, [`ClusterState`] |
 //!
-//! The parts below do not know [`ClusterState`]. A part may write entries; the state machine then reacts to the changes.
+//! The parts below do not know [`ClusterState`]. A part may write entries; the state machine then reacts to the
+//! changes.
 //!
 //! | file | state | contents |
 //! | --- | --- | --- |
@@ -182,8 +184,8 @@ impl ClusterState {
         self.local.store_failed = store_failed;
     }
 
-    /// Begins or ends the wait for the configured cluster: see [`bootstrap`](super::bootstrap). A waiting node admits no
-    /// members. A new [`ClusterState`] does not wait.
+    /// Begins or ends the wait for the configured cluster: see [`bootstrap`](super::bootstrap). A waiting node admits
+    /// no members. A new [`ClusterState`] does not wait.
     pub fn set_waiting(&mut self, waiting: bool) {
         self.waiting = waiting;
     }

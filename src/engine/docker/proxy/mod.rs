@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `POST /networks/create` | the driver `overlay` becomes [`SWARM_DRIVER`] |
 //! | `GET /networks`, `/networks/ID` | [`SWARM_DRIVER`] is shown as `overlay`, and matches a filter for it |
-//! | `POST /services/create`, `/services/ID/update` | routing mesh ports become [`PUBLISH_LABEL`], on a vxmesh network |
+//! | `POST /services/create`, `/services/ID/update` | mesh ports become [`PUBLISH_LABEL`], on a vxmesh network |
 //! | `GET /services`, `/services/ID` | the label becomes ports again |
 //! | `GET /containers/json`, `/containers/ID/json`, `/tasks`, `/tasks/ID` | vxmesh's host ports are added |
 

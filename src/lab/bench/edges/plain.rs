@@ -63,7 +63,8 @@ fn nat() -> io::Result<ReferenceHost> {
         "table ip nat {{
             chain in {{
                 type nat hook prerouting priority dstnat
-                iifname {EXTERNAL_IFNAME} meta l4proto {{ tcp, udp }} th dport {BENCH_PUBLISHED_PORT} dnat to {REFERENCE_CONTAINER_IP}
+                iifname {EXTERNAL_IFNAME} meta l4proto {{ tcp, udp }} th dport {BENCH_PUBLISHED_PORT} \
+                    dnat to {REFERENCE_CONTAINER_IP}
             }}
             chain out {{
                 type nat hook postrouting priority srcnat

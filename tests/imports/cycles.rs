@@ -1,4 +1,4 @@
-//! Finds files that use each other in a circle.
+//! Finds files that use each other in a cycle.
 //!
 //! File A uses file B if A names an item or calls a method from B. `pub use` only
 //! passes an item on. There is no compiler here, so a call counts if the receiver tells its type:
@@ -21,9 +21,9 @@ struct Files {
 }
 
 impl Files {
-    fn read(house: &[(String, String)]) -> Files {
+    fn read(files: &[(String, String)]) -> Files {
         let is_test = |module: &Module| module.iter().any(|m| m == "tests" || m == "testing");
-        let all = house.iter().map(|(file, text)| (module_of(file), Source::parse(text)));
+        let all = files.iter().map(|(file, text)| (module_of(file), Source::parse(text)));
         let sources = all.filter(|(module, _)| !is_test(module)).collect();
         let mut files = Files { sources, imports: BTreeMap::new() };
         for (module, source) in &files.sources {
@@ -96,9 +96,9 @@ fn reached<'a>(uses: &Uses<'a>, from: &'a Module) -> BTreeSet<&'a Module> {
     reached
 }
 
-/// Returns a line for each use that is a part of a circle.
-pub(crate) fn circles(house: &[(String, String)]) -> Vec<String> {
-    let files = Files::read(house);
+/// Returns a line for each use that is a part of a cycle.
+pub(crate) fn cycles(files: &[(String, String)]) -> Vec<String> {
+    let files = Files::read(files);
     let uses = files.uses();
     let reach: BTreeMap<_, _> = uses.keys().map(|file| (*file, reached(&uses, file))).collect();
     let mut lines = Vec::new();
@@ -114,14 +114,14 @@ pub(crate) fn circles(house: &[(String, String)]) -> Vec<String> {
 }
 
 #[test]
-fn a_circle_is_found_by_imports_and_by_methods() {
+fn a_cycle_is_found_by_imports_and_by_methods() {
     let with = |b: &str| {
         let files = [
             ("mod", "mod a; mod b; pub use a::LIMIT; pub struct Control;"),
             ("a", "use super::Control; const LIMIT: u8 = 1; impl Control { fn f(&self) { self.g() } }"),
             ("b", &format!("use super::{{Control, LIMIT}}; impl Control {{ fn g(&self) {{ {b} }} }}")),
         ];
-        circles(&files.map(|(name, text)| (format!("src/daemon/{name}.rs"), text.to_owned())))
+        cycles(&files.map(|(name, text)| (format!("src/daemon/{name}.rs"), text.to_owned())))
     };
     assert_eq!(with("other.f()"), [""; 0]);
     for (code, name) in [
