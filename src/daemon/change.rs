@@ -98,6 +98,15 @@ impl DaemonShared {
         let changes = state.host.follow(self.now());
         let own = state.host.has_made(&changes) || state.journal.writes_anew();
         state.cluster.logged.note(&state.host.machine, &changes.entries);
+        for key in &changes.entries {
+            let entry = || state.host.machine.replica().entry(key);
+            tracing::trace!(
+                ?key,
+                version = ?entry().map(|entry| entry.version),
+                is_deleted = entry().is_none_or(|entry| entry.body.is_none()),
+                "entry applied"
+            );
+        }
         let of_peers = |key: &EntryKey| matches!(key, EntryKey::Member(_) | EntryKey::Secret(_) | EntryKey::Node(_));
         if std::mem::take(&mut state.host.stale) {
             self.publish(state);
@@ -163,6 +172,7 @@ impl DaemonShared {
 
     fn on_commit(&self, state: &mut DaemonState, batch: &JournalBatch) {
         state.journal.stored(batch.number);
+        batch.keys().for_each(|key| tracing::trace!(?key, "entry stored"));
         let machine = &mut state.host.machine;
         if machine.store_failed() {
             tracing::info!("the state can be written again");

@@ -6,7 +6,7 @@ use crate::common::cluster::{container, wait_down};
 use crate::common::fabric::Fabric;
 use crate::common::host::Host;
 use crate::common::lab::{wait_members, wait_network};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Returns the lines of a host's log. Each line must be one JSON object with these four keys.
 fn lines(host: &Host) -> Vec<Value> {
@@ -84,4 +84,23 @@ fn the_log_tells_of_members_keys_and_the_token() {
     assert!(hosts[0].terminate().success());
     // The edge process, which connects the network with the outside, writes to the same log.
     assert!(lines(&hosts[0]).iter().any(|line| line["message"].as_str().unwrap().contains("edge")));
+}
+
+#[test]
+fn the_trace_level_follows_a_frame_and_an_entry() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = |number| Host::start(fabric.plug(number), Fabric::vtep(number), &["--log-format", "json", "-vv"]);
+    let hosts = [host(1), host(2)];
+    hosts[1].join(&hosts[0]);
+    hosts[0].ok("network create red");
+    let [client, server] = hosts.each_ref().map(|host| container(host, "red", ""));
+    client.ns.ping(server.ip);
+    for host in &hosts {
+        wait_line(host, "trace", "frame", ("destination", &server.ip.to_string()));
+        for message in ["entry applied", "entry stored"] {
+            let is_of_network = |line: &Value| line["fields"]["key"].as_str().is_some_and(|k| k.starts_with("Network"));
+            wait_until(message, || lines(host).iter().any(|line| line["message"] == message && is_of_network(line)));
+        }
+    }
 }

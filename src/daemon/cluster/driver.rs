@@ -106,7 +106,8 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
         match output {
             // A datagram that cannot be sent now is lost.
             ClusterOutput::Datagram { to, bytes } => {
-                let _ = sockets.udp.try_send_to(&bytes, to);
+                let sent = sockets.udp.try_send_to(&bytes, to);
+                tracing::trace!(%to, ?sent, "gossip datagram");
             }
             ClusterOutput::Probe { vtep, bytes } => {
                 let probe = [&[sealed::PROBE], &*bytes].concat();
@@ -118,6 +119,7 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
                 control.with_machine(|machine, now| machine.answered(now, id, None));
             }
             ClusterOutput::Call { id, exchange, at, request, .. } => {
+                tracing::trace!(%at, request = request.name(), "RPC");
                 let control = control.clone();
                 tokio::spawn(async move {
                     let response = control.ask(&exchange, at, &request).await;

@@ -265,7 +265,8 @@ impl CounterSample<'_> {
                 Once,
                 format!(
                     "DNS queries for outside names fail, because {MAX_PENDING_QUERIES_PER_CLIENT} of one container \
-                     or {MAX_PENDING_QUERIES} of all already wait for an answer: give the daemon a faster resolver with --dns"
+                     or {MAX_PENDING_QUERIES} of all already wait for an answer: give the daemon a faster resolver \
+                     with --dns"
                 ),
             ),
             self.when(

@@ -181,6 +181,10 @@ pub(in crate::daemon) struct JournalBatch {
 }
 
 impl JournalBatch {
+    pub(in crate::daemon) fn keys(&self) -> impl Iterator<Item = &EntryKey> {
+        self.entries.iter().map(|(key, _)| key)
+    }
+
     fn is_empty(&self) -> bool {
         let records = self.attachments.len() + self.vteps.len() + self.endpoint_owners.len();
         self.anew.is_none() && self.entries.is_empty() && records == 0

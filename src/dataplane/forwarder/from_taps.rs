@@ -2,7 +2,7 @@
 
 use std::io::{self, IoSlice};
 
-use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder};
+use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, trace};
 use crate::core::Now;
 use crate::core::connections::{ConnectionKey, ObservedFrame, TapDirection};
 use crate::core::plan::{ForwardTarget, Plan, PortId};
@@ -118,6 +118,7 @@ impl ShardForwarder {
             self.ports.captures.hold(plan, id, frame);
         }
         let verdict = self.switch.from_port(plan, now, id, frame, view, &offload);
+        trace::verdict(self.shard, id, view, verdict);
         if is_captured && verdict != FrameVerdict::Common {
             self.ports.captures.sent(plan, id, verdict.reason());
         }

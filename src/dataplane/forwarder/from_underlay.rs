@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use socket2::Socket;
 
-use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, send_own};
+use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, send_own, trace};
 use crate::core::Now;
 use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
 use crate::core::seal::{OpenedFrame, opener};
@@ -181,6 +181,7 @@ impl ShardForwarder {
         }
         ecn::decapsulate(ecn, frame, &view).map_err(|_| DropReason::Congestion)?;
         let verdict = self.switch.from_vtep(plan, now, admission, frame, &view);
+        trace::verdict(self.shard, (vtep, vni), &view, verdict);
         let network = admission.network();
         match verdict {
             FrameVerdict::Drop(reason) => return Err(reason),

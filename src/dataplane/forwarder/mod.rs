@@ -10,6 +10,7 @@
 mod from_shards;
 mod from_taps;
 mod from_underlay;
+mod trace;
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
