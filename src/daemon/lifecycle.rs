@@ -115,7 +115,7 @@ async fn run_until_signal(
     let (stop_checkpoints, checkpoints_stopped) = tokio::sync::oneshot::channel::<()>();
     let checkpoints = tokio::spawn(checkpoint_loop(control.clone(), checkpoints_stopped));
     tokio::spawn(super::watchdog::run(control.clone()));
-    tokio::spawn(super::losses::run(control.shared.clone()));
+    tokio::spawn(super::losses::run(control.clone()));
     tokio::spawn(metrics::listener::run(control.clone()));
     tokio::spawn(control.observer.clone().follow_names());
     tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));

@@ -76,8 +76,8 @@ macro_rules! counters {
         pub(super) struct Counters {
             $($(#[doc = $doc])+ pub(super) $name: Counter,)+
             drops: Drops,
-            /// A container's TAP in which a batch has left frames.
-            pub(super) backlogged: LatestPort,
+            /// TAPs in which a batch has left frames: the edge's, the host's, and a container's.
+            backlogged: [LatestPort; 3],
             /// The fields of a [`FlowTally`], which are no metrics.
             flow_tally: [Counter; 3],
         }
@@ -235,6 +235,14 @@ impl Counters {
 
     pub(super) fn dropped_many(&self, reason: DropReason, frames: usize) {
         self.drops.frames[reason as usize].add(frames);
+    }
+
+    pub(super) fn note_backlog(&self, port: PortId) {
+        self.backlogged[port.min(PortId::FIRST).0 as usize].set(port);
+    }
+
+    pub(super) fn take_backlogged(&self) -> impl Iterator<Item = PortId> {
+        self.backlogged.iter().filter_map(LatestPort::take)
     }
 
     /// Only the shard's worker may call this.

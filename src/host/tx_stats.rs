@@ -1,4 +1,4 @@
-//! The kernel's counters of what a container has sent on its interface.
+//! The kernel's counters of what was sent on an interface, and what its queue has dropped.
 
 use std::fs;
 
@@ -23,9 +23,14 @@ pub(crate) fn read(attachment: &Attachment, endpoint: &EndpointRecord) -> Result
         let Some(link) = own_link(&Netlink::open()?, attachment, endpoint)? else {
             return Ok(None);
         };
-        let table = fs::read_to_string("/proc/thread-self/net/dev");
-        Ok(parse(&table.map_err(failed("cannot read a container's counters"))?, &link.name))
+        of_interface(&link.name)
     })
+}
+
+/// Looks in the calling thread's namespace.
+pub(crate) fn of_interface(ifname: &str) -> Result<Option<TxStats>, Error> {
+    let table = fs::read_to_string("/proc/thread-self/net/dev");
+    Ok(parse(&table.map_err(failed(format!("cannot read the counters of {ifname}")))?, ifname))
 }
 
 /// A row of /proc/net/dev has eight numbers about receiving, then the sent bytes, packets, errors and drops.

@@ -16,9 +16,10 @@ use crate::common::fabric::Fabric;
 use crate::common::frames::{ARP, IPV4, UDP, arp_reply, ethernet, ipv4, udp};
 use crate::common::host::Host;
 use crate::common::lab::UNDERLAY;
+use crate::common::netns::Netns;
 use crate::common::problems::{wait_named, wait_over};
 use crate::common::raw::PacketSocket;
-use crate::common::{root, tool, wait_until};
+use crate::common::{holds_within, root, tool, wait_until};
 use crate::edges::OUTSIDE;
 use crate::machines_old::open_tap;
 
@@ -117,6 +118,33 @@ fn a_container_that_overflows_its_tap_is_named() {
     let words = format!("frames that container {} sends are dropped", client.name());
     is_named(&host, "overload", &words, || {
         burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
+    });
+}
+
+#[test]
+fn the_taps_of_the_host_and_of_the_edge_process_are_named_when_they_overflow() {
+    need!(root());
+    let fabric = Fabric::new();
+    let host = red(&fabric, &[], "");
+    let (server, outside) = (container(&host, "red", "--publish 9:9/udp"), fabric.plug(OUTSIDE));
+    host.ns.ping(server.ip);
+    let bind = |ns: &Netns, at| ns.enter(|| UdpSocket::bind(at).unwrap());
+    let (_sink, socket) = (bind(&server.ns, "0.0.0.0:9"), bind(&host.ns, "0.0.0.0:0"));
+    is_named(&host, "overload", "frames from this host's own processes are dropped", || {
+        burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
+    });
+
+    // The edge process would coalesce datagrams of one client and length, and its own receive buffer must not overflow.
+    let client = bind(&outside, "0.0.0.0:0");
+    let sent = || host.ns.snmp("UdpInDatagrams");
+    is_named(&host, "overload", "frames from the outside are dropped", || {
+        kill(host.pid(), Signal::SIGSTOP).unwrap();
+        for _ in 0..100 {
+            let before = sent();
+            (1..=60).for_each(|length| drop(client.send_to(&[0; 60][..length], (host.vtep, 9))));
+            holds_within(Duration::from_secs(1), || sent() >= before + 60);
+        }
+        kill(host.pid(), Signal::SIGCONT).unwrap();
     });
 }
 

@@ -25,6 +25,8 @@ use crate::dataplane::edge::EdgeLink;
 use crate::host::error::{Error, failed};
 use crate::host::interface::{OpenedTap, open_tap};
 use crate::host::netlink::{Netlink, has_ipv6};
+use crate::host::netns::Namespace;
+use crate::host::tx_stats::{self, TxStats};
 
 mod egress;
 mod host_tap;
@@ -69,6 +71,7 @@ struct EdgeStatus {
     closed: ClosedPorts,
     /// The edge process's binary, if it is not the daemon's own.
     old: Option<EdgeBinary>,
+    namespace: Option<Arc<Namespace>>,
 }
 
 impl EdgeSupervisor {
@@ -124,7 +127,14 @@ impl EdgeSupervisor {
         let closed = ports::closed(&openings, failed, problem.as_deref());
         let program = running.as_ref().map(|running| running.program.clone());
         let old = program.filter(|program| !program.is_own);
-        *locked(&self.findings) = EdgeStatus { problems, closed, old };
+        let namespace = running.as_ref().map(|running| running.namespace.clone());
+        *locked(&self.findings) = EdgeStatus { problems, closed, old, namespace };
+    }
+
+    /// The counters of the edge process's TAP. `None` if there is none. Blocks.
+    pub(super) fn tx_stats(&self) -> Result<Option<TxStats>, Error> {
+        let namespace = locked(&self.findings).namespace.clone();
+        namespace.map_or(Ok(None), |namespace| namespace.run(|| tx_stats::of_interface(EDGE_TAP_NAME)))
     }
 
     /// Problems between containers and the outside, a sentence each.
@@ -278,6 +288,7 @@ impl EdgeSupervisor {
             socket: control,
             link: Some(link),
             program,
+            namespace: Arc::new(namespace),
             liveness,
             bindings,
             next,

@@ -1,6 +1,7 @@
 //! Binds and closes this host's published ports as the tables say, and passes their sockets to the edge process.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::egress;
@@ -18,6 +19,7 @@ use crate::dataplane::edge::EdgeLink;
 use crate::host::bindings;
 use crate::host::error::Error;
 use crate::host::netlink::{Netlink, has_ipv6};
+use crate::host::netns::Namespace;
 
 /// The most sockets that the daemon holds until the edge has them.
 const PUBLISHED_SOCKET_BATCH: usize = 256;
@@ -41,6 +43,7 @@ pub(super) struct RunningEdge {
     /// The worker's end of the connection, until the data plane knows where published ports lead.
     pub(super) link: Option<EdgeLink>,
     pub(super) program: EdgeBinary,
+    pub(super) namespace: Arc<Namespace>,
     pub(super) liveness: EdgeLiveness,
     /// Open ports, each with the number of its listener.
     pub(super) bindings: BTreeMap<ListenSocket, u32>,

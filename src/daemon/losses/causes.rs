@@ -293,10 +293,24 @@ impl CounterSample<'_> {
     }
 }
 
-/// The loss of an endpoint whose queue has dropped and passed so many frames. `noun` is "container" or "VM".
-pub(super) fn of_tap_queue(noun: &str, endpoint: &str, lost: u64, passed: u64) -> Option<TrafficLoss> {
-    let what = cannot_keep_up(&format!("that {noun} {endpoint} sends"));
-    let fault = ActiveProblem::of("overload", endpoint, what);
+/// Who sends into a queue that a worker reads.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum QueueOwner {
+    Container(String),
+    Vm(String),
+    Edge,
+    Host,
+}
+
+/// The loss of a queue that has dropped and passed so many frames.
+pub(super) fn of_tap_queue(owner: &QueueOwner, lost: u64, passed: u64) -> Option<TrafficLoss> {
+    let (object, which) = match owner {
+        QueueOwner::Container(name) => (Some(name.clone()), format!("that container {name} sends")),
+        QueueOwner::Vm(name) => (Some(name.clone()), format!("that VM {name} sends")),
+        QueueOwner::Edge => (None, "from the outside".to_owned()),
+        QueueOwner::Host => (None, "from this host's own processes".to_owned()),
+    };
+    let fault = ActiveProblem { kind: "overload", object, what: cannot_keep_up(&which) };
     is_overload(lost, passed).then_some(TrafficLoss { fault, threshold: Repeated })
 }
 

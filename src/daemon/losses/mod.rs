@@ -12,19 +12,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use self::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
+use super::control::Control;
 use super::state::DaemonShared;
 use super::watchdog::every;
 use crate::core::cluster::replica::EntryRefusal;
 use crate::core::stats::drops::DropReason;
 
 /// Samples the counters until the runtime ends. Waits for neither the workers nor the disk.
-pub(super) async fn run(shared: Arc<DaemonShared>) {
-    tokio::spawn(tap_queues::run(shared.clone()));
+pub(super) async fn run(control: Arc<Control>) {
+    tokio::spawn(tap_queues::run(control.clone()));
+    let shared = &control.shared;
     let mut tick = every(LOSS_SAMPLE_INTERVAL);
     let (mut before, mut history) = (BTreeMap::new(), LossHistory::default());
     loop {
         tick.tick().await;
-        let now = counters(&shared);
+        let now = counters(shared);
         let sample = causes::CounterSample { before: &before, now: &now };
         let mut state = shared.lock();
         let container = |reason| {

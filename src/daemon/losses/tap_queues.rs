@@ -1,57 +1,67 @@
-//! Frames that the kernel drops in a container's TAP or a VM's packet socket, because the worker reads too slowly.
+//! Frames that the kernel drops in a TAP or in a VM's packet socket, because the worker reads too slowly.
 //!
-//! Only the container's namespace, or the socket, has that counter. A queue can overflow only if a batch has left
-//! frames in it, so the workers name such TAPs, and an idle host enters no namespace.
+//! Only the TAP's namespace, or the socket, has that counter. A queue can overflow only if a batch has left frames in
+//! it, so the workers name such TAPs, and an idle host enters no namespace.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::causes::of_tap_queue;
-use super::history::{LOSS_SAMPLE_INTERVAL, LossHistory, TrafficLoss};
+use super::causes::{QueueOwner, of_tap_queue};
+use super::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
 use crate::core::node::TapKind;
-use crate::core::tables::Id;
-use crate::daemon::state::DaemonShared;
+use crate::core::plan::PortId;
+use crate::daemon::control::Control;
 use crate::daemon::watchdog::every;
 use crate::host::error::blocking;
 use crate::host::tx_stats::{self, TxStats};
+use crate::host::underlay::HOST_TAP_NAME;
 
 /// A worker names one TAP of a shard at a time, so a reading is kept for some samples.
 const MAX_TX_STATS_AGE: u32 = 8;
 
-/// The latest counters of each endpoint, and their age in samples.
-type TxStatsByEndpoint = BTreeMap<Id, (TxStats, u32)>;
-
 /// Samples the backlogged TAPs until the runtime ends.
-pub(super) async fn run(shared: Arc<DaemonShared>) {
+pub(super) async fn run(control: Arc<Control>) {
     let mut tick = every(LOSS_SAMPLE_INTERVAL);
-    let (mut readings, mut history) = (TxStatsByEndpoint::new(), LossHistory::default());
+    // The latest counters of each queue, and their age in samples.
+    let mut readings: BTreeMap<(PortId, QueueOwner), (TxStats, u32)> = BTreeMap::new();
+    let mut history = LossHistory::default();
     loop {
         tick.tick().await;
         readings.retain(|_, (_, age)| {
             *age += 1;
             *age <= MAX_TX_STATS_AGE
         });
-        let mut losses: Vec<TrafficLoss> = Vec::new();
-        for port in shared.dataplane.take_backlogged_ports() {
-            let attached = shared.lock().attached_at(port);
-            let Some((endpoint, attachment, _)) = attached else { continue };
-            let (id, name) = (endpoint.id, endpoint.name.clone());
-            if attachment.kind == TapKind::Machine {
-                let shared = shared.clone();
-                if let Ok(Some((passed, lost))) = blocking(move || Ok(shared.dataplane.take_vm_stats(port))).await {
-                    losses.extend(of_tap_queue("VM", &name, lost, passed));
-                }
-                continue;
-            }
-            // The container may have ended meanwhile.
-            let Ok(Some(now)) = blocking(move || tx_stats::read(&attachment, &endpoint)).await else {
-                continue;
+        let mut losses = Vec::new();
+        for port in control.dataplane.take_backlogged_ports() {
+            let control = control.clone();
+            let Ok(Some((owner, now))) = blocking(move || Ok(read(&control, port))).await else { continue };
+            let before = match owner {
+                // Reading a packet socket's counters resets them.
+                QueueOwner::Vm(_) => Some(TxStats { packets: 0, dropped: 0 }),
+                _ => readings.insert((port, owner.clone()), (now, 0)).map(|(before, _)| before),
             };
-            if let Some((before, _)) = readings.insert(id, (now, 0)) {
+            losses.extend(before.and_then(|before| {
                 let lost = now.dropped.saturating_sub(before.dropped);
-                losses.extend(of_tap_queue("container", &name, lost, now.packets.saturating_sub(before.packets)));
-            }
+                of_tap_queue(&owner, lost, now.packets.saturating_sub(before.packets))
+            }));
         }
-        shared.lock().problems.tap_queue_losses = history.add(losses);
+        control.lock().problems.tap_queue_losses = history.add(losses);
+    }
+}
+
+/// `None` if the TAP is gone meanwhile. Blocks.
+fn read(control: &Control, port: PortId) -> Option<(QueueOwner, TxStats)> {
+    match port {
+        PortId::EDGE => Some((QueueOwner::Edge, control.edge.tx_stats().ok()??)),
+        PortId::HOST => Some((QueueOwner::Host, tx_stats::of_interface(HOST_TAP_NAME).ok()??)),
+        _ => {
+            let (endpoint, attachment, _) = control.lock().attached_at(port)?;
+            if attachment.kind == TapKind::Machine {
+                let (packets, dropped) = control.dataplane.take_vm_stats(port)?;
+                return Some((QueueOwner::Vm(endpoint.name), TxStats { packets, dropped }));
+            }
+            let stats = tx_stats::read(&attachment, &endpoint).ok()??;
+            Some((QueueOwner::Container(endpoint.name), stats))
+        }
     }
 }

@@ -73,8 +73,8 @@ impl ShardForwarder {
             self.ahead.leave(tap);
             tap.note_read(frames, bytes, empty);
         }
-        if end == BatchEnd::More && id >= PortId::FIRST {
-            self.counters.backlogged.set(id);
+        if end == BatchEnd::More {
+            self.counters.note_backlog(id);
         }
         self.counters.tap_reads.add(frames);
         self.counters.tap_read_bytes.add(bytes);

@@ -97,9 +97,9 @@ impl Dataplane {
         self.shards.iter().map(of_group).fold(of_crew.snapshot(0), CounterSnapshot::plus)
     }
 
-    /// For each shard, a container's TAP that had more frames than a batch takes, since the last call.
+    /// TAPs that had more frames than a batch takes, since the last call. Of the containers', one for each shard.
     pub(crate) fn take_backlogged_ports(&self) -> Vec<PortId> {
-        self.shards.iter().filter_map(|handle| handle.counters.backlogged.take()).collect()
+        self.shards.iter().flat_map(|handle| handle.counters.take_backlogged()).collect()
     }
 
     /// Frames of a VM that its packet socket has queued and dropped since the last call. Waits for the worker.
