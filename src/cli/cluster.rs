@@ -145,7 +145,7 @@ pub(super) struct ClusterJoinArgs {
 /// The token is not printed.
 impl fmt::Debug for ClusterJoinArgs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Join").field("hosts", &self.hosts).finish_non_exhaustive()
+        f.debug_struct("ClusterJoinArgs").field("hosts", &self.hosts).finish_non_exhaustive()
     }
 }
 

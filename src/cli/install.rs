@@ -129,7 +129,7 @@ pub(super) struct InstallDockerArgs {
 /// The token is not printed.
 impl std::fmt::Debug for InstallDockerArgs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Docker").field("join", &self.join).finish_non_exhaustive()
+        f.debug_struct("InstallDockerArgs").field("join", &self.join).finish_non_exhaustive()
     }
 }
 

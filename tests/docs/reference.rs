@@ -171,15 +171,16 @@ fn sources_in(directory: &Path) -> String {
     paths.map(|path| read(&path)).collect()
 }
 
-/// Kinds are string literals. Most stand in a constructor of `Fault`, or before a loss's threshold.
+/// Kinds are string literals. Most stand in a constructor of `ActiveProblem`, or before a loss's threshold.
 #[test]
 fn the_kinds_of_problems_are_those_of_the_daemon() {
     let documented = first_column("docs/monitoring.md", "Kinds of problems");
-    let source = sources_in(&Path::new(ROOT).join("src/daemon"));
-    let constructors = ["Fault::of(\"", "Fault::about(\"", "Fault::few(\""].into_iter();
+    // rustfmt may put each argument on its own line.
+    let source: String = sources_in(&Path::new(ROOT).join("src/daemon")).split_whitespace().collect();
+    let constructors = ["ActiveProblem::of(\"", "ActiveProblem::about(\"", "ActiveProblem::few(\""].into_iter();
     let after = constructors.flat_map(|start| source.split(start).skip(1));
     let mut used: Vec<&str> = after.filter_map(|rest| rest.split('"').next()).collect();
-    for threshold in ["\", Once, ", "\", Repeated, "] {
+    for threshold in ["\",Once,", "\",Repeated,"] {
         let before = source.match_indices(threshold).map(|(at, _)| &source[..at]);
         // The edge's table has counters in this place.
         let words = before.filter_map(|text| text.rsplit('"').next());

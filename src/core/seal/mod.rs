@@ -465,7 +465,7 @@ impl fmt::Debug for Seal {
 impl fmt::Debug for SealConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let keys: Vec<&u32> = self.keys.keys().collect();
-        let mut config = f.debug_struct("Config");
+        let mut config = f.debug_struct("SealConfig");
         config.field("peers", &self.peers).field("keys", &keys).field("primary", &self.primary);
         config.field("port", &self.port).finish_non_exhaustive()
     }

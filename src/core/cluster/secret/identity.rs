@@ -80,7 +80,7 @@ impl NodeIdentity {
 /// Prints only the id, which is public.
 impl fmt::Debug for NodeIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Identity").field(&self.id()).finish_non_exhaustive()
+        f.debug_tuple("NodeIdentity").field(&self.id()).finish_non_exhaustive()
     }
 }
 

@@ -149,7 +149,7 @@ impl RpcHandshake {
 /// Prints only how many messages are done.
 impl fmt::Debug for RpcHandshake {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Handshake").field("done", &self.done).finish_non_exhaustive()
+        f.debug_struct("RpcHandshake").field("done", &self.done).finish_non_exhaustive()
     }
 }
 

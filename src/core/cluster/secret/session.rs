@@ -126,7 +126,7 @@ impl RpcSession {
 /// Prints only the error.
 impl fmt::Debug for RpcSession {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session").field("failed", &self.failed).finish_non_exhaustive()
+        f.debug_struct("RpcSession").field("failed", &self.failed).finish_non_exhaustive()
     }
 }
 

@@ -102,7 +102,7 @@ impl JoinToken {
 /// Prints only the cluster.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Token").field("tag", &self.tag).finish_non_exhaustive()
+        f.debug_struct("JoinToken").field("tag", &self.tag).finish_non_exhaustive()
     }
 }
 

@@ -150,7 +150,7 @@ pub struct ClusterState {
 /// Shows only the node's id.
 impl std::fmt::Debug for ClusterState {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Machine").field("me", &self.me()).finish_non_exhaustive()
+        f.debug_struct("ClusterState").field("me", &self.me()).finish_non_exhaustive()
     }
 }
 
