@@ -67,17 +67,24 @@ fn holder(binding: ListenSocket) -> Option<String> {
         let text = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
         text.lines().find_map(|line| inode_at(line, binding))
     })?;
+    let pids = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    holder_among(pids, inode)
+}
+
+/// Children inherit a socket, and may have lower PIDs than their parent, since PIDs wrap around. The parent is the one
+/// to name: a server's master process, not one of its workers.
+fn holder_among(pids: impl Iterator<Item = u32>, inode: u64) -> Option<String> {
     let wanted = format!("socket:[{inode}]");
-    for process in fs::read_dir("/proc").ok()?.flatten() {
-        let Ok(pid) = process.file_name().to_string_lossy().parse::<u32>() else { continue };
-        let descriptors = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
-        let mut links = descriptors.filter_map(|fd| fs::read_link(fd.path()).ok());
-        if links.any(|link| link.as_os_str() == wanted.as_str()) {
-            let name = fs::read_to_string(process.path().join("comm")).ok()?;
-            return Some(format!("{} (process {pid})", name.trim_end()));
-        }
-    }
-    None
+    let has_socket = |pid: &u32| {
+        let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        descriptors.filter_map(|fd| fs::read_link(fd.path()).ok()).any(|link| link.as_os_str() == wanted.as_str())
+    };
+    pids.filter(has_socket).find_map(|pid| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let (name, parent) = (field("Name:")?, field("PPid:")?.parse().ok()?);
+        (!has_socket(&parent)).then(|| format!("{name} (process {pid})"))
+    })
 }
 
 /// The socket's inode in a line of /proc/net/tcp, if the socket listens at this port.
@@ -103,5 +110,17 @@ mod tests {
             let own = format!("(process {}) has it", std::process::id());
             assert!(problem.contains(&own), "{problem}");
         }
+    }
+
+    #[test]
+    fn a_child_that_has_inherited_the_socket_is_not_named() {
+        let held = listen(ListenSocket { at: "127.0.0.1:0".parse().unwrap(), udp: false }).unwrap();
+        let inode = rustix::fs::fstat(&held).unwrap().st_ino;
+        let copy = std::os::fd::OwnedFd::from(held.try_clone().unwrap());
+        let mut child = std::process::Command::new("sleep").arg("600").stdin(copy).spawn().unwrap();
+        let named = holder_among([child.id(), std::process::id()].into_iter(), inode);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(named.unwrap().ends_with(&format!("(process {})", std::process::id())));
     }
 }

@@ -28,7 +28,7 @@ const DNS_QUERY_QUEUE_LEN: usize = 1024;
 const CONNECTION_REPORT_QUEUE_LEN: usize = 64;
 
 impl Dataplane {
-    /// Hands a TAP to its worker. `group` is the container's ([`ShardId::of`]), or the common one for other TAPs.
+    /// Hands a TAP to its worker. `shard` is the container's ([`ShardId::of`]), or the common one for other TAPs.
     /// [`DataplaneEvent::PortGone`](crate::dataplane::DataplaneEvent::PortGone) follows if the TAP cannot be polled.
     pub fn add_port(&self, id: PortId, shard: ShardId, tap: Tap) {
         let shard = if self.shared.is_sharded() { shard } else { ShardId::COMMON };
