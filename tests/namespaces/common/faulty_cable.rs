@@ -1,7 +1,7 @@
 //! An underlay that loses, reorders and damages packets: two TAPs, and threads that copy frames between them. Not
 //! every kernel has netem, and a veth pair never verifies checksums that were left to its offload.
 
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
@@ -47,6 +47,7 @@ impl FaultyCable {
         let (a, b) = (Netns::new("a"), Netns::new("b"));
         let taps = [(&a, 1), (&b, 2)].map(|(ns, number)| {
             let (tap, _) = ns.enter(|| Tap::open(UNDERLAY, kind).unwrap());
+            detach_queue_limit(&tap);
             ns.ip(&format!("link set {UNDERLAY} txqueuelen 10000 up"));
             ns.address(&format!("{}/24", Family::V4.vtep(number)), UNDERLAY);
             tap
@@ -75,6 +76,13 @@ impl Drop for FaultyCable {
         self.state.unplugged.store(true, Relaxed);
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
+}
+
+/// Only the daemon's reads are credited to a TAP's byte limit, so the cable would go mute after 24 MB.
+fn detach_queue_limit(tap: &Tap) {
+    let mut no_program: libc::c_int = -1;
+    // SAFETY: the kernel reads one int. A kernel that refuses the request has attached no filter either.
+    unsafe { libc::ioctl(tap.as_fd().as_raw_fd(), libc::TUNSETFILTEREBPF, &raw mut no_program) };
 }
 
 fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
