@@ -6,7 +6,8 @@
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
 use std::fs::{self, Permissions};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -46,6 +47,15 @@ fn no_process_is_left(directory: &Path) {
     }
 }
 
+fn links_of_web_ui(url: &str) -> Vec<vxmesh::api::Link> {
+    let (address, token) = url.trim_start_matches("http://").split_once('/').unwrap();
+    let mut stream = TcpStream::connect(address).unwrap();
+    write!(stream, "GET /{token}state HTTP/1.0\r\n\r\n").unwrap();
+    let answer = std::io::read_to_string(stream).unwrap();
+    let mut state: serde_json::Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    serde_json::from_value(state["traffic"]["links"].take()).unwrap_or_default()
+}
+
 fn is_empty(directory: &TempDir) -> bool {
     fs::read_dir(directory.path()).unwrap().next().is_none()
 }
@@ -58,6 +68,7 @@ fn passes_and_leaves_nothing() {
     assert!(output.status.success(), "{text}");
     assert!(text.contains(" checks passed, 0 failed"), "{text}");
     assert!(!text.contains('\x1b'), "colours in a pipe");
+    assert_eq!(text.lines().find(|line| line.chars().count() > 80), None);
     no_process_is_left(directory.path());
     assert!(is_empty(&directory));
 }
@@ -86,13 +97,35 @@ fn even_sigkill_leaves_no_process() {
 }
 
 #[test]
-fn keep_stays_until_it_is_interrupted() {
+fn keep_stays_with_traffic_and_a_web_ui_until_it_is_interrupted() {
     let directory = TempDir::new().unwrap();
     let mut child = demo(&directory).arg("--keep").spawn().unwrap();
-    read_up_to(&mut child, "Press Ctrl-C");
+    let out = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let lines: Vec<String> = out.take_while(|line| !line.starts_with("Press Ctrl-C")).collect();
+    // Only a path can be too long for a line.
+    assert_eq!(lines.iter().find(|line| line.chars().count() > 80 && line.split_whitespace().count() > 3), None);
+    let text = lines.join("\n").replace("\\\n", "");
+    let command = text.lines().find(|line| line.ends_with(" ui")).unwrap_or_else(|| panic!("{text}"));
+    let command = format!("exec {}", command.trim().trim_start_matches("sudo "));
+    let mut ui = Command::new("sh").args(["-c", &command]).stdout(Stdio::piped()).spawn().unwrap();
+    let url = BufReader::new(ui.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    // No step of the demo has these calls.
+    let wanted = [("web-2", "db-1"), ("db-1", "db-2")];
+    let start = Instant::now();
+    let mut is_shown = false;
+    while !is_shown && start.elapsed() < Duration::from_secs(30) {
+        let links = links_of_web_ui(&url);
+        is_shown = wanted.iter().all(|(from, to)| {
+            links.iter().any(|it| it.source.name == *from && it.destination.name == *to && it.amounts.bytes() > 0)
+        });
+        thread::sleep(Duration::from_millis(100));
+    }
+    ui.kill().unwrap();
+    ui.wait().unwrap();
     assert!(!is_empty(&directory));
     kill(Pid::from_raw(child.id() as i32), Signal::SIGINT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert!(is_shown, "the web UI lacks one of {wanted:?}");
     no_process_is_left(directory.path());
     assert!(is_empty(&directory));
 }

@@ -16,7 +16,7 @@ Examples:
   sudo vxmesh demo
   sudo vxmesh demo --keep")]
 pub(super) struct DemoArgs {
-    /// Leave the lab up until Ctrl-C, and print the commands to explore it with
+    /// Leave the lab up with steady traffic until Ctrl-C, and print the command that opens its web UI
     #[arg(long)]
     keep: bool,
 }

@@ -8,8 +8,10 @@
 //! | `network` | the step that creates a network; it runs once for each |
 //! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
+//! | `traffic`, `explore` | for `--keep`: steady traffic, and the commands to look at it |
 //! | `report` | the output |
 
+mod explore;
 mod network;
 mod outside;
 mod report;
@@ -17,6 +19,7 @@ mod service;
 mod sockets;
 mod steps;
 mod topology;
+mod traffic;
 mod world;
 
 use std::sync::Arc;
@@ -79,10 +82,12 @@ fn perform(
         show_logs(&world, report);
     }
     if keep {
+        let _servers = traffic::start(&world)
+            .map_err(|error| report.check("the containers call each other", Err::<&str, _>(error)));
         report.summary();
         // This must happen before the output mentions Ctrl-C.
         exit_code.store(i32::from(report.verdict().is_err()), Ordering::Relaxed);
-        steps::explore(&world, report, standing);
+        explore::print(&world, report, standing);
         loop {
             std::thread::park();
         }

@@ -13,8 +13,12 @@ const DIM: Style = Style::new().dimmed();
 const GOOD: Style = AnsiColor::Green.on_default();
 const BAD: Style = AnsiColor::Red.on_default().bold();
 
+/// The width of a terminal that has just been opened.
+const DEMO_COLUMNS: usize = 80;
 /// Width of the column with the names of checks.
-const CHECK_NAME_WIDTH: usize = 42;
+const CHECK_NAME_WIDTH: usize = 40;
+/// Where the column with the results of checks begins.
+const CHECK_RESULT_COLUMN: usize = CHECK_NAME_WIDTH + 6;
 
 /// Prints, and counts what passed and failed. Colours appear on terminals only. A closed stdout does not stop the demo.
 #[derive(Debug)]
@@ -48,29 +52,43 @@ impl DemoReport {
     /// Starts the next step.
     pub(super) fn step(&mut self, title: &str) {
         self.step += 1;
+        let title = wrap(title.split(' '), 4, "\n    ");
         self.text(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.step));
     }
 
     /// Shows the command that would do the same.
     pub(super) fn command(&self, host: &str, command: impl Display) {
+        let indent = host.len() + 5;
+        // An option stays on one line with its value.
+        let command = command.to_string().replace(" --", "\n--");
+        let command = wrap(command.lines(), indent + 4, &format!(" \\\n{:indent$}  ", ""));
         self.text(format_args!("   {DIM}{host}${DIM:#} {command}"));
     }
 
+    /// Shows a command that the user can paste. A line may end after each of its parts.
+    pub(super) fn paste(&self, parts: &[&str]) {
+        self.text(format_args!("   {}", wrap(parts.iter().copied(), 7, " \\\n     ")));
+    }
+
     pub(super) fn remark(&self, text: impl Display) {
-        self.text(format_args!("   {DIM}{text}{DIM:#}"));
+        self.text(format_args!("   {DIM}{}{DIM:#}", wrap(text.to_string().split(' '), 3, "\n   ")));
     }
 
     /// Reports the result of a check.
     pub(super) fn check(&mut self, what: impl Display, saw: anyhow::Result<impl Display>) {
         let what = what.to_string();
+        let next_line = format!("\n{:CHECK_RESULT_COLUMN$}", "");
+        let gap = if what.chars().count() > CHECK_NAME_WIDTH { &next_line } else { " " };
+        let what = format!("{:CHECK_NAME_WIDTH$}{gap}", wrap(what.split(' '), 5, "\n     "));
+        let in_column = |result: String| wrap(result.split(' '), CHECK_RESULT_COLUMN, &next_line);
         match saw {
             Ok(saw) => {
                 self.passed += 1;
-                self.text(format_args!("   {GOOD}✓{GOOD:#} {what:CHECK_NAME_WIDTH$} {saw}"));
+                self.text(format_args!("   {GOOD}✓{GOOD:#} {what}{}", in_column(saw.to_string())));
             }
             Err(error) => {
                 self.failed += 1;
-                self.text(format_args!("   {BAD}✗{BAD:#} {what:CHECK_NAME_WIDTH$} {BAD}{error:#}{BAD:#}"));
+                self.text(format_args!("   {BAD}✗{BAD:#} {what}{BAD}{}{BAD:#}", in_column(format!("{error:#}"))));
             }
         }
     }
@@ -102,6 +120,25 @@ impl DemoReport {
             n => anyhow::bail!("{n} checks of the demo failed"),
         }
     }
+}
+
+/// Joins words by spaces, or by `line_break` where a line is full. `taken` columns of each line are not for the words.
+/// A word is never cut, since it may be a path.
+fn wrap<'a>(words: impl Iterator<Item = &'a str>, taken: usize, line_break: &str) -> String {
+    let (mut text, mut column) = (String::new(), taken);
+    for word in words {
+        let width = word.chars().count();
+        if column > taken && column + 1 + width > DEMO_COLUMNS {
+            text += line_break;
+            column = taken;
+        } else if column > taken {
+            text.push(' ');
+            column += 1;
+        }
+        text += word;
+        column += width;
+    }
+    text
 }
 
 /// `41 ms`, or `1.2 s` from a second on.
@@ -136,6 +173,13 @@ mod tests {
         assert_eq!(size(812.0), "812 B");
         assert_eq!(size(62_900.0), "61.4 KiB");
         assert_eq!(size((1u64 << 30) as f64), "1.0 GiB");
+    }
+
+    #[test]
+    fn lines_end_between_words() {
+        let wrapped = |text: &str| wrap(text.split(' '), DEMO_COLUMNS - 10, "|");
+        assert_eq!(wrapped("käse ääääå more words"), "käse ääääå|more words");
+        assert_eq!(wrapped("at /a/very/long/path it is"), "at|/a/very/long/path|it is");
     }
 
     #[test]

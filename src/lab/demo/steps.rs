@@ -18,7 +18,6 @@ use crate::lab::bulk::{TransferLimit, TransferResult};
 use crate::lab::cleanup::until;
 use crate::lab::link;
 use crate::lab::ping::PingStats;
-use crate::lab::privilege::LabPrivilege;
 use crate::wire::vxlan;
 
 /// Eight full-sized TCP segments. A mean read or send above this proves that super-frames (TSO/GSO) pass.
@@ -46,28 +45,6 @@ pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> 
         teardown(world, report)?;
     }
     Ok(())
-}
-
-/// Prints how to look around in the lab, and how to end it.
-pub(super) fn explore(world: &DemoLab, report: &DemoReport, standing: LabPrivilege) {
-    report.text("\nThe lab is up. To look around from another terminal:");
-    for host in &world.hosts {
-        report.text(format_args!("   vxmesh --socket {} status", host.socket().display()));
-    }
-    let user = match standing {
-        LabPrivilege::Root => String::new(),
-        LabPrivilege::UserNamespace => {
-            format!(" --preserve-credentials --user=/proc/{}/ns/user", std::process::id())
-        }
-    };
-    for role in topology::containers() {
-        if let Ok(sandbox) = world.sandbox(role) {
-            let net = sandbox.path().display().to_string();
-            let gateway = role.network.gateways[0];
-            report.text(format_args!("   nsenter{user} --net={net:19} ping {gateway}   # in {}", role.name));
-        }
-    }
-    report.text("Press Ctrl-C to take it down.");
 }
 
 fn start_daemons(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {

@@ -128,7 +128,7 @@ const fn blue6(n: u16) -> IpAddr {
 
 /// A diagram of the lab, with a box for each host.
 pub(super) fn picture(underlay: &LabUnderlay) -> String {
-    const WIDTH: usize = 25;
+    const WIDTH: usize = 21;
     let of_host = |host: usize| containers().into_iter().filter(move |role| role.host == host);
     let max = (0..DEMO_HOSTS.len()).map(|host| of_host(host).count()).max().unwrap_or(0);
     let column = |host: usize| {
@@ -137,7 +137,7 @@ pub(super) fn picture(underlay: &LabUnderlay) -> String {
             format!("┌{:─<WIDTH$}┐", ""),
         ];
         lines.extend(of_host(host).map(|role| {
-            let text = format!(" {:6} {:12} {}", role.name, role.ips[0], role.network.name);
+            let text = format!(" {:8} on {}", role.name, role.network.name);
             format!("│{text:WIDTH$}│")
         }));
         lines.resize(2 + max, format!("│{:WIDTH$}│", ""));

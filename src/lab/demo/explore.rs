@@ -1,0 +1,64 @@
+//! The commands that `--keep` prints, with which a user looks around in the lab.
+
+use std::env;
+use std::path::Path;
+
+use super::report::DemoReport;
+use super::topology::{self, DB_1, WEB_1};
+use super::world::DemoLab;
+use crate::lab::privilege::LabPrivilege;
+
+/// Prints how to look around in the lab, and how to end it.
+pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege) {
+    // The other terminal is the user's own, and the lab's directory is root's.
+    let sudo = if standing == LabPrivilege::Root && env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
+    let vxmesh = |verb: &str| {
+        let words = [&format!("{sudo}{}", program()), &format!("--socket {}", quoted(&world.hosts[0].socket())), verb];
+        report.paste(&words);
+    };
+    report.text("\nThe lab is up, and its containers call each other. From another terminal,");
+    report.text("watch them in the web UI:");
+    vxmesh("ui");
+    report.text("Any other verb works too, also with host-b or host-c in the path:");
+    vxmesh("top");
+
+    let namespace = |role| world.sandbox(role).map(|it| it.path().display().to_string()).unwrap_or_default();
+    let user = match standing {
+        LabPrivilege::Root => String::new(),
+        LabPrivilege::UserNamespace => format!(" --preserve-credentials --user=/proc/{}/ns/user", std::process::id()),
+    };
+    report.text(format_args!("To run a program in {}, or in the namespace of another container:", WEB_1.name));
+    let (net, ping) = (format!("--net={}", namespace(&WEB_1)), format!("ping {}", DB_1.ips[0]));
+    report.paste(&[&format!("{sudo}nsenter{user}"), &net, &ping]);
+    for pair in topology::containers().chunks(2) {
+        let cells: String = pair.iter().map(|role| format!("   {:7} {:24}", role.name, namespace(role))).collect();
+        report.text(cells.trim_end());
+    }
+    report.text("Press Ctrl-C to take it down.");
+}
+
+/// This program as a shell finds it. After `cargo run`, it is not in the `PATH`.
+fn program() -> String {
+    let Ok(own) = env::current_exe() else { return "vxmesh".to_owned() };
+    let found = env::split_paths(&env::var_os("PATH").unwrap_or_default())
+        .find_map(|directory| directory.join("vxmesh").canonicalize().ok());
+    if found.as_ref() == Some(&own) { "vxmesh".to_owned() } else { quoted(&own) }
+}
+
+/// A path as one word of a shell.
+fn quoted(path: &Path) -> String {
+    let path = path.display().to_string();
+    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));
+    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_stays_one_word() {
+        assert_eq!(quoted(Path::new("/tmp/lab-1/vxmesh.sock")), "/tmp/lab-1/vxmesh.sock");
+        assert_eq!(quoted(Path::new("/home/Ann's files/vxmesh")), r"'/home/Ann'\''s files/vxmesh'");
+    }
+}

@@ -1,0 +1,52 @@
+//! Steady traffic in the lab that `--keep` leaves up, so that `top`, `flows` and the web UI have something to show.
+
+use std::net::IpAddr;
+use std::thread;
+use std::time::Duration;
+
+use super::sockets::{self, DemoServer};
+use super::topology::{CALLER, DB_1, DB_2, GOLD_1, GOLD_2, GREEN, PAGE_1, PAGE_2, PAGE_3, RED_1, WEB_1, WEB_2};
+use super::world::DemoLab;
+use crate::host::netns::Namespace;
+
+/// The pause between two connections of a client.
+const DEMO_CALL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Starts servers, and clients that call them until the process exits. The servers stop when they are dropped.
+pub(super) fn start(world: &DemoLab) -> anyhow::Result<Vec<DemoServer>> {
+    let mut servers = Vec::new();
+    for (server, kilobytes) in [(&PAGE_1, 40), (&PAGE_2, 40), (&PAGE_3, 40), (&DB_1, 60), (&DB_2, 400), (&GOLD_2, 30)] {
+        servers.push(DemoServer::start(world.sandbox(server)?, server.ips[0], move |_| "x".repeat(kilobytes * 1000))?);
+    }
+    // red-1 has no way to web-1, so its calls fail.
+    for (client, server) in [(&WEB_1, &DB_1), (&WEB_2, &DB_1), (&DB_1, &DB_2), (&GOLD_1, &GOLD_2), (&RED_1, &WEB_1)] {
+        keep_calling(world.sandbox(client)?, server.ips[0])?;
+    }
+    let caller = world.sandbox(&CALLER)?;
+    keep_calling(caller, sockets::resolve(caller, GREEN.service.unwrap_or_default())?)?;
+    if let Some(outside) = world.outside() {
+        servers.push(DemoServer::start(&outside.namespace, outside.vtep, |_| "x".repeat(10_000))?);
+        keep_calling(world.sandbox(&WEB_1)?, outside.vtep)?;
+        for host in &world.hosts {
+            keep_calling(&outside.namespace, host.site.vtep)?;
+        }
+    }
+    Ok(servers)
+}
+
+fn keep_calling(client: &Namespace, server: IpAddr) -> anyhow::Result<()> {
+    let client = client.try_clone()?;
+    let after_a_pause = || {
+        thread::sleep(DEMO_CALL_INTERVAL);
+        true
+    };
+    thread::spawn(move || {
+        loop {
+            // Whoever explores the lab may cut this path and mend it again, so no failure is final.
+            if sockets::connect_while(&client, server, after_a_pause).is_err() {
+                thread::sleep(DEMO_CALL_INTERVAL);
+            }
+        }
+    });
+    Ok(())
+}
