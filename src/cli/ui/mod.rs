@@ -1,4 +1,4 @@
-//! `vxmesh ui`: the web UI. Serves one HTML page, and proxies its requests to the daemon.
+//! `vxmesh ui`: the web UI. Serves the files in `page/`, and proxies their requests to the daemon.
 //!
 //! All users of a host reach its loopback address, and so do other sites' pages in a browser there. Every path
 //! therefore begins with a secret token.
@@ -21,18 +21,35 @@ use serde_json::value::RawValue;
 
 use super::output;
 use crate::api;
-use crate::client::{Client, path};
+use crate::client::{Client, encode, path};
 use crate::host::http::{self, HttpResponse};
 
-const WEB_UI_HTML: &str = include_str!("page.html");
-/// Placeholder for the Content-Security-Policy nonce of the page's script and style.
-const CSP_NONCE_PLACEHOLDER: &str = "@NONCE@";
+/// The files of the page, by name.
+const WEB_UI_FILES: [(&str, &str); 13] = [
+    ("index.html", include_str!("page/index.html")),
+    ("style.css", include_str!("page/style.css")),
+    ("daemon.js", include_str!("page/daemon.js")),
+    ("dom.js", include_str!("page/dom.js")),
+    ("explain.js", include_str!("page/explain.js")),
+    ("format.js", include_str!("page/format.js")),
+    ("layout.js", include_str!("page/layout.js")),
+    ("lists.js", include_str!("page/lists.js")),
+    ("main.js", include_str!("page/main.js")),
+    ("map.js", include_str!("page/map.js")),
+    ("model.js", include_str!("page/model.js")),
+    ("panel.js", include_str!("page/panel.js")),
+    ("view.js", include_str!("page/view.js")),
+];
+/// The browser runs only these files, sends requests nowhere else, and refuses to parse a string as HTML.
+const WEB_UI_CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'";
 /// Longer than `explain` takes.
 const WEB_UI_REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const WEB_UI_TEXT_MIME: &str = "text/plain; charset=utf-8";
 const WEB_UI_JSON_MIME: &str = "application/json";
 
-/// Serve a web UI that shows hosts, containers and their traffic
+/// Serve a web UI with a map of services and containers, their traffic and refusals
 ///
 /// Prints the URL, and runs until Ctrl-C. The web UI listens on 127.0.0.1 only, and its URL has a secret that is new at
 /// each start. It is read-only, and loads nothing from elsewhere. From another machine, forward the port with `ssh -L`.
@@ -55,7 +72,7 @@ impl UiArgs {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
             .with_context(|| format!("cannot listen at port {port}; give another --port"))?;
         listener.set_nonblocking(true)?;
-        let site = Arc::new(WebUi { socket: client.socket().to_owned(), token: secret()?, nonce: secret()? });
+        let site = Arc::new(WebUi { socket: client.socket().to_owned(), token: secret()? });
         output::print(&format!("http://{}/{}/\n", listener.local_addr()?, site.token))?;
         anstream::eprintln!("Open this address in a browser. Ctrl-C stops the web UI.");
         let handler = move |request| {
@@ -80,10 +97,9 @@ fn secret() -> anyhow::Result<String> {
 struct WebUi {
     socket: PathBuf,
     token: String,
-    nonce: String,
 }
 
-/// All that the web UI shows.
+/// What the page asks for every two seconds.
 #[derive(Serialize)]
 struct WebUiState {
     node: String,
@@ -97,29 +113,15 @@ impl WebUi {
     fn answer(&self, request: &Parts) -> HttpResponse {
         let mut parts = request.uri.path().splitn(3, '/').skip(1);
         let mut response = match (self.is_token(parts.next().unwrap_or_default()), parts.next()) {
-            (true, _) if request.method != Method::GET => {
+            (false, _) => not_found(),
+            _ if request.method != Method::GET => {
                 http::response(StatusCode::METHOD_NOT_ALLOWED, WEB_UI_TEXT_MIME, "this page changes nothing: try GET\n")
             }
-            (true, None | Some("")) => http::response(
-                StatusCode::OK,
-                "text/html; charset=utf-8",
-                WEB_UI_HTML.replace(CSP_NONCE_PLACEHOLDER, &self.nonce),
-            ),
-            (true, Some("state")) => json(self.state()),
-            (true, Some("explain")) => json(self.explain(request.uri.query().unwrap_or_default())),
-            _ => http::response(
-                StatusCode::NOT_FOUND,
-                WEB_UI_TEXT_MIME,
-                "open the whole address that `vxmesh ui` has printed\n",
-            ),
+            (true, None) => self.add_slash(),
+            (true, Some(route)) => self.get(route, request.uri.query().unwrap_or_default()),
         };
-        let own = format!("'nonce-{}'", self.nonce);
-        let policy = format!(
-            "default-src 'none'; script-src {own}; style-src {own}; connect-src 'self'; img-src data:; \
-             base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
-        );
         let headers = response.headers_mut();
-        headers.extend(HeaderValue::try_from(policy).map(|policy| (header::CONTENT_SECURITY_POLICY, policy)));
+        headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(WEB_UI_CONTENT_SECURITY_POLICY));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -132,19 +134,67 @@ impl WebUi {
         given.len() == self.token.len() && std::hint::black_box(differences) == 0
     }
 
-    fn state(&self) -> anyhow::Result<WebUiState> {
-        let client = Client::new(self.socket.clone())?;
-        let status: api::Status = client.get(&path(&["status"]))?;
-        let get = |what| client.get(&path(&[what]));
-        let (nodes, services, traffic) = (get("nodes")?, get("services")?, get("traffic")?);
-        Ok(WebUiState { node: status.name, problems: status.problems, nodes, services, traffic })
+    /// The page names its files by relative paths, which only work behind a slash.
+    fn add_slash(&self) -> HttpResponse {
+        let mut response = http::response(StatusCode::TEMPORARY_REDIRECT, WEB_UI_TEXT_MIME, "");
+        let location = HeaderValue::try_from(format!("/{}/", self.token));
+        response.headers_mut().extend(location.map(|location| (header::LOCATION, location)));
+        response
     }
 
-    fn explain(&self, query: &str) -> anyhow::Result<api::Explanation> {
+    /// The page's parameters are encoded anew, so it reaches no other route of the daemon than these.
+    fn get(&self, route: &str, query: &str) -> HttpResponse {
         let given: BTreeMap<_, _> = form_urlencoded::parse(query.as_bytes()).collect();
-        let [from, to] = ["from", "to"].map(|name| given.get(name).map_or("", |it| it.trim()).to_owned());
-        Client::new(self.socket.clone())?.post(&path(&["explain"]), &api::Explain { from, to })
+        let given = |name: &str| given.get(name).map_or("", |value| value.trim());
+        let (id, last) = (given("id"), encode(given("last")));
+        match route {
+            "state" => json(self.state(given("focus"))),
+            "endpoint" => json(self.relay(&path(&["endpoints", id]))),
+            "rules" => json(self.relay(&format!("{}?subject=container:{}", path(&["policy"]), encode(id)))),
+            "flows" => json(self.relay(&format!("{}?endpoint={}&last={last}", path(&["flows"]), encode(id)))),
+            "explain" => json(self.explain(given("from"), given("to"))),
+            "" => file("index.html"),
+            name => file(name),
+        }
     }
+
+    /// The daemon's answer as it is, also with fields that this version does not know.
+    fn relay(&self, path: &str) -> anyhow::Result<Box<RawValue>> {
+        Client::new(self.socket.clone())?.get(path)
+    }
+
+    /// `focus` lists the workloads whose links the daemon should keep apart if there are too many.
+    fn state(&self, focus: &str) -> anyhow::Result<WebUiState> {
+        let client = Client::new(self.socket.clone())?;
+        let status: api::Status = client.get(&path(&["status"]))?;
+        let query = if focus.is_empty() { String::new() } else { format!("?focus={}", encode(focus)) };
+        Ok(WebUiState {
+            node: status.name,
+            problems: status.problems,
+            nodes: client.get(&path(&["nodes"]))?,
+            services: client.get(&path(&["services"]))?,
+            traffic: client.get(&format!("{}{query}", path(&["traffic"])))?,
+        })
+    }
+
+    fn explain(&self, from: &str, to: &str) -> anyhow::Result<Box<RawValue>> {
+        let question = api::Explain { from: from.to_owned(), to: to.to_owned() };
+        Client::new(self.socket.clone())?.post(&path(&["explain"]), &question)
+    }
+}
+
+fn file(name: &str) -> HttpResponse {
+    let Some((_, text)) = WEB_UI_FILES.iter().find(|(own, _)| *own == name) else { return not_found() };
+    let mime = match name.rsplit_once('.') {
+        Some((_, "html")) => "text/html; charset=utf-8",
+        Some((_, "css")) => "text/css; charset=utf-8",
+        _ => "text/javascript; charset=utf-8",
+    };
+    http::response(StatusCode::OK, mime, *text)
+}
+
+fn not_found() -> HttpResponse {
+    http::response(StatusCode::NOT_FOUND, WEB_UI_TEXT_MIME, "open the whole address that `vxmesh ui` has printed\n")
 }
 
 /// An answer of the daemon, or its refusal as an [`api::Error`].

@@ -14,6 +14,7 @@ use crate::common::{SHORT_WAIT, holds_within};
 /// WebDriver's codes of keys.
 pub(super) const TAB: &str = "\u{e004}";
 pub(super) const ENTER: &str = "\u{e007}";
+pub(super) const ESCAPE: &str = "\u{e00c}";
 
 /// A browser in a namespace that has nothing but its loopback.
 pub(super) struct Browser<'a> {
@@ -91,6 +92,22 @@ impl Browser<'_> {
     pub(super) fn wait_text(&self, selector: &str, words: &str) {
         let is_shown = holds_within(SHORT_WAIT, || self.text(selector).contains(words));
         assert!(is_shown, "{selector} has no {words:?}:\n{}\n{:?}", self.text("body"), self.complaints());
+    }
+
+    /// Clicks with the mouse, so the element must be visible and not covered.
+    pub(super) fn click(&self, selector: &str) {
+        let found = self.call("/element", &json!({"using": "css selector", "value": selector}));
+        let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+        self.call(&format!("/element/{id}/click"), &json!({}));
+    }
+
+    /// Presses Tab until the focus is on an element that the selector finds.
+    pub(super) fn tab_to(&self, selector: &str) {
+        let is_reached = (0..60).any(|_| {
+            self.press(TAB);
+            self.value(&format!("document.activeElement.matches({selector:?})")) == true
+        });
+        assert!(is_reached, "Tab does not lead to {selector}");
     }
 
     /// Presses keys, one after the other.

@@ -1,0 +1,101 @@
+// The fields of the daemon's JSON that the page reads. `src/api/` documents them.
+
+export interface Party {
+  kind: string;
+  name: string;
+  id?: string;
+  network?: string;
+  node_name?: string;
+  service?: string;
+}
+
+export interface EndpointTraffic extends Party {
+  id: string;
+  workload?: string;
+  container_id?: string;
+  sent_bytes_per_second: number;
+  received_bytes_per_second: number;
+  last_minute_bytes: number;
+  connections: number;
+  refused: number;
+}
+
+/** What links and flows have in common. */
+export interface Call {
+  source: Party;
+  destination: Party;
+  source_workload?: string;
+  destination_workload?: string;
+  destination_service?: { name: string };
+  verdict: string;
+  reason?: string;
+  rule?: string;
+  dry_run?: boolean;
+  sent_bytes: number;
+  received_bytes: number;
+}
+
+export interface Link extends Call {
+  destination_ip?: string;
+  protocol?: string;
+  destination_port?: number;
+  connections: number;
+}
+
+export interface Flow extends Call {
+  time: string;
+  l4: Record<string, { destination_port?: number }>;
+  open: boolean;
+  state?: string;
+}
+
+export interface MissingNode {
+  node_name: string;
+  reason: string;
+}
+
+export interface Flows {
+  flows: Flow[];
+  missing: MissingNode[];
+}
+
+export interface Published {
+  published?: number;
+  target: number;
+  protocol: string;
+}
+
+export interface Service {
+  name: string;
+  published: Published[];
+  networks: { vips: string[] }[];
+  ready: number;
+  backends: { id: string; reason?: string }[];
+}
+
+export interface Endpoint {
+  network: string;
+  addresses: string[];
+  aliases: string[];
+  published?: Published[];
+  warnings?: string[];
+}
+
+export interface Policy {
+  rules: { id: string; subject: string; action: string; direction: string; target: string; dry_run?: boolean }[];
+  warnings?: string[];
+}
+
+export interface Explanation {
+  steps: { step: string; node_name: string; result: string; found: string }[];
+  problem?: string;
+}
+
+/** `WebUiState` in `mod.rs`. */
+export interface State {
+  node: string;
+  problems: { what: string }[];
+  nodes: { name: string }[];
+  services: Service[];
+  traffic: { containers: EndpointTraffic[]; links: Link[]; missing: MissingNode[]; warnings?: string[] };
+}

@@ -1,0 +1,50 @@
+// The form that runs `vxmesh explain`.
+
+import { ask, messageOf } from "./daemon.js";
+import { byId, html, inputById, span, update } from "./dom.js";
+
+/** @import { Explanation } from "./api.d.ts" */
+/** @import { View } from "./view.js" */
+
+/** @type {Record<string, string>} */
+const RESULT_CLASSES = { ok: "good", untried: "quiet", impaired: "warn" };
+
+/** Counts the questions, so that a slow answer does not replace that of a later one. */
+let asked = 0;
+
+/** @param {string} kind @param {string} text @param {Explanation["steps"]} steps */
+function show(kind, text, steps = []) {
+  const item = (/** @type {Explanation["steps"][0]} */ { step, node_name, result, found }) =>
+    html(
+      "li",
+      {},
+      html(
+        "p",
+        { class: "row" },
+        span("", html("strong", {}, step), span("quiet", ` on ${node_name}`)),
+        span(`number ${RESULT_CLASSES[result] ?? "bad"}`, result),
+      ),
+      html("p", { class: "detail" }, found),
+    );
+  update(byId("steps"), steps.map(item));
+  Object.assign(byId("cause"), { className: kind, textContent: text });
+}
+
+/** Explains the view's connection, or clears the form if it has none. @param {View} view */
+export async function explain({ from, to }) {
+  const number = ++asked;
+  inputById("from").value = from;
+  inputById("to").value = to;
+  if (!from || !to) return show("", "");
+  show("quiet", "Trying…");
+  /** @type {Explanation} */
+  const { steps, problem } = await ask("explain", { from, to }).catch(error => ({
+    steps: [],
+    problem: messageOf(error),
+  }));
+  if (number !== asked) return;
+  if (problem) show("bad", `Problem: ${problem}`, steps);
+  else if (steps.every(step => step.result === "ok")) show("good", "No step fails.", steps);
+  else show("warn", "No step fails, but not all are known to be ok.", steps);
+  byId("cause").scrollIntoView({ block: "nearest" });
+}

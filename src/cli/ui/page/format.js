@@ -1,0 +1,42 @@
+// Numbers and names for people.
+
+/** @param {number} count @param {string} noun */
+export const plural = (count, noun) => `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+
+/** Decimal units with three digits, as in `vxmesh top`. @param {number} bytes */
+export function size(bytes) {
+  const units = ["B", "kB", "MB", "GB", "TB", "PB"];
+  let [value, unit] = [bytes, 0];
+  for (; value >= 999.5 && unit < units.length - 1; unit++) value /= 1000;
+  return `${unit ? value.toPrecision(3) : value} ${units[unit]}`;
+}
+
+/** @param {number} part @param {number} whole */
+export const percent = (part, whole) => (100 * part < whole ? "<1%" : `${Math.round((100 * part) / whole)}%`);
+
+/** Sorts web-2 before web-10. */
+export const compareNames = new Intl.Collator("en", { numeric: true }).compare;
+
+/** `a, b, c and 4 more`. @param {Iterable<string>} items */
+export function firstFew(items, limit = 3) {
+  const all = [...new Set(items)].sort(compareNames);
+  return all.slice(0, limit).join(", ") + (all.length > limit ? ` and ${all.length - limit} more` : "");
+}
+
+/** `5432`, `53/udp`, or the name of a protocol without ports.
+ * @param {string | undefined} protocol @param {number | undefined} port */
+export function portText(protocol, port) {
+  if (!port) return protocol ?? "";
+  return !protocol || protocol.toUpperCase() === "TCP" ? String(port) : `${port}/${protocol.toLowerCase()}`;
+}
+
+/** `db:5432`, `[fd00::7]:53/udp` or `db (ICMPv4)`. @param {string} name @param {Iterable<string>} ports of `portText` */
+export function withPorts(name, ports) {
+  const list = firstFew([...ports].filter(Boolean), 2);
+  if (!list) return name;
+  if (!/^\d/.test(list)) return `${name} (${list})`;
+  return `${name.includes(":") ? `[${name}]` : name}:${list}`;
+}
+
+/** Leaves out the task id that ends the name of a Swarm container. @param {string} name */
+export const shortName = name => name.replace(/\.[a-z0-9]{25}$/, "");

@@ -1,0 +1,213 @@
+// The lists: the busiest relations, the refusals, and all workloads.
+
+import { byId, classes, html, share, span, update } from "./dom.js";
+import { compareNames, firstFew, percent, plural, portText, size, withPorts } from "./format.js";
+import { containersOf, groupBy, isRefused, relationText, sum } from "./model.js";
+import { href, toggleLink } from "./view.js";
+
+/** @import { Call, Published, Service } from "./api.d.ts" */
+/** @import { Child } from "./dom.js" */
+/** @import { Member, Model, NamedLink } from "./model.js" */
+/** @import { View } from "./view.js" */
+
+/** The most entries of each list. The filter finds the others. */
+const LIMITS = { relations: 6, refusals: 50, workloads: 200, containers: 500 };
+
+/** @param {NamedLink} link */
+const workloadKeys = ({ from, to }) => [from.workload.key, to.workload.key];
+
+/** @param {number} count @param {number} limit @param {string} tag */
+const leftOut = (count, limit, tag) =>
+  count > limit && html(tag, { class: "quiet" }, `and ${count - limit} more, which the filter finds`);
+
+/** The view of one relation, with both groups open. @param {NamedLink} link @param {View} view */
+function relationHref({ from, to }, view) {
+  const ends = [from.workload, to.workload];
+  return href(view, { filter: ends.map(it => it.name).join(" "), open: ends.map(it => it.group ?? "") });
+}
+
+/** @param {NamedLink[]} links @param {number} total the bytes of all links, also of those that are filtered out
+ * @param {View} view */
+export function renderBusiest(links, total, view) {
+  const relations = groupBy(
+    links.filter(it => it.bytes > 0),
+    workloadKeys,
+  )
+    .map(all => ({ all, bytes: sum(all, it => it.bytes) }))
+    .sort((a, b) => b.bytes - a.bytes);
+  const items = relations
+    .slice(0, LIMITS.relations)
+    .map(({ all, bytes }) =>
+      html(
+        "li",
+        { "data-key": workloadKeys(all[0]).join("\n") },
+        html(
+          "a",
+          { class: "row share", style: share(bytes, total), href: relationHref(all[0], view) },
+          html("span", { class: "name", title: relationText(all) }, relationText(all)),
+          span("number", size(bytes)),
+          span("number percent quiet", percent(bytes, total)),
+        ),
+      ),
+    );
+  update(byId("links"), items.length ? items : [html("li", { class: "quiet" }, "None in the last minute.")]);
+}
+
+/** Why a link or a flow has failed, or would have. @param {Call} call */
+export function refusalCause({ reason, rule, dry_run }) {
+  const words = dry_run ? "dry run: would be refused" : (reason ?? "refused");
+  const isNew = rule && !words.includes(rule);
+  return html(
+    "p",
+    { class: classes("detail", dry_run ? "warn" : "bad") },
+    words,
+    isNew && ": ",
+    isNew && html("code", {}, rule),
+  );
+}
+
+/** The arguments with which `explain` repeats a link's call. @param {NamedLink} named */
+function questionOf({ link, from }) {
+  const endpoint = from.member?.endpoints.find(it => it.id === link.source.id);
+  // Rules by name, and DNS itself, are only tried by a name.
+  const target = link.destination.kind === "outside" ? link.destination.name : link.destination_ip;
+  if (!from.member || !endpoint || !target) return undefined;
+  const isPlain = from.member.handle === endpoint.name && from.member.endpoints.length === 1;
+  return {
+    from: isPlain ? endpoint.name : endpoint.id.slice(0, 12),
+    to: withPorts(target, link.destination_port ? [portText(link.protocol, link.destination_port)] : []),
+  };
+}
+
+/** @param {NamedLink[]} links @param {View} view */
+export function renderRefusals(links, view) {
+  const failed = links.filter(({ link }) => isRefused(link) || link.dry_run);
+  const keyOf = (/** @type {NamedLink} */ it) => [...workloadKeys(it), it.link.reason, it.link.rule, it.link.dry_run];
+  const refusals = groupBy(failed, keyOf)
+    .map(all => ({ all, text: relationText(all), times: sum(all, it => it.link.connections) }))
+    .sort((a, b) => b.times - a.times || compareNames(a.text, b.text));
+  const items = refusals.slice(0, LIMITS.refusals).map(({ all, text, times }) => {
+    const question = all.map(questionOf).find(Boolean);
+    const clients = all[0].from.workload.group
+      ? firstFew(
+          all.flatMap(it => it.from.member?.name ?? []),
+          2,
+        )
+      : "";
+    const count = [times > 0 && plural(times, "time"), clients && `by ${clients}`].filter(Boolean).join(" ");
+    return html(
+      "li",
+      { "data-key": keyOf(all[0]).join("\n") },
+      html(
+        "div",
+        { class: "row" },
+        html("a", { href: relationHref(all[0], view) }, html("strong", {}, text)),
+        question && html("a", { class: "button", href: href(view, question), "aria-label": `Explain ${text}` }, "Why?"),
+      ),
+      refusalCause(all[0].link),
+      html("p", { class: "detail quiet" }, count),
+    );
+  });
+  const none = !items.length && html("li", { class: "quiet" }, "Nothing in the last minute.");
+  update(byId("refused"), [...items, none, leftOut(refusals.length, LIMITS.refusals, "li")]);
+  byId("refusals").classList.toggle(
+    "alarm",
+    failed.some(({ link }) => isRefused(link)),
+  );
+}
+
+/** `8080 → 80`. @param {Published} port */
+export const publishedText = ({ published, target, protocol }) => `${published} → ${portText(protocol, target)}`;
+
+/** @param {Service} service */
+function serviceCell({ ready, backends, networks, published }) {
+  const ports = published.length ? `published ${firstFew(published.map(publishedText))}` : [];
+  return span(
+    "",
+    span(
+      ready && ready === backends.length ? "" : "bad",
+      backends.length ? `${ready} of ${backends.length} ready` : "no backends",
+    ),
+    span("quiet", ["", ...networks.flatMap(it => it.vips), ports].flat().join(" · ")),
+  );
+}
+
+/** The titles of the table's columns, with the classes of their cells. */
+const COLUMNS = [
+  ["Name", ""],
+  ["Runs on", "extra"],
+  ["Service", "extra"],
+  ["Last minute", "number"],
+  ["Sent/s", "number extra"],
+  ["Received/s", "number extra"],
+  ["Connections", "number extra"],
+  ["Refused", "number"],
+];
+
+/** @param {Member[]} containers */
+const lastMinute = containers =>
+  sum(
+    containers.flatMap(it => it.endpoints),
+    it => it.last_minute_bytes,
+  );
+
+/** @param {string} kind @param {string} key @param {Child[]} cells the first three @param {Member[]} containers */
+function tableRow(kind, key, cells, containers) {
+  const endpoints = containers.flatMap(it => it.endpoints);
+  const refused = sum(endpoints, it => it.refused);
+  const figures = [
+    size(lastMinute(containers)),
+    size(sum(endpoints, it => it.sent_bytes_per_second)),
+    size(sum(endpoints, it => it.received_bytes_per_second)),
+    sum(endpoints, it => it.connections),
+    span(refused ? "bad" : "quiet", refused),
+  ];
+  return html(
+    "tr",
+    { class: kind, "data-key": key },
+    ...[...cells, ...figures].map((cell, column) => html("td", { class: COLUMNS[column][1] }, cell)),
+  );
+}
+
+/** @param {Model} shown @param {Model} whole @param {View} view */
+export function renderWorkloads(shown, whole, view) {
+  const wanted = new Set(shown.containers);
+  const isListed = (/** @type {Model["workloads"][0]} */ it) => it.service || containersOf(it).length > 0;
+  const workloads = shown.workloads
+    .filter(isListed)
+    .map(workload => ({ workload, containers: containersOf(workload).filter(it => wanted.has(it)) }))
+    .map(it => ({ ...it, bytes: lastMinute(it.containers) }))
+    .sort((a, b) => b.bytes - a.bytes || compareNames(a.workload.name, b.workload.name));
+  /** @param {string} kind @param {Member} it */
+  const containerRow = (kind, it) => {
+    const fault = it.workload.service?.backends.find(({ id, reason }) => reason && it.endpoints.some(e => e.id === id));
+    const name = html("a", { href: href(view, { container: it.handle }) }, it.name);
+    return tableRow(kind, it.key, [name, it.host, fault && span("bad", fault.reason)], [it]);
+  };
+  const rows = workloads
+    .slice(0, LIMITS.workloads)
+    .flatMap(({ workload: { key, name, group, service }, containers }) => {
+      if (!group) return containers.map(it => containerRow("workload single", it));
+      const hosts = new Set(containers.map(it => it.host));
+      const cells = [
+        html("a", toggleLink(view, group), span("toggle", name)),
+        hosts.size
+          ? `${plural(containers.length, "container")} on ${hosts.size > 1 ? `${hosts.size} hosts` : [...hosts]}`
+          : "",
+        service && serviceCell(service),
+      ];
+      const members = view.open.includes(group) ? containers.sort((a, b) => compareNames(a.name, b.name)) : [];
+      return [
+        tableRow("workload", key, cells, containers),
+        ...members.slice(0, LIMITS.containers).map(it => containerRow("replica", it)),
+      ];
+    });
+  const all = whole.workloads.filter(isListed).length;
+  update(byId("count"), [`Workloads (${workloads.length === all ? all : `${workloads.length} of ${all}`})`]);
+  const head = html("tr", {}, ...COLUMNS.map(([title, kind]) => html("th", { class: kind, scope: "col" }, title)));
+  update(byId("workloads"), [
+    rows.length > 0 && html("table", {}, html("thead", {}, head), html("tbody", {}, ...rows)),
+    !all && html("p", { class: "quiet" }, "No container is attached."),
+    leftOut(workloads.length, LIMITS.workloads, "p"),
+  ]);
+}

@@ -1,0 +1,153 @@
+// The web UI of `vxmesh ui`: asks for the cluster's state every two seconds, and draws the view that the URL names.
+
+import { ask, messageOf } from "./daemon.js";
+import { byId, html, inputById, update } from "./dom.js";
+import { explain } from "./explain.js";
+import { plural, size } from "./format.js";
+import { renderBusiest, renderRefusals, renderWorkloads } from "./lists.js";
+import { renderMap, watchMap } from "./map.js";
+import { buildModel, filterModel, OUTSIDE_CLIENTS, sum } from "./model.js";
+import { loadPanel, renderPanel } from "./panel.js";
+import { currentView, href } from "./view.js";
+
+/** @import { State } from "./api.d.ts" */
+/** @import { Model } from "./model.js" */
+
+const REFRESH_INTERVAL_MS = 2000;
+const MAX_SUGGESTIONS = 1000;
+
+/** @type {{ state: State, model: Model } | undefined} */
+let latest;
+let view = currentView();
+let isPaused = false;
+/** What had the focus before the panel opened. @type {Element | null} */
+let panelOpener = null;
+
+const selected = () => latest?.model.containers.find(it => it.handle === view.container);
+
+function render() {
+  if (!latest) return;
+  const { state, model } = latest;
+  const shown = filterModel(model, view.filter);
+  const total = sum(model.links, it => it.bytes);
+  const counts = `${plural(state.nodes.length, "host")}, ${plural(model.containers.length, "container")}`;
+  update(byId("summary"), [`${counts}, ${size(total)} in the last minute, seen from ${state.node}`]);
+  const problems = [
+    ...state.problems.map(problem => problem.what),
+    ...state.traffic.missing.map(it => `no traffic of ${it.node_name} is shown: ${it.reason}`),
+    ...(state.traffic.warnings ?? []),
+  ];
+  byId("problems").hidden = !problems.length;
+  update(
+    byId("problem-list"),
+    problems.map(what => html("li", {}, what)),
+  );
+  for (const id of ["busiest", "refusals"]) byId(id).hidden = Boolean(view.container);
+  renderPanel(selected(), model.links, view);
+  renderBusiest(shown.links, total, view);
+  renderRefusals(shown.links, view);
+  renderWorkloads(shown, model, view);
+  // Last, because the others decide whether a scroll bar takes some of its width.
+  renderMap(shown.links, view, selected());
+  const names = model.containers.slice(0, MAX_SUGGESTIONS).map(it => it.endpoints[0].name);
+  update(
+    byId("sources"),
+    names.map(value => html("option", { value })),
+  );
+  document.title = [view.container || view.filter || view.open.join(", "), "vxmesh"].filter(Boolean).join(" – ");
+}
+
+async function refreshPanel() {
+  const container = selected();
+  if (!container) return;
+  await loadPanel(container);
+  renderPanel(selected(), latest?.model.links ?? [], view);
+}
+
+async function refresh() {
+  const start = performance.now();
+  if (!isPaused && !document.hidden) {
+    try {
+      const groups = [...view.open, selected()?.workload.group].filter(it => it && it !== OUTSIDE_CLIENTS);
+      /** @type {State} */
+      const state = await ask("state", { focus: groups.join() });
+      byId("failure").hidden = true;
+      if (!isPaused) {
+        latest = { state, model: buildModel(state) };
+        render();
+        await refreshPanel();
+      }
+    } catch (error) {
+      update(byId("failure"), [`Not up to date: ${messageOf(error)}`]);
+      byId("failure").hidden = false;
+    }
+  }
+  // A large cluster, or a slow tunnel, is not kept busy all the time.
+  setTimeout(refresh, Math.max(REFRESH_INTERVAL_MS, Math.min(performance.now() - start, 5 * REFRESH_INTERVAL_MS)));
+}
+
+function followUrl() {
+  const before = view;
+  view = currentView();
+  if (inputById("filter").value !== view.filter) inputById("filter").value = view.filter;
+  if (view.container && !before.container) panelOpener = document.activeElement;
+  render();
+  if (view.container !== before.container) {
+    const target = view.container ? byId("panel") : panelOpener;
+    if (target instanceof HTMLElement) target.focus();
+    void refreshPanel();
+  }
+  if (view.from !== before.from || view.to !== before.to) void explain(view);
+}
+
+/** Unlike a change of `location`, this shows the view before the next key is handled.
+ * @param {Partial<typeof view>} changes @param {"pushState" | "replaceState"} how */
+function go(changes, how = "pushState") {
+  history[how](null, "", href(view, changes));
+  followUrl();
+}
+
+/** Escape takes back one choice after the other. */
+function goBack() {
+  if (view.container) go({ container: "" });
+  else if (view.filter) go({ filter: "" });
+  else if (view.open.length) go({ open: [] });
+}
+
+addEventListener("hashchange", followUrl);
+addEventListener("resize", render);
+addEventListener("click", event => {
+  const link = event.target instanceof Element ? event.target.closest("a[href^='#']") : null;
+  if (!link || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  // The browser itself would scroll to the top for an empty fragment, and take the focus away.
+  event.preventDefault();
+  history.pushState(null, "", link.getAttribute("href"));
+  followUrl();
+});
+addEventListener("keydown", event => {
+  if (event.ctrlKey || event.metaKey || event.altKey) return;
+  if (event.key === "Escape") goBack();
+  else if (event.key === "/" && !(event.target instanceof HTMLInputElement)) byId("filter").focus();
+  else if (event.key === " " && event.target instanceof HTMLElement && event.target.ariaExpanded) event.target.click();
+  else return;
+  event.preventDefault();
+});
+// The history gets an entry for each search, not for each letter.
+byId("filter").addEventListener("input", () =>
+  go({ filter: inputById("filter").value }, view.filter ? "replaceState" : "pushState"),
+);
+byId("pause").addEventListener("click", () => {
+  isPaused = !isPaused;
+  update(byId("pause"), [isPaused ? "Resume" : "Pause"]);
+});
+byId("explain").addEventListener("submit", event => {
+  event.preventDefault();
+  const [from, to] = ["from", "to"].map(id => inputById(id).value.trim());
+  if (from === view.from && to === view.to) void explain(view);
+  else go({ from, to });
+});
+
+inputById("filter").value = view.filter;
+watchMap();
+void explain(view);
+void refresh();

@@ -1,0 +1,382 @@
+// The map: a box for each workload, from clients on the left to servers on the right, and a line for each relation.
+
+import { byId, classes, html, share, span, svg, update } from "./dom.js";
+import { compareNames, firstFew, plural, size, withPorts } from "./format.js";
+import { layOut } from "./layout.js";
+import { containersOf, getOrAdd, groupBy, isRefused, sum } from "./model.js";
+import { href, toggleLink } from "./view.js";
+
+/** @import { Edge, Vertex } from "./layout.js" */
+/** @import { Member, NamedLink, Workload } from "./model.js" */
+/** @import { View } from "./view.js" */
+
+/** `refused` counts the failed connections that it has begun, `refusing` those to it.
+ * @typedef {{ bytes: number, refused: number, refusing: number }} Load */
+/** A box's head, a host, or a member. `top` counts from the top of the box.
+ * @typedef {Load & { box: Box, key: string, text: string, top: number, height: number, member?: Member,
+ *   isHost?: boolean }} Row */
+/** `workload` is missing if the box stands for many.
+ * @typedef {Vertex & Load & { name: string, workload?: Workload, rows: Row[], x: number, width: number }} Box */
+/** `side` is 1 at the right of a box, and -1 at its left; `toward` is the y that the line heads for.
+ * @typedef {{ row: Row, side: number, toward: number, width: number, y: number }} Anchor */
+
+/** The most boxes of workloads, boxes at each end of the map, and members of an open box. The rest share one. */
+const LIMITS = { inner: 36, ends: 10, members: 24 };
+/** In pixels. */
+const SIZES = { head: 40, denseHead: 20, row: 18, minBox: 104, maxBox: 230, minGap: 36, maxLine: 14, arrow: 6 };
+
+/** The key of the box or row that has the pointer or the focus. */
+let pointed = "";
+/** The keys of the selected container, or else of the open groups. @type {string[]} */
+let chosen = [];
+
+/** @template T @param {NamedLink[]} links @param {(end: NamedLink["from"]) => T} owner */
+function loadsBy(links, owner) {
+  /** @type {Map<T, Load>} */
+  const loads = new Map();
+  for (const { link, from, to, bytes } of links) {
+    const [client, server] = [from, to].map(end => getOrAdd(loads, owner(end), noLoad));
+    // As in `vxmesh top`, bytes count at both ends.
+    client.bytes += bytes;
+    server.bytes += bytes;
+    // A refused connection counts as new only in the minute in which it began.
+    const failures = isRefused(link) ? Math.max(1, link.connections) : 0;
+    client.refused += failures;
+    server.refusing += failures;
+  }
+  return loads;
+}
+
+/** @returns {Load} */
+const noLoad = () => ({ bytes: 0, refused: 0, refusing: 0 });
+
+/**
+ * The items that get a place of their own: the wanted ones, those with most refusals, and then the busiest.
+ * @template T @param {T[]} items @param {number} limit @param {Map<T, Load>} loads @param {(item: T) => boolean} isWanted
+ */
+function choose(items, limit, loads, isWanted) {
+  if (items.length <= limit) return new Set(items);
+  const most = (/** @type {(load: Load) => number} */ value) => {
+    const of = (/** @type {T} */ item) => value(loads.get(item) ?? noLoad());
+    return items.filter(of).sort((a, b) => of(b) - of(a));
+  };
+  const failing = most(load => load.refused + load.refusing).slice(0, limit / 2);
+  const ranked = new Set([...items.filter(isWanted), ...failing, ...most(load => load.bytes), ...items]);
+  return new Set([...ranked].slice(0, limit - 1));
+}
+
+/** @param {NamedLink[]} links @param {View} view @param {Member | undefined} selected */
+function boxesOf(links, view, selected) {
+  const loads = loadsBy(links, end => end.workload);
+  const isWanted = (/** @type {Workload} */ it) => view.open.includes(it.group ?? "") || it === selected?.workload;
+  /** @type {Map<Workload, Box>} */
+  const boxes = new Map();
+  for (const all of groupBy([...loads.keys()], it => [it.end])) {
+    const { end } = all[0];
+    const shown = choose(all, end ? LIMITS.ends : LIMITS.inner, loads, isWanted);
+    const box = (/** @type {string} */ key, /** @type {string} */ name) =>
+      /** @type {Box} */ ({
+        key,
+        name,
+        end,
+        ...noLoad(),
+        rows: [],
+        column: 0,
+        x: 0,
+        y: 0,
+        width: 0,
+        height: 0,
+        closedHeight: 0,
+      });
+    const rest = box(`more ${end}`, `${all.length - shown.size} more`);
+    for (const it of all) boxes.set(it, shown.has(it) ? { ...box(it.key, it.name), workload: it } : rest);
+  }
+  for (const [box, load] of loadsBy(links, end => boxes.get(end.workload))) Object.assign(box ?? {}, load);
+  return boxes;
+}
+
+/**
+ * Gives a box its head and, if it is open, its hosts and members. Notes the members' rows in `rows`.
+ * @param {Box} box @param {Member[]} members @param {Map<Member | undefined, Load>} loads
+ * @param {Member | undefined} selected @param {Map<Member | undefined, Row>} rows
+ */
+function addRows(box, members, loads, selected, rows) {
+  /** @param {string} key @param {string} text @param {Partial<Row>} more */
+  const add = (key, text, more) => {
+    const row = { box, key, text, top: box.height, height: SIZES.row, ...noLoad(), ...more };
+    box.rows.push(row);
+    box.height += row.height;
+    return row;
+  };
+  add(box.key, box.name, { height: box.closedHeight });
+  const shown = choose(members, LIMITS.members, loads, it => it === selected);
+  const sorted = members.filter(it => shown.has(it));
+  sorted.sort((a, b) => compareNames(a.host, b.host) || compareNames(a.name, b.name));
+  for (const ofHost of groupBy(sorted, it => [it.host])) {
+    const { host } = ofHost[0];
+    if (host) add(`host ${host}`, host, { isHost: true });
+    for (const member of ofHost) rows.set(member, add(member.key, member.name, { member, ...loads.get(member) }));
+  }
+  const rest = members.filter(it => !shown.has(it));
+  if (rest.length) {
+    const row = add(`${box.key} more`, `${rest.length} more`, { bytes: sum(rest, it => loads.get(it)?.bytes ?? 0) });
+    for (const member of rest) rows.set(member, row);
+  }
+  if (members.length) box.height += 4;
+}
+
+/** Sets each box's `x` and `width`. Returns the columns, and the room for arcs at a column's right.
+ * @param {Box[]} boxes @param {boolean} hasLastArcs @param {number} width @param {boolean} isDense */
+function placeColumns(boxes, hasLastArcs, width, isDense) {
+  const count = 1 + Math.max(...boxes.map(box => box.column));
+  const margin = count === 1 ? width * 0.42 : hasLastArcs ? SIZES.minGap : 0;
+  // An estimate is enough, since names that are too long end in an ellipsis.
+  const needed = (/** @type {Box} */ box) =>
+    Math.max(
+      ...box.rows.map((row, index) =>
+        index
+          ? 80 + 6.5 * row.text.length
+          : (box.workload?.group ? 32 : 20) + (isDense ? 96 : 0) + (box.end ? 7 : 8) * row.text.length,
+      ),
+    );
+  const wishes = Array.from({ length: count }, (_, column) =>
+    Math.min(SIZES.maxBox, Math.max(SIZES.minBox, ...boxes.filter(box => box.column === column).map(needed))),
+  );
+  const scale = Math.min(width > 1100 ? 1.3 : 1, (width - margin - SIZES.minGap * (count - 1)) / sum(wishes, it => it));
+  const widths = wishes.map(wish => (count === 1 ? width - margin : Math.floor(wish * scale)));
+  const gap = count === 1 ? margin : (width - margin - sum(widths, it => it)) / (count - 1);
+  const columns = widths.map((own, column) => ({
+    x: Math.round(sum(widths.slice(0, column), it => it + gap)),
+    width: own,
+    room: column === count - 1 ? margin : gap,
+  }));
+  for (const box of boxes) Object.assign(box, { x: columns[box.column].x, width: columns[box.column].width });
+  return columns;
+}
+
+/** @param {Row} row */
+const rowMiddle = row => row.box.y + row.top + row.height / 2;
+
+/** Stacks the lines that end at the same side of a row, in the order in which they leave. @param {Anchor[]} anchors */
+function spread(anchors) {
+  for (const all of groupBy(anchors, it => [it.row.key, it.side])) {
+    const { row } = all[0];
+    const stacked = sum(all, it => it.width + 4);
+    const scale = Math.min(1, (row.height - 6) / stacked);
+    let y = rowMiddle(row) - (stacked * scale) / 2;
+    for (const anchor of all.sort((a, b) => a.toward - b.toward)) {
+      anchor.y = y + ((anchor.width + 4) * scale) / 2;
+      y += (anchor.width + 4) * scale;
+    }
+  }
+}
+
+/**
+ * The course of a line, and its arrowhead.
+ * @param {Anchor} from @param {Anchor} to @param {Edge["via"]} via @param {ReturnType<typeof placeColumns>} columns
+ */
+function drawLine(from, to, via, columns) {
+  const [start, tip] = [from, to].map(({ row: { box }, side }) => (side > 0 ? box.x + box.width + 1 : box.x - 1));
+  const end = tip + to.side * SIZES.arrow;
+  let [course, x, y] = [`M${start},${from.y}`, start, from.y];
+  if (from.side === to.side) {
+    const room = columns[to.row.box.column].room;
+    const reach = from.row === to.row ? 30 : room * Math.min(1.2, 0.5 + Math.abs(from.y - to.y) / 700);
+    const bulge = from.row === to.row ? 12 * Math.sign(to.y - y) : 0;
+    course += `C${x + reach},${y - bulge} ${x + reach},${to.y + bulge} ${end},${to.y}`;
+  } else {
+    const curveTo = (/** @type {number} */ nextX, /** @type {number} */ nextY) => {
+      course += `C${(x + nextX) / 2},${y} ${(x + nextX) / 2},${nextY} ${nextX},${nextY}`;
+    };
+    for (const gap of via) {
+      const { x: left, width } = columns[gap.column];
+      curveTo(from.side > 0 ? left : left + width, gap.y);
+      [x, y] = [from.side > 0 ? left + width : left, gap.y];
+      course += `H${x}`;
+    }
+    curveTo(end, to.y);
+  }
+  const half = Math.max(3.5, to.width / 2 + 2);
+  return [
+    svg("path", { class: "course", d: course, "stroke-width": to.width }),
+    svg("path", { class: "arrow", d: `M${tip},${to.y}L${end},${to.y - half}V${to.y + half}Z` }),
+  ];
+}
+
+/**
+ * @param {NamedLink[]} links @param {(end: NamedLink["from"]) => Row} rowOf @param {Map<string, Edge>} edges
+ * @param {ReturnType<typeof placeColumns>} columns
+ */
+function drawLines(links, rowOf, edges, columns) {
+  const bundles = groupBy(links, it => [rowOf(it.from).key, rowOf(it.to).key, isRefused(it.link)]);
+  // The scale is that of closed groups, so a line that opens splits into thinner ones.
+  const relations = groupBy(links, it => [rowOf(it.from).box.key, rowOf(it.to).box.key]);
+  const largest = Math.max(1, ...relations.map(all => sum(all, it => it.bytes)));
+  const lines = bundles.map(all => {
+    const [client, server] = [all[0].from, all[0].to].map(rowOf);
+    const [bytes, refused] = [sum(all, it => it.bytes), isRefused(all[0].link)];
+    const width = refused ? 1.5 : Math.round(10 + (10 * (SIZES.maxLine - 1) * bytes) / largest) / 10;
+    const direction = Math.sign(server.box.column - client.box.column);
+    const gaps = edges.get(`${client.box.key}\n${server.box.key}`)?.via ?? [];
+    const via = direction < 0 ? gaps.toReversed() : gaps;
+    const from = { row: client, side: direction || 1, toward: via[0]?.y ?? rowMiddle(server), width, y: 0 };
+    const to = { row: server, side: -direction || 1, toward: via.at(-1)?.y ?? rowMiddle(client), width, y: 0 };
+    const text = `${client.text} → ${withPorts(
+      server.text,
+      all.map(it => it.port),
+    )}`;
+    const title = `${text}: ${refused ? firstFew(all.map(it => it.link.reason ?? "refused")) : size(bytes)}`;
+    return { from, to, via, bytes, refused, title, key: [client.key, server.key, refused].join("\n") };
+  });
+  lines.sort((a, b) => Number(a.refused) - Number(b.refused) || compareNames(a.key, b.key));
+  spread(lines.flatMap(line => [line.from, line.to]));
+  return lines.map(({ from, to, via, bytes, refused, title, key }) => {
+    const ends = JSON.stringify([from, to].flatMap(({ row }) => [row.key, row.box.key]));
+    const attributes = { class: classes("line", refused && "refused"), "data-key": key, "data-ends": ends };
+    return svg(
+      "g",
+      { ...attributes, "data-bytes": bytes },
+      svg("title", {}, title),
+      ...drawLine(from, to, via, columns),
+    );
+  });
+}
+
+/** @param {Box} box @param {View} view @param {number} largest @param {Member | undefined} selected */
+function drawBox(box, view, largest, selected) {
+  /** @param {Member | undefined} member */
+  const panelLink = member =>
+    member?.endpoints.length
+      ? { href: href(view, { container: member.handle }), "aria-current": member === selected && "true" }
+      : undefined;
+  const { workload } = box;
+  const group = workload?.members.length ? workload.group : undefined;
+  const replicas = workload && group ? (box.end ? workload.members : containersOf(workload)).length : 0;
+  const link = group ? toggleLink(view, group) : panelLink(workload?.members[0]);
+  const facts = [
+    replicas && plural(replicas, box.end ? "client" : "container"),
+    size(box.bytes),
+    box.refused && `${box.refused} refused`,
+  ];
+  const label = `${box.name}: ${facts.filter(Boolean).join(", ")}`;
+  const style = `height: ${box.closedHeight}px; ${share(box.bytes, largest)}`;
+  const head = html(
+    link ? "a" : "div",
+    { ...link, class: "head share", style, title: label, "aria-label": link && label, "data-key": box.key },
+    span(classes("name", group && "toggle"), box.name),
+    span(
+      "row figures quiet",
+      box.bytes > 0 || !box.refusing ? span("number", size(box.bytes)) : span("bad", "refused"),
+      replicas > 0 && span("replicas", `×${replicas}`),
+    ),
+    box.refused > 0 && span("badge", "refused"),
+  );
+  const busiest = Math.max(0, ...box.rows.map(row => row.bytes));
+  const rows = box.rows.slice(1).map(row => {
+    const own = { style: `height: ${row.height}px; ${share(row.bytes, busiest)}`, title: row.text };
+    if (row.isHost) return html("div", { ...own, class: "host" }, span("name", row.text));
+    const panel = panelLink(row.member);
+    return html(
+      panel ? "a" : "div",
+      { ...own, ...panel, class: "member share", "data-key": row.key },
+      span(classes("name", row.refused > 0 && "bad"), row.text),
+      row.bytes > 0 ? span("number quiet", size(row.bytes)) : row.refused > 0 && span("bad", "refused"),
+    );
+  });
+  const isOpen = rows.length > 0 || (selected && workload === selected.workload);
+  return html(
+    "div",
+    {
+      class: classes("box", box.end && "end", box.refused > 0 && "refused", isOpen && "open"),
+      style: `left: ${box.x}px; top: ${box.y}px; width: ${box.width}px; height: ${box.height}px`,
+      "data-key": box.key,
+      "data-bytes": box.bytes,
+    },
+    head,
+    ...rows,
+  );
+}
+
+/** @param {NamedLink[]} links @param {View} view @param {Member | undefined} selected */
+export function renderMap(links, view, selected) {
+  const map = byId("map");
+  if (!links.length) {
+    map.style.height = "";
+    const text = view.filter ? "No traffic of the last minute matches the filter." : "No traffic in the last minute.";
+    return update(map, [html("p", { class: "quiet" }, text)]);
+  }
+  const boxOf = boxesOf(links, view, selected);
+  const boxes = [...new Set(boxOf.values())];
+  const boxAt = (/** @type {NamedLink["from"]} */ end) => /** @type {Box} */ (boxOf.get(end.workload));
+  const pairs = links.map(it => ({ from: boxAt(it.from), to: boxAt(it.to) }));
+  const fitting = Math.floor((map.clientWidth + SIZES.minGap) / (SIZES.minBox + SIZES.minGap));
+  const space = { maxColumns: fitting < 3 ? 1 : fitting, height: Math.max(440, innerHeight - 130) };
+  const loads = loadsBy(links, end => end.member);
+
+  /** @param {number} headHeight */
+  const arrange = headHeight => {
+    /** @type {Map<Member | undefined, Row>} */
+    const rows = new Map();
+    for (const box of boxes) {
+      const all = view.open.includes(box.workload?.group ?? "") ? (box.workload?.members ?? []) : [];
+      Object.assign(box, { rows: [], y: 0, height: 0, closedHeight: headHeight });
+      addRows(
+        box,
+        all.filter(it => loads.has(it) || (it.endpoints.length && !view.filter)),
+        loads,
+        selected,
+        rows,
+      );
+    }
+    /** @type {Map<string, Edge>} */
+    const edges = new Map();
+    for (const { from, to } of pairs) if (from !== to) edges.set(`${from.key}\n${to.key}`, { from, to, via: [] });
+    return { rows, edges, height: layOut(boxes, [...edges.values()], space) };
+  };
+  let { rows, edges, height } = arrange(SIZES.head);
+  const isDense = groupBy(boxes, box => [box.column]).some(all => all.length * (SIZES.head + 10) > space.height);
+  if (isDense) ({ rows, edges, height } = arrange(SIZES.denseHead));
+
+  const last = Math.max(...boxes.map(box => box.column));
+  const hasLastArcs = pairs.some(({ from, to }) => from.column === last && to.column === last);
+  const columns = placeColumns(boxes, hasLastArcs, map.clientWidth, isDense);
+  const lines = drawLines(links, end => rows.get(end.member) ?? boxAt(end).rows[0], edges, columns);
+  const largest = Math.max(...boxes.map(box => box.bytes));
+  // The Tab key follows the document's order.
+  boxes.sort((a, b) => a.column - b.column || a.y - b.y);
+  map.style.height = `${height}px`;
+  map.classList.toggle("dense", isDense);
+  update(map, [
+    svg("svg", { "aria-hidden": "true" }, ...lines),
+    ...boxes.map(it => drawBox(it, view, largest, selected)),
+  ]);
+  const open = boxes.filter(box => box.rows.length > 1).map(box => box.key);
+  chosen = selected ? [rows.get(selected)?.key ?? selected.workload.key] : open;
+  emphasize();
+}
+
+/** Lets the lines of what is pointed at or chosen stand out. */
+function emphasize() {
+  const lines = [...byId("map").querySelectorAll(".line")].map(line => ({
+    line,
+    ends: /** @type {string[]} */ (JSON.parse(line.getAttribute("data-ends") ?? "[]")),
+  }));
+  const touching = (/** @type {string[]} */ keys) => lines.filter(({ ends }) => ends.some(key => keys.includes(key)));
+  const strong = new Set([[pointed], chosen].map(touching).find(found => found.length));
+  for (const it of lines) {
+    it.line.classList.toggle("strong", strong.has(it));
+    it.line.classList.toggle("faint", strong.size > 0 && !strong.has(it));
+  }
+}
+
+/** Follows the pointer and the focus over the map. */
+export function watchMap() {
+  for (const type of ["pointerover", "pointerout", "focusin", "focusout"]) {
+    byId("map").addEventListener(type, ({ target }) => {
+      const enters = type === "pointerover" || type === "focusin";
+      const row = enters && target instanceof Element ? target.closest(".head, .member") : null;
+      pointed = row?.getAttribute("data-key") ?? "";
+      emphasize();
+    });
+  }
+}

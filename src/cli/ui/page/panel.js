@@ -1,0 +1,182 @@
+// A container's panel: its addresses, ports, rules and latest flows.
+
+import { ask, messageOf } from "./daemon.js";
+import { byId, html, span, update } from "./dom.js";
+import { firstFew, plural, portText, shortName, size, withPorts } from "./format.js";
+import { publishedText, refusalCause } from "./lists.js";
+import { bytesOf, groupBy, isRefused, sum } from "./model.js";
+import { href } from "./view.js";
+
+/** @import { Endpoint, Flow, Flows, Policy } from "./api.d.ts" */
+/** @import { Child } from "./dom.js" */
+/** @import { Member, NamedLink } from "./model.js" */
+/** @import { View } from "./view.js" */
+
+/** An answer for each endpoint of the container, or why there is none. @template T @typedef {T[] | string} Answers */
+
+const MAX_FLOWS = 12;
+const MAX_RULES = 100;
+
+/** By the container's key. Only the latest is kept, but an answer for an earlier one may still arrive.
+ * @type {Map<string, { endpoints: Answers<Endpoint>, policies: Answers<Policy>, flows: Answers<Flows> }>} */
+const details = new Map();
+
+/** Asks for what the state of the cluster does not tell about a container. @param {Member} container */
+export async function loadPanel({ key, endpoints: own }) {
+  const askEach = (/** @type {string} */ route) =>
+    Promise.all(own.map(({ id }) => ask(route, { id, last: String(MAX_FLOWS) }))).catch(messageOf);
+  const [endpoints, policies, flows] = await Promise.all(["endpoint", "rules", "flows"].map(askEach));
+  details.set(key, { endpoints, policies, flows });
+}
+
+/** @template T @param {Answers<T> | undefined} answers @param {(answers: T[]) => Child[]} draw */
+function whenAnswered(answers, draw) {
+  if (Array.isArray(answers)) return draw(answers);
+  return [html("p", { class: answers ? "bad" : "quiet" }, answers ?? "Asking…")];
+}
+
+/** A list of terms, without those that have no value. @param {[string, Child[]][]} terms */
+function definitions(terms) {
+  const known = terms.filter(([, values]) => values.some(Boolean));
+  return html(
+    "dl",
+    {},
+    ...known.flatMap(([term, values]) => [
+      html("dt", {}, term),
+      html("dd", {}, ...values.filter(Boolean).map(value => html("p", {}, value))),
+    ]),
+  );
+}
+
+/** @param {Member} container @param {Endpoint[]} endpoints @param {NamedLink[]} links */
+function facts(container, endpoints, links) {
+  const { service } = container.workload;
+  const called = links.filter(it => it.to.member === container && !isRefused(it.link) && it.link.destination_port);
+  const total = (/** @type {"last_minute_bytes" | "connections"} */ field) => sum(container.endpoints, it => it[field]);
+  const addresses = endpoints.flatMap(it => it.addresses.map(ip => span("", ip, span("quiet", ` on ${it.network}`))));
+  const ports = [
+    ...endpoints.flatMap(it => it.published ?? []).map(port => `published ${publishedText(port)}`),
+    ...(service?.published ?? []).map(port =>
+      span("", `published ${publishedText(port)}`, span("quiet", " by its service")),
+    ),
+    called.length > 0 &&
+      span(
+        "",
+        firstFew(
+          called.map(it => it.port),
+          8,
+        ),
+        span("quiet", " called in the last minute"),
+      ),
+  ].filter(Boolean);
+  const backend = service?.backends.find(({ id }) => container.endpoints.some(it => it.id === id));
+  return [
+    definitions([
+      ["Addresses", addresses],
+      [
+        "Aliases",
+        [
+          firstFew(
+            endpoints.flatMap(it => it.aliases),
+            8,
+          ),
+        ],
+      ],
+      ["Backend", [backend && span(backend.reason ? "bad" : "good", backend.reason ?? "ready")]],
+      ["Ports", ports.length ? ports : [span("quiet", "none published or called")]],
+      [
+        "Traffic",
+        [`${size(total("last_minute_bytes"))} in the last minute`, plural(total("connections"), "open connection")],
+      ],
+    ]),
+    ...endpoints.flatMap(it => it.warnings ?? []).map(warning => html("p", { class: "warn" }, warning)),
+  ];
+}
+
+/** @param {Policy[]} policies */
+function rules(policies) {
+  const all = groupBy(
+    policies.flatMap(it => it.rules),
+    it => [it.id],
+  ).map(([rule]) => rule);
+  const items = all
+    .slice(0, MAX_RULES)
+    .map(({ action, direction, target, subject, dry_run }) =>
+      html(
+        "li",
+        { class: "row" },
+        html(
+          "code",
+          {},
+          span(action === "deny" ? "bad" : "good", action),
+          direction === "ingress" ? " ingress " : " ",
+          target,
+        ),
+        span("detail quiet", dry_run && span("warn", "dry run, "), subject),
+      ),
+    );
+  return [
+    all.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "No rule applies to it."),
+    all.length > MAX_RULES &&
+      html("p", { class: "quiet" }, `and ${all.length - MAX_RULES} more in \`vxmesh policy ls\``),
+    ...[...new Set(policies.flatMap(it => it.warnings ?? []))].map(warning => html("p", { class: "warn" }, warning)),
+  ];
+}
+
+/** @param {Member} container @param {Flow} flow */
+function flowItem(container, flow) {
+  const isClient = container.endpoints.some(it => it.id === flow.source.id);
+  const ports = Object.entries(flow.l4).map(([protocol, { destination_port }]) => portText(protocol, destination_port));
+  const text = isClient
+    ? `to ${withPorts(shortName(flow.destination.name), ports)}`
+    : `from ${shortName(flow.source.name)} at ${ports.join()}`;
+  const state = flow.state ?? (flow.open ? "open" : "closed");
+  return html(
+    "li",
+    {},
+    html(
+      "p",
+      { class: "row" },
+      span("number detail quiet", new Date(flow.time).toLocaleTimeString("en-GB")),
+      html("span", { class: "name", title: text }, text),
+      !isRefused(flow) && span("number detail", state !== "closed" && span("quiet", `${state}, `), size(bytesOf(flow))),
+    ),
+    (isRefused(flow) || flow.dry_run) && refusalCause(flow),
+  );
+}
+
+/** @param {Member} container @param {Flows[]} answers */
+function flows(container, answers) {
+  const latest = answers.flatMap(it => it.flows).sort((a, b) => Date.parse(b.time) - Date.parse(a.time));
+  const items = latest.slice(0, MAX_FLOWS).map(flow => flowItem(container, flow));
+  const missing = firstFew(answers.flatMap(it => it.missing).map(it => it.node_name));
+  return [
+    items.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "None in the last hour."),
+    missing && html("p", { class: "warn" }, `Flows of ${missing} are missing.`),
+  ];
+}
+
+/** @param {Member | undefined} container @param {NamedLink[]} links @param {View} view */
+export function renderPanel(container, links, view) {
+  const panel = byId("panel");
+  panel.hidden = !view.container;
+  for (const key of details.keys()) if (key !== container?.key) details.delete(key);
+  const title = html(
+    "div",
+    { class: "row" },
+    html("h2", { id: "panel-name" }, container?.name ?? view.container),
+    html("a", { class: "link number", href: href(view, { container: "" }), "aria-keyshortcuts": "Escape" }, "Close"),
+  );
+  if (!container) return update(panel, [title, html("p", { class: "quiet" }, "No such container is attached.")]);
+  const known = details.get(container.key);
+  const { group } = container.workload;
+  update(panel, [
+    title,
+    html("p", { class: "quiet" }, `${group ? `of ${group}, ` : ""}on ${container.host}`),
+    html("div", { id: "facts" }, ...whenAnswered(known?.endpoints, all => facts(container, all, links))),
+    html("h3", {}, "Rules"),
+    html("div", { id: "rules" }, ...whenAnswered(known?.policies, rules)),
+    html("h3", {}, "Latest flows"),
+    html("div", { id: "flows" }, ...whenAnswered(known?.flows, all => flows(container, all))),
+  ]);
+}

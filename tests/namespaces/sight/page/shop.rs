@@ -1,0 +1,226 @@
+//! A shop with replicas, as README.md shows it.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+
+use serde_json::Value;
+
+use super::{bytes_shown, can_browse, group, send, widest_line};
+use crate::common::dns::{self, ELSEWHERE, Manner, Upstream};
+use crate::common::fabric::Fabric;
+use crate::common::host::Host;
+use crate::common::lab::{UNDERLAY, wait_members, wait_network};
+use crate::common::netns::Netns;
+use crate::common::{SHORT_WAIT, wait_until};
+use crate::sight::browser::{Browser, ENTER, ESCAPE};
+use crate::sight::{Running, at, named};
+
+/// Each service with its number of replicas.
+const SERVICES: [(&str, usize); 8] =
+    [("proxy", 2), ("web", 6), ("api", 4), ("search", 2), ("cache", 2), ("db", 2), ("worker", 3), ("agent", 6)];
+
+/// Three hosts with 30 containers, and a machine outside that is their resolver, their client and their internet.
+struct Shop {
+    hosts: Vec<Host>,
+    containers: BTreeMap<String, Netns>,
+    _resolver: Upstream,
+    outside: Netns,
+}
+
+impl Shop {
+    fn start(fabric: &Fabric) -> Shop {
+        let outside = fabric.plug(99);
+        outside.address(&format!("{ELSEWHERE}/32"), UNDERLAY);
+        let resolver = Upstream::start(&outside, Ipv4Addr::new(10, 99, 0, 99), Manner::Honest);
+        let start = |(number, name)| {
+            let ns = fabric.plug(number);
+            ns.ip(&format!("route add {ELSEWHERE} via {}", Fabric::vtep(99)));
+            Host::start(ns, Fabric::vtep(number), &["--name", name, "--dns", "10.99.0.99"])
+        };
+        let hosts: Vec<Host> = (1..).zip(["host-a", "host-b", "host-c"]).map(start).collect();
+        hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
+        wait_members(&hosts.iter().collect::<Vec<_>>());
+        hosts[0].ok("network create shop --subnet 10.1.0.0/24");
+        for (service, _) in SERVICES {
+            let published = if service == "proxy" { "--publish 443:8443" } else { "" };
+            hosts[0].ok(&format!("service create {service} --network shop {published}"));
+        }
+        hosts[0].ok("policy deny agent db");
+        wait_network("shop", &hosts.iter().collect::<Vec<_>>());
+        for host in &hosts {
+            wait_until("the services are known", || host.status().services == SERVICES.len());
+            wait_until("the rule is known", || host.try_line("policy ls").out.contains("deny"));
+        }
+        let replicas = SERVICES.iter().flat_map(|(service, count)| {
+            (1..=*count).map(move |number| (format!("{service}-{number}"), format!("--service {service}")))
+        });
+        let singles = ["backup", "files", "grafana"].map(|name| (name.to_owned(), String::new()));
+        let attach = |(index, (name, more)): (usize, (String, String))| {
+            let ns = named(&hosts, index % 3, "shop", &name, &more);
+            (name, ns)
+        };
+        let containers = replicas.chain(singles).enumerate().map(attach).collect();
+        Shop { hosts, containers, _resolver: resolver, outside }
+    }
+
+    /// A workload's containers.
+    fn of(&self, workload: &str) -> Vec<(&String, &Netns)> {
+        self.containers.iter().filter(|(name, _)| name.starts_with(workload)).collect()
+    }
+
+    /// `backup` sends most, and `agent` is refused.
+    fn make_traffic(&self) {
+        for (client, server, port, kilobytes) in [
+            ("proxy", "web", 8080, 900),
+            ("web", "api", 80, 700),
+            ("web", "search", 9200, 300),
+            ("api", "cache", 6379, 600),
+            ("api", "db", 5432, 2500),
+            ("worker", "db", 5432, 500),
+            ("backup", "files", 873, 32_000),
+        ] {
+            let (clients, servers) = (self.of(client), self.of(server));
+            for index in 0..clients.len().max(servers.len()) {
+                let ((_, from), (name, to)) = (clients[index % clients.len()], servers[index % servers.len()]);
+                send(from, to, at(&self.hosts[0], name, port), kilobytes * 1000);
+            }
+        }
+        for (client, name, kilobytes) in [("api-1", "pay.example.com", 400), ("agent-2", "pypi.org", 3000)] {
+            assert_eq!(dns::data(&self.containers[client], name), [ELSEWHERE]);
+            let to = SocketAddr::new(ELSEWHERE.parse().unwrap(), 443);
+            send(&self.containers[client], &self.outside, to, kilobytes * 1000);
+        }
+        self.call_published_port(6_000_000);
+        let refuse = |client: &Netns, to| client.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT)).unwrap_err();
+        for (_, agent) in self.of("agent") {
+            refuse(agent, at(&self.hosts[0], "db-1", 5432));
+        }
+        refuse(&self.containers["agent-5"], SocketAddr::new(Fabric::vtep(2), 22));
+    }
+
+    /// Either replica may get the connection.
+    fn call_published_port(&self, bytes: usize) {
+        let listen = |(_, ns): &(&String, &Netns)| ns.bind(|| TcpListener::bind(("0.0.0.0", 8443)));
+        let listeners: Vec<_> = self.of("proxy").iter().map(listen).collect();
+        listeners.iter().for_each(|listener| listener.set_nonblocking(true).unwrap());
+        let (mut client, mut server) = (None, None);
+        wait_until("the published port is open", || {
+            client = self.outside.enter(|| TcpStream::connect((Fabric::vtep(1), 443)).ok());
+            client.is_some()
+        });
+        wait_until("a replica accepts", || {
+            server = listeners.iter().find_map(|listener| listener.accept().ok());
+            server.is_some()
+        });
+        std::thread::scope(|scope| {
+            scope.spawn(|| server.unwrap().0.write_all(&vec![7; bytes]).unwrap());
+            client.unwrap().read_exact(&mut vec![0; bytes]).unwrap();
+        });
+    }
+}
+
+#[test]
+fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
+    need!(can_browse().and(dns::can()));
+    let (fabric, desk) = (Fabric::new(), Netns::new("desk"));
+    // The browser starts first, because the traffic is shown for a minute.
+    let browser = Browser::start(&desk);
+    let mut shop = Shop::start(&fabric);
+    let ui = desk.enter(|| Running::start(&mut shop.hosts[0].command(&["ui"])));
+    let url = ui.line_with("http://127.0.0.1:");
+    browser.screen((1280, 720), "light");
+    browser.open(&url);
+    shop.make_traffic();
+    browser.wait_text("#summary", "3 hosts, 30 containers");
+    browser.wait_text("#links li", "backup → files:873");
+    browser.wait_text("#refused", "6 times by agent-1, agent-2 and 4 more");
+    browser.wait_text("#refused", "the host keeps this destination closed");
+    browser.wait_text("#map", "outside");
+    // What is on the screen stays, however long the rest takes.
+    browser.click("#pause");
+
+    the_map_has_workloads_from_clients_to_servers(&browser);
+    the_page_fits_other_screens(&browser);
+    the_keyboard_opens_a_group_and_a_container(&browser, &shop);
+    let (hash, back) = (|| browser.value("location.hash"), || browser.value("history.back()"));
+    assert_eq!(hash(), "#open=agent");
+    back();
+    browser.wait_text("#panel h2", "agent-5");
+
+    browser.press(&format!("{ESCAPE}{ESCAPE}/host-b:22"));
+    assert_eq!((hash(), browser.count("#map .line")), ("#filter=host-b%3A22".into(), 1));
+    browser.tab_to("#refused .button");
+    browser.press(ENTER);
+    browser.wait_text("#cause", "--allow-egress");
+    browser.picture("explain");
+
+    browser.open("about:blank");
+    browser.open(&format!("{url}#open=proxy&container=proxy-2"));
+    browser.wait_text("#facts", "published 443 → 8443");
+    browser.wait_text("#rules", "No rule");
+    assert_eq!(browser.count("#workloads .replica"), 2);
+    assert_eq!(browser.complaints(), [Value::Null; 0]);
+    let foreign = format!("performance.getEntriesByType('resource').filter(it => !it.name.startsWith({url:?}))");
+    assert_eq!(browser.value(&format!("{foreign}.length")), 0);
+
+    shop.hosts[2].kill_9();
+    browser.wait_text("#problems", "node host-c does not answer");
+    shop.hosts[0].kill_9();
+    browser.wait_text("#failure", "Not up to date: the daemon does not answer");
+}
+
+fn the_map_has_workloads_from_clients_to_servers(browser: &Browser) {
+    browser.picture("light");
+    // A line for each relation, whatever the number of replicas.
+    assert_eq!((browser.count("#map .line"), browser.count("#map .line.refused")), (12, 2), "{}", browser.text("main"));
+    assert!(widest_line(browser).starts_with("backup → files:873"));
+    let left = |selector: &str| browser.value(&format!("document.querySelector({selector:?}).offsetLeft")).as_u64();
+    let chain = [".box[data-key='(outside)']".to_owned(), group("proxy"), group("web"), group("api"), group("db")];
+    let places: Vec<_> = chain.iter().map(|it| left(it)).chain([left(".box[data-key$='pypi.org']")]).collect();
+    assert!(places.is_sorted_by(|a, b| a < b), "{places:?}");
+    assert!(browser.text(&group("web")).contains("×6"));
+    assert_eq!(
+        (browser.count("#map .badge"), browser.text(&format!("{} .badge", group("agent")))),
+        (1, "refused".into())
+    );
+    let refusal = browser.text("#refused li");
+    assert!(refusal.contains("agent → db:5432") && refusal.contains("deny db"), "{refusal}");
+    assert_eq!(browser.count("#refused li"), 2);
+    assert!(browser.text("#workloads").contains("6 containers on 3 hosts\t6 of 6 ready"));
+}
+
+fn the_page_fits_other_screens(browser: &Browser) {
+    let background = || browser.value("getComputedStyle(document.body).backgroundColor");
+    let light = background();
+    browser.screen((1280, 1000), "dark");
+    assert_ne!(background(), light);
+    browser.picture("dark");
+    browser.screen((360, 2000), "light");
+    wait_until("nothing is wider than a telephone", || browser.value("document.documentElement.scrollWidth") == 360);
+    browser.picture("narrow");
+    browser.screen((1280, 800), "light");
+    wait_until("the map has its columns again", || {
+        browser.value(&format!("document.querySelector({:?}).offsetLeft > 0", group("db"))) == true
+    });
+}
+
+fn the_keyboard_opens_a_group_and_a_container(browser: &Browser, shop: &Shop) {
+    let (agent, bytes) = (group("agent"), bytes_shown(browser, "#map .line"));
+    browser.tab_to(&format!("{agent} .head"));
+    browser.press(ENTER);
+    assert_eq!((browser.count(&format!("{agent} .host")), browser.count(&format!("{agent} a.member"))), (3, 6));
+    assert_eq!((browser.count("#map .line.refused"), bytes_shown(browser, "#map .line")), (7, bytes));
+
+    browser.tab_to("a.member[title='agent-5']");
+    browser.press(ENTER);
+    browser.wait_text("#facts", &format!("{} on shop", shop.hosts[0].endpoint("agent-5").addresses[0]));
+    browser.wait_text("#rules", "deny db");
+    browser.wait_text("#flows", "to host-b:22");
+    browser.picture("panel");
+    browser.press(ESCAPE);
+    assert_eq!(
+        browser.value("[document.getElementById('panel').hidden, document.activeElement.title].join()"),
+        "true,agent-5"
+    );
+}
