@@ -12,10 +12,8 @@ use crate::lab::privilege::LabPrivilege;
 pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege) {
     // The other terminal is the user's own, and the lab's directory is root's.
     let sudo = if standing == LabPrivilege::Root && env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
-    let vxmesh = |verb: &str| {
-        let words = [&format!("{sudo}{}", program()), &format!("--socket {}", quoted(&world.hosts[0].socket())), verb];
-        report.paste(&words);
-    };
+    let (program, socket) = (format!("{sudo}{}", program()), quoted(&world.hosts[0].socket()));
+    let vxmesh = |verb: &str| report.paste(&[&program, &format!("--socket {socket} {verb}")]);
     report.text("\nThe lab is up, and its containers call each other. From another terminal,");
     report.text("watch them in the web UI:");
     vxmesh("ui");

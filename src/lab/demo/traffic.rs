@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::sockets::{self, DemoServer};
-use super::topology::{CALLER, DB_1, DB_2, GOLD_1, GOLD_2, GREEN, PAGE_1, PAGE_2, PAGE_3, RED_1, WEB_1, WEB_2};
+use super::topology::{CALLER, DB_1, DB_2, GOLD_1, GOLD_2, GREEN, PAGE_1, PAGE_2, PAGE_3, RED_2, WEB_1, WEB_2};
 use super::world::DemoLab;
 use crate::host::netns::Namespace;
 
@@ -18,8 +18,8 @@ pub(super) fn start(world: &DemoLab) -> anyhow::Result<Vec<DemoServer>> {
     for (server, kilobytes) in [(&PAGE_1, 40), (&PAGE_2, 40), (&PAGE_3, 40), (&DB_1, 60), (&DB_2, 400), (&GOLD_2, 30)] {
         servers.push(DemoServer::start(world.sandbox(server)?, server.ips[0], move |_| "x".repeat(kilobytes * 1000))?);
     }
-    // red-1 has no way to web-1, so its calls fail.
-    for (client, server) in [(&WEB_1, &DB_1), (&WEB_2, &DB_1), (&DB_1, &DB_2), (&GOLD_1, &GOLD_2), (&RED_1, &WEB_1)] {
+    // red-2 is on another network than db-1, so its calls fail.
+    for (client, server) in [(&WEB_1, &DB_1), (&WEB_2, &DB_1), (&DB_1, &DB_2), (&GOLD_1, &GOLD_2), (&RED_2, &DB_1)] {
         keep_calling(world.sandbox(client)?, server.ips[0])?;
     }
     let caller = world.sandbox(&CALLER)?;

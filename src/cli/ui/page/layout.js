@@ -2,7 +2,7 @@
 // Tagawa and Toda, 1981). Only the graph's shape counts, so the map stands still while the bytes change.
 
 import { compareNames } from "./format.js";
-import { getOrAdd, groupBy, sum } from "./model.js";
+import { getOrAdd, groupBy, OUTSIDE_CLIENTS, sum } from "./model.js";
 
 /**
  * A box, or a gap that a column keeps free for the lines that pass through it.
@@ -44,7 +44,10 @@ function rank(vertices, edges) {
   // A cycle is cut before the vertex that is called from outside, or else before the one with the fewest clients.
   const starts = vertices
     .map(vertex => ({ vertex, clients: edges.filter(edge => edge.to === vertex).map(edge => edge.from) }))
-    .map(({ vertex, clients }) => ({ vertex, order: clients.some(it => it.end) ? -1 : clients.length }))
+    .map(({ vertex, clients }) => ({
+      vertex,
+      order: clients.some(it => it.key === OUTSIDE_CLIENTS) ? -1 : clients.filter(it => !it.end).length,
+    }))
     .sort((a, b) => a.order - b.order);
   const sorted = sortTopologically(
     starts.map(it => it.vertex),
@@ -175,7 +178,7 @@ export function layOut(vertices, edges, space) {
   for (const it of vertices) it.height = it.closedHeight;
   const filled = (/** @type {Slot[]} */ slots) => sum(slots, it => it.height);
   const roomy = Math.min(...columns.map(slots => (space.height - filled(slots)) / slots.length));
-  const spacing = Math.max(5, Math.min(columns.length > 1 ? 80 : 12, Math.floor(roomy)));
+  const spacing = Math.max(5, Math.min(columns.length > 1 ? 70 : 12, Math.floor(roomy)));
   const height = Math.max(...columns.map(slots => filled(slots) + spacing * (slots.length - 1)));
 
   for (const slots of columns) pack(slots, spacing, height);

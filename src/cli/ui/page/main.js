@@ -6,7 +6,7 @@ import { explain } from "./explain.js";
 import { plural, size } from "./format.js";
 import { renderBusiest, renderRefusals, renderWorkloads } from "./lists.js";
 import { renderMap, watchMap } from "./map.js";
-import { buildModel, filterModel, OUTSIDE_CLIENTS, sum } from "./model.js";
+import { buildModel, filterModel, sum } from "./model.js";
 import { loadPanel, renderPanel } from "./panel.js";
 import { currentView, href } from "./view.js";
 
@@ -68,9 +68,10 @@ async function refresh() {
   const start = performance.now();
   if (!isPaused && !document.hidden) {
     try {
-      const groups = [...view.open, selected()?.workload.group].filter(it => it && it !== OUTSIDE_CLIENTS);
+      const open = [...view.open, selected()?.workload.group];
+      const groups = latest?.model.workloads.filter(it => it.group && !it.end && open.includes(it.group)) ?? [];
       /** @type {State} */
-      const state = await ask("state", { focus: groups.join() });
+      const state = await ask("state", { focus: groups.map(it => it.name).join() });
       byId("failure").hidden = true;
       if (!isPaused) {
         latest = { state, model: buildModel(state) };
