@@ -4,15 +4,17 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hashbrown::HashTable;
+use ipnet::IpNet;
 
 use super::key::{ConnectionEvent, ConnectionHasher, ConnectionKey, TapDirection};
+use super::links::PendingLinks;
+use super::neighbors::UnresolvedNeighbors;
 use super::record::ConnectionRecord;
 use super::report::{
     ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
     TrafficLink,
 };
 use crate::core::Now;
-use crate::core::collections::map::{self, SeededMap};
 use crate::core::stats::traffic::{TrafficTotals, TrafficVolume};
 use crate::wire::frame::View;
 
@@ -32,6 +34,7 @@ pub(super) struct ContainerAccount {
     len: usize,
     /// For each direction, the IP identification and the key of the last fragmented packet.
     fragments: [Option<(u32, ConnectionKey)>; 2],
+    pub(super) neighbors: UnresolvedNeighbors,
     draft: PendingReport,
     /// Whether the last report had traffic, and its number of records.
     last_report: (bool, usize),
@@ -40,17 +43,26 @@ pub(super) struct ContainerAccount {
 /// The next report.
 struct PendingReport {
     owner: LocalEndpointKey,
-    links: SeededMap<TrafficLink, LinkTraffic>,
+    links: PendingLinks,
     connections: Vec<ConnectionSnapshot>,
     left_out: u64,
     unrecorded: u64,
+    /// Records of connections that have failed, have closed, or wait for their handshake.
+    not_open: usize,
 }
 
 impl ContainerAccount {
-    pub(super) fn new(owner: LocalEndpointKey, seed: u64) -> ContainerAccount {
-        let (links, connections) = (map::map(seed), Vec::new());
-        let draft = PendingReport { owner, links, connections, left_out: 0, unrecorded: 0 };
-        ContainerAccount { tables: Default::default(), len: 0, fragments: [None; 2], draft, last_report: (false, 0) }
+    pub(super) fn new(owner: LocalEndpointKey, subnets: Vec<IpNet>, seed: u64) -> ContainerAccount {
+        let (links, connections) = (PendingLinks::new(seed, subnets), Vec::new());
+        let draft = PendingReport { owner, links, connections, left_out: 0, unrecorded: 0, not_open: 0 };
+        ContainerAccount {
+            tables: Default::default(),
+            len: 0,
+            fragments: [None; 2],
+            neighbors: Default::default(),
+            draft,
+            last_report: (false, 0),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -96,13 +108,22 @@ impl ContainerAccount {
     }
 
     /// Counts a packet that gets no record.
-    pub(super) fn count_unrecorded(&mut self, direction: TapDirection, volume: TrafficVolume) {
+    pub(super) fn count_unrecorded(&mut self, key: &ConnectionKey, direction: TapDirection, volume: TrafficVolume) {
         let (sent, received) = (volume, TrafficVolume::default());
         let traffic = TrafficTotals { sent, received };
         let traffic = if direction == TapDirection::Sent { traffic } else { traffic.reversed() };
         let link = TrafficLink::of_others(direction == TapDirection::Sent, ConnectionOutcome::Forwarded);
-        *self.draft.links.entry(link).or_default() += LinkTraffic { traffic, connections: 0 };
+        let link = TrafficLink { peer: Some(key.ends().1.ip()), ..link };
+        self.draft.links.add_without_port(link, LinkTraffic { traffic, connections: 0 });
         self.draft.unrecorded += volume.packets;
+    }
+
+    /// Reports the calls to addresses that nobody has.
+    pub(super) fn fail_unresolved(&mut self, now: Now) {
+        for failed in self.neighbors.take_failed(self.draft.owner, now) {
+            self.draft.links.add(failed.link(), LinkTraffic { connections: 1, ..LinkTraffic::default() });
+            self.draft.connections.push(failed);
+        }
     }
 
     /// Collects a table's new traffic, and removes ended connections. Returns the number of records seen.
@@ -121,6 +142,7 @@ impl ContainerAccount {
                 return false;
             }
             draft.collect(record, now, backends);
+            draft.not_open += usize::from(!record.is_open(now));
             if record.take_announcement(now) && draft.connections.len() < MAX_REPORTED_OPEN {
                 draft.connections.push(record.show(draft.owner, ConnectionStage::Open, now));
             }
@@ -135,7 +157,8 @@ impl ContainerAccount {
 
     /// The report about the last `span`, unless it would say nothing new.
     pub(super) fn take_report(&mut self, span: Duration) -> Option<ConnectionReport> {
-        let PendingReport { owner, links, connections, left_out, unrecorded } = &mut self.draft;
+        let PendingReport { owner, links, connections, left_out, unrecorded, not_open } = &mut self.draft;
+        let open = self.len.saturating_sub(std::mem::take(not_open));
         let before = std::mem::replace(&mut self.last_report, (!links.is_empty(), self.len));
         if links.is_empty() && connections.is_empty() && before == (false, self.len) {
             return None;
@@ -143,17 +166,17 @@ impl ContainerAccount {
         Some(ConnectionReport {
             owner: *owner,
             span,
-            links: links.drain().collect(),
+            links: links.take(),
             connections: std::mem::take(connections),
             left_out: std::mem::take(left_out),
             unrecorded: std::mem::take(unrecorded),
-            open: self.len,
+            open,
         })
     }
 
     /// Whether a sweep would find nothing.
     pub(super) fn is_idle(&self) -> bool {
-        self.len == 0 && self.last_report == (false, 0) && self.draft.links.is_empty()
+        self.len == 0 && self.last_report == (false, 0) && self.draft.links.is_empty() && self.neighbors.is_empty()
     }
 
     /// Ends all connections. Returns the last report.
@@ -193,13 +216,7 @@ impl PendingReport {
         {
             record.set_backend(backend);
         }
-        let (link, share) = (record.show(self.owner, ConnectionStage::Open, now).link(), record.take_share());
-        let has_room = share.deserves_link(link.outcome, self.links.len());
-        let link = match has_room || self.links.contains_key(&link) {
-            true => link,
-            false => TrafficLink::of_others(link.outgoing, link.outcome),
-        };
-        *self.links.entry(link).or_default() += share;
+        self.links.add(record.show(self.owner, ConnectionStage::Open, now).link(), record.take_share());
     }
 
     /// Reports the end of a connection.

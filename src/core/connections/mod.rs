@@ -9,6 +9,8 @@
 //! | key | finds a packet's connection |
 //! | record | one connection: its counts, its outcome, and when it ends |
 //! | account | the records of one container |
+//! | neighbors | ARP and ND requests that get no answer |
+//! | links | a container's traffic by peer and port, within a bound |
 //! | report | what the daemon gets each second |
 //!
 //! # Contracts
@@ -24,6 +26,8 @@
 
 mod account;
 mod key;
+mod links;
+mod neighbors;
 mod record;
 mod report;
 #[cfg(test)]
@@ -42,6 +46,7 @@ pub use account::BackendLookup;
 use account::{ContainerAccount, TABLES_PER_ACCOUNT};
 use key::{ConnectionEvent, ConnectionHasher};
 pub use key::{ConnectionKey, TapDirection};
+pub(crate) use neighbors::{NEIGHBOR_PROTOCOL, is_neighbor_message};
 use record::ConnectionRecord;
 pub use report::{
     ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
@@ -147,7 +152,13 @@ impl ConnectionTable {
     ) {
         let ConnectionTable { accounts, seed, hasher, of_host: RecordCount(of_host), .. } = self;
         let Some(account) = account_at(accounts, plan, port, *seed) else { return };
-        let Some((key, sign)) = account.read(direction, frame, view) else { return };
+        let Some((key, sign)) = account.read(direction, frame, view) else {
+            account.neighbors.see(direction, frame, view, now);
+            if !account.neighbors.is_empty() {
+                self.schedule_sweep(now);
+            }
+            return;
+        };
         let known = account.find(hasher.of(&key), key);
         let replaces = known.as_ref().is_some_and(|known| sign == ConnectionEvent::Syn && known.is_closed());
         match known {
@@ -157,13 +168,17 @@ impl ConnectionTable {
         }
         let is_full = account.len() >= MAX_RECORDS_PER_CONTAINER || of_host.load(Relaxed) >= MAX_RECORDS_PER_HOST;
         if is_full && account.len() >= GUARANTEED_RECORDS && !replaces {
-            return account.count_unrecorded(direction, volume);
+            return account.count_unrecorded(&key, direction, volume);
         }
         let mut record = ConnectionRecord::new(key, direction, sign, now);
         record.see(direction, sign, volume, now);
         if account.insert(hasher, record, now) {
             of_host.fetch_add(1, Relaxed);
         }
+        self.schedule_sweep(now);
+    }
+
+    fn schedule_sweep(&mut self, now: Now) {
         if self.next.is_none() {
             (self.swept, self.next) = (now, Some(now + RECORD_SWEEP_INTERVAL));
         }
@@ -197,6 +212,7 @@ impl ConnectionTable {
             seen += account.sweep(shard, &self.hasher, now, backends);
             self.of_host.0.fetch_sub(before - account.len(), Relaxed);
             if shard == TABLES_PER_ACCOUNT - 1 {
+                account.fail_unresolved(now);
                 self.reports.extend(account.take_report(began - self.swept));
             }
         }
@@ -252,8 +268,9 @@ fn account_at<'a>(
     let at = port.0 as usize;
     if accounts.get(at).is_none_or(Option::is_none) {
         let owner = LocalEndpointKey::at(plan, port)?;
+        let subnets = plan.port(port)?.0.subnets.iter().map(|subnet| subnet.net).collect();
         accounts.resize_with(accounts.len().max(at + 1), || None);
-        accounts[at] = Some(Box::new(ContainerAccount::new(owner, seed)));
+        accounts[at] = Some(Box::new(ContainerAccount::new(owner, subnets, seed)));
     }
     accounts[at].as_deref_mut()
 }

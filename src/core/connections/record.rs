@@ -13,8 +13,6 @@ use crate::wire::frame::protocol;
 
 /// After this time, a connection counts as long-lived, a SYN as unanswered, and an idle failed connection as over.
 const LONG_LIVED_AGE: Duration = Duration::from_secs(2);
-/// The start of Linux's default `ip_local_port_range`.
-const FIRST_CLIENT_PORT: u16 = 32768;
 
 /// The container is the client.
 const MARK_OUTGOING: u8 = 1;
@@ -24,6 +22,8 @@ const MARK_COUNTED: u8 = 2;
 const MARK_ANNOUNCED: u8 = 4;
 /// A packet has passed since that report.
 const MARK_ACTIVE_SINCE_ANNOUNCED: u8 = 8;
+/// A RST has ended the connection.
+const MARK_RESET: u8 = 16;
 
 /// A time in eight bytes: seconds, and 30 bits of nanoseconds.
 #[derive(Clone, Copy)]
@@ -72,14 +72,15 @@ impl ConnectionRecord {
     ) -> ConnectionRecord {
         let (own, peer) = key.ends();
         let (from, to) = if direction == TapDirection::Sent { (own, peer) } else { (peer, own) };
-        // After a restart or a long pause, the first packet may be the server's.
+        // As in conntrack, the first datagram is the client's: a guess from the ports would let a program pose as a
+        // server. Only in the middle of a TCP connection, after a restart, the ports are all there is.
         let of_client = match sign {
-            ConnectionEvent::Syn => true,
+            ConnectionEvent::Syn | ConnectionEvent::Datagram => true,
             ConnectionEvent::Accept => false,
-            ConnectionEvent::Datagram => !(from.port() < FIRST_CLIENT_PORT && to.port() >= FIRST_CLIENT_PORT),
             _ => from.port() >= to.port(),
         };
         let outgoing = if of_client == (direction == TapDirection::Sent) { MARK_OUTGOING } else { 0 };
+        let is_ping = sign == ConnectionEvent::Datagram && matches!(key.protocol(), protocol::ICMP | protocol::ICMPV6);
         ConnectionRecord {
             key,
             fresh_bytes: [0; 2],
@@ -90,7 +91,7 @@ impl ConnectionRecord {
             backend: Ipv6Addr::UNSPECIFIED,
             fault: ConnectionOutcome::Forwarded,
             fault_at: 0,
-            state: if sign == ConnectionEvent::Syn { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
+            state: if sign == ConnectionEvent::Syn || is_ping { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
             marks: outgoing,
         }
     }
@@ -122,7 +123,10 @@ impl ConnectionRecord {
                 self.note_fault(ConnectionOutcome::Refused);
                 self.state.close();
             }
-            ConnectionEvent::Reset => self.state.close(),
+            ConnectionEvent::Reset => {
+                self.marks |= if self.is_closed() { 0 } else { MARK_RESET };
+                self.state.close();
+            }
             _ => {}
         }
     }
@@ -184,6 +188,11 @@ impl ConnectionRecord {
             true => self.present_fault().or(Some(ConnectionOutcome::Forwarded)),
             false => self.present_fault().or(is_late.then_some(ConnectionOutcome::Unanswered)),
         }
+    }
+
+    /// Whether packets pass in a connection that has not ended.
+    pub(super) fn is_open(&self, now: Now) -> bool {
+        !self.is_closed() && self.outcome(now) == Some(ConnectionOutcome::Forwarded)
     }
 
     /// No more packets will come, so a handshake cannot succeed.
@@ -256,6 +265,7 @@ impl ConnectionRecord {
             outgoing: self.has(MARK_OUTGOING),
             outcome: self.outcome(now).unwrap_or(ConnectionOutcome::Forwarded),
             stage,
+            is_reset: self.has(MARK_RESET),
             traffic,
             began: self.began.time(),
             last: self.last.time(),

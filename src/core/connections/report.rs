@@ -36,7 +36,7 @@ pub enum ConnectionOutcome {
     Refused,
     /// A router or a firewall has sent ICMP destination unreachable.
     Unreachable,
-    /// The SYN has no answer.
+    /// The SYN or the ping has no answer.
     Unanswered,
 }
 
@@ -64,6 +64,8 @@ pub struct ConnectionSnapshot {
     pub outgoing: bool,
     pub outcome: ConnectionOutcome,
     pub stage: ConnectionStage,
+    /// Whether a RST has ended the connection.
+    pub(crate) is_reset: bool,
     /// Packets, and their bytes without headers.
     pub traffic: TrafficTotals,
     /// The time of the first packet.
@@ -91,7 +93,7 @@ pub struct TrafficLink {
     pub backend: Option<IpAddr>,
     /// Whether the container is the client.
     pub outgoing: bool,
-    /// The IP protocol number.
+    /// The IP protocol number, or 0 if the link stands for all protocols and ports.
     pub protocol: u8,
     /// The server's port, or 0.
     pub port: u16,
@@ -102,6 +104,11 @@ impl TrafficLink {
     /// The common link for all remaining traffic.
     pub fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
         TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome }
+    }
+
+    /// The common link for all protocols and ports of this peer.
+    pub(crate) fn without_port(self) -> TrafficLink {
+        TrafficLink { protocol: 0, port: 0, ..self }
     }
 }
 
@@ -114,7 +121,7 @@ pub struct LinkTraffic {
     pub connections: u64,
 }
 
-/// With this many links in a container's report, further small ones count as [`TrafficLink::of_others`].
+/// With this many links in a container's report, further small ones lose their ports.
 const MAX_SMALL_LINKS: usize = 256;
 const MAX_HEAVY_LINKS: usize = 1024;
 /// A share with this many bytes is not small.
@@ -152,6 +159,6 @@ pub struct ConnectionReport {
     pub left_out: u64,
     /// Packets that have got no record, because the table was full.
     pub unrecorded: u64,
-    /// The number of records.
+    /// The number of open connections.
     pub open: usize,
 }

@@ -1,3 +1,5 @@
+mod outcomes;
+
 use std::net::{IpAddr, SocketAddr};
 
 use super::*;
@@ -147,14 +149,14 @@ fn a_port_that_is_used_again_at_once_begins_another_connection() {
 }
 
 #[test]
-fn in_the_middle_of_a_connection_the_lower_port_is_the_servers() {
-    for packet in [tcp(flag::ACK, 5), Packet::udp(b"hello")] {
+fn the_first_datagram_is_the_clients_and_in_the_middle_of_tcp_the_lower_port_is_the_servers() {
+    for (packet, is_guessed) in [(tcp(flag::ACK, 5), true), (Packet::udp(b"hello"), false)] {
         let mut lab = AccountingFixture::new();
         lab.receive(&packet);
         lab.send(&Packet { ports: (53, 50_000), ..packet });
         let mut roles: Vec<_> = lab.listed().iter().map(|it| (it.own.port(), it.outgoing)).collect();
         roles.sort_unstable();
-        assert_eq!(roles, [(53, false), (40_000, true)]);
+        assert_eq!(roles, [(53, !is_guessed), (40_000, is_guessed)]);
     }
 }
 
@@ -243,7 +245,7 @@ fn floods_fill_their_own_share_and_all_their_packets_count() {
     let open: Vec<_> = reports.iter().map(|report| (report.open, report.unrecorded)).collect();
     assert_eq!(open, [(110_000, 10_001), (110_000, 10_000), (30_000, 90_000), (GUARANTEED_RECORDS, 976)]);
     assert_eq!(sum(&reports).traffic, traffic((362_001, 422_000), (0, 0)));
-    assert!(reports.iter().all(|report| report.links.len() <= 257));
+    assert!(reports.iter().all(|report| report.links.len() <= 256 + 1025));
     let ended = lab.wait(40);
     let told = ended.iter().flat_map(|report| &report.connections).filter(|it| it.stage != ConnectionStage::Open);
     let left_out: u64 = ended.iter().map(|report| report.left_out).sum();
