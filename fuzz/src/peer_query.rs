@@ -3,7 +3,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::{Capture, Destination, Explanation, Flow, PeerQuery, Traffic, UnderlayAnswer};
+use crate::api::conditions::FlowConditions;
+use crate::api::{Calls, CaptureBatch, Destination, DnsQuery, Explanation, FlowReport, PeerQuery, TrafficReport, UnderlayAnswer};
+use crate::core::tables::shown_name::stands_for;
 
 /// Reads `input` as the daemon does, and uses what was read.
 pub fn run(input: &[u8]) {
@@ -12,13 +14,24 @@ pub fn run(input: &[u8]) {
     {
         assert_eq!(destination.to_string().parse(), Ok(destination));
     }
-    if let Some(mut traffic) = read::<Traffic>(input) {
-        traffic.containers.sort_by(|a, b| a.order().cmp(&b.order()));
-        traffic.links.sort_by_key(|link| link.amounts.bytes());
+    match read(input) {
+        Some(PeerQuery::Flows { filter, .. }) => {
+            stands_for(filter.from.as_deref().unwrap_or_default(), filter.to.as_deref().unwrap_or_default(), "blue");
+            drop(FlowConditions::new(&filter.into()));
+        }
+        Some(PeerQuery::FlowList { query, .. }) => drop(FlowConditions::new(&query)),
+        Some(PeerQuery::Capture { options, .. }) => drop(options.parse().map(|filter| filter.passes(input))),
+        _ => {}
     }
-    read::<Flow>(input);
+    if let Some(mut traffic) = read::<TrafficReport>(input) {
+        traffic.containers.sort_by(|a, b| a.traffic.order().cmp(&b.traffic.order()));
+        traffic.links.sort_by_key(|it| it.link.amounts.bytes());
+    }
+    read::<FlowReport>(input);
+    read::<DnsQuery>(input);
+    read::<Calls>(input);
     read::<Explanation>(input);
-    read::<Capture>(input);
+    read::<CaptureBatch>(input);
     read::<UnderlayAnswer>(input);
 }
 

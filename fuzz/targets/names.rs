@@ -40,6 +40,7 @@ static VIEW: LazyLock<DnsView> = LazyLock::new(|| {
 
 fuzz_target!(|input: &[u8]| {
     let Some((kind, message)) = input.split_first() else { return };
+    drop(vxmesh_fuzz::core::dns::DnsSummary::read(message));
     let transport = if kind & 1 == 0 { DnsTransport::Datagram(4096) } else { DnsTransport::Tcp };
     match answer(&VIEW, transport, message, (*kind).into()) {
         DnsVerdict::Drop => assert!(message.len() < 12 || message[2] & 0x80 != 0),

@@ -41,9 +41,10 @@
 //! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
-//! | POST /v1/endpoints/{endpoint}/capture | [`CaptureRequest`] | [`Capture`]; 403 unless the caller is root |
-//! | GET /v1/traffic | – | [`Traffic`] |
-//! | GET /v1/flows?{filter} | [`FlowFilter`], as parameters | [`Flows`] |
+//! | POST /v1/endpoints/{endpoint}/capture | [`CapturePoll`] | [`CaptureBatch`]; 403 unless the caller is root |
+//! | GET /v1/traffic?{detail} | [`TrafficQuery`], as parameters | [`TrafficReport`] |
+//! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
+//! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
@@ -82,8 +83,10 @@
 
 mod capture;
 mod cluster;
+pub(crate) mod conditions;
 mod encrypted;
 mod explain;
+mod flow_reports;
 mod known;
 mod network;
 #[cfg(test)]
@@ -99,13 +102,18 @@ mod verify;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use capture::{Capture, CaptureRequest, CapturedFrame};
+pub use capture::{Capture, CaptureBatch, CaptureOptions, CapturePoll, CaptureRequest, CapturedFrame, CapturedPacket};
 pub use cluster::{
     Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node, NodeDrain,
     NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use explain::{Destination, Explain, Explanation, Step, StepResult};
+pub(crate) use flow_reports::{Call, CallTarget, Calls};
+pub use flow_reports::{
+    ContainerReport, DnsQuery, DnsQueryList, FlowList, FlowQuery, FlowReport, FlowState, LinkReport, ListCoverage,
+    RefusingRule, TrafficQuery, TrafficReport, Workloads,
+};
 pub use known::{Known, as_it_came};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};

@@ -118,10 +118,11 @@ fn add_routes(api: &mut OpenApi) {
     api.add("DELETE /v1/endpoints/{endpoint}", "Detach an endpoint").query::<DetachQuery>().returns_nothing();
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
-        .takes::<CaptureRequest>().returns::<Capture>();
+        .takes::<CapturePoll>().returns::<CaptureBatch>();
 
-    api.add("GET /v1/traffic", "Traffic of all containers").returns::<Traffic>();
-    api.add("GET /v1/flows", "Connections of all hosts").query::<FlowFilter>().returns::<Flows>();
+    api.add("GET /v1/traffic", "Traffic of all containers").query::<TrafficQuery>().returns::<TrafficReport>();
+    api.add("GET /v1/flows", "Connections of all hosts").query::<FlowQuery>().returns::<FlowList>();
+    api.add("GET /v1/dns/queries", "DNS queries of all containers").query::<FlowQuery>().returns::<DnsQueryList>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
 
     api.add("GET /v1/services", "List services").returns::<Vec<Service>>();

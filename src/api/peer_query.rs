@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::capture::CaptureRequest;
+use super::capture::{CaptureOptions, CaptureRequest};
 use super::explain::Explain;
+use super::flow_reports::{FlowQuery, TrafficQuery};
 use super::traffic::FlowFilter;
 use crate::core::tables::Id;
 use crate::wire::protocol::Protocol;
@@ -15,16 +16,29 @@ use crate::wire::protocol::Protocol;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PeerQuery {
-    /// Returns [`super::Traffic`].
+    /// The form of [`PeerQuery::TrafficReport`] that version 0.2 knows.
     Traffic,
-    /// Returns the node's part of [`super::Flows`].
+    /// Returns [`super::TrafficReport`].
+    TrafficReport { query: TrafficQuery, max_links: usize },
+    /// The form of [`PeerQuery::FlowList`] that version 0.2 knows.
     Flows { filter: FlowFilter, after: Option<u64> },
+    /// Returns the node's part of [`super::FlowList`].
+    FlowList { query: FlowQuery, after: Option<u64> },
+    /// Returns the node's part of [`super::DnsQueryList`].
+    DnsQueries { query: FlowQuery, after: Option<u64> },
+    /// Returns [`super::Calls`].
+    Calls(FlowQuery),
     /// Returns [`super::Explanation`].
     Explain(Explain),
     /// Returns the addresses of the container's listening sockets, or `None` for a VM.
     Listeners { endpoint: Id, protocol: Protocol },
-    /// Returns [`super::Capture`].
-    Capture { endpoint: Id, request: CaptureRequest },
+    /// Returns [`super::CaptureBatch`]. Version 0.2 ignores `options`.
+    Capture {
+        endpoint: Id,
+        request: CaptureRequest,
+        #[serde(default)]
+        options: CaptureOptions,
+    },
     /// Returns [`UnderlayAnswer`]. With `call_back`, the receiver first connects to the sender's advertised address. A
     /// host that has the join token may send this before it joins.
     Underlay { call_back: bool },

@@ -27,7 +27,7 @@ named! {
         Gateway = "gateway",
         /// An address outside the cluster.
         Outside = "outside",
-        /// The aggregate of the peers that a container has too many of to list one by one.
+        /// Several parties that are too many to list one by one. The name is their workload, `outside` or `others`.
         Others = "others",
         /// Another address of a network, or a kind of a later version.
         #[serde(other)]
@@ -41,7 +41,7 @@ named! {
 pub struct Party {
     /// What this end is.
     pub kind: PartyKind,
-    /// The name, or else the address.
+    /// The name, or else the address. Outside, the name is the one that the container has asked DNS for.
     pub name: String,
     /// The id of a container's endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,6 +118,13 @@ impl Amounts {
     pub fn bytes(&self) -> u64 {
         self.sent_bytes.saturating_add(self.received_bytes)
     }
+
+    pub(crate) fn include(&mut self, more: Amounts) {
+        self.sent_bytes = self.sent_bytes.saturating_add(more.sent_bytes);
+        self.received_bytes = self.received_bytes.saturating_add(more.received_bytes);
+        self.sent_packets = self.sent_packets.saturating_add(more.sent_packets);
+        self.received_packets = self.received_packets.saturating_add(more.received_packets);
+    }
 }
 
 impl From<traffic::TrafficTotals> for Amounts {
@@ -151,12 +158,13 @@ pub struct Flow {
     /// The addresses.
     #[serde(rename = "IP")]
     pub ip: FlowAddresses,
-    /// One key: `TCP`, `UDP`, `SCTP`, `ICMPv4`, `ICMPv6`, or another protocol's number.
+    /// One key: `TCP`, `UDP`, `SCTP`, `ICMPv4`, `ICMPv6`, or another protocol's number. `ARP` and `NDP` stand for a
+    /// call to an address that nobody has, and `DNS` for a name that a rule has refused.
     pub l4: BTreeMap<String, FlowPorts>,
     /// The connection's outcome.
     #[serde(flatten)]
     pub fate: Fate,
-    /// Whether the connection is still open.
+    /// Whether the connection is still open, and its packets pass.
     pub open: bool,
     /// The time from the first packet to the last.
     pub duration_seconds: f64,
@@ -299,7 +307,7 @@ pub struct Link {
     /// As [`FlowAddresses::destination`], if the client is a container and the server is not of kind `others`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_ip: Option<IpAddr>,
-    /// As the key of [`Flow::l4`]; `None` if one end is of kind `others`.
+    /// As the key of [`Flow::l4`]; `None` if the link stands for several protocols and ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// The server's port.

@@ -1,43 +1,70 @@
-//! `vxmesh flows`: the connections of all hosts, one a line.
+//! `vxmesh flows`: the connections or the DNS queries of all hosts, one a line.
 
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use serde_json::Value;
 
+use super::flow_table::{EndCell, FlowRow, FlowTable};
 use super::output::{self, FormatArg, OutputFormat};
-use super::traffic_text::{MissingNodeWarnings, bytes, count, host_port};
-use crate::api::{Flow, Flows, MOST_FLOWS, PartyKind, Verdict};
+use super::parse;
+use super::traffic_text::{TrafficWarnings, bytes, count, terminal_size};
+use crate::api::conditions::FlowConditions;
+use crate::api::{self, DnsQuery, FlowQuery, FlowReport, ListCoverage, MOST_FLOWS, PartyKind, RefusingRule, Verdict};
 use crate::client::{Client, path};
 
 /// Poll interval of `--follow`.
 const FLOWS_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const FLOWS_HEADER: [&str; 8] = ["TIME", "FROM", "TO", "SENT", "RECV", "PKTS", "FOR", "VERDICT"];
 
-/// Show the open and the latest connections of all hosts
+/// Show the open and the latest connections of all hosts, or DNS queries
 ///
 /// TIME is the start, in UTC. SENT and RECV are the client's payload bytes, and PKTS counts both directions.
-/// `shop:80>shop-2` is a service and the backend that it has chosen. VERDICT is `open` or `closed` if packets pass,
-/// `refused` or `unanswered` if the destination does not accept the connection, and `dropped` with a reason if vxmesh
-/// stops it. JSON has one connection a line.
+/// `shop:80>shop-2` is a service and the backend that it has chosen. A server outside has the name that the container
+/// has asked for. VERDICT is `connecting`, `open`, `no-reply`, `closed` or `reset` if packets pass, `refused` or
+/// `unanswered` if the destination does not accept the connection, and `dropped` with a reason if vxmesh stops it. JSON
+/// has one connection a line.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh flows
   vxmesh flows --follow --from web
   vxmesh flows --to outside
+  vxmesh flows --to db:5432 --since 10m
+  vxmesh flows --dns --refused
   vxmesh flows --refused --format json | jq -r .reason")]
 pub(super) struct FlowsArgs {
     /// Keep printing connections as they end; a long-lived connection also has a line after two seconds
     #[arg(short, long)]
     follow: bool,
-    /// Only connections that this container, service, host or address has opened; or `outside`
+    /// Show DNS queries and their answers; --to is then the name that was asked for
+    #[arg(long, conflicts_with_all = ["port", "protocol"])]
+    dns: bool,
+    /// Only connections that this container, alias, service, host, address or subnet has opened; or `outside`
     #[arg(long, value_name = "ENDPOINT")]
     from: Option<String>,
-    /// Only connections to this one, likewise
+    /// Only connections to this one, likewise; also db:5432, db:53/udp, pypi.org or '*.github.com'
     #[arg(long, value_name = "ENDPOINT")]
     to: Option<String>,
-    /// Only connections that were dropped, refused or not answered
+    /// Only connections from or to this one, likewise
+    #[arg(long, value_name = "ENDPOINT")]
+    endpoint: Option<String>,
+    /// Only connections with this port at either end, such as 80 or 8000-8100; repeat it for more
+    #[arg(long, value_name = "PORT")]
+    port: Vec<String>,
+    /// Only this protocol: tcp, udp, sctp, icmp, arp, dns or a number; repeat it for more
+    #[arg(long, value_name = "PROTOCOL")]
+    protocol: Vec<String>,
+    /// Only connections with an end on this network
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+    /// Only connections with an end that has this label; repeat it to ask for several
+    #[arg(short, long, value_name = "KEY[=VALUE]")]
+    label: Vec<String>,
+    /// Only connections with a packet since this time: 10m, or 2026-12-24T18:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse::time)]
+    since: Option<SystemTime>,
+    /// Only what was dropped, refused or not answered, or would be without a rule's --dry-run
     #[arg(long)]
     refused: bool,
     /// Show only the latest N connections
@@ -50,89 +77,143 @@ pub(super) struct FlowsArgs {
 
 impl FlowsArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (mut warnings, mut lines) = (MissingNodeWarnings::default(), FlowsPrinter::default());
-        let mut answer: Flows = client.get(&self.path(("last", &self.last.to_string())))?;
-        if answer.left_out > 0 && !self.follow {
-            anstream::eprintln!("{} earlier connections are left out: see --last, --from and --to", answer.left_out);
-        }
+        let (mut query, mut warnings) = (self.query(client), TrafficWarnings::default());
+        // A daemon of version 0.2 would answer with an empty list.
+        FlowConditions::new(&query).map_err(anyhow::Error::msg)?;
+        let width = terminal_size().map(|(width, _)| width);
+        let (mut table, what) = match self.dns {
+            true => (FlowTable::of_queries(width), "queries"),
+            false => (FlowTable::of_connections(width), "connections"),
+        };
         loop {
-            warnings.tell(&answer.missing);
-            let text = match self.output.format {
-                OutputFormat::Table => lines.of(&answer.flows),
-                OutputFormat::Json => output::json_lines(&answer.flows)?,
-            };
+            let (text, coverage) = self.fetch(client, &query, &mut table)?;
+            let ListCoverage { left_out, next, missing, unknown_names, warnings: others } = coverage;
+            // A follower may wait for a container that is still to come.
+            if let Some(unknown) = unknown_names.first().filter(|_| !self.follow) {
+                anyhow::bail!("{unknown}");
+            }
+            warnings.tell(&missing, &[unknown_names, others].concat());
+            match (left_out, self.follow, &query.after) {
+                (0, ..) | (_, true, None) => {}
+                (_, true, _) => anstream::eprintln!("{left_out} {what} are left out: choose some with --from or --to"),
+                _ => anstream::eprintln!("{left_out} earlier {what} are left out: see --last, --from and --to"),
+            }
             if !(output::write(&text)? && self.follow) {
                 return Ok(());
             }
             sleep(FLOWS_POLL_INTERVAL);
-            answer = client.get(&self.path(("after", &answer.next)))?;
-            if answer.left_out > 0 {
-                anstream::eprintln!("{} connections are left out: choose some with --from or --to", answer.left_out);
-            }
+            query = FlowQuery { after: Some(next), last: None, since: None, ..query };
         }
     }
 
-    fn path(&self, more: (&str, &str)) -> String {
-        let refused = self.refused.then_some("true");
-        let given = [("from", self.from.as_deref()), ("to", self.to.as_deref()), ("refused", refused)];
-        let given = given.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(given.chain([more])).finish();
-        format!("{}?{query}", path(&["flows"]))
-    }
-}
-
-/// A table that is printed in instalments. Columns only get wider.
-#[derive(Default)]
-struct FlowsPrinter {
-    widths: Option<[usize; FLOWS_HEADER.len()]>,
-}
-
-impl FlowsPrinter {
-    fn of(&mut self, flows: &[Flow]) -> String {
-        let header = self.widths.is_none().then(|| FLOWS_HEADER.map(str::to_owned));
-        let rows: Vec<_> = header.into_iter().chain(flows.iter().map(cells)).collect();
-        let widths = self.widths.get_or_insert([8, 4, 2, 6, 6, 4, 5, 0]);
-        for row in &rows {
-            for (width, cell) in widths.iter_mut().zip(row) {
-                *width = cell.chars().count().max(*width);
-            }
+    fn query(&self, client: &Client) -> FlowQuery {
+        let joined = |values: &[String]| (!values.is_empty()).then(|| values.join(","));
+        let ago = |time| SystemTime::now().duration_since(time).unwrap_or_default().as_secs_f64().round() as u64;
+        // A network may be given by its id, and one that was removed still has flows.
+        let network = self.network.as_ref().map(|given| {
+            client.get::<api::Network>(&path(&["networks", given])).map_or(given.clone(), |network| network.name)
+        });
+        FlowQuery {
+            from: self.from.clone(),
+            to: self.to.clone(),
+            endpoint: self.endpoint.clone(),
+            port: joined(&self.port),
+            protocol: joined(&self.protocol),
+            network,
+            label: joined(&self.label),
+            since: self.since.map(ago),
+            refused: self.refused,
+            last: Some(self.last.into()),
+            after: None,
         }
-        let line = |row: &[String; FLOWS_HEADER.len()]| {
-            let cells = row.iter().zip(&*widths).map(|(cell, width)| format!("{cell:width$}  "));
-            output::coloured(cells.collect::<String>().trim_end()) + "\n"
-        };
-        rows.iter().map(line).collect()
+    }
+
+    fn fetch(
+        &self,
+        client: &Client,
+        query: &FlowQuery,
+        table: &mut FlowTable,
+    ) -> anyhow::Result<(String, ListCoverage)> {
+        let mut parameters = form_urlencoded::Serializer::new(String::new());
+        if let Value::Object(fields) = serde_json::to_value(query)? {
+            parameters.extend_pairs(fields.iter().map(|(name, value)| (name, api::as_it_came(value))));
+        }
+        let route = path(if self.dns { &["dns", "queries"] } else { &["flows"] });
+        let (route, is_json) = (format!("{route}?{}", parameters.finish()), self.output.format == OutputFormat::Json);
+        if self.dns {
+            let api::DnsQueryList { queries, coverage } = client.get(&route)?;
+            let rows = || queries.iter().map(query_row).collect();
+            return Ok((if is_json { output::json_lines(&queries)? } else { table.lines(rows()) }, coverage));
+        }
+        let api::FlowList { flows, coverage } = client.get(&route)?;
+        let rows = || flows.iter().map(flow_row).collect();
+        Ok((if is_json { output::json_lines(&flows)? } else { table.lines(rows()) }, coverage))
     }
 }
 
-fn cells(flow: &Flow) -> [String; FLOWS_HEADER.len()] {
+fn flow_row(FlowReport { flow, state, refusal, .. }: &FlowReport) -> FlowRow {
     let (protocol, ports) = flow.l4.iter().next().map_or(("", Default::default()), |(p, at)| (&**p, *at));
-    let (amounts, called) = (flow.amounts, flow.destination_service.as_ref().map(|service| &service.name));
     let protocol = match protocol {
         "TCP" => String::new(),
         "ICMPv4" | "ICMPv6" => "/icmp".to_owned(),
         other => format!("/{}", other.to_ascii_lowercase()),
     };
-    let to = match called.filter(|_| flow.destination.kind != PartyKind::Service) {
-        Some(service) => format!("{}{protocol}>{}", host_port(service, ports.destination_port), flow.destination.name),
-        None => host_port(&flow.destination.name, ports.destination_port) + &protocol,
+    let end = |name: &str, port: Option<u16>| {
+        let name = if port.is_some() && name.contains(':') { format!("[{name}]") } else { name.to_owned() };
+        (name, port.map(|port| format!(":{port}")).unwrap_or_default())
     };
-    let verdict = match (flow.fate.verdict, &flow.fate.drop_reason_desc) {
-        (Verdict::Forwarded, _) => if flow.open { "open" } else { "closed" }.to_owned(),
-        (verdict, Some(reason)) => output::highlight(format!("{}: {reason}", verdict.name())),
-        (verdict, None) => output::highlight(verdict.name()),
+    let (name, extra) = end(&flow.source.name, ports.source_port);
+    let from = EndCell { name, port: String::new(), extra };
+    let called = flow.destination_service.as_ref().filter(|_| flow.destination.kind != PartyKind::Service);
+    let (name, port) = end(called.map_or(&flow.destination.name, |service| &service.name), ports.destination_port);
+    let extra = called.map(|_| format!(">{}", flow.destination.name)).unwrap_or_default();
+    let word = match flow.fate.verdict {
+        Verdict::Forwarded => state.map_or(if flow.open { "open" } else { "closed" }, |state| state.name()),
+        verdict => verdict.name(),
     };
-    [
-        flow.time.get(11..19).unwrap_or_default().to_owned(),
-        host_port(&flow.source.name, ports.source_port),
-        to,
-        bytes(amounts.sent_bytes),
-        bytes(amounts.received_bytes),
-        count(amounts.sent_packets.saturating_add(amounts.received_packets)),
-        duration(flow.duration_seconds),
-        verdict,
-    ]
-    .map(|cell| output::escape_control(&cell))
+    let (result, why) = explained(word, flow.fate.drop_reason_desc.as_deref(), refusal);
+    let packets = flow.amounts.sent_packets.saturating_add(flow.amounts.received_packets);
+    let (sent, received) = (bytes(flow.amounts.sent_bytes), bytes(flow.amounts.received_bytes));
+    FlowRow {
+        time: flow.time.clone(),
+        ends: [from, EndCell { name, port: port + &protocol, extra }],
+        middle: vec![sent, received, count(packets), duration(flow.duration_seconds)],
+        result,
+        brief: (word.to_owned(), why),
+        has_failed: flow.fate.verdict != Verdict::Forwarded || refusal.rule.is_some(),
+    }
+}
+
+fn query_row(query: &DnsQuery) -> FlowRow {
+    let has_failed = query.rcode != "NOERROR" || query.refusal.rule.is_some();
+    let answer = match &query.addresses[..] {
+        [] if query.rcode == "NOERROR" && ["A", "AAAA"].contains(&&*query.record_type) => "no address".to_owned(),
+        [] => query.rcode.clone(),
+        all => output::list(all),
+    };
+    let (result, why) = explained(&answer, None, &query.refusal);
+    let brief = match &query.addresses[..] {
+        [] => answer,
+        [_] => "1 address".to_owned(),
+        all => format!("{} addresses", all.len()),
+    };
+    FlowRow {
+        time: query.time.clone(),
+        ends: [&query.source.name, &query.name].map(|name| EndCell { name: name.clone(), ..EndCell::default() }),
+        middle: vec![query.record_type.clone()],
+        result,
+        brief: (brief, why),
+        has_failed,
+    }
+}
+
+/// A verdict with its drop reason and its rule, and these two alone.
+fn explained(word: &str, reason: Option<&str>, refusal: &RefusingRule) -> (String, String) {
+    let rule = refusal.rule.as_ref();
+    let rule = rule.map(|rule| if refusal.dry_run { format!("(dry run: {rule})") } else { format!("({rule})") });
+    let why = reason.into_iter().chain(rule.as_deref()).collect::<Vec<_>>().join(" ");
+    let colon = if reason.is_some() { ":" } else { "" };
+    (format!("{word}{colon} {why}").trim_end().to_owned(), why)
 }
 
 fn duration(seconds: f64) -> String {

@@ -35,6 +35,7 @@ mod endpoint;
 mod events;
 mod explain;
 mod filter;
+mod flow_table;
 mod flows;
 mod hold;
 mod install;

@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 
 use super::output;
 use crate::api::MissingNode;
+use crate::core::tables::shown_name::ELLIPSIS;
+
+/// A shorter name would say nothing.
+const MIN_NAME_WIDTH: usize = 5;
 
 /// Bytes in six characters at most, with the units of `docker stats`.
 pub(super) fn bytes(bytes: u64) -> String {
@@ -34,18 +38,56 @@ pub(super) fn host_port(name: &str, port: Option<u16>) -> String {
     }
 }
 
-/// The warning about a host whose data is missing.
-pub(super) fn warning(missing: &MissingNode) -> String {
-    output::escape_control(&format!("warning: without {}: {}", missing.node_name, missing.reason))
+/// The columns and rows of stdout, if it is a terminal.
+pub(super) fn terminal_size() -> Option<(usize, usize)> {
+    terminal_size::terminal_size_of(std::io::stdout()).map(|(width, height)| (width.0.into(), height.0.into()))
 }
 
-/// Warns on stderr about hosts whose data is missing, once for each.
-#[derive(Debug, Default)]
-pub(super) struct MissingNodeWarnings(BTreeSet<String>);
+/// A name without its middle, if it is longer than `width`. Replicas differ at the end.
+pub(super) fn abridged(name: &str, width: usize) -> String {
+    let (chars, width) = (name.chars().collect::<Vec<_>>(), width.max(MIN_NAME_WIDTH));
+    if chars.len() <= width {
+        return name.to_owned();
+    }
+    let (head, tail) = (&chars[..width / 2], &chars[chars.len() - (width - 1) / 2..]);
+    head.iter().chain([&ELLIPSIS]).chain(tail).collect()
+}
 
-impl MissingNodeWarnings {
-    pub(super) fn tell(&mut self, missing: &[MissingNode]) {
-        let now: BTreeSet<String> = missing.iter().map(warning).collect();
+/// Divides `room` between two columns. Each gets what it needs, or at least half.
+pub(super) fn share_width([first, second]: [usize; 2], room: usize) -> [usize; 2] {
+    let first = first.min(room.saturating_sub(second).max(room / 2));
+    [first, second.min(room - first)]
+}
+
+/// Breaks a text into lines: between words, and within one that is longer than a line.
+pub(super) fn wrapped(text: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        for piece in word.chars().collect::<Vec<_>>().chunks(width.max(1)) {
+            match lines.last_mut() {
+                Some(line) if line.chars().count() + piece.len() < width => {
+                    line.extend([&' '].into_iter().chain(piece))
+                }
+                _ => lines.push(piece.iter().collect()),
+            }
+        }
+    }
+    lines
+}
+
+/// The warnings about hosts whose data is missing, and `others`.
+pub(super) fn warnings(missing: &[MissingNode], others: &[String]) -> Vec<String> {
+    let missing = missing.iter().map(|missing| format!("without {}: {}", missing.node_name, missing.reason));
+    missing.chain(others.iter().cloned()).map(|text| output::escape_control(&format!("warning: {text}"))).collect()
+}
+
+/// Prints [`warnings`] on stderr, each once for as long as it lasts.
+#[derive(Debug, Default)]
+pub(super) struct TrafficWarnings(BTreeSet<String>);
+
+impl TrafficWarnings {
+    pub(super) fn tell(&mut self, missing: &[MissingNode], others: &[String]) {
+        let now: BTreeSet<String> = warnings(missing, others).into_iter().collect();
         now.difference(&self.0).for_each(|line| anstream::eprintln!("{line}"));
         self.0 = now;
     }

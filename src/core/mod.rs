@@ -27,6 +27,7 @@
 //! [`limits`], [`stats`], [`frames`] and [`collections`] serve both.
 
 pub mod balance;
+pub(crate) mod capture_filter;
 pub mod cluster;
 pub mod collections;
 pub mod connections;

@@ -6,6 +6,7 @@ use super::Control;
 use super::peer_query::PeerQuery;
 use crate::api;
 use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::release::Release;
 use crate::core::connections::LocalEndpointKey;
 use crate::core::tables::{Id, Refusal};
 use crate::host::config::RemoteCapture;
@@ -16,8 +17,10 @@ impl Control {
     pub(super) async fn capture(
         self: &Arc<Self>,
         reference: &str,
-        request: api::CaptureRequest,
-    ) -> Result<api::Capture, Error> {
+        api::CapturePoll { id, options }: api::CapturePoll,
+    ) -> Result<api::CaptureBatch, Error> {
+        let (request, options) = (api::CaptureRequest { id }, options.unwrap_or_default());
+        let filter = options.parse().map_err(Error::invalid)?;
         let (endpoint, node) = {
             let host = &self.lock().host;
             let endpoint = host.endpoint(self.now(), reference)?;
@@ -25,9 +28,15 @@ impl Control {
         };
         let Some(node) = node else {
             let control = self.clone();
-            return blocking(move || control.capture_here(endpoint, request, None)).await;
+            return blocking(move || control.capture_here(endpoint, request, &options, None)).await;
         };
-        self.query_peer(&node, &PeerQuery::Capture { endpoint, request }).await
+        let mut batch: api::CaptureBatch =
+            self.query_peer(&node, &PeerQuery::Capture { endpoint, request, options }).await?;
+        if self.lock().host.machine.release_of(&node) < Release::WITH_FLOW_CONDITIONS {
+            batch.frames.retain(|packet| filter.passes(&packet.frame.bytes));
+            batch.frames.iter_mut().for_each(|packet| packet.length = filter.snap(&mut packet.frame.bytes));
+        }
+        Ok(batch)
     }
 
     /// As [`Control::capture`], for a local endpoint. `by` is the requesting peer, if any. Blocks.
@@ -35,8 +44,9 @@ impl Control {
         &self,
         id: Id,
         request: api::CaptureRequest,
+        options: &api::CaptureOptions,
         by: Option<NodeId>,
-    ) -> Result<api::Capture, Error> {
+    ) -> Result<api::CaptureBatch, Error> {
         let state = self.lock();
         let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
         let (endpoint, attachment, _) = state.attached(&id).ok_or_else(gone)?;
@@ -48,7 +58,7 @@ impl Control {
         let interface = format!("{host}/{}/{}", endpoint.name, attachment.ifname);
         if let Some(known) = request.id {
             let (frames, lost) = captures.read(id, &known)?;
-            return Ok(api::Capture { id: known, interface, frames, lost });
+            return Ok(api::CaptureBatch { id: known, interface, frames, lost });
         }
         let refusal = match (&by, self.options.remote_capture) {
             (Some(_), RemoteCapture::Off) => Some(("frames", "plain")),
@@ -61,8 +71,8 @@ impl Control {
                  --remote-capture {value}"
             )));
         }
-        let id = captures.begin(self, id, owner)?;
+        let id = captures.begin(self, id, owner, options.parse().map_err(Error::invalid)?)?;
         tracing::info!(endpoint = endpoint.name, by = by.as_ref().unwrap_or(host), "capture begun");
-        Ok(api::Capture { id, interface, frames: Vec::new(), lost: 0 })
+        Ok(api::CaptureBatch { id, interface, frames: Vec::new(), lost: 0 })
     }
 }

@@ -28,7 +28,7 @@ impl PeerQuery {
     /// The query's timeout. A slow node must not delay the results of all others.
     fn timeout(&self) -> Duration {
         Duration::from_secs(match self {
-            PeerQuery::Traffic => 2,
+            PeerQuery::Traffic | PeerQuery::TrafficReport { .. } => 2,
             PeerQuery::Explain(_) => 25,
             _ => 5,
         })

@@ -89,6 +89,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
+        .route("/v1/dns/queries", get(dns_queries))
         .route("/v1/explain", post(explain))
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
@@ -218,7 +219,7 @@ async fn capture(
     State(control): ControlState,
     ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Path(endpoint): Path<String>,
-    Json(request): Json<api::CaptureRequest>,
+    Json(request): Json<api::CapturePoll>,
 ) -> ApiResult {
     if !caller.is_root {
         let message = "only root may capture packets, which show all that a container says: use sudo";
@@ -227,12 +228,16 @@ async fn capture(
     Ok(Json(control.capture(&endpoint, request).await?).into_response())
 }
 
-async fn traffic(State(control): ControlState) -> ApiResult {
-    Ok(Json(control.traffic().await?).into_response())
+async fn traffic(State(control): ControlState, Params(query): Params<api::TrafficQuery>) -> ApiResult {
+    Ok(Json(control.traffic(query).await?).into_response())
 }
 
-async fn flows(State(control): ControlState, Params(filter): Params<api::FlowFilter>) -> ApiResult {
+async fn flows(State(control): ControlState, Params(filter): Params<api::FlowQuery>) -> ApiResult {
     Ok(Json(control.flows(filter).await?).into_response())
+}
+
+async fn dns_queries(State(control): ControlState, Params(filter): Params<api::FlowQuery>) -> ApiResult {
+    Ok(Json(control.dns_queries(filter).await?).into_response())
 }
 
 async fn explain(State(control): ControlState, Json(request): Json<api::Explain>) -> ApiResult {

@@ -1,7 +1,6 @@
 //! `vxmesh top` and `vxmesh flows`: queries all nodes concurrently, and merges their responses.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,102 +8,208 @@ use serde::de::DeserializeOwned;
 
 use super::Control;
 use super::fan_out::fan_out;
-use super::observer::HostFlows;
+use super::observer::{HostList, LinkFolding, OlderHosts, TrafficObserver, explain_unknown};
 use super::peer_query::PeerQuery;
 use crate::api;
+use crate::api::conditions::FlowConditions;
 use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::release::Release;
 use crate::host::error::{Error, blocking};
 
 /// How long all hosts together have to answer. Each query has a shorter timeout of its own.
 const CLUSTER_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
-/// The limit on forwarded links in a response, and separately on failed ones.
-const MAX_CLUSTER_LINKS: usize = 1000;
+/// The limit on the links of a response.
+const MAX_CLUSTER_LINKS: usize = 4000;
+/// The links that all hosts together are asked for, and the fewest that one is.
+const MAX_GATHERED_LINKS: usize = 20_000;
+const MIN_HOST_LINKS: usize = 200;
 
 struct NodeResponse<T> {
     node: NodeId,
     name: String,
+    /// Whether the node runs version 0.2.
+    is_older: bool,
     answer: T,
+}
+
+/// The number of the last item that a client has seen from each node; `None` in its first request.
+struct ListCursors(Option<BTreeMap<String, u64>>);
+
+impl ListCursors {
+    /// A node without a cursor has joined since the last request: fetch all that it has.
+    fn after(&self, node: &NodeId) -> Option<u64> {
+        self.0.as_ref().map(|all| all.get(&key(node)).map_or(0, |at| *at))
+    }
 }
 
 impl Control {
     /// The traffic of all hosts.
-    pub(super) async fn traffic(self: &Arc<Self>) -> Result<api::Traffic, Error> {
+    pub(super) async fn traffic(self: &Arc<Self>, query: api::TrafficQuery) -> Result<api::TrafficReport, Error> {
+        let hosts = self.lock().host.machine.replica().others().count() + 1;
+        let (own, max_links) = (query.clone(), (MAX_GATHERED_LINKS / hosts).max(MIN_HOST_LINKS));
+        let ask = |_: &NodeId, is_older| match is_older {
+            true => PeerQuery::Traffic,
+            false => PeerQuery::TrafficReport { query: query.clone(), max_links },
+        };
+        let (told, missing) = self.ask_all(move |observer| Ok(observer.traffic(&own, max_links)), &ask).await?;
         let observer = self.observer.clone();
-        let here = blocking(move || Ok(observer.traffic()));
-        let (here, (told, missing)) = tokio::join!(here, self.ask_others(&|_| PeerQuery::Traffic));
-        let mut all = api::Traffic { missing, ..here? };
-        for NodeResponse::<api::Traffic> { name, mut answer, .. } in told {
-            // A node may report only its own containers.
-            answer.containers.iter_mut().for_each(|c| c.container.node_name = Some(name.clone()));
-            let is_its = |party: &api::Party| party.node_name.as_ref() == Some(&name);
-            answer.links.retain(|link| is_its(&link.source) || is_its(&link.destination));
-            all.containers.extend(answer.containers);
-            all.links.extend(answer.links);
-        }
-        all.containers.sort_unstable_by(|a, b| a.order().cmp(&b.order()));
-        all.links.sort_unstable_by_key(|link| Reverse((link.amounts.bytes(), link.connections)));
-        let mut counts = [0, 0];
-        all.links.retain(|link| {
-            let count = &mut counts[usize::from(link.fate.verdict == api::Verdict::Forwarded)];
-            *count += 1;
-            *count <= MAX_CLUSTER_LINKS
-        });
-        Ok(all)
+        blocking(move || Ok(api::TrafficReport { missing, ..merge_traffic(&observer, &query, told) })).await
     }
 
-    /// The connections of all hosts that pass a filter.
-    pub(super) async fn flows(self: &Arc<Self>, mut filter: api::FlowFilter) -> Result<api::Flows, Error> {
-        let mut cursors = filter.after.take().map(|text| read_cursors(&text)).transpose()?;
-        // A node without a cursor has joined since the last request: fetch all its connections.
-        let after = |node: &NodeId| cursors.as_ref().map(|all| all.get(&key(node)).map_or(0, |at| *at));
+    /// The connections of all hosts that meet some conditions.
+    pub(super) async fn flows(self: &Arc<Self>, mut query: api::FlowQuery) -> Result<api::FlowList, Error> {
+        let cursors = ListCursors(query.after.take().map(|text| read_cursors(&text)).transpose()?);
+        let conditions = FlowConditions::new(&query).map_err(Error::invalid)?;
+        let (level, me) = {
+            let machine = &self.lock().host.machine;
+            (machine.replica().others().map(|node| machine.release_of(&node)).min(), machine.me())
+        };
+        let older = match level.is_some_and(|level| level < Release::WITH_FLOW_CONDITIONS) {
+            true => self.observer.with_directory(OlderHosts::new),
+            false => OlderHosts::default(),
+        };
+        let (own, after, filter) = (query.clone(), cursors.after(&me), older.filter(&conditions));
+        let ask = |node: &NodeId, is_older| match is_older {
+            true => PeerQuery::Flows { filter: filter.clone(), after: cursors.after(node) },
+            false => PeerQuery::FlowList { query: query.clone(), after: cursors.after(node) },
+        };
+        let (mut told, missing) = self.ask_all(move |observer| observer.flows(&own, after), &ask).await?;
+        for NodeResponse { name, is_older, answer, .. } in &mut told {
+            answer.items.iter_mut().for_each(|it| it.flow.node_name.clone_from(name));
+            if *is_older {
+                older.complete_flows(&conditions, answer);
+            }
+        }
+        let (flows, coverage) = self.merge_lists(conditions, cursors, told, missing, |it| &it.flow.time).await?;
+        Ok(api::FlowList { flows, coverage })
+    }
+
+    /// The DNS queries of all hosts that meet some conditions.
+    pub(super) async fn dns_queries(self: &Arc<Self>, mut query: api::FlowQuery) -> Result<api::DnsQueryList, Error> {
+        let cursors = ListCursors(query.after.take().map(|text| read_cursors(&text)).transpose()?);
+        let conditions = FlowConditions::new(&query).map_err(Error::invalid)?;
+        if conditions.has_transport() {
+            return Err(Error::invalid(
+                "DNS queries have no port or protocol to choose by: give names only".to_owned(),
+            ));
+        }
         let me = self.lock().host.machine.me();
-        let (observer, own, own_after) = (self.observer.clone(), filter.clone(), after(&me));
-        let here = blocking(move || Ok(observer.flows(&own, own_after)));
-        let query = |node: &NodeId| PeerQuery::Flows { filter: filter.clone(), after: after(node) };
-        let (here, (mut told, missing)) = tokio::join!(here, self.ask_others(&query));
-        told.push(NodeResponse { node: me, name: self.options.name.clone(), answer: here? });
-        let (mut all, cursors) = (api::Flows { missing, ..Default::default() }, cursors.get_or_insert_default());
-        for NodeResponse::<HostFlows> { node, name, mut answer } in told {
-            answer.flows.iter_mut().for_each(|flow| flow.node_name.clone_from(&name));
-            all.flows.extend(answer.flows);
-            all.left_out = all.left_out.saturating_add(answer.left_out);
+        let (own, after) = (query.clone(), cursors.after(&me));
+        let ask = |node: &NodeId, _| PeerQuery::DnsQueries { query: query.clone(), after: cursors.after(node) };
+        let (mut told, missing) = self.ask_all(move |observer| observer.dns_queries(&own, after), &ask).await?;
+        for NodeResponse { name, answer, .. } in &mut told {
+            answer.items.iter_mut().for_each(|it| it.node_name.clone_from(name));
+        }
+        let (queries, mut coverage) = self.merge_lists(conditions, cursors, told, missing, |it| &it.time).await?;
+        // Any name can be asked for, also one that nothing has.
+        if query.to.is_some() || query.endpoint.is_some() {
+            coverage.warnings.append(&mut coverage.unknown_names);
+        }
+        Ok(api::DnsQueryList { queries, coverage })
+    }
+
+    /// What the containers that `client` selects by name, network or label have called so far, on all hosts.
+    pub(super) async fn calls(self: &Arc<Self>, client: api::FlowQuery) -> Result<api::Calls, Error> {
+        let (own, ask) = (client.clone(), |_: &NodeId, _| PeerQuery::Calls(client.clone()));
+        let (told, missing) = self.ask_all(move |observer| observer.calls(&own), &ask).await?;
+        let is_complete = told.iter().all(|response| response.answer.is_complete);
+        let calls: BTreeSet<api::Call> = told.into_iter().flat_map(|response| response.answer.calls).collect();
+        Ok(api::Calls { calls: calls.into_iter().collect(), is_complete, missing })
+    }
+
+    /// Joins the hosts' lists, and keeps the latest items.
+    async fn merge_lists<T>(
+        &self,
+        conditions: FlowConditions,
+        ListCursors(cursors): ListCursors,
+        told: Vec<NodeResponse<HostList<T>>>,
+        missing: Vec<api::MissingNode>,
+        time: fn(&T) -> &String,
+    ) -> Result<(Vec<T>, api::ListCoverage), Error> {
+        let (is_first, mut cursors) = (cursors.is_none(), cursors.unwrap_or_default());
+        let (mut items, mut coverage) = (Vec::new(), api::ListCoverage { missing, ..Default::default() });
+        let mut seen: Vec<bool> = conditions.selectors().map(|_| false).collect();
+        for NodeResponse { node, answer, .. } in told {
+            items.extend(answer.items);
+            coverage.left_out = coverage.left_out.saturating_add(answer.left_out);
+            coverage.warnings.extend(answer.warnings);
+            seen.iter_mut().zip(answer.seen).for_each(|(seen, there)| *seen |= there);
             cursors.insert(key(&node), answer.next);
         }
-        all.flows.sort_unstable_by(|a, b| a.time.cmp(&b.time));
-        let max = filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS);
-        let earlier = all.flows.drain(..all.flows.len().saturating_sub(max)).count();
-        all.left_out = all.left_out.saturating_add(earlier as u64);
-        all.next = cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
-        Ok(all)
+        items.sort_by(|a, b| time(a).cmp(time(b)));
+        let earlier = items.drain(..items.len().saturating_sub(conditions.max)).count();
+        coverage.left_out = coverage.left_out.saturating_add(earlier as u64);
+        coverage.next = cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
+        if is_first && seen.contains(&false) {
+            let observer = self.observer.clone();
+            let explain = move || {
+                observer.with_directory(|directory| explain_unknown(directory, &conditions, &seen, &mut coverage));
+                Ok(coverage)
+            };
+            return Ok((items, blocking(explain).await?));
+        }
+        Ok((items, coverage))
     }
 
-    /// Queries all other members. Returns the responses, and the nodes that gave none.
-    async fn ask_others<T: DeserializeOwned>(
+    /// Asks this host's observer, and all other members. `query` is told whether a node runs version 0.2. Returns the
+    /// responses, and the nodes that gave none.
+    async fn ask_all<T: DeserializeOwned + Send + 'static>(
         &self,
-        query: &(dyn Fn(&NodeId) -> PeerQuery + Sync),
-    ) -> (Vec<NodeResponse<T>>, Vec<api::MissingNode>) {
-        let others: Vec<(NodeId, String)> = {
+        here: impl FnOnce(&TrafficObserver) -> Result<T, Error> + Send + 'static,
+        query: &(dyn Fn(&NodeId, bool) -> PeerQuery + Sync),
+    ) -> Result<(Vec<NodeResponse<T>>, Vec<api::MissingNode>), Error> {
+        let (me, others): (NodeId, Vec<(NodeId, String, bool)>) = {
             let machine = &self.lock().host.machine;
-            machine.replica().others().map(|node| (node, machine.name_of(&node))).collect()
+            let is_older = |node: &NodeId| machine.release_of(node) < Release::WITH_FLOW_CONDITIONS;
+            let others = machine.replica().others().map(|node| (node, machine.name_of(&node), is_older(&node)));
+            (machine.me(), others.collect())
         };
-        let ask = |node: NodeId| async move { self.query_peer(&node, &query(&node)).await };
-        let calls = others.iter().map(|(node, _)| ask(*node)).collect();
-        let answers = fan_out(calls, CLUSTER_QUERY_TIMEOUT).await;
-        let (mut told, mut missing) = (Vec::new(), Vec::new());
-        for ((node, name), answer) in others.into_iter().zip(answers) {
+        let ask = |node: NodeId, is_older| async move { self.query_peer(&node, &query(&node, is_older)).await };
+        let calls = others.iter().map(|(node, _, is_older)| ask(*node, *is_older)).collect();
+        let observer = self.observer.clone();
+        let (answer, answers) = tokio::join!(blocking(move || here(&observer)), fan_out(calls, CLUSTER_QUERY_TIMEOUT));
+        let mut told =
+            vec![NodeResponse { node: me, name: self.options.name.clone(), is_older: false, answer: answer? }];
+        let mut missing = Vec::new();
+        for ((node, name, is_older), answer) in others.into_iter().zip(answers) {
             let seconds = CLUSTER_QUERY_TIMEOUT.as_secs();
             let late = || Err(Error::Failed(format!("host {name} has not answered within {seconds} s: try again")));
             match answer.unwrap_or_else(late) {
-                Ok(answer) => told.push(NodeResponse { node, name, answer }),
+                Ok(answer) => told.push(NodeResponse { node, name, is_older, answer }),
                 Err(why) => missing.push(api::MissingNode { node_name: name, reason: why.to_string() }),
             }
         }
         missing.sort_unstable_by(|a, b| a.node_name.cmp(&b.node_name));
-        (told, missing)
+        Ok((told, missing))
     }
 }
 
-/// A node's key in the cursor [`api::Flows::next`].
+fn merge_traffic(
+    observer: &TrafficObserver,
+    query: &api::TrafficQuery,
+    told: Vec<NodeResponse<api::TrafficReport>>,
+) -> api::TrafficReport {
+    let (mut all, mut older) = (api::TrafficReport::default(), None);
+    for NodeResponse { name, is_older, mut answer, .. } in told {
+        // A node may report only its own containers.
+        answer.containers.iter_mut().for_each(|it| it.traffic.container.node_name = Some(name.clone()));
+        let is_its = |party: &api::Party| party.node_name.as_ref() == Some(&name);
+        answer.links.retain(|it| !query.no_links && (is_its(&it.link.source) || is_its(&it.link.destination)));
+        if is_older {
+            older.get_or_insert_with(|| observer.with_directory(OlderHosts::new)).complete_traffic(&name, &mut answer);
+        }
+        all.containers.extend(answer.containers);
+        all.links.extend(answer.links);
+        all.warnings.extend(answer.warnings);
+        all.folded_links = all.folded_links.saturating_add(answer.folded_links);
+    }
+    all.containers.sort_unstable_by(|a, b| a.traffic.order().cmp(&b.traffic.order()));
+    let focus = query.focus.as_deref().unwrap_or_default();
+    let folded = LinkFolding { max_links: MAX_CLUSTER_LINKS, focus, host: None }.apply(&mut all.links);
+    api::TrafficReport { folded_links: all.folded_links.saturating_add(folded), ..all }
+}
+
+/// A node's key in the cursor [`api::ListCoverage::next`].
 fn key(node: &NodeId) -> String {
     format!("{:.12}", node.to_string())
 }

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use crossbeam::queue::SegQueue;
 
 use super::tap;
+use crate::core::capture_filter::CaptureFilter;
 use crate::core::connections::{LocalEndpointKey, TapDirection};
 use crate::core::plan::{Plan, PortId};
 use crate::core::stats::drops::DropReason;
@@ -30,6 +31,8 @@ pub struct CaptureRecord {
     pub dropped: Option<DropReason>,
     /// The frame, which may be a super-frame with a partial checksum.
     pub frame: Vec<u8>,
+    /// The length of the whole frame, if `frame` is only its beginning.
+    pub(crate) length: Option<usize>,
 }
 
 /// A queue from the workers to one reader. No worker waits for the reader.
@@ -39,11 +42,16 @@ pub struct CaptureQueue {
     queue: SegQueue<CaptureRecord>,
     bytes: AtomicUsize,
     lost: AtomicU64,
+    filter: CaptureFilter,
 }
 
 impl CaptureQueue {
     pub fn new(owner: LocalEndpointKey) -> CaptureQueue {
-        CaptureQueue { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
+        CaptureQueue { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into(), filter: Default::default() }
+    }
+
+    pub(crate) fn with_filter(self, filter: CaptureFilter) -> CaptureQueue {
+        CaptureQueue { filter, ..self }
     }
 
     /// Takes the oldest frames, until they have `bytes` bytes.
@@ -65,13 +73,22 @@ impl CaptureQueue {
     }
 
     fn put(&self, direction: TapDirection, dropped: Option<DropReason>, frame: &[IoSlice<'_>]) {
+        let passes = match frame {
+            _ if self.filter.passes_all() => true,
+            [whole] => self.filter.passes(whole),
+            pieces => self.filter.passes(&tap::concat(pieces)),
+        };
+        if !passes {
+            return;
+        }
         if self.bytes.load(Relaxed) >= MAX_CAPTURE_QUEUE_BYTES {
             self.lost.fetch_add(1, Relaxed);
             return;
         }
-        let frame = tap::concat(frame);
+        let mut frame = tap::concat(frame);
+        let length = self.filter.snap(&mut frame);
         self.bytes.fetch_add(frame.len() + CAPTURED_FRAME_OVERHEAD, Relaxed);
-        self.queue.push(CaptureRecord { time: SystemTime::now(), way: direction, dropped, frame });
+        self.queue.push(CaptureRecord { time: SystemTime::now(), way: direction, dropped, frame, length });
     }
 }
 

@@ -22,9 +22,14 @@ const PCAPNG_SNAPLEN: u32 = 256 << 10;
 pub fn header(application: &str, interface: &str) -> Vec<u8> {
     // Version 1.0, and a section of unknown length.
     let section = [&BYTE_ORDER_MAGIC.to_le_bytes()[..], &[1, 0, 0, 0], &[0xff; 8]].concat();
-    let link = [&LINKTYPE_ETHERNET.to_le_bytes()[..], &[0, 0], &PCAPNG_SNAPLEN.to_le_bytes()].concat();
     let section = block(SECTION_HEADER_BLOCK, &section, &[(OPT_SHB_USERAPPL, application.as_bytes())]);
-    [section, block(INTERFACE_DESCRIPTION_BLOCK, &link, &[(OPT_IF_NAME, interface.as_bytes())])].concat()
+    [section, further_interface(interface)].concat()
+}
+
+/// An Interface Description Block. Interfaces are numbered in their order, from 0.
+pub(crate) fn further_interface(name: &str) -> Vec<u8> {
+    let link = [&LINKTYPE_ETHERNET.to_le_bytes()[..], &[0, 0], &PCAPNG_SNAPLEN.to_le_bytes()].concat();
+    block(INTERFACE_DESCRIPTION_BLOCK, &link, &[(OPT_IF_NAME, name.as_bytes())])
 }
 
 /// A Name Resolution Block: the name of an address, for all packets that follow.
@@ -39,8 +44,19 @@ pub fn name(ip: IpAddr, name: &str) -> Vec<u8> {
 
 /// An Enhanced Packet Block: a frame that the interface has sent or received, at a Unix time in microseconds.
 pub fn packet(microseconds: u64, is_sent: bool, frame: &[u8], comment: &str) -> Vec<u8> {
-    let len = frame.len() as u32;
-    let head = [0, (microseconds >> 32) as u32, microseconds as u32, len, len].map(u32::to_le_bytes);
+    packet_at(0, microseconds, is_sent, (frame, frame.len()), comment)
+}
+
+/// As [`packet`], at any interface, for the beginning of a frame of `length` bytes.
+pub(crate) fn packet_at(
+    interface: u32,
+    microseconds: u64,
+    is_sent: bool,
+    (frame, length): (&[u8], usize),
+    comment: &str,
+) -> Vec<u8> {
+    let head = [interface, (microseconds >> 32) as u32, microseconds as u32, frame.len() as u32, length as u32];
+    let head = head.map(u32::to_le_bytes);
     let direction: u32 = if is_sent { 2 } else { 1 };
     let options = [(OPT_EPB_FLAGS, &direction.to_le_bytes()[..]), (OPT_COMMENT, comment.as_bytes())];
     block(ENHANCED_PACKET_BLOCK, &[head.as_flattened(), frame].concat(), &options)

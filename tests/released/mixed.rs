@@ -10,6 +10,7 @@ use crate::common::dns::wait_name;
 use crate::common::fabric::Fabric;
 use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{wait_members, wait_network};
+use crate::common::netns::command;
 use crate::common::pages::{Call, Page, calls};
 use crate::common::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 use crate::tables::compare;
@@ -177,6 +178,29 @@ fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
         let refused = new.try_line(&line);
         assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
     }
+}
+
+#[test]
+fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_report() {
+    let (released, fabric) = (released!("0.2"), Fabric::new());
+    let (old, new) = (&host_of(&released, &fabric, 1), &host_of(VXMESH.as_ref(), &fabric, 2));
+    new.join(old);
+    wait_members(&[old, new]);
+    old.ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &[old, new]);
+    let (a, b) = (container(old, "red", "--alias first"), container(new, "red", ""));
+    a.ns.ping(b.ip);
+    b.ns.ping(a.ip);
+    let has = |host: &Host, filter: &str| host.ok(&format!("flows {filter}")).lines().count() > 1;
+    wait_until("the alias finds the old host's flow", || has(new, "--from first --to 10.1.0.0/24 --protocol icmp"));
+    assert!(!has(new, "--from first --protocol tcp"));
+    wait_until("the old host reads the new one's flow", || has(old, &format!("--from {}", b.name())));
+    assert!(old.ok("top").contains(b.name()) && new.ok("top").contains(a.name()));
+    assert!(new.try_line("flows --dns").err.contains("upgrade it"));
+    let mut ping = a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).spawn().unwrap());
+    let captured = new.try_line(&format!("capture {} --protocol icmp -s 40 -c 1 --format json", a.name()));
+    ping.kill().and_then(|()| ping.wait()).unwrap();
+    assert_eq!(serde_json::from_str::<Value>(&captured.out).unwrap()["length"], 98, "{captured:?}");
 }
 
 for_each_release!(hosts_of_a_release_and_all_later_versions_are_one_cluster,);

@@ -64,8 +64,8 @@ pub(in crate::cli) fn run() -> anyhow::Result<()> {
     let interface = call.extcap_interface.unwrap_or_default();
     let endpoint =
         interface.strip_prefix(EXTCAP_INTERFACE_PREFIX).with_context(|| format!("{interface:?} is no container"))?;
-    let (reader, interface) = CaptureReader::begin(&client, endpoint, None)?;
-    reader.write(&interface, file)
+    let endpoint = client.get(&path(&["endpoints", endpoint]))?;
+    CaptureReader::begin(&client, vec![endpoint], Default::default(), None)?.write(file)
 }
 
 /// Wireshark asks at each start, also where no daemon runs. The list is empty then.

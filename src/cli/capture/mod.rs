@@ -2,31 +2,41 @@
 
 mod describe;
 pub(super) mod extcap;
+mod selection;
 
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
 
 use anyhow::{Context, ensure};
 use clap::Args;
 
 use self::describe::CaptureNames;
 use super::output::{self, FormatArg, OutputFormat};
-use crate::api::{self, CaptureRequest, CapturedFrame};
+use crate::api::{self, CaptureOptions, CapturePoll, CapturedPacket};
 use crate::client::{Client, path};
 use crate::wire::pcapng;
+
+/// The daemon is asked for this much of each frame at least, since names and verdicts need the headers.
+const MIN_FETCHED_LEN: usize = 192;
+/// More than any super-frame.
+const MAX_FRAME_LEN: usize = 1 << 20;
 
 /// Show the packets of a container, or write them for tcpdump and Wireshark
 ///
 /// Packets are as the container sends and receives them, so those of encrypted networks are in plaintext. Each has
 /// names and vxmesh's verdict. Only root may capture. Containers of encrypted networks can be captured on their own
-/// host only, unless its daemon has `--remote-capture all`. Runs until Ctrl-C.
+/// host only, unless its daemon has `--remote-capture all`. A container on several networks is captured on all of
+/// them. Runs until Ctrl-C.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh capture web
   vxmesh capture web -c 1000 -w web.pcapng
+  vxmesh capture web --host db --port 5432 -s 128 -w db.pcapng
   vxmesh capture web -w - | tcpdump -nr - port 5432
   sudo vxmesh capture web -w - | wireshark -k -i -")]
 pub(super) struct CaptureArgs {
@@ -39,17 +49,44 @@ pub(super) struct CaptureArgs {
     /// Stop after this many packets
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
+    /// Only packets from or to this container, service, address, subnet or domain name; repeat it for more
+    #[arg(long, value_name = "ENDPOINT")]
+    host: Vec<String>,
+    /// Only packets from or to this port, such as 80 or 8000-8100; repeat it for more
+    #[arg(long, value_name = "PORT")]
+    port: Vec<String>,
+    /// Only this protocol: tcp, udp, sctp, icmp, arp or a number; repeat it for more
+    #[arg(long, value_name = "PROTOCOL")]
+    protocol: Vec<String>,
+    /// Keep only the first bytes of each packet; 0 keeps all
+    #[arg(
+        short,
+        long,
+        value_name = "BYTES",
+        default_value_t = 0,
+        visible_alias = "snapshot-length",
+        alias = "snaplen"
+    )]
+    snap_length: usize,
     #[command(flatten)]
     output: FormatArg,
 }
 
 impl CaptureArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (reader, interface) = CaptureReader::begin(client, &self.endpoint, self.count)?;
+        let endpoints = selection::endpoints(client, &self.endpoint)?;
+        let joined = |values: &[String]| (!values.is_empty()).then(|| values.join(","));
+        let options = CaptureOptions {
+            hosts: selection::hosts(client, &endpoints, &self.host)?,
+            port: joined(&self.port),
+            protocol: joined(&self.protocol),
+            snap_length: Some(self.snap_length).filter(|bytes| *bytes > 0),
+        };
+        let reader = CaptureReader::begin(client, endpoints, options, self.count)?;
         let file = self.write.as_deref().map(open).transpose()?;
-        anstream::eprintln!("capturing on {}", output::escape_control(&interface));
+        anstream::eprintln!("capturing on {}", output::escape_control(&reader.interfaces.join(" and ")));
         match file {
-            Some(file) => reader.write(&interface, file),
+            Some(file) => reader.write(file),
             None => reader.print(self.output.format),
         }
     }
@@ -65,48 +102,69 @@ fn open(file: &Path) -> anyhow::Result<Box<dyn Write>> {
     Ok(Box::new(opened.with_context(|| format!("cannot write {}", file.display()))?))
 }
 
-/// A running capture, which is polled for frames.
+/// The running captures of a container's interfaces.
 struct CaptureReader<'a> {
-    client: &'a Client,
-    path: String,
-    request: CaptureRequest,
-    names: CaptureNames<'a>,
+    /// Each with the number of its interface. A thread polls each, since a poll of an idle one takes its time.
+    batches: Receiver<(usize, anyhow::Result<api::CaptureBatch>)>,
+    interfaces: Vec<String>,
+    names: Vec<CaptureNames<'a>>,
+    snap_length: usize,
     /// How many more frames are wanted.
     wanted: u64,
 }
 
 impl<'a> CaptureReader<'a> {
-    /// Returns the reader, and the name of the interface.
-    fn begin(client: &'a Client, endpoint: &str, count: Option<u64>) -> anyhow::Result<(CaptureReader<'a>, String)> {
-        let endpoint: api::Endpoint = client.get(&path(&["endpoints", endpoint]))?;
-        let path = path(&["endpoints", &endpoint.id, "capture"]);
-        let begun: api::Capture = client.post(&path, &CaptureRequest::default())?;
-        let (request, wanted) = (CaptureRequest { id: Some(begun.id) }, count.unwrap_or(u64::MAX));
-        Ok((
-            CaptureReader { client, path, request, names: CaptureNames::new(client, endpoint), wanted },
-            begun.interface,
-        ))
+    fn begin(
+        client: &'a Client,
+        endpoints: Vec<api::Endpoint>,
+        options: CaptureOptions,
+        count: Option<u64>,
+    ) -> anyhow::Result<CaptureReader<'a>> {
+        let snap_length = options.snap_length.unwrap_or(usize::MAX);
+        let options = CaptureOptions { snap_length: options.snap_length.map(|it| it.max(MIN_FETCHED_LEN)), ..options };
+        let options = Some(options).filter(|options| *options != CaptureOptions::default());
+        let ((tell, batches), mut interfaces) = (mpsc::sync_channel(0), Vec::new());
+        for (number, endpoint) in endpoints.iter().enumerate() {
+            let path = path(&["endpoints", &endpoint.id, "capture"]);
+            let begun: api::CaptureBatch = client.post(&path, &CapturePoll { id: None, options: options.clone() })?;
+            interfaces.push(begun.interface);
+            let poll = CapturePoll { id: Some(begun.id), options: options.clone() };
+            let (client, tell) = (Client::new(client.socket().to_owned())?, tell.clone());
+            let work = move || while tell.send((number, client.post(&path, &poll))).is_ok() {};
+            thread::Builder::new().spawn(work).context("cannot start a thread for the capture")?;
+        }
+        let names = endpoints.into_iter().map(|endpoint| CaptureNames::new(client, endpoint)).collect();
+        Ok(CaptureReader { batches, interfaces, names, snap_length, wanted: count.unwrap_or(u64::MAX) })
     }
 
-    /// The next frames; `None` after the last.
-    fn next(&mut self) -> anyhow::Result<Option<Vec<CapturedFrame>>> {
+    /// The next frames of one interface, and its number; `None` after the last.
+    fn next(&mut self) -> anyhow::Result<Option<(usize, Vec<CapturedPacket>)>> {
         if self.wanted == 0 {
             return Ok(None);
         }
-        let api::Capture { mut frames, lost, .. } = self.client.post(&self.path, &self.request)?;
+        let (interface, batch) = self.batches.recv()?;
+        let api::CaptureBatch { mut frames, lost, .. } = batch?;
         frames.truncate(usize::try_from(self.wanted).unwrap_or(usize::MAX));
         self.wanted -= frames.len() as u64;
         if lost > 0 && self.wanted > 0 {
             anstream::eprintln!("warning: {lost} packets are missing, because they came faster than they were read");
         }
-        Ok(Some(frames))
+        Ok(Some((interface, frames)))
     }
 
     fn print(mut self, format: OutputFormat) -> anyhow::Result<()> {
-        while let Some(frames) = self.next()? {
+        while let Some((interface, mut packets)) = self.next()? {
             let text = match format {
-                OutputFormat::Table => frames.iter().map(|frame| self.names.line(frame) + "\n").collect(),
-                OutputFormat::Json => output::json_lines(&frames)?,
+                OutputFormat::Table => {
+                    packets.into_iter().map(|packet| self.names[interface].line(&padded(packet)) + "\n").collect()
+                }
+                OutputFormat::Json => {
+                    for packet in packets.iter_mut().filter(|packet| packet.frame.bytes.len() > self.snap_length) {
+                        packet.length.get_or_insert(packet.frame.bytes.len());
+                        packet.frame.bytes.truncate(self.snap_length);
+                    }
+                    output::json_lines(&packets)?
+                }
             };
             if !output::write(&text)? {
                 break;
@@ -116,20 +174,32 @@ impl<'a> CaptureReader<'a> {
     }
 
     /// Each answer is written whole, so Ctrl-C leaves a file that can be read.
-    fn write(mut self, interface: &str, file: Box<dyn Write>) -> anyhow::Result<()> {
+    fn write(mut self, file: Box<dyn Write>) -> anyhow::Result<()> {
         let mut file = BufWriter::with_capacity(4 << 20, file);
-        let mut blocks = vec![pcapng::header(concat!("vxmesh ", env!("CARGO_PKG_VERSION")), interface)];
+        let describe = |(number, name): (usize, &String)| match number {
+            0 => pcapng::header(concat!("vxmesh ", env!("CARGO_PKG_VERSION")), name),
+            _ => pcapng::further_interface(name),
+        };
+        let mut blocks: Vec<_> = self.interfaces.iter().enumerate().map(describe).collect();
         loop {
             match blocks.drain(..).try_for_each(|block| file.write_all(&block)).and_then(|()| file.flush()) {
                 Err(e) if e.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
                 written => written.context("cannot write the packets")?,
             }
-            let Some(frames) = self.next()? else { return Ok(()) };
-            for frame in frames {
-                let comment = self.names.comment(&frame);
-                blocks.extend(self.names.take_new_names().iter().map(|(ip, name)| pcapng::name(*ip, name)));
-                blocks.push(pcapng::packet(frame.time_microseconds, frame.sent, &frame.bytes, &comment));
+            let Some((interface, packets)) = self.next()? else { return Ok(()) };
+            for packet in packets {
+                let (kept, names) = (packet.frame.bytes.len().min(self.snap_length), &mut self.names[interface]);
+                let frame = padded(packet);
+                let (comment, bytes) = (names.comment(&frame), (&frame.bytes[..kept], frame.bytes.len()));
+                blocks.extend(names.take_new_names().iter().map(|(ip, name)| pcapng::name(*ip, name)));
+                blocks.push(pcapng::packet_at(interface as u32, frame.time_microseconds, frame.sent, bytes, &comment));
             }
         }
     }
+}
+
+/// A frame with zeros for what was cut off, so that its headers can be parsed.
+fn padded(CapturedPacket { mut frame, length }: CapturedPacket) -> api::CapturedFrame {
+    frame.bytes.resize(length.unwrap_or_default().min(MAX_FRAME_LEN).max(frame.bytes.len()), 0);
+    frame
 }

@@ -36,6 +36,7 @@ mod message;
 mod records;
 mod reverse;
 mod service;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod zone;
@@ -51,6 +52,7 @@ use message::DnsRequest;
 pub use message::{DNS_TTL, DnsTransport, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
 use records::{DnsLookup, any, shuffle_and_take, to_name};
 use reverse::ReverseName;
+pub use summary::DnsSummary;
 pub use zone::{DnsView, DnsZone, KnownNames, ZoneService, ZoneTask};
 pub(crate) use zone::{KnownNameSets, ZoneRole};
 

@@ -9,7 +9,7 @@ use crate::core::tables::{EndpointRecord, Origin, Sandbox};
 use crate::wire::mac::Mac;
 
 /// Identifies a network namespace while it exists, by its nsfs inode (namespaces(7)).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NamespaceId {
     /// `st_dev`.
     pub dev: u64,

@@ -56,6 +56,7 @@ mod reachability;
 mod reference;
 mod refusal;
 mod service;
+pub(crate) mod shown_name;
 mod state;
 #[cfg(test)]
 mod tests;

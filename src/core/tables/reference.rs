@@ -1,5 +1,6 @@
 //! Finds objects by name, by id, or by a prefix of an id.
 
+use super::shown_name::{ELLIPSIS, stands_for};
 use super::{EndpointRecord, Id, NetworkRecord, Refusal, ServiceRecord, Tables, listed};
 
 impl Tables {
@@ -19,7 +20,7 @@ impl Tables {
     /// The endpoint with this name, id or unambiguous prefix of an id. Names
     /// are unique within a network only.
     pub fn endpoint(&self, reference: &str) -> Result<&EndpointRecord, Refusal> {
-        let named = by_name(reference, self.endpoints(), |e| &e.name);
+        let named = self.endpoints_named(reference);
         let place = |e: &&EndpointRecord| {
             let network = self.network_of(e).map_or("", |n| &n.name);
             format!("{network} ({})", e.id.short())
@@ -34,9 +35,14 @@ impl Tables {
         }
     }
 
-    /// The endpoints with this name, on all networks.
+    /// The endpoints with this name, on all networks. If there is none, those that `top` or `flows` may print so.
     pub fn endpoints_named(&self, name: &str) -> Vec<&EndpointRecord> {
-        by_name(name, self.endpoints(), |e| &e.name)
+        let named = by_name(name, self.endpoints(), |e| &e.name);
+        if !named.is_empty() || !name.contains(['.', ELLIPSIS]) {
+            return named;
+        }
+        let network = |e: &EndpointRecord| self.network_of(e).map_or("", |network| network.name.as_str());
+        self.endpoints().filter(|e| stands_for(name, &e.name, network(e))).collect()
     }
 
     /// The service with this name, id or unambiguous prefix of an id.

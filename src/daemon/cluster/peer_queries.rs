@@ -31,8 +31,22 @@ impl Control {
         let answer = match query {
             PeerQuery::Explain(request) => self.explain_here(&request).await.and_then(json),
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
-            PeerQuery::Traffic => blocking(move || json(control.observer.traffic())).await,
-            PeerQuery::Flows { filter, after } => blocking(move || json(control.observer.flows(&filter, after))).await,
+            PeerQuery::Traffic => {
+                blocking(move || json(control.observer.traffic(&Default::default(), usize::MAX))).await
+            }
+            PeerQuery::TrafficReport { query, max_links } => {
+                blocking(move || json(control.observer.traffic(&query, max_links))).await
+            }
+            PeerQuery::Flows { filter, after } => {
+                blocking(move || json(control.observer.flows(&filter.into(), after)?)).await
+            }
+            PeerQuery::FlowList { query, after } => {
+                blocking(move || json(control.observer.flows(&query, after)?)).await
+            }
+            PeerQuery::DnsQueries { query, after } => {
+                blocking(move || json(control.observer.dns_queries(&query, after)?)).await
+            }
+            PeerQuery::Calls(query) => blocking(move || json(control.observer.calls(&query)?)).await,
             PeerQuery::SetDrained { drained } => blocking(move || control.set_drained(drained).and_then(json)).await,
             PeerQuery::BusyBackends { backends, reset } => {
                 blocking(move || json(control.busy_backends(&backends, &reset)?)).await
@@ -40,8 +54,8 @@ impl Control {
             PeerQuery::Listeners { endpoint, protocol } => {
                 blocking(move || json(control.listeners(&endpoint, protocol)?)).await
             }
-            PeerQuery::Capture { endpoint, request } => {
-                blocking(move || json(control.capture_here(endpoint, request, Some(peer))?)).await
+            PeerQuery::Capture { endpoint, request, options } => {
+                blocking(move || json(control.capture_here(endpoint, request, &options, Some(peer))?)).await
             }
         };
         answer.map_or_else(|e| RpcResponse::Refused(e.to_string()), RpcResponse::Answer)

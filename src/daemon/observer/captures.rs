@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::parties::fate;
 use crate::api;
+use crate::core::capture_filter::CaptureFilter;
 use crate::core::connections::{ConnectionOutcome, LocalEndpointKey, TapDirection};
 use crate::core::tables::{Id, Refusal};
 use crate::daemon::state::{DaemonShared, locked, new_id};
@@ -45,6 +46,7 @@ impl CaptureRegistry {
         shared: &DaemonShared,
         endpoint: Id,
         owner: LocalEndpointKey,
+        filter: CaptureFilter,
     ) -> Result<String, Error> {
         let id = new_id()?.to_string();
         let mut running = locked(&self.running);
@@ -57,7 +59,7 @@ impl CaptureRegistry {
                 shared.options.name
             )));
         }
-        let capture = Arc::new(CaptureQueue::new(owner));
+        let capture = Arc::new(CaptureQueue::new(owner).with_filter(filter));
         running.insert(id.clone(), RunningCapture { endpoint, capture, asked: Instant::now() });
         drop(running);
         self.sync_workers(shared);
@@ -65,7 +67,7 @@ impl CaptureRegistry {
     }
 
     /// The next frames of a capture, and the number of lost ones. Waits a moment if there are none.
-    pub(in crate::daemon) fn read(&self, endpoint: Id, id: &str) -> Result<(Vec<api::CapturedFrame>, u64), Error> {
+    pub(in crate::daemon) fn read(&self, endpoint: Id, id: &str) -> Result<(Vec<api::CapturedPacket>, u64), Error> {
         let capture = locked(&self.running).get_mut(id).filter(|it| it.endpoint == endpoint).map(|it| {
             it.asked = Instant::now();
             it.capture.clone()
@@ -102,12 +104,13 @@ impl CaptureRegistry {
     }
 }
 
-fn show(CaptureRecord { time, way: direction, dropped, frame }: CaptureRecord) -> api::CapturedFrame {
+fn show(CaptureRecord { time, way: direction, dropped, frame, length }: CaptureRecord) -> api::CapturedPacket {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    api::CapturedFrame {
+    let frame = api::CapturedFrame {
         time_microseconds: since.as_micros() as u64,
         sent: direction == TapDirection::Sent,
         fate: fate(dropped.map_or(ConnectionOutcome::Forwarded, ConnectionOutcome::Dropped)),
         bytes: frame,
-    }
+    };
+    api::CapturedPacket { frame, length }
 }

@@ -12,31 +12,28 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use super::named::{NamedParty, bare};
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
 use crate::core::cluster::release::Release;
 use crate::core::connections::LocalEndpointKey;
-use crate::core::node::NodeState;
+use crate::core::node::{NamespaceId, NodeState, Sandbox};
 use crate::core::tables::{EndpointLocation, EndpointRecord, EndpointsByAddress, Id, NetworkRecord};
+use crate::host::dns::DnsClient;
 use crate::wire::vxlan::Vni;
 
 /// How long the name of a removed party is kept.
 const NAME_RETENTION: Duration = Duration::from_secs(5 * 60);
 const MAX_RETAINED_NAMES: usize = 20_000;
 
-/// A container, service, gateway or host.
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub(super) struct NamedParty {
-    pub(super) party: Party,
-    /// Whether some node reports the connections that this party opens. Nodes of version 0.1 do not.
-    pub(super) is_watched: bool,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum PartyKey {
     Address(Vni, IpAddr),
     Container(LocalEndpointKey),
     Host(IpAddr),
+    /// The senders of DNS queries.
+    Sandbox(NamespaceId),
+    Endpoint(Id),
 }
 
 /// The last holder of a key that has left it.
@@ -57,6 +54,7 @@ pub(super) struct NameSnapshot {
     endpoints: HashMap<Vni, (String, EndpointsByAddress)>,
     /// This host's name.
     here: String,
+    own_namespace: Option<NamespaceId>,
     /// The name of the node at each VTEP, and whether it reports connections.
     nodes: HashMap<IpAddr, (String, bool)>,
     services: HashMap<Id, String>,
@@ -66,35 +64,48 @@ pub(super) struct NameSnapshot {
 }
 
 impl NameSnapshot {
-    /// `here` is this host's name.
-    pub(super) fn take(host: &NodeState, here: &str) -> NameSnapshot {
+    /// `here` is this host's name, and `namespace` the daemon's.
+    pub(super) fn take(host: &NodeState, here: &str, namespace: NamespaceId) -> NameSnapshot {
         let services = host.tables.services().map(|service| (service.id, service.name.clone())).collect();
-        let mut census = NameSnapshot { here: here.to_owned(), services, ..NameSnapshot::default() };
+        let mut census =
+            NameSnapshot { here: here.to_owned(), own_namespace: Some(namespace), services, ..NameSnapshot::default() };
         host.tables.networks().for_each(|network| census.add_network(host, network));
         for id in host.machine.replica().members().filter(|id| host.machine.has_its_address(id)) {
             let Some(node) = host.machine.replica().node(&id) else { continue };
             let party = bare(PartyKind::Host, node.name.clone());
-            census.places.insert(PartyKey::Host(node.vtep), Arc::new(NamedParty { party, is_watched: false }));
+            census.places.insert(PartyKey::Host(node.vtep), Arc::new(NamedParty::of(party, false)));
             census.nodes.insert(node.vtep, (node.name.clone(), Release::of(&node.program) > Release::FIRST));
         }
-        let mut local = Vec::new();
-        for endpoint in host.tables.endpoints_here() {
-            let Some(network) = host.tables.network_of(endpoint) else { continue };
-            let named = census.container(endpoint, &network.name);
-            let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
-            census.places.insert(PartyKey::Container(owner), named.clone());
-            local.push((&endpoint.created, named));
-        }
-        local.sort_unstable_by(|a, b| (a.0, &a.1.party).cmp(&(b.0, &b.1.party)));
-        census.local = local.into_iter().map(|(_, named)| named).collect();
+        let mut local: Vec<&EndpointRecord> = host.tables.endpoints_here().collect();
+        local.sort_unstable_by(|a, b| (&a.created, &a.name, a.id).cmp(&(&b.created, &b.name, b.id)));
+        local.into_iter().for_each(|endpoint| census.add_local(host, endpoint));
         census
+    }
+
+    /// Adds a local endpoint, after the older ones.
+    fn add_local(&mut self, host: &NodeState, endpoint: &EndpointRecord) {
+        let Some(network) = host.tables.network_of(endpoint) else { return };
+        let mut named =
+            NamedParty { container_id: Some(endpoint.id.to_string()), ..self.container(endpoint, &network.name) };
+        // The TAPs of all VMs are in the host's namespace, as are Docker's until it moves them.
+        let attachment = host.attachments.get(&endpoint.id).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
+        if let Some(sandbox) = attachment.map(|it| it.namespace).filter(|it| Some(*it) != self.own_namespace) {
+            let container = self.places.entry(PartyKey::Sandbox(sandbox));
+            let container = container.and_modify(|oldest| Arc::make_mut(oldest).join(&named));
+            named.container_id = container.or_insert_with(|| Arc::new(named.clone())).container_id.clone();
+        }
+        let named = Arc::new(named);
+        let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
+        self.places
+            .extend([PartyKey::Container(owner), PartyKey::Endpoint(endpoint.id)].map(|key| (key, named.clone())));
+        self.local.push(named);
     }
 
     fn add_network(&mut self, host: &NodeState, network: &NetworkRecord) {
         let named = |kind, name: &str| {
             let party = Party { network: Some(network.name.clone()), ..bare(kind, name.to_owned()) };
             // Hairpin: a container that is its own backend sees the virtual IP as its client.
-            Arc::new(NamedParty { party, is_watched: kind == PartyKind::Service })
+            Arc::new(NamedParty::of(party, kind == PartyKind::Service))
         };
         for pool in &network.pools {
             self.subnets.push((pool.net, network.vni));
@@ -115,7 +126,7 @@ impl NameSnapshot {
         Some((endpoints.get(&ip)?, network))
     }
 
-    fn container(&self, endpoint: &EndpointRecord, network: &str) -> Arc<NamedParty> {
+    fn container(&self, endpoint: &EndpointRecord, network: &str) -> NamedParty {
         let (node_name, is_watched) = match endpoint.holder {
             EndpointLocation::Here => (self.here.clone(), true),
             EndpointLocation::Vtep(vtep) => self.nodes.get(&vtep).cloned().unwrap_or_default(),
@@ -128,7 +139,7 @@ impl NameSnapshot {
             node_name: Some(node_name),
             service: endpoint.service.as_ref().and_then(|backing| self.services.get(&backing.service).cloned()),
         };
-        Arc::new(NamedParty { party, is_watched })
+        NamedParty::of(party, is_watched).with_record(endpoint)
     }
 
     /// The parties that have left their keys in the snapshot `next`.
@@ -140,7 +151,7 @@ impl NameSnapshot {
         for (vni, (network, endpoints)) in &self.endpoints {
             endpoints.difference(next.endpoints.get(vni).map_or(&none, |(_, next)| next), |ip, endpoint| {
                 if next.endpoint(*vni, *ip).is_none_or(|(new, _)| new.id != endpoint.id) {
-                    departed.push((PartyKey::Address(*vni, *ip), self.container(endpoint, network)));
+                    departed.push((PartyKey::Address(*vni, *ip), Arc::new(self.container(endpoint, network))));
                 }
             });
         }
@@ -148,14 +159,9 @@ impl NameSnapshot {
     }
 }
 
-/// A party with nothing but a name.
-pub(super) fn bare(kind: PartyKind, name: String) -> Party {
-    Party { kind, name, id: None, network: None, node_name: None, service: None }
-}
-
 /// The current names, and those of the last few minutes.
 #[derive(Debug, Default)]
-pub(super) struct NameDirectory {
+pub(in crate::daemon) struct NameDirectory {
     current: NameSnapshot,
     /// The endpoints of `current` that connections have needed.
     named: RefCell<HashMap<Id, Arc<NamedParty>>>,
@@ -191,6 +197,34 @@ impl NameDirectory {
         self.at(PartyKey::Container(owner), at)
     }
 
+    /// The local container that was this DNS client at time `at`.
+    pub(super) fn dns_client(&self, client: &DnsClient, at: Now) -> Option<Arc<NamedParty>> {
+        match client {
+            DnsClient::Sandbox(namespace) => self.at(PartyKey::Sandbox(*namespace), at),
+            DnsClient::Endpoint(id) => self.at(PartyKey::Endpoint(*id), at),
+            DnsClient::Programs(_) => None,
+        }
+    }
+
+    /// Whether an address is in a subnet of the cluster.
+    pub(super) fn is_inside(&self, ip: &IpAddr) -> bool {
+        self.current.subnets.iter().any(|(net, _)| net.contains(ip))
+    }
+
+    /// Visits all parties of the cluster and those that have left lately, some more than once.
+    pub(super) fn each_party(&self, visit: &mut dyn FnMut(&NamedParty)) {
+        let departed = self.departed.values().map(|departed| &departed.named);
+        self.current.places.values().chain(departed).for_each(|named| visit(named));
+        // Services without a virtual IP have no place.
+        for name in self.current.services.values() {
+            visit(&NamedParty::of(bare(PartyKind::Service, name.clone()), true));
+        }
+        let none = EndpointsByAddress::new(0);
+        for (network, endpoints) in self.current.endpoints.values() {
+            endpoints.difference(&none, |_, endpoint| visit(&self.current.container(endpoint, network)));
+        }
+    }
+
     /// Who had `ip` at time `at`, as seen from network `vni`. Other networks are searched too, because published ports
     /// connect them.
     pub(super) fn find(&self, vni: Vni, ip: IpAddr, at: Now) -> Result<Arc<NamedParty>, PartyKind> {
@@ -218,7 +252,9 @@ impl NameDirectory {
             && let Some((endpoint, network)) = self.current.endpoint(vni, ip)
         {
             let mut named = self.named.borrow_mut();
-            return Some(named.entry(endpoint.id).or_insert_with(|| self.current.container(endpoint, network)).clone());
+            return Some(
+                named.entry(endpoint.id).or_insert_with(|| Arc::new(self.current.container(endpoint, network))).clone(),
+            );
         }
         self.current.places.get(&place).cloned()
     }
@@ -242,7 +278,7 @@ mod tests {
         let vni = Vni::new(7).unwrap();
         let place = |name: &str| {
             let party = Party { id: Some(name.into()), ..bare(PartyKind::Container, name.into()) };
-            (PartyKey::Address(vni, IP), Arc::new(NamedParty { party, is_watched: true }))
+            (PartyKey::Address(vni, IP), Arc::new(NamedParty::of(party, true)))
         };
         let subnets = vec![("10.0.0.0/24".parse().unwrap(), vni)];
         NameSnapshot { places: name.map(place).into_iter().collect(), subnets, ..NameSnapshot::default() }

@@ -1,15 +1,22 @@
 //! Traffic history from the shards' reports: totals, the last minute's links, and recent connections. Each container
 //! has a quota of its own, so a busy one cannot evict another's history.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::directory::{NameDirectory, NamedParty, bare};
-use super::parties::{FlowParties, NamedFlow};
+use super::directory::NameDirectory;
+use super::dns::{AskedNames, NamedQuery};
+use super::named::{NamedParty, bare};
+use super::parties::{FlowParties, NamedFlow, PeerNaming};
 use crate::api::{self, PartyKind};
 use crate::core::Now;
-use crate::core::connections::{ConnectionOutcome, ConnectionReport, ConnectionStage, LinkTraffic, TrafficLink};
+use crate::core::connections::{
+    ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
+    TrafficLink,
+};
+use crate::core::dns::CLUSTER_DOMAIN;
 use crate::core::stats::traffic::TrafficTotals;
 
 /// Link traffic is summed in time buckets of this length.
@@ -20,7 +27,14 @@ const RATE_MAX_AGE: Duration = Duration::from_secs(3);
 /// Limits on retained connections: per container, and in total.
 const MAX_HISTORY_PER_CONTAINER: usize = 4000;
 const MAX_HISTORY_FLOWS: usize = 16_000;
-/// How long a connection is kept after its report.
+/// The same for DNS queries.
+const MAX_QUERIES_PER_CONTAINER: usize = 1000;
+const MAX_HISTORY_QUERIES: usize = 8000;
+/// Beyond this many links without ports, a container's further peers without a workload are one.
+const MAX_FOLDED_LINKS: usize = 256;
+/// The most destinations that are kept of a container for `policy suggest`.
+const MAX_CALLS_PER_CONTAINER: usize = 1024;
+/// How long a connection or a query is kept after its report.
 const FLOW_RETENTION: Duration = Duration::from_secs(3600);
 /// How long a container is reported after it has overflowed the connection table.
 const OVERFLOW_WARNING_TIME: Duration = Duration::from_secs(10);
@@ -54,26 +68,65 @@ fn slot_of(now: Now) -> u64 {
     now.as_secs() / LINK_BUCKET.as_secs()
 }
 
-/// A retained connection. `number` rises with each one, and serves as the cursor of `flows`.
+/// A retained connection or query. `number` rises with each one, and serves as the cursor of `flows`.
 #[derive(Debug)]
-pub(super) struct RetainedFlow {
-    pub(super) number: u64,
+struct Retained<T> {
+    number: u64,
     at: Now,
-    pub(super) flow: NamedFlow,
+    item: T,
 }
+
+fn retain<T>(queue: &mut VecDeque<Retained<T>>, max: usize, number: &mut u64, at: Now, item: T) {
+    if queue.len() == max {
+        queue.pop_front();
+    }
+    *number += 1;
+    queue.push_back(Retained { number: *number, at, item });
+}
+
+/// Expires the containers' queues. Above `max` items in all, evicts from the longest.
+fn evict<'a, T: 'a>(queues: impl Iterator<Item = &'a mut VecDeque<Retained<T>>>, max: usize, now: Now) {
+    let mut queues: Vec<_> = queues.collect();
+    let mut kept: usize = queues.iter().map(|queue| queue.len()).sum();
+    while kept > max
+        && let Some(most) = queues.iter_mut().max_by_key(|it| (it.len(), Reverse(it.front().map(|it| it.number))))
+    {
+        let quarter = most.len().div_ceil(4);
+        kept -= most.drain(..quarter).count();
+    }
+    for queue in queues {
+        queue.drain(..queue.partition_point(|kept| kept.at + FLOW_RETENTION < now));
+        queue.shrink_to(queue.len() * 2);
+    }
+}
+
+type LinkWindows = HashMap<(FlowParties, TrafficLink), LinkWindow>;
 
 #[derive(Debug, Default)]
 struct ContainerHistory {
+    /// The container as it was at its last report.
+    own: Option<Arc<NamedParty>>,
     total: TrafficTotals,
     /// Failed outgoing connections.
     refused: u64,
     /// The last report's traffic, span, and time of arrival.
     latest: (TrafficTotals, Duration, Now),
     open: usize,
-    links: HashMap<(FlowParties, TrafficLink), LinkWindow>,
-    flows: VecDeque<RetainedFlow>,
+    links: LinkWindows,
+    /// The links that have found no room in `links`, without their ports.
+    folded: LinkWindows,
+    /// The traffic of clients whose own nodes report the links.
+    served: LinkWindow,
+    flows: VecDeque<Retained<NamedFlow>>,
     /// When the connection table last had no room for this container's packets.
     crowded: Option<Now>,
+    calls: BTreeSet<api::Call>,
+    lacks_calls: bool,
+    /// DNS belongs to the whole container, and is kept with its oldest endpoint.
+    queries: VecDeque<Retained<NamedQuery>>,
+    asked: AskedNames,
+    /// When queries were last left out.
+    hasty: Option<Now>,
 }
 
 impl ContainerHistory {
@@ -81,26 +134,62 @@ impl ContainerHistory {
         self.total += share.traffic;
         self.latest.0 += share.traffic;
         self.refused += if is_refused(&link) { share.connections } else { 0 };
-        let mut key = (parties, link);
-        if !share.deserves_link(link.outcome, self.links.len()) && !self.links.contains_key(&key) {
-            key = (key.0.with_others(), TrafficLink::of_others(link.outgoing, link.outcome));
+        if parties.is_duplicate() {
+            return self.served.add(share, now);
         }
-        self.links.entry(key).or_default().add(share, now);
+        if link.outgoing && share.connections > 0 {
+            self.add_call(&parties, &link);
+        }
+        let key = (parties, link);
+        if share.deserves_link(link.outcome, self.links.len()) || self.links.contains_key(&key) {
+            return self.links.entry(key).or_default().add(share, now);
+        }
+        let (parties, link) = (key.0, link.without_port());
+        let anonymous = TrafficLink { peer: None, backend: None, ..link };
+        let mut key = parties.with_workload().map_or((parties, link), |parties| (parties, anonymous));
+        if key.1.peer.is_some() && self.folded.len() >= MAX_FOLDED_LINKS && !self.folded.contains_key(&key) {
+            key = (key.0.with_others(), anonymous);
+        }
+        self.folded.entry(key).or_default().add(share, now);
     }
 
-    fn show(&self, container: &NamedParty, now: Now) -> api::ContainerTraffic {
+    fn add_call(&mut self, parties: &FlowParties, link: &TrafficLink) {
+        if link.protocol == 0 {
+            self.lacks_calls = true;
+        } else if let Some(call) = parties.call(link) {
+            match self.calls.len() < MAX_CALLS_PER_CONTAINER {
+                true => drop(self.calls.insert(call)),
+                false => self.lacks_calls |= !self.calls.contains(&call),
+            }
+        }
+    }
+
+    fn all_links(&self) -> impl Iterator<Item = (&FlowParties, &TrafficLink, LinkTraffic)> {
+        self.links.iter().chain(&self.folded).map(|((parties, link), minute)| (parties, link, minute.sum()))
+    }
+
+    fn show(&self, container: &NamedParty, now: Now) -> api::ContainerReport {
         let (latest, span, at) = self.latest;
         let is_present = now < at + RATE_MAX_AGE && !span.is_zero();
         let rate = |bytes: u64| if is_present { bytes as f64 / span.as_secs_f64() } else { 0.0 } as u64;
-        let links = || self.links.iter().map(|((_, link), minute)| (link, minute.sum()));
-        api::ContainerTraffic {
+        let links = || self.all_links().map(|(_, link, sum)| (link, sum));
+        let traffic = api::ContainerTraffic {
             container: container.party.clone(),
             sent_bytes_per_second: rate(latest.sent.bytes),
             received_bytes_per_second: rate(latest.received.bytes),
-            last_minute_bytes: links().map(|(_, sum)| sum.traffic.bytes()).sum(),
+            last_minute_bytes: links()
+                .map(|(_, sum)| sum)
+                .chain([self.served.sum()])
+                .map(|it| it.traffic.bytes())
+                .sum(),
             amounts: self.total.into(),
             connections: self.open as u64,
             refused: links().filter(|(link, _)| is_refused(link)).map(|(_, s)| s.connections).sum(),
+        };
+        api::ContainerReport {
+            traffic,
+            workload: container.workload.clone(),
+            container_id: container.container_id.clone(),
         }
     }
 }
@@ -129,80 +218,126 @@ impl TrafficHistory {
     pub(super) fn take(&mut self, report: ConnectionReport, now: Now, ended: &mut dyn FnMut(&NamedFlow)) {
         // A container's last report may arrive after the snapshot that no longer has it.
         let at = now.saturating_sub(if report.span.is_zero() { RATE_MAX_AGE / 3 } else { Duration::ZERO });
-        let own = self.directory.owner(report.owner, at).unwrap_or_else(|| {
-            let party = bare(PartyKind::Unknown, report.owner.mac.to_string());
-            Arc::new(NamedParty { party, is_watched: true })
-        });
+        let own = self
+            .directory
+            .owner(report.owner, at)
+            .unwrap_or_else(|| Arc::new(NamedParty::of(bare(PartyKind::Unknown, report.owner.mac.to_string()), true)));
+        let naming = self.naming(&own, report.owner);
+        let links: Vec<_> = report.links.iter().map(|(link, _)| naming.parties(link, at, at)).collect();
+        let flows: Vec<_> = report.connections.into_iter().filter_map(|connection| naming.flow(connection)).collect();
+        if let Some(container) = self.containers.get_mut(&own.container_id) {
+            report.links.iter().filter_map(|(link, _)| link.peer).for_each(|ip| container.asked.touch(ip, now));
+        }
         let past = self.containers.entry(own.party.id.clone()).or_default();
-        (past.latest, past.open) = ((TrafficTotals::default(), report.span, now), report.open);
+        (past.own, past.latest, past.open) = (Some(own), (TrafficTotals::default(), report.span, now), report.open);
         past.crowded = if report.unrecorded > 0 { Some(now) } else { past.crowded };
-        for (link, share) in report.links {
-            let parties = FlowParties::find(&self.directory, &own, report.owner.vni, &link, at);
+        past.lacks_calls |= report.unrecorded > 0;
+        for (parties, (link, share)) in links.into_iter().zip(report.links) {
             past.add(parties, link, share, now);
         }
-        let named = |connection| NamedFlow::new(&self.directory, &own, connection);
-        for flow in report.connections.into_iter().filter_map(named) {
+        for flow in flows {
             if flow.connection.stage != ConnectionStage::Open {
                 ended(&flow);
             }
-            if past.flows.len() == MAX_HISTORY_PER_CONTAINER {
-                past.flows.pop_front();
-            }
-            self.number += 1;
-            past.flows.push_back(RetainedFlow { number: self.number, at: now, flow });
+            retain(&mut past.flows, MAX_HISTORY_PER_CONTAINER, &mut self.number, now, flow);
         }
     }
 
-    /// Expires old data. Above the total limit, evicts from the container with the most connections.
-    pub(super) fn expire(&mut self, now: Now) {
-        let mut kept: usize = self.containers.values().map(|past| past.flows.len()).sum();
-        let age = |past: &ContainerHistory| std::cmp::Reverse(past.flows.front().map(|kept| kept.number));
-        while kept > MAX_HISTORY_FLOWS
-            && let Some(most) = self.containers.values_mut().max_by_key(|p| (p.flows.len(), age(p)))
-        {
-            kept -= most.flows.drain(..most.flows.len().div_ceil(4)).count();
+    /// Adds a container's DNS queries. `are_more` says that further ones were left out.
+    pub(super) fn take_queries(&mut self, client: &NamedParty, queries: Vec<NamedQuery>, are_more: bool, now: Now) {
+        let past = self.containers.entry(client.container_id.clone()).or_default();
+        past.hasty = if are_more { Some(now) } else { past.hasty };
+        for mut query in queries {
+            let (name, addresses) = (&query.answer.name, &query.answer.addresses);
+            query.is_outside = match addresses.first() {
+                Some(ip) => !self.directory.is_inside(ip),
+                None => name.contains('.') && !name.ends_with(CLUSTER_DOMAIN),
+            };
+            if query.is_outside {
+                past.asked.learn(&query.answer, query.at);
+            }
+            retain(&mut past.queries, MAX_QUERIES_PER_CONTAINER, &mut self.number, now, query.abridged());
         }
+    }
+
+    fn naming<'a>(&'a self, own: &'a Arc<NamedParty>, owner: LocalEndpointKey) -> PeerNaming<'a> {
+        let asked = self.containers.get(&own.container_id).map(|container| &container.asked);
+        PeerNaming { directory: &self.directory, asked, own, vni: owner.vni }
+    }
+
+    /// Names a connection of a shard's table. `None` if another node reports it.
+    pub(super) fn name(&self, connection: ConnectionSnapshot) -> Option<NamedFlow> {
+        let own = self.directory.owner(connection.owner, connection.last)?;
+        self.naming(&own, connection.owner).flow(connection)
+    }
+
+    /// Expires old data.
+    pub(super) fn expire(&mut self, now: Now) {
+        evict(self.containers.values_mut().map(|past| &mut past.flows), MAX_HISTORY_FLOWS, now);
+        evict(self.containers.values_mut().map(|past| &mut past.queries), MAX_HISTORY_QUERIES, now);
         let local: HashSet<_> = self.directory.local.iter().map(|named| &named.party.id).collect();
         self.containers.retain(|id, past| {
             past.links.retain(|_, minute| minute.age(now));
-            past.flows.drain(..past.flows.partition_point(|kept| kept.at + FLOW_RETENTION < now));
-            past.flows.shrink_to(past.flows.len() * 2);
-            local.contains(id) || !past.links.is_empty() || !past.flows.is_empty()
+            past.folded.retain(|_, minute| minute.age(now));
+            past.served.age(now);
+            let is_active = local.contains(id) || past.all_links().next().is_some();
+            if !is_active && past.queries.back().is_none_or(|last| now > last.at + LINK_BUCKET) {
+                past.asked = AskedNames::default();
+            }
+            is_active || !past.flows.is_empty() || !past.queries.is_empty()
         });
     }
 
     /// The local containers, the oldest first, each with its total of failed outgoing connections.
-    pub(super) fn containers(&self, now: Now) -> impl Iterator<Item = (api::ContainerTraffic, u64)> {
+    pub(super) fn containers(&self, now: Now) -> impl Iterator<Item = (api::ContainerReport, u64)> {
         self.directory.local.iter().map(move |named| match self.containers.get(&named.party.id) {
             Some(past) => (past.show(named, now), past.refused),
             None => (ContainerHistory::default().show(named, now), 0),
         })
     }
 
-    /// The `most` largest forwarded links of the last minute, and as many failed ones. Omits links that another node
-    /// reports.
-    pub(super) fn links(&self, max: usize) -> Vec<api::Link> {
-        let all = self.containers.values().flat_map(|past| &past.links);
-        let all = all.filter(|((parties, _), _)| !parties.is_duplicate());
-        let mut all: Vec<_> = all.map(|(key, minute)| (key, minute.sum())).collect();
-        all.sort_unstable_by_key(|(_, sum)| std::cmp::Reverse((sum.traffic.bytes(), sum.connections)));
-        let with = |passes: bool| {
-            all.iter().filter(move |((_, link), _)| (link.outcome == ConnectionOutcome::Forwarded) == passes)
-        };
-        let chosen = with(true).take(max).chain(with(false).take(max));
-        chosen.map(|((parties, link), sum)| parties.link(link, *sum)).collect()
+    /// The links of the last minute, but for those that another node reports.
+    pub(super) fn links(&self) -> Vec<(FlowParties, TrafficLink, LinkTraffic)> {
+        let all = self.containers.values().flat_map(ContainerHistory::all_links);
+        all.map(|(parties, link, sum)| (parties.clone(), *link, sum)).collect()
     }
 
-    /// The retained connections, in no particular order.
-    pub(super) fn flows(&self) -> impl Iterator<Item = &RetainedFlow> {
-        self.containers.values().flat_map(|past| &past.flows)
+    /// The retained connections with numbers above `after`, in no particular order.
+    pub(super) fn flows(&self, after: Option<u64>) -> impl Iterator<Item = &NamedFlow> {
+        let all = self.containers.values().flat_map(|past| &past.flows);
+        all.filter(move |kept| Some(kept.number) > after).map(|kept| &kept.item)
+    }
+
+    /// The same for DNS queries.
+    pub(super) fn queries(&self, after: Option<u64>) -> impl Iterator<Item = &NamedQuery> {
+        let all = self.containers.values().flat_map(|past| &past.queries);
+        all.filter(move |kept| Some(kept.number) > after).map(|kept| &kept.item)
+    }
+
+    /// The calls of the chosen containers, in no order.
+    pub(super) fn calls(&self, is_chosen: &dyn Fn(&NamedParty) -> bool) -> api::Calls {
+        let mut all = api::Calls { is_complete: true, ..Default::default() };
+        for past in self.containers.values().filter(|past| past.own.as_deref().is_some_and(is_chosen)) {
+            all.calls.extend(past.calls.iter().cloned());
+            all.is_complete &= !past.lacks_calls;
+        }
+        all
     }
 
     /// The names of containers that have recently overflowed the connection table.
     pub(super) fn crowded(&self, now: Now) -> Vec<String> {
-        let is_crowded = |past: &ContainerHistory| past.crowded.is_some_and(|at| now < at + OVERFLOW_WARNING_TIME);
+        self.names_with(|past| past.crowded, now)
+    }
+
+    /// The names of containers whose DNS queries were recently left out.
+    pub(super) fn lacking_queries(&self, now: Now) -> Vec<String> {
+        self.names_with(|past| past.hasty, now)
+    }
+
+    fn names_with(&self, overflow: fn(&ContainerHistory) -> Option<Now>, now: Now) -> Vec<String> {
+        let is_recent = |past: &ContainerHistory| overflow(past).is_some_and(|at| now < at + OVERFLOW_WARNING_TIME);
         let local = self.directory.local.iter().map(|named| &named.party);
-        let crowded = local.filter(|party| self.containers.get(&party.id).is_some_and(is_crowded));
-        crowded.map(|party| party.name.clone()).collect()
+        let overflowing = local.filter(|party| self.containers.get(&party.id).is_some_and(is_recent));
+        overflowing.map(|party| party.name.clone()).collect()
     }
 }

@@ -5,53 +5,70 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `directory` | maps addresses to names |
-//! | `parties` | connections with named ends, and filters |
-//! | `history` | totals, links and recent connections of each container |
+//! | `named` | a party with its workload, aliases and labels |
+//! | `directory` | maps addresses to parties |
+//! | `dns` | DNS queries, and the names that they give to addresses outside |
+//! | `parties` | connections and links with named ends |
+//! | `history` | totals, links, recent connections and queries of each container |
+//! | `filter`, `search` | tests against the conditions of `flows`; the latest matches, and names that nothing has |
+//! | `fold` | merges links that are too many |
+//! | `older_hosts` | does for hosts of version 0.2 what they cannot |
 //! | `log` | the file of `--flow-log` |
 //! | `captures` | packet captures |
 
 mod captures;
 mod directory;
+mod dns;
+mod filter;
+mod fold;
 mod history;
 mod log;
+mod named;
+mod older_hosts;
 mod parties;
+mod search;
+#[cfg(test)]
+mod tests;
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::Receiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use self::captures::CaptureRegistry;
-use self::directory::NameSnapshot;
+use self::directory::{NameDirectory, NameSnapshot};
+use self::dns::NamedQuery;
+use self::filter::FlowEnd;
+pub(super) use self::fold::LinkFolding;
 use self::history::TrafficHistory;
 use self::log::FlowLog;
-use self::parties::{FlowMatcher, NamedFlow};
+use self::named::NamedParty;
+pub(super) use self::older_hosts::OlderHosts;
+use self::parties::NamedFlow;
+use self::search::FlowSearch;
+pub(super) use self::search::{HostList, explain_unknown};
 use super::state::{ActiveProblem, DaemonShared, generation, locked};
 use crate::api;
+use crate::api::conditions::FlowConditions;
 use crate::core::connections::{ConnectionReport, ConnectionStage, MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
+use crate::core::dns::DnsSummary;
 use crate::core::plan::Plan;
 use crate::core::tables::listed;
+use crate::host::dns::{ClientAnswers, DnsClient};
 use crate::host::error::Error;
 
 /// A name snapshot holds the state lock, so the next one waits this many times as long as the last one took.
 const SNAPSHOT_BACKOFF_FACTOR: u32 = 30;
 /// How often old links and abandoned captures are removed.
 const HISTORY_EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The limit on a node's forwarded links, and separately on its failed ones.
-const MAX_NODE_LINKS: usize = 500;
-
-/// One host's part of [`api::Flows`].
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct HostFlows {
-    pub(super) flows: Vec<api::Flow>,
-    pub(super) left_out: u64,
-    /// The cursor: the number of the node's last retained connection.
-    pub(super) next: u64,
-}
+/// The limit on a node's links. With the longest names, they still fit into one message between nodes.
+const MAX_NODE_LINKS: usize = 2000;
+/// The same for its calls.
+const MAX_NODE_CALLS: usize = 8000;
+/// How long DNS answers wait for a name snapshot that has their container.
+const UNNAMED_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Keeps the reports about connections, and runs captures.
 #[derive(Debug)]
@@ -60,6 +77,9 @@ pub(super) struct TrafficObserver {
     history: Mutex<TrafficHistory>,
     /// The plan at the last name snapshot, and the earliest time for the next. Held while a snapshot is taken.
     last_snapshot: Mutex<(Weak<Plan>, Instant)>,
+    /// DNS answers whose containers are not in the snapshot yet. Held while answers are taken, so that no connection is
+    /// named before its answer.
+    unnamed_answers: Mutex<Vec<(DnsClient, ClientAnswers)>>,
     /// The containers that overflow the connection table. A copy, because `status` reads it under the state lock.
     crowded: Mutex<Vec<String>>,
     log: Option<FlowLog>,
@@ -72,6 +92,7 @@ impl TrafficObserver {
             // Numbers rise across restarts, so a client's cursor stays valid.
             history: Mutex::new(TrafficHistory::new(generation())),
             last_snapshot: Mutex::new((Weak::new(), Instant::now())),
+            unnamed_answers: Mutex::default(),
             crowded: Mutex::default(),
             log: shared.options.flow_log.clone().map(FlowLog::start).transpose()?,
             captures: CaptureRegistry::default(),
@@ -101,10 +122,13 @@ impl TrafficObserver {
                 Some(taken) = reports.recv() => spawn_blocking(move || observer.take(taken)),
                 _ = tidy.tick() => {
                     self.expire();
-                    if !self.captures.end_abandoned() {
+                    if self.captures.end_abandoned() {
+                        spawn_blocking(move || observer.captures.sync_workers(&observer.shared))
+                    } else if !self.shared.dns.service.log.is_empty() {
+                        spawn_blocking(move || observer.catch_up())
+                    } else {
                         continue;
                     }
-                    spawn_blocking(move || observer.captures.sync_workers(&observer.shared))
                 }
             };
             if work.await.is_err() {
@@ -123,15 +147,41 @@ impl TrafficObserver {
             _ => {}
         }
         let (state, began) = (self.shared.lock(), Instant::now());
-        let census = NameSnapshot::take(&state.host, &self.shared.options.name);
+        let census = NameSnapshot::take(&state.host, &self.shared.options.name, self.shared.own.id());
         drop(state);
         *counted = (plan, Instant::now() + began.elapsed() * SNAPSHOT_BACKOFF_FACTOR);
         locked(&self.history).directory.follow(census, self.shared.dataplane.now());
         None
     }
 
-    fn take(&self, reports: Vec<ConnectionReport>) {
+    /// Brings the names up to date: those of the tables, and those of DNS answers.
+    fn catch_up(&self) {
         self.snapshot_names();
+        let mut unnamed = locked(&self.unnamed_answers);
+        let waiting: Vec<_> = unnamed.drain(..).chain(self.shared.dns.service.log.take()).collect();
+        let (clock, now) = (std::time::Instant::now(), self.shared.dataplane.now());
+        let time_of = |at: std::time::Instant| now.saturating_sub(clock.saturating_duration_since(at));
+        for (client, logged) in waiting {
+            let Some(first) = logged.answers.first().map(|first| first.at) else { continue };
+            let Some(client) = locked(&self.history).directory.dns_client(&client, time_of(first)) else {
+                unnamed.extend((first.elapsed() < UNNAMED_ANSWER_TIMEOUT).then_some((client, logged)));
+                continue;
+            };
+            let read = logged.answers.iter().filter_map(|it| Some((time_of(it.at), DnsSummary::read(&it.message)?)));
+            let queries = read.map(|(at, answer)| NamedQuery {
+                client: client.clone(),
+                at,
+                answer,
+                is_outside: false,
+                refusal: None,
+            });
+            let queries: Vec<_> = queries.collect();
+            locked(&self.history).take_queries(&client, queries, logged.left_out > 0, now);
+        }
+    }
+
+    fn take(&self, reports: Vec<ConnectionReport>) {
+        self.catch_up();
         let (now, mut ended) = (self.shared.dataplane.now(), Vec::new());
         let left_out = reports.iter().map(|report| report.left_out).sum();
         let mut keep = |flow: &NamedFlow| ended.extend(self.log.as_ref().map(|_| flow.clone()));
@@ -154,54 +204,92 @@ impl TrafficObserver {
     }
 
     /// This host's containers, and their links.
-    pub(super) fn traffic(&self) -> api::Traffic {
-        self.snapshot_names();
+    pub(super) fn traffic(&self, query: &api::TrafficQuery, max_links: usize) -> api::TrafficReport {
+        self.catch_up();
         let history = locked(&self.history);
-        let containers = history.containers(self.shared.dataplane.now()).map(|(shown, _)| shown);
-        api::Traffic { containers: containers.collect(), links: history.links(MAX_NODE_LINKS), missing: Vec::new() }
+        let containers = history.containers(self.shared.dataplane.now()).map(|(shown, _)| shown).collect();
+        let links = if query.no_links { Vec::new() } else { history.links() };
+        drop(history);
+        let mut links = links.iter().map(|(parties, link, sum)| parties.link(link, *sum)).collect();
+        let (focus, host) = (query.focus.as_deref().unwrap_or_default(), Some(&*self.shared.options.name));
+        let folded_links = LinkFolding { max_links: max_links.min(MAX_NODE_LINKS), focus, host }.apply(&mut links);
+        api::TrafficReport { containers, links, folded_links, ..Default::default() }
     }
 
-    /// The `most` oldest containers, each with its total of failed outgoing connections.
+    /// The `max` oldest containers, each with its total of failed outgoing connections.
     pub(super) fn oldest(&self, max: usize) -> Vec<(api::ContainerTraffic, u64)> {
-        locked(&self.history).containers(self.shared.dataplane.now()).take(max).collect()
+        let now = self.shared.dataplane.now();
+        locked(&self.history).containers(now).take(max).map(|(shown, refused)| (shown.traffic, refused)).collect()
     }
 
     /// This host's open and latest connections. With `after`, only connections with a higher number.
     /// Waits for the workers.
-    pub(super) fn flows(&self, filter: &api::FlowFilter, after: Option<u64>) -> HostFlows {
-        self.snapshot_names();
-        let sieve = FlowMatcher::new(filter);
-        let mut latest = LatestFlows::new(filter.last.unwrap_or(usize::MAX).min(api::MOST_FLOWS));
+    pub(super) fn flows(&self, query: &api::FlowQuery, after: Option<u64>) -> Result<HostList<api::FlowReport>, Error> {
+        let conditions = FlowConditions::new(query).map_err(Error::invalid)?;
+        self.catch_up();
+        let (mut search, now) = (FlowSearch::new(&conditions), self.shared.dataplane.now());
+        let mut see = |flow: &NamedFlow| search.see(flow, flow.connection.began, [flow.view(now)]);
         let history = locked(&self.history);
         // Without a cursor, open connections come from the shards, below. With one, the client has already seen all
         // there is of a `Faded` connection.
         let needless = if after.is_some() { ConnectionStage::Faded } else { ConnectionStage::Open };
-        let kept = history.flows().filter(|kept| after.is_none_or(|after| kept.number > after));
-        let kept = kept.map(|kept| &kept.flow).filter(|flow| flow.connection.stage != needless);
-        kept.filter(|flow| sieve.passes(flow)).for_each(|flow| latest.add(flow.clone()));
+        history.flows(after).filter(|flow| flow.connection.stage != needless).for_each(&mut see);
         let next = history.number;
         drop(history);
         if after.is_none() {
-            self.each_present(&mut |flow| {
-                if sieve.passes(&flow) {
-                    latest.add(flow);
-                }
-            });
+            self.each_present(&mut |flow| see(&flow));
         }
-        latest.trim();
         let epoch = self.epoch();
-        let flows = latest.flows.iter().map(|flow| flow.show(epoch)).collect();
-        HostFlows { flows, left_out: latest.left_out, next }
+        Ok(search.finish(next, |flow| flow.show(epoch)))
+    }
+
+    /// This host's latest DNS queries. With `after`, only those with a higher number.
+    pub(super) fn dns_queries(
+        &self,
+        query: &api::FlowQuery,
+        after: Option<u64>,
+    ) -> Result<HostList<api::DnsQuery>, Error> {
+        let conditions = FlowConditions::new(query).map_err(Error::invalid)?;
+        self.catch_up();
+        let (mut search, now) = (FlowSearch::new(&conditions), self.shared.dataplane.now());
+        let history = locked(&self.history);
+        history.queries(after).for_each(|query| search.see(query, query.at, query.views(now)));
+        let (next, hasty, epoch) = (history.number, history.lacking_queries(now), self.epoch());
+        drop(history);
+        let warning = format!("DNS queries of {} are missing, because there were too many at once", listed(&hasty));
+        let warnings = if hasty.is_empty() { Vec::new() } else { vec![warning] };
+        Ok(HostList { warnings, ..search.finish(next, |query| query.show(epoch)) })
+    }
+
+    /// What the local containers that `query` selects as clients have called so far.
+    pub(super) fn calls(&self, query: &api::FlowQuery) -> Result<api::Calls, Error> {
+        let conditions = FlowConditions::new(query).map_err(Error::invalid)?;
+        self.catch_up();
+        let is_chosen = |named: &NamedParty| {
+            let end = FlowEnd { named: Some(named), ..Default::default() };
+            conditions.selectors().all(|selector| end.is(selector))
+        };
+        let mut calls = locked(&self.history).calls(&is_chosen);
+        // The connections of the last second are in no report yet.
+        self.each_present(&mut |flow| calls.calls.extend(flow.call(&is_chosen)));
+        calls.calls.sort_unstable();
+        calls.calls.dedup();
+        calls.is_complete &= calls.calls.len() <= MAX_NODE_CALLS;
+        calls.calls.truncate(MAX_NODE_CALLS);
+        Ok(calls)
+    }
+
+    /// Reads the names of the whole cluster.
+    pub(super) fn with_directory<T>(&self, read: impl FnOnce(&NameDirectory) -> T) -> T {
+        self.snapshot_names();
+        read(&locked(&self.history).directory)
     }
 
     /// Calls `take` for each connection in the shards' tables that no other node reports.
     fn each_present(&self, take: &mut dyn FnMut(NamedFlow)) {
         self.shared.dataplane.connections(&mut |connections| {
-            let directory = &locked(&self.history).directory;
-            for connection in connections {
-                let own = directory.owner(connection.owner, connection.last);
-                own.and_then(|own| NamedFlow::new(directory, &own, connection)).map(&mut *take);
-            }
+            let history = locked(&self.history);
+            connections.into_iter().filter_map(|connection| history.name(connection)).for_each(&mut *take);
         });
     }
 
@@ -234,32 +322,5 @@ impl TrafficObserver {
             ActiveProblem::of("traffic", &names.join(","), what)
         });
         crowded.into_iter().chain(ActiveProblem::about("traffic", self.log.as_ref().and_then(FlowLog::problem)))
-    }
-}
-
-/// Keeps the `most` connections that began last.
-struct LatestFlows {
-    flows: Vec<NamedFlow>,
-    max: usize,
-    left_out: u64,
-}
-
-impl LatestFlows {
-    fn new(max: usize) -> LatestFlows {
-        LatestFlows { flows: Vec::new(), max, left_out: 0 }
-    }
-
-    fn add(&mut self, flow: NamedFlow) {
-        self.flows.push(flow);
-        if self.flows.len() > 2 * self.max {
-            self.trim();
-        }
-    }
-
-    fn trim(&mut self) {
-        if self.flows.len() > self.max {
-            self.flows.select_nth_unstable_by_key(self.max, |flow| std::cmp::Reverse(flow.connection.began));
-            self.left_out += self.flows.drain(self.max..).count() as u64;
-        }
     }
 }

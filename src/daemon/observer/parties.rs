@@ -1,13 +1,20 @@
-//! Resolves the ends of connections to names, filters them, and converts them to their API form.
+//! Resolves the ends of connections to names, and converts them to their API form.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::directory::{NameDirectory, NamedParty, bare};
-use crate::api::{self, Fate, Party, PartyKind, Verdict};
+use super::directory::NameDirectory;
+use super::dns::AskedNames;
+use super::filter::{FlowEnd, FlowView};
+use super::fold::{OTHERS, OUTSIDE, group};
+use super::named::{NamedParty, bare, timestamp};
+use crate::api::conditions::{DNS_PROTOCOL, protocol_name};
+use crate::api::{self, CallTarget, Fate, FlowState, Party, PartyKind, Verdict};
 use crate::core::Now;
-use crate::core::connections::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, TrafficLink};
+use crate::core::connections::{
+    ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, NEIGHBOR_PROTOCOL, TrafficLink,
+};
 use crate::core::stats::drops::DropReason;
 use crate::wire::frame::protocol;
 use crate::wire::protocol::Protocol;
@@ -18,7 +25,45 @@ use crate::wire::vxlan::Vni;
 enum RemoteParty {
     Named(Arc<NamedParty>),
     Address(PartyKind, IpAddr),
-    Many,
+    /// A server outside, by the name that the container has asked for.
+    Domain(Arc<str>),
+    /// Several containers of a workload.
+    Workload(String),
+    /// Several parties, with one word for them.
+    Many(&'static str),
+}
+
+/// What gives names to the peers of one container.
+#[derive(Clone, Copy)]
+pub(super) struct PeerNaming<'a> {
+    pub(super) directory: &'a NameDirectory,
+    pub(super) asked: Option<&'a AskedNames>,
+    pub(super) own: &'a Arc<NamedParty>,
+    pub(super) vni: Vni,
+}
+
+impl PeerNaming<'_> {
+    /// The ends of a link whose connections began and were last used at these times.
+    pub(super) fn parties(&self, link: &TrafficLink, began: Now, last: Now) -> FlowParties {
+        let other = |ip| match self.directory.find(self.vni, ip, last) {
+            // The last holder's name would hide that the client calls an old address.
+            _ if link.protocol == NEIGHBOR_PROTOCOL => RemoteParty::Address(PartyKind::Unknown, ip),
+            Ok(named) => RemoteParty::Named(named),
+            Err(kind) => {
+                let asked = self.asked.filter(|_| kind == PartyKind::Outside && link.outgoing);
+                let domain = asked.and_then(|asked| asked.name_of(ip, began));
+                domain.map_or(RemoteParty::Address(kind, ip), RemoteParty::Domain)
+            }
+        };
+        let (peer, backend) = (link.peer.map_or(RemoteParty::Many(OTHERS), other), link.backend.map(other));
+        FlowParties { own: self.own.clone(), peer, backend, outgoing: link.outgoing, refusal: None }
+    }
+
+    /// `None` if another host reports the connection.
+    pub(super) fn flow(&self, connection: ConnectionSnapshot) -> Option<NamedFlow> {
+        let parties = self.parties(&connection.link(), connection.began, connection.last);
+        (!parties.is_duplicate()).then_some(NamedFlow { connection, parties })
+    }
 }
 
 /// The ends of a link or a connection, with their names.
@@ -28,38 +73,42 @@ pub(super) struct FlowParties {
     peer: RemoteParty,
     backend: Option<RemoteParty>,
     outgoing: bool,
+    refusal: Option<Arc<api::RefusingRule>>,
 }
 
 impl FlowParties {
-    /// The ends of a link of the container `own`, as they were at a time.
-    pub(super) fn find(
-        directory: &NameDirectory,
-        own: &Arc<NamedParty>,
-        vni: Vni,
-        link: &TrafficLink,
-        at: Now,
-    ) -> FlowParties {
-        let other = |ip| match directory.find(vni, ip, at) {
-            Ok(named) => RemoteParty::Named(named),
-            Err(kind) => RemoteParty::Address(kind, ip),
-        };
-        let (peer, backend) = (link.peer.map_or(RemoteParty::Many, other), link.backend.map(other));
-        FlowParties { own: own.clone(), peer, backend, outgoing: link.outgoing }
+    /// The same with the peer's workload in its place. `None` if it has none.
+    pub(super) fn with_workload(&self) -> Option<FlowParties> {
+        let peer = RemoteParty::Workload(self.other().workload()?);
+        Some(FlowParties { peer, backend: None, ..self.clone() })
     }
 
-    /// The same container, with the peer replaced by the aggregate "others".
+    /// The same with `outside` or `others` in the peer's place.
     pub(super) fn with_others(self) -> FlowParties {
-        FlowParties { peer: RemoteParty::Many, backend: None, ..self }
+        let is_outside = matches!(self.peer, RemoteParty::Domain(_) | RemoteParty::Address(PartyKind::Outside, _));
+        FlowParties { peer: RemoteParty::Many(if is_outside { OUTSIDE } else { OTHERS }), backend: None, ..self }
     }
 
-    /// Whether this is the server's record of a connection that the client's node reports too.
-    pub(super) fn is_duplicate(&self) -> bool {
+    /// Whether the client's node reports these connections and their bytes too.
+    pub(super) fn is_seen_by_client(&self) -> bool {
         !self.outgoing && matches!(&self.peer, RemoteParty::Named(named) if named.is_watched)
     }
 
-    fn client_and_server(&self) -> (Party, Party) {
-        let (own, other) = (self.own.party.clone(), self.backend.as_ref().unwrap_or(&self.peer));
-        if self.outgoing { (own, other.party()) } else { (other.party(), own) }
+    /// Whether this record adds nothing to the client's. Only the server's node knows a rule of the server.
+    pub(super) fn is_duplicate(&self) -> bool {
+        self.is_seen_by_client() && self.refusal.is_none()
+    }
+
+    fn other(&self) -> &RemoteParty {
+        self.backend.as_ref().unwrap_or(&self.peer)
+    }
+
+    fn client_and_server(&self) -> (Party, Party, api::Workloads) {
+        let own = (self.own.party.clone(), self.own.workload.clone());
+        let other = (self.other().party(), self.other().workload());
+        let ((source, source_workload), (destination, destination_workload)) =
+            if self.outgoing { (own, other) } else { (other, own) };
+        (source, destination, api::Workloads { source_workload, destination_workload })
     }
 
     /// The service that the client has called, by its virtual IP or by a published port.
@@ -73,20 +122,52 @@ impl FlowParties {
         name.map(|name| api::CalledService { name: name.clone() })
     }
 
+    fn refusal(&self) -> api::RefusingRule {
+        self.refusal.as_deref().cloned().unwrap_or_default()
+    }
+
     /// A link of the last minute.
-    pub(super) fn link(&self, link: &TrafficLink, share: LinkTraffic) -> api::Link {
-        let (source, destination) = self.client_and_server();
-        api::Link {
+    pub(super) fn link(&self, link: &TrafficLink, share: LinkTraffic) -> api::LinkReport {
+        let (source, destination, workloads) = self.client_and_server();
+        let traffic = if self.is_seen_by_client() { Default::default() } else { share.traffic };
+        let link = api::Link {
             source,
             destination,
             destination_service: self.service(),
-            destination_ip: link.peer.filter(|_| self.outgoing),
-            protocol: (self.peer != RemoteParty::Many).then(|| protocol_name(link.protocol)),
+            destination_ip: link.peer.filter(|_| self.outgoing && link.protocol != DNS_PROTOCOL),
+            protocol: (link.protocol != 0).then(|| protocol_name(link.protocol, link.peer)),
             destination_port: Some(link.port).filter(|port| *port != 0),
             fate: fate(link.outcome),
             connections: share.connections,
-            amounts: if self.outgoing { share.traffic } else { share.traffic.reversed() }.into(),
-        }
+            amounts: if self.outgoing { traffic } else { traffic.reversed() }.into(),
+        };
+        api::LinkReport { link, workloads, refusal: self.refusal() }
+    }
+
+    /// What a rule would have to allow for an outgoing link. `None` for what rules do not name, such as the gateway.
+    pub(super) fn call(&self, link: &TrafficLink) -> Option<api::Call> {
+        let target = match (self.service(), self.other()) {
+            (Some(service), _) => CallTarget::Service(service.name),
+            (_, RemoteParty::Domain(name)) => CallTarget::Domain(name.to_string()),
+            (_, RemoteParty::Named(named)) => match (named.party.kind, &named.party.service) {
+                (PartyKind::Container, Some(service)) => CallTarget::Service(service.clone()),
+                (PartyKind::Container, None) => CallTarget::Container(named.party.name.clone()),
+                (PartyKind::Host, _) => CallTarget::Address(link.peer?),
+                _ => return None,
+            },
+            (_, RemoteParty::Address(PartyKind::Outside, ip)) => CallTarget::Address(*ip),
+            // Someone behind a foreign VTEP, or a floating address.
+            (_, RemoteParty::Address(_, ip)) if link.outcome == ConnectionOutcome::Forwarded && !ip.is_multicast() => {
+                CallTarget::Address(*ip)
+            }
+            _ => return None,
+        };
+        Some(api::Call {
+            target,
+            protocol: (![0, DNS_PROTOCOL].contains(&link.protocol)).then(|| protocol_name(link.protocol, link.peer)),
+            port: Some(link.port).filter(|port| *port != 0),
+            refused: link.outcome != ConnectionOutcome::Forwarded,
+        })
     }
 }
 
@@ -95,15 +176,27 @@ impl RemoteParty {
         match self {
             RemoteParty::Named(named) => named.party.clone(),
             RemoteParty::Address(kind, ip) => bare(*kind, ip.to_string()),
-            RemoteParty::Many => bare(PartyKind::Others, "others".to_owned()),
+            RemoteParty::Domain(name) => bare(PartyKind::Outside, name.to_string()),
+            RemoteParty::Workload(name) => group(name),
+            RemoteParty::Many(word) => group(word),
         }
     }
 
-    fn is(&self, wanted: &PartyPattern) -> bool {
+    fn workload(&self) -> Option<String> {
         match self {
-            RemoteParty::Named(named) => wanted.names(&named.party),
-            RemoteParty::Address(kind, _) => kind.name() == wanted.text,
-            RemoteParty::Many => false,
+            RemoteParty::Named(named) => named.workload.clone(),
+            RemoteParty::Workload(name) => Some(name.clone()),
+            _ => None,
+        }
+    }
+
+    fn end(&self, ip: Option<IpAddr>, port: Option<u16>) -> FlowEnd<'_> {
+        let end = FlowEnd { ip, port, ..FlowEnd::default() };
+        match self {
+            RemoteParty::Named(named) => FlowEnd { named: Some(named), ..end },
+            RemoteParty::Address(kind, _) => FlowEnd { kind: Some(*kind), ..end },
+            RemoteParty::Domain(name) => FlowEnd { kind: Some(PartyKind::Outside), domain: Some(name), ..end },
+            RemoteParty::Workload(_) | RemoteParty::Many(_) => end,
         }
     }
 }
@@ -116,26 +209,42 @@ pub(super) struct NamedFlow {
 }
 
 impl NamedFlow {
-    /// `None` if another host reports the connection.
-    pub(super) fn new(
-        directory: &NameDirectory,
-        own: &Arc<NamedParty>,
-        connection: ConnectionSnapshot,
-    ) -> Option<NamedFlow> {
-        let (vni, link) = (connection.owner.vni, connection.link());
-        let parties = FlowParties::find(directory, own, vni, &link, connection.last);
-        (!parties.is_duplicate()).then_some(NamedFlow { connection, parties })
+    fn port(&self, end: SocketAddr) -> Option<u16> {
+        Protocol::numbered(self.connection.protocol).map(|_| end.port())
+    }
+
+    /// The call, if the client is a chosen local container.
+    pub(super) fn call(&self, is_chosen: &dyn Fn(&NamedParty) -> bool) -> Option<api::Call> {
+        let is_wanted = self.connection.outgoing && is_chosen(&self.parties.own);
+        is_wanted.then(|| self.parties.call(&self.connection.link())).flatten()
+    }
+
+    pub(super) fn view(&self, now: Now) -> FlowView<'_> {
+        let NamedFlow { connection, parties } = self;
+        let (ip, port) = (Some(connection.own.ip()), self.port(connection.own));
+        let own = FlowEnd { named: Some(&parties.own), ip, port, ..FlowEnd::default() };
+        let peer = parties.peer.end(Some(connection.peer.ip()), self.port(connection.peer));
+        let (client, server) = if connection.outgoing { (own, peer) } else { (peer, own) };
+        FlowView {
+            client,
+            server,
+            backend: parties.backend.as_ref().map(|backend| backend.end(connection.backend, peer.port)),
+            protocol: connection.protocol,
+            has_failed: connection.outcome != ConnectionOutcome::Forwarded || parties.refusal.is_some(),
+            idle: now.saturating_sub(connection.last),
+        }
     }
 
     /// Converts to the API form. `epoch` is the zero of the data plane's clock.
-    pub(super) fn show(&self, epoch: SystemTime) -> api::Flow {
-        let ConnectionSnapshot { protocol, own, peer, outgoing, traffic, began, last, .. } = self.connection;
+    pub(super) fn show(&self, epoch: SystemTime) -> api::FlowReport {
+        let ConnectionSnapshot { protocol, own, peer, outgoing, outcome, stage, traffic, began, last, .. } =
+            self.connection;
         let (client, server) = if outgoing { (own, peer) } else { (peer, own) };
-        let (source, destination) = self.parties.client_and_server();
-        let port = |port| Protocol::numbered(protocol).map(|_| port);
-        let ports = api::FlowPorts { source_port: port(client.port()), destination_port: port(server.port()) };
-        api::Flow {
-            time: humantime::format_rfc3339_millis((epoch + began).max(SystemTime::UNIX_EPOCH)).to_string(),
+        let (source, destination, workloads) = self.parties.client_and_server();
+        let ports = api::FlowPorts { source_port: self.port(client), destination_port: self.port(server) };
+        let amounts: api::Amounts = if outgoing { traffic } else { traffic.reversed() }.into();
+        let flow = api::Flow {
+            time: timestamp(epoch, began),
             node_name: self.parties.own.party.node_name.clone().unwrap_or_default(),
             traffic_direction: if outgoing { "EGRESS" } else { "INGRESS" }.to_owned(),
             source,
@@ -147,66 +256,28 @@ impl NamedFlow {
                 backend: self.connection.backend,
                 version: if own.is_ipv4() { "IPv4" } else { "IPv6" }.to_owned(),
             },
-            l4: [(protocol_name(protocol), ports)].into(),
-            fate: fate(self.connection.outcome),
-            open: self.connection.stage == ConnectionStage::Open,
+            l4: [(protocol_name(protocol, Some(peer.ip())), ports)].into(),
+            fate: fate(outcome),
+            open: stage == ConnectionStage::Open && outcome == ConnectionOutcome::Forwarded,
             duration_seconds: last.saturating_sub(began).as_micros() as f64 / 1e6,
-            amounts: if outgoing { traffic } else { traffic.reversed() }.into(),
-        }
-    }
-}
-
-/// The value of `--from` or `--to`.
-struct PartyPattern {
-    text: String,
-    address: Option<IpAddr>,
-}
-
-impl PartyPattern {
-    fn names(&self, party: &Party) -> bool {
-        let names = [Some(&party.name), party.service.as_ref(), party.node_name.as_ref()];
-        // Require 12 digits: a shorter id prefix could be a name, such as `db`.
-        let is_id = |id: &String| self.text.len() >= 12 && id.starts_with(&self.text);
-        names.into_iter().flatten().any(|name| name.eq_ignore_ascii_case(&self.text))
-            || party.id.as_ref().is_some_and(is_id)
-    }
-}
-
-/// A parsed [`api::FlowFilter`].
-pub(super) struct FlowMatcher {
-    from: Option<PartyPattern>,
-    to: Option<PartyPattern>,
-    refused: bool,
-}
-
-impl FlowMatcher {
-    pub(super) fn new(filter: &api::FlowFilter) -> FlowMatcher {
-        let wanted = |text: &String| PartyPattern { text: text.to_ascii_lowercase(), address: text.parse().ok() };
-        let (from, to) = (filter.from.as_ref().map(wanted), filter.to.as_ref().map(wanted));
-        FlowMatcher { from, to, refused: filter.refused }
-    }
-
-    pub(super) fn passes(&self, NamedFlow { connection, parties }: &NamedFlow) -> bool {
-        let is_own =
-            |wanted: &PartyPattern| wanted.names(&parties.own.party) || wanted.address == Some(connection.own.ip());
-        let is_other = |wanted: &PartyPattern| {
-            let addresses = [Some(connection.peer.ip()), connection.backend];
-            [Some(&parties.peer), parties.backend.as_ref()].iter().flatten().any(|end| end.is(wanted))
-                || wanted.address.is_some() && addresses.contains(&wanted.address)
+            amounts,
         };
-        let (own, other) = if connection.outgoing { (&self.from, &self.to) } else { (&self.to, &self.from) };
-        (!self.refused || connection.outcome != ConnectionOutcome::Forwarded)
-            && own.as_ref().is_none_or(is_own)
-            && other.as_ref().is_none_or(is_other)
+        let state = (outcome == ConnectionOutcome::Forwarded).then(|| self.state(amounts));
+        api::FlowReport { flow, state, workloads, refusal: self.parties.refusal() }
     }
-}
 
-fn protocol_name(number: u8) -> String {
-    match (number, Protocol::numbered(number)) {
-        (_, Some(protocol)) => protocol.to_string().to_ascii_uppercase(),
-        (protocol::ICMP, _) => "ICMPv4".to_owned(),
-        (protocol::ICMPV6, _) => "ICMPv6".to_owned(),
-        _ => number.to_string(),
+    fn state(&self, amounts: api::Amounts) -> FlowState {
+        let is_open = self.connection.stage == ConnectionStage::Open;
+        let is_silent = amounts.received_packets == 0;
+        match self.connection.protocol {
+            _ if self.connection.is_reset => FlowState::Reset,
+            // With data, a connection has begun before this daemon.
+            protocol::TCP if is_silent && is_open && amounts.sent_bytes == 0 => FlowState::Connecting,
+            protocol::ICMP | protocol::ICMPV6 if is_silent && is_open => FlowState::Connecting,
+            other if is_silent && other != protocol::TCP => FlowState::NoReply,
+            _ if is_open => FlowState::Open,
+            _ => FlowState::Closed,
+        }
     }
 }
 
@@ -231,7 +302,9 @@ fn cause(reason: DropReason) -> &'static str {
     match reason {
         DropReason::Egress => "the host keeps this destination closed (daemon --allow-egress)",
         DropReason::NoRoute => "the destination is on another network, or the network is internal",
-        DropReason::HostUnreachable | DropReason::UnknownUnicast => "no container has this address",
+        DropReason::HostUnreachable | DropReason::UnknownUnicast | DropReason::UnknownNeighbour => {
+            "no container has this address"
+        }
         DropReason::NoBackend => "the service has no backend that takes connections",
         DropReason::BackendGone => "the backend is gone",
         _ => reason.explain().trim(),

@@ -123,6 +123,7 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Udp
             let query = &mut buffer[..length];
             match service.decide(dns_client, LOOPBACK_UDP_TRANSPORT, query) {
                 DnsVerdict::Answer(answer) if is_final(&answer) => {
+                    service.observe(dns_client, &answer);
                     let _ = clients.try_send_to(&answer, client);
                 }
                 DnsVerdict::Drop => {}
@@ -143,6 +144,7 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Udp
             let index = usize::from(u16::from_be_bytes([id[0], id[1]]));
             let Some(asked) = waiting.get_mut(index).and_then(Option::take) else { continue };
             answer[DNS_ID_BYTES].copy_from_slice(&asked.id);
+            service.observe(dns_client, answer);
             let _ = clients.try_send_to(answer, asked.client);
         }
         yield_now().await;
@@ -175,14 +177,16 @@ struct EngineTcpRelay<'a> {
 
 impl EngineTcpRelay<'_> {
     async fn answer(&self, query: Vec<u8>) -> Option<Vec<u8>> {
-        match self.service.decide(&DnsClient::Sandbox(self.identity), DnsTransport::Tcp, &query) {
+        let client = DnsClient::Sandbox(self.identity);
+        let answer = match self.service.decide(&client, DnsTransport::Tcp, &query) {
             DnsVerdict::Answer(answer) if is_final(&answer) => Some(answer),
             DnsVerdict::Drop => None,
             _ => {
                 let socket = self.open_socket().await.ok()?;
                 timeout(ENGINE_TCP_TIMEOUT, ask_engine(socket, &query)).await.ok()?.ok()
             }
-        }
+        };
+        answer.inspect(|answer| self.service.observe(&client, answer))
     }
 
     async fn open_socket(&self) -> Result<TcpSocket, Error> {

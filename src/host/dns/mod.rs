@@ -12,6 +12,7 @@
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
 //! | `sk_lookup` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
+//! | `query_log` | the answers that were sent, for `flows --dns` |
 //! | `lookup` | resolves a name as a container would |
 //! | `upstream` | one exchange with a resolver |
 //! | `framing` | the length prefix of DNS over TCP |
@@ -29,6 +30,7 @@ mod iptables;
 mod lookup;
 mod nftables;
 mod nofollow;
+mod query_log;
 mod resolv;
 mod service;
 mod sk_lookup;
@@ -45,6 +47,7 @@ use arc_swap::ArcSwap;
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use lookup::{DnsLookupError, look_up};
+pub(crate) use query_log::ClientAnswers;
 use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path};
 pub(crate) use service::DnsClient;

@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use tokio::time::timeout_at;
 
 use super::bridge::BridgeResolvers;
+use super::query_log::DnsQueryLog;
 use super::upstream;
 use crate::core::Now;
 use crate::core::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamOutcome};
@@ -36,6 +37,7 @@ pub(crate) struct DnsResponder {
     forwarder: Mutex<DnsForwarder<DnsClient>>,
     /// The resolvers of containers' other networks. Locked only briefly.
     bridges: Mutex<BTreeMap<DnsClient, Arc<BridgeResolvers>>>,
+    pub(crate) log: DnsQueryLog<DnsClient>,
     started: Instant,
     answered: AtomicU64,
     forwarded: AtomicU64,
@@ -52,6 +54,7 @@ impl Default for DnsResponder {
             views: ArcSwap::default(),
             forwarder: Mutex::default(),
             bridges: Mutex::default(),
+            log: DnsQueryLog::new(),
             started: Instant::now(),
             answered: AtomicU64::new(0),
             forwarded: AtomicU64::new(0),
@@ -103,6 +106,14 @@ impl DnsResponder {
         };
         counter.fetch_add(1, Ordering::Relaxed);
         verdict
+    }
+
+    /// Keeps a client's final answer for `flows`. Call this before it is sent, so that the connection that follows
+    /// finds its name.
+    pub(crate) fn observe(&self, client: &DnsClient, answer: &[u8]) {
+        if !matches!(client, DnsClient::Programs(_)) {
+            self.log.add(client, answer);
+        }
     }
 
     /// The answer that a client gets in the end, as far as the cluster knows it: also where Docker's resolver gives it.

@@ -154,11 +154,15 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Dns
     let mut buffer = vec![0; MAX_DNS_QUERY_LEN + 1];
     // The forwarder limits the number of waiting queries.
     let mut waiting = FuturesUnordered::new();
+    let send = |answer: &[u8], client| {
+        service.observe(dns_client, answer);
+        clients.send(answer, client);
+    };
     loop {
         tokio::select! {
             Some(answered) = waiting.next() => {
                 let (answer, client): (Vec<u8>, SocketAddr) = answered;
-                clients.send(&answer, client);
+                send(&answer, client);
             }
             ready = clients.socket.readable() => {
                 if ready.is_err() {
@@ -167,12 +171,12 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Dns
                 for _ in 0..DNS_QUERY_BATCH {
                     let Ok((len, client)) = clients.socket.try_recv_from(&mut buffer) else { break };
                     match service.decide(dns_client, LOOPBACK_UDP_TRANSPORT, &buffer[..len]) {
-                        DnsVerdict::Answer(answer) => clients.send(&answer, client),
+                        DnsVerdict::Answer(answer) => send(&answer, client),
                         DnsVerdict::Forward(query) => match service.begin(dns_client.clone(), query) {
                             Ok(pending) => waiting.push(async move {
                                 (pending.forward(LOOPBACK_UDP_TRANSPORT).await, client)
                             }),
-                            Err(refusal) => clients.send(&refusal, client),
+                            Err(refusal) => send(&refusal, client),
                         },
                         DnsVerdict::Drop => {}
                     }
@@ -213,14 +217,15 @@ async fn serve_connection<F: Future<Output = Option<Vec<u8>>>>(mut stream: TcpSt
 }
 
 async fn answer_over_tcp(service: &DnsResponder, client: &DnsClient, query: Vec<u8>) -> Option<Vec<u8>> {
-    match service.decide(client, DnsTransport::Tcp, &query) {
+    let answer = match service.decide(client, DnsTransport::Tcp, &query) {
         DnsVerdict::Answer(answer) => Some(answer),
         DnsVerdict::Forward(query) => Some(match service.begin(client.clone(), query) {
             Ok(pending) => pending.forward(DnsTransport::Tcp).await,
             Err(refusal) => refusal,
         }),
         DnsVerdict::Drop => None,
-    }
+    };
+    answer.inspect(|answer| service.observe(client, answer))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 mod browser;
 mod capture;
+mod conditions;
 mod counts;
 mod crowd;
 mod explain;

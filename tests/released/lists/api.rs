@@ -153,6 +153,7 @@ fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
         "nodes",
         "traffic",
         "flows",
+        "dns/queries",
     ] {
         get(&format!("GET /v1/{route}"), &[]);
     }

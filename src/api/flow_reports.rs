@@ -1,0 +1,292 @@
+//! What the routes of `top` and `flows` take and return. The answers have all fields of [`super::Traffic`] and
+//! [`super::Flows`], which can still read them, and add workloads, rules and DNS.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::traffic::{ContainerTraffic, Flow, FlowFilter, Link, MissingNode, Party};
+use crate::core::named;
+
+/// Chooses connections or DNS queries. All conditions must hold.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, default)]
+#[non_exhaustive]
+pub struct FlowQuery {
+    /// The client: a container by name, alias or id, a service, a workload, a host, an address, a subnet, a domain name
+    /// (also `*.example.org`), or `outside`. `:PORT` and `/PROTOCOL` may follow.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// The server, in the same forms as `from`. For DNS queries, the name that was asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub to: Option<String>,
+    /// The client or the server, in the same forms as `from`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// The port of either end: numbers and ranges with commas between them, such as `80,8000-8100`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<String>,
+    /// `tcp`, `udp`, `sctp`, `icmp`, `arp`, `dns` or an IP protocol number; several with commas between them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    /// The name of the network of either end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
+    /// Labels that one end has all of: `KEY` or `KEY=VALUE`, with commas between them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub label: Option<String>,
+    /// Only connections with a packet in the last so many seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since: Option<u64>,
+    /// Only what has failed, or what a rule would refuse without its dry run.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub refused: bool,
+    /// Only the latest this many; at most, and by default, [`super::MOST_FLOWS`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<usize>,
+    /// A cursor: `next` of an earlier response. Only connections that have since ended, or have been reported as still
+    /// open.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<String>,
+}
+
+impl From<FlowFilter> for FlowQuery {
+    fn from(FlowFilter { from, to, refused, last, after }: FlowFilter) -> FlowQuery {
+        FlowQuery { from, to, refused, last, after, ..FlowQuery::default() }
+    }
+}
+
+/// The rule that refuses a connection or a DNS query.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct RefusingRule {
+    /// The rule, or why no rule allows it, for display; `None` if no rule stands in the way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule: Option<String>,
+    /// The id of a `deny` rule, as in `vxmesh policy ls`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rule_id: Option<String>,
+    /// Whether the rule only reports, so that the packets pass.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
+}
+
+/// The workloads of both ends. A workload is a service, or else a service of Compose as `project-service`. Other
+/// containers have none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Workloads {
+    /// The client's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_workload: Option<String>,
+    /// The server's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination_workload: Option<String>,
+}
+
+named! {
+    /// How far a connection whose packets pass has come.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[serde(rename_all = "kebab-case")]
+    #[non_exhaustive]
+    pub enum FlowState {
+        /// The SYN or the ping waits for its answer.
+        Connecting = "connecting",
+        /// The connection is established.
+        Open = "open",
+        /// The server has sent no datagram. Some never do, such as those of syslog.
+        NoReply = "no-reply",
+        /// The connection has ended in order, or has timed out.
+        Closed = "closed",
+        /// One end has sent a RST.
+        Reset = "reset",
+        /// A state of a later version.
+        #[serde(other)]
+        Unknown = "unknown",
+    }
+}
+
+/// One connection.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct FlowReport {
+    /// The ends, the verdict and the traffic.
+    #[serde(flatten)]
+    pub flow: Flow,
+    /// `None` unless the verdict is `FORWARDED`, and from hosts of version 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<FlowState>,
+    /// The workloads.
+    #[serde(flatten)]
+    pub workloads: Workloads,
+    /// The rule.
+    #[serde(flatten)]
+    pub refusal: RefusingRule,
+}
+
+/// What a list of connections or DNS queries lacks, and how it goes on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ListCoverage {
+    /// The number of matches that were omitted.
+    pub left_out: u64,
+    /// The cursor to pass as [`FlowQuery::after`].
+    pub next: String,
+    /// Hosts that have not answered.
+    pub missing: Vec<MissingNode>,
+    /// A sentence for each name in the filter that nothing has, or has had lately. The list is empty then.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown_names: Vec<String>,
+    /// Other reasons why the list may not be what was meant.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// Connections of all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct FlowList {
+    /// The connections, sorted by the time of their first packets.
+    pub flows: Vec<FlowReport>,
+    /// What the list lacks.
+    #[serde(flatten)]
+    pub coverage: ListCoverage,
+}
+
+/// A container's DNS query, with its result.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DnsQuery {
+    /// The time of the answer: RFC 3339, UTC.
+    pub time: String,
+    /// The container's host.
+    pub node_name: String,
+    /// The container.
+    pub source: Party,
+    /// The name that was asked for, in lower case.
+    pub name: String,
+    /// The type of records, such as `AAAA`.
+    #[serde(rename = "type")]
+    pub record_type: String,
+    /// `NOERROR`, `NXDOMAIN`, `SERVFAIL`, `REFUSED`, or another response code.
+    pub rcode: String,
+    /// The first 16 addresses of the answer.
+    pub addresses: Vec<IpAddr>,
+    /// The rule.
+    #[serde(flatten)]
+    pub refusal: RefusingRule,
+}
+
+/// DNS queries of all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DnsQueryList {
+    /// The queries, the oldest first.
+    pub queries: Vec<DnsQuery>,
+    /// What the list lacks.
+    #[serde(flatten)]
+    pub coverage: ListCoverage,
+}
+
+/// Chooses the detail of a [`TrafficReport`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct TrafficQuery {
+    /// Workloads or containers whose links are folded last, with commas between them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub focus: Option<String>,
+    /// Only the containers.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_links: bool,
+}
+
+/// The traffic of all hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct TrafficReport {
+    /// All endpoints, the busiest first.
+    pub containers: Vec<ContainerReport>,
+    /// The traffic of the last minute, the largest first. Each byte is in one link.
+    pub links: Vec<LinkReport>,
+    /// Hosts whose traffic is not in the lists.
+    pub missing: Vec<MissingNode>,
+    /// By how many the links are fewer, because small ones were merged. These have an end of kind `others`, which has
+    /// the name of its workload, or `outside`, or `others`.
+    #[serde(default)]
+    pub folded_links: u64,
+    /// Why links may be missing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// An endpoint's traffic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ContainerReport {
+    /// The endpoint, and its counters.
+    #[serde(flatten)]
+    pub traffic: ContainerTraffic,
+    /// See [`Workloads`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub workload: Option<String>,
+    /// The id of the container's oldest endpoint: the same for all its networks. `None` from hosts of version 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub container_id: Option<String>,
+}
+
+/// The last minute's connections between two ends.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct LinkReport {
+    /// The ends, the verdict and the traffic.
+    #[serde(flatten)]
+    pub link: Link,
+    /// The workloads.
+    #[serde(flatten)]
+    pub workloads: Workloads,
+    /// The rule.
+    #[serde(flatten)]
+    pub refusal: RefusingRule,
+}
+
+/// What containers have called so far, for `policy suggest`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Calls {
+    /// Sorted, each once.
+    pub(crate) calls: Vec<Call>,
+    /// `false` if a container has called more than is kept.
+    pub(crate) is_complete: bool,
+    pub(crate) missing: Vec<MissingNode>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Call {
+    pub(crate) target: CallTarget,
+    /// As the key of [`Flow::l4`]. `None` for a name that a rule has refused to resolve.
+    pub(crate) protocol: Option<String>,
+    pub(crate) port: Option<u16>,
+    /// Whether the call has failed.
+    pub(crate) refused: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum CallTarget {
+    Domain(String),
+    Service(String),
+    Container(String),
+    Address(IpAddr),
+}

@@ -1,0 +1,88 @@
+//! Turns the names in the arguments of `capture` into endpoints and addresses, once, at its start.
+
+use anyhow::ensure;
+use ipnet::IpNet;
+
+use crate::api::conditions::{Selector, parse_selector};
+use crate::api::{self, DnsQueryList, TrafficReport};
+use crate::client::{Client, encode, path};
+use crate::core::tables::shown_name::stands_for;
+
+/// The endpoint of a name or id, or all endpoints of a container that has this name on several networks.
+pub(super) fn endpoints(client: &Client, reference: &str) -> anyhow::Result<Vec<api::Endpoint>> {
+    let refusal = match client.get(&path(&["endpoints", reference])) {
+        Ok(endpoint) => return Ok(vec![endpoint]),
+        Err(refusal) => refusal,
+    };
+    // Only a container's own host knows which endpoints share a namespace.
+    let Ok(traffic) = client.get::<TrafficReport>(&(path(&["traffic"]) + "?no_links=true")) else {
+        return Err(refusal);
+    };
+    let is_named =
+        |party: &api::Party| stands_for(reference, &party.name, party.network.as_deref().unwrap_or_default());
+    let mut named: Vec<_> = traffic.containers.iter().filter(|it| is_named(&it.traffic.container)).collect();
+    let container = named.first().and_then(|first| first.container_id.as_ref());
+    if container.is_none() || named.iter().any(|it| it.container_id.as_ref() != container) {
+        return Err(refusal);
+    }
+    named.sort_unstable_by_key(|it| it.traffic.container.network.clone());
+    let ids = named.iter().filter_map(|it| it.traffic.container.id.as_deref());
+    ids.map(|id| client.get(&path(&["endpoints", id]))).collect()
+}
+
+/// The addresses that the values of `--host` have for a container with these endpoints.
+pub(super) fn hosts(client: &Client, endpoints: &[api::Endpoint], given: &[String]) -> anyhow::Result<Vec<IpNet>> {
+    let mut all = Vec::new();
+    for text in given.iter().flat_map(|list| list.split(',')).map(|text| text.trim().to_ascii_lowercase()) {
+        let selector = parse_selector(&text).map_err(|_| {
+            anyhow::anyhow!(
+                "--host {text:?} is not understood: write a name, an address or a subnet, and a port with --port"
+            )
+        })?;
+        let mut found = match selector {
+            Selector::Subnet(net) => vec![net],
+            Selector::Name(name) => in_cluster(client, endpoints, &name)?,
+            _ => Vec::new(),
+        };
+        if found.is_empty() {
+            found = asked_for(client, endpoints, &text)?;
+        }
+        ensure!(
+            !found.is_empty(),
+            "--host {text:?} is no container or service on the container's networks, and no name that it has lately \
+             asked for: give an address or a subnet"
+        );
+        all.extend(found);
+    }
+    Ok(IpNet::aggregate(&all))
+}
+
+fn in_cluster(client: &Client, own: &[api::Endpoint], name: &str) -> anyhow::Result<Vec<IpNet>> {
+    let services: Vec<api::Service> = client.get(&path(&["services"]))?;
+    let mut found = Vec::new();
+    for api::Endpoint { network, network_id, gateways, .. } in own {
+        let is_called = |own: &String| stands_for(name, own, network);
+        found.extend(gateways.iter().copied().filter(|_| name == "gateway"));
+        let services: Vec<_> =
+            services.iter().filter(|it| is_called(&it.name) || it.aliases.iter().any(is_called)).collect();
+        let places = services.iter().flat_map(|service| &service.networks).filter(|on| on.id == *network_id);
+        found.extend(places.flat_map(|on| &on.vips));
+        let endpoints: Vec<api::Endpoint> =
+            client.get(&format!("{}?network={}", path(&["endpoints"]), encode(network_id)))?;
+        for endpoint in endpoints {
+            let is_backend = endpoint.service.as_ref().is_some_and(|of| services.iter().any(|it| it.id == of.id));
+            if is_backend || is_called(&endpoint.name) || endpoint.aliases.iter().any(is_called) {
+                found.extend(endpoint.addresses.iter().map(IpNet::addr));
+            }
+        }
+    }
+    Ok(found.into_iter().map(IpNet::from).collect())
+}
+
+/// The addresses that DNS has given the container for a domain name.
+fn asked_for(client: &Client, own: &[api::Endpoint], name: &str) -> anyhow::Result<Vec<IpNet>> {
+    let Some(endpoint) = own.first() else { return Ok(Vec::new()) };
+    let route = format!("{}?from={}&to={}", path(&["dns", "queries"]), endpoint.id, encode(name));
+    let DnsQueryList { queries, .. } = client.get(&route)?;
+    Ok(queries.into_iter().flat_map(|query| query.addresses).map(IpNet::from).collect())
+}

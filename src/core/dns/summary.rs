@@ -1,0 +1,40 @@
+//! Reads what `flows --dns` shows of an answer.
+
+use std::net::IpAddr;
+
+use hickory_proto::op::{Message, ResponseCode};
+
+/// A query and its result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DnsSummary {
+    /// In lower case, without the final dot. Odd bytes are escaped as in zone files.
+    pub name: String,
+    /// Such as `AAAA`.
+    pub record_type: String,
+    /// Such as `NXDOMAIN`.
+    pub rcode: String,
+    /// The addresses of the answer section, also those at the end of a CNAME chain.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl DnsSummary {
+    /// `None` if the answer cannot be read, or has no question.
+    pub fn read(answer: &[u8]) -> Option<DnsSummary> {
+        let message = Message::from_vec(answer).ok()?;
+        let query = message.queries.first()?;
+        let name = query.name().to_ascii().to_ascii_lowercase();
+        Some(DnsSummary {
+            name: name.strip_suffix('.').filter(|name| !name.is_empty()).unwrap_or(&name).to_owned(),
+            record_type: query.query_type().to_string(),
+            rcode: mnemonic(message.metadata.response_code),
+            addresses: message.answers.iter().filter_map(|record| record.data.ip_addr()).collect(),
+        })
+    }
+}
+
+/// The name that `dig` prints.
+fn mnemonic(code: ResponseCode) -> String {
+    let names = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
+    let number = u16::from(code);
+    names.get(usize::from(number)).map_or_else(|| format!("RCODE{number}"), |name| (*name).to_owned())
+}

@@ -1,0 +1,48 @@
+//! The short forms in which `top` and `flows` print a container's name. Commands take them back.
+
+/// Stands for the middle of a name that does not fit its column.
+pub(crate) const ELLIPSIS: char = '…';
+/// The length of the ids of Swarm's tasks and nodes.
+const SWARM_ID_LEN: usize = 25;
+
+/// A Swarm task's name without the task's id: `shop_web.1` of `shop_web.1.k3j2h4g5f6d7s8a9p0o1i2u3y`.
+pub(crate) fn without_task_id(name: &str) -> &str {
+    match name.rsplit_once('.') {
+        Some((task, id)) if task.contains('.') && id.len() == SWARM_ID_LEN => task,
+        _ => name,
+    }
+}
+
+/// Whether `shown` is an endpoint's name in any form: whole or without its task's id, alone or with `.network`, and
+/// with [`ELLIPSIS`] for its middle.
+pub(crate) fn stands_for(shown: &str, name: &str, network: &str) -> bool {
+    let is_form = |name: &str| match shown.split_once(ELLIPSIS) {
+        Some((head, tail)) => {
+            let forms = [name.to_ascii_lowercase(), format!("{name}.{network}").to_ascii_lowercase()];
+            let (head, tail) = (head.to_ascii_lowercase(), tail.to_ascii_lowercase());
+            !head.is_empty() && forms.iter().any(|form| form.strip_prefix(&head).is_some_and(|it| it.ends_with(&tail)))
+        }
+        None => shown.split_at_checked(name.len()).is_some_and(|(head, rest)| {
+            head.eq_ignore_ascii_case(name)
+                && (rest.is_empty() || rest.strip_prefix('.').is_some_and(|rest| rest.eq_ignore_ascii_case(network)))
+        }),
+    };
+    is_form(name) || is_form(without_task_id(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_printed_form_stands_for_its_container_and_for_no_other() {
+        let task = "shop_web.1.k3j2h4g5f6d7s8a9p0o1i2u3y";
+        for shown in [task, "shop_web.1", "Shop_Web.1.blue", "sho…b.1", "shop…u3y", "sh….blue"] {
+            assert!(stands_for(shown, task, "blue"), "{shown}");
+        }
+        for shown in ["shop_web", "shop_web.10", "shop_web.1.red", "sho…b.2", "…", "", "shop_web.1…web.1", "shop_web.é"]
+        {
+            assert!(!stands_for(shown, task, "blue"), "{shown}");
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Tests connections and DNS queries against the conditions of `flows`.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use super::named::NamedParty;
+use crate::api::conditions::{EndPattern, FlowConditions, Selector};
+use crate::api::{self, PartyKind};
+use crate::core::tables::shown_name::stands_for;
+
+/// A shorter prefix of an id could be a name, such as `db`.
+const MIN_ID_PREFIX_LEN: usize = 12;
+
+/// One end of a connection, as a filter sees it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct FlowEnd<'a> {
+    pub(super) named: Option<&'a NamedParty>,
+    /// What an end without `named` is.
+    pub(super) kind: Option<PartyKind>,
+    /// The name that the container has asked for.
+    pub(super) domain: Option<&'a str>,
+    /// `None` stands for any address of `named`.
+    pub(super) ip: Option<IpAddr>,
+    pub(super) port: Option<u16>,
+}
+
+/// A connection or a DNS query, as a filter sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FlowView<'a> {
+    pub(super) client: FlowEnd<'a>,
+    pub(super) server: FlowEnd<'a>,
+    /// The container behind `server`.
+    pub(super) backend: Option<FlowEnd<'a>>,
+    pub(super) protocol: u8,
+    pub(super) has_failed: bool,
+    /// The time since the last packet.
+    pub(super) idle: Duration,
+}
+
+impl<'a> FlowView<'a> {
+    pub(super) fn ends(&self) -> impl Iterator<Item = FlowEnd<'a>> + use<'a> {
+        [self.client, self.server].into_iter().chain(self.backend)
+    }
+
+    pub(super) fn meets(&self, conditions: &FlowConditions) -> bool {
+        let FlowConditions { from, to, endpoint, either, ports, protocols, since, refused, .. } = conditions;
+        let is = |pattern: &EndPattern, end: FlowEnd| {
+            pattern.selector.as_ref().is_none_or(|selector| end.is(selector))
+                && has_port(&pattern.ports, &end)
+                && has_protocol(&pattern.protocols, self.protocol)
+        };
+        (!refused || self.has_failed)
+            && since.is_none_or(|since| self.idle <= since)
+            && has_protocol(protocols, self.protocol)
+            && self.ends().any(|end| has_port(ports, &end))
+            && from.as_ref().is_none_or(|from| is(from, self.client))
+            && to.as_ref().is_none_or(|to| self.ends().skip(1).any(|end| is(to, end)))
+            && endpoint.as_ref().is_none_or(|endpoint| self.ends().any(|end| is(endpoint, end)))
+            && either.iter().all(|selector| self.ends().any(|end| end.is(selector)))
+    }
+}
+
+impl FlowEnd<'_> {
+    pub(super) fn is(&self, selector: &Selector) -> bool {
+        match selector {
+            Selector::Name(name) => {
+                self.named.is_some_and(|named| is_party_name(name, &named.party) || is_further_name(name, named))
+                    || self.domain == Some(name.as_str())
+                    || self.kind.is_some_and(|kind| kind.name() == name)
+            }
+            Selector::Subdomains(suffix) => self.domain.is_some_and(|domain| domain.ends_with(suffix.as_str())),
+            Selector::Subnet(net) => match (self.ip, self.named) {
+                (None, Some(named)) => named.addresses.iter().any(|ip| net.contains(ip)),
+                (ip, _) => ip.is_some_and(|ip| net.contains(&ip)),
+            },
+            Selector::Network(name) => self.named.is_some_and(|named| {
+                named.party.network.iter().chain(&named.other_networks).any(|it| it.eq_ignore_ascii_case(name))
+            }),
+            Selector::Labels(labels) => self.named.is_some_and(|named| {
+                let has = |(key, wanted): &(String, Option<String>)| {
+                    named.labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
+                };
+                labels.iter().all(has)
+            }),
+        }
+    }
+}
+
+/// Whether a party has a name in a way that version 0.2 knows too.
+pub(super) fn is_party_name(name: &str, party: &api::Party) -> bool {
+    let names = [Some(&party.name), party.service.as_ref(), party.node_name.as_ref()];
+    names.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(name))
+        || name.len() >= MIN_ID_PREFIX_LEN && party.id.as_ref().is_some_and(|id| id.starts_with(name))
+}
+
+pub(super) fn is_further_name(name: &str, named: &NamedParty) -> bool {
+    let network = named.party.network.as_deref().unwrap_or_default();
+    let mut names = named.aliases.iter().chain(&named.workload).chain(&named.party.service).chain([&named.party.name]);
+    names.any(|own| stands_for(name, own, network))
+}
+
+fn has_port(ranges: &[RangeInclusive<u16>], end: &FlowEnd) -> bool {
+    ranges.is_empty() || end.port.is_some_and(|port| ranges.iter().any(|range| range.contains(&port)))
+}
+
+fn has_protocol(protocols: &[u8], protocol: u8) -> bool {
+    protocols.is_empty() || protocols.contains(&protocol)
+}

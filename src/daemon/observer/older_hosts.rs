@@ -1,0 +1,92 @@
+//! Hosts of version 0.2 know neither workloads nor most conditions of `flows`. The host that asks them makes up for it.
+
+use std::collections::HashMap;
+use std::time::{Duration, SystemTime};
+
+use super::directory::NameDirectory;
+use super::filter::{FlowEnd, FlowView, is_further_name, is_party_name};
+use super::named::NamedParty;
+use super::search::{HostList, note_view};
+use crate::api::conditions::{EndPattern, FlowConditions, Selector, protocol_number};
+use crate::api::{self, Party, PartyKind, Verdict};
+
+/// Version 0.2 reports this many forwarded links, and as many failed ones, and cuts the rest.
+const MAX_LINKS_OF_0_2: usize = 500;
+
+/// The cluster's endpoints by their ids.
+#[derive(Default)]
+pub(in crate::daemon) struct OlderHosts(HashMap<String, NamedParty>);
+
+impl OlderHosts {
+    pub(in crate::daemon) fn new(directory: &NameDirectory) -> OlderHosts {
+        let mut endpoints = HashMap::new();
+        directory.each_party(&mut |named| endpoints.extend(named.party.id.clone().map(|id| (id, named.clone()))));
+        OlderHosts(endpoints)
+    }
+
+    fn named(&self, party: &Party) -> NamedParty {
+        let known = party.id.as_ref().and_then(|id| self.0.get(id));
+        known.cloned().unwrap_or_else(|| NamedParty::of(party.clone(), true))
+    }
+
+    fn workloads(&self, source: &Party, destination: &Party) -> api::Workloads {
+        let [source_workload, destination_workload] = [source, destination].map(|party| self.named(party).workload);
+        api::Workloads { source_workload, destination_workload }
+    }
+
+    /// Adds the workloads to a host's traffic, and says if it was cut.
+    pub(in crate::daemon) fn complete_traffic(&self, host: &str, traffic: &mut api::TrafficReport) {
+        traffic.containers.iter_mut().for_each(|it| it.workload = self.named(&it.traffic.container).workload);
+        traffic.links.iter_mut().for_each(|it| it.workloads = self.workloads(&it.link.source, &it.link.destination));
+        let forwarded = traffic.links.iter().filter(|it| it.link.fate.verdict == Verdict::Forwarded).count();
+        if forwarded.max(traffic.links.len() - forwarded) >= MAX_LINKS_OF_0_2 {
+            traffic.warnings.push(format!(
+                "host {host} runs vxmesh 0.2, which reports its {MAX_LINKS_OF_0_2} largest links only: upgrade it"
+            ));
+        }
+    }
+
+    /// A filter that such a host understands, and that passes all that meets the conditions.
+    pub(in crate::daemon) fn filter(&self, conditions: &FlowConditions) -> api::FlowFilter {
+        let text = |pattern: &Option<EndPattern>| match pattern.as_ref()?.selector.as_ref()? {
+            Selector::Subnet(net) if net.prefix_len() == net.max_prefix_len() => Some(net.addr().to_string()),
+            Selector::Name(name) => {
+                let is_missed = |named: &NamedParty| is_further_name(name, named) && !is_party_name(name, &named.party);
+                (!self.0.values().any(is_missed)).then(|| name.clone())
+            }
+            _ => None,
+        };
+        let (from, to) = (text(&conditions.from), text(&conditions.to));
+        let is_whole = !conditions.exceeds_first_filter()
+            && (from.is_some(), to.is_some()) == (conditions.from.is_some(), conditions.to.is_some());
+        api::FlowFilter { from, to, refused: conditions.refused, last: is_whole.then_some(conditions.max), after: None }
+    }
+
+    /// Applies all conditions to a host's answer to [`OlderHosts::filter`], and adds the workloads.
+    pub(in crate::daemon) fn complete_flows(&self, conditions: &FlowConditions, list: &mut HostList<api::FlowReport>) {
+        list.seen = conditions.selectors().map(|_| false).collect();
+        list.items.retain(|it| self.with_view(&it.flow, |view| note_view(conditions, &mut list.seen, view)));
+        list.items.iter_mut().for_each(|it| it.workloads = self.workloads(&it.flow.source, &it.flow.destination));
+    }
+
+    fn with_view(&self, flow: &api::Flow, test: impl FnOnce(&FlowView) -> bool) -> bool {
+        let Some((protocol, ports)) = flow.l4.first_key_value() else { return false };
+        let (client, mut server) = (self.named(&flow.source), self.named(&flow.destination));
+        server.aliases.extend(flow.destination_service.iter().map(|service| service.name.clone()));
+        let end =
+            |named, kind: PartyKind, ip, port| FlowEnd { named: Some(named), kind: Some(kind), domain: None, ip, port };
+        let client = end(&client, flow.source.kind, Some(flow.ip.source), ports.source_port);
+        let server = end(&server, flow.destination.kind, Some(flow.ip.destination), ports.destination_port);
+        let age =
+            humantime::parse_rfc3339(&flow.time).ok().and_then(|began| SystemTime::now().duration_since(began).ok());
+        let duration = Duration::try_from_secs_f64(flow.duration_seconds).unwrap_or_default();
+        test(&FlowView {
+            client,
+            server,
+            backend: flow.ip.backend.map(|ip| FlowEnd { ip: Some(ip), ..server }),
+            protocol: protocol_number(&protocol.to_ascii_lowercase()).unwrap_or_default(),
+            has_failed: flow.fate.verdict != Verdict::Forwarded,
+            idle: age.unwrap_or_default().saturating_sub(duration),
+        })
+    }
+}
