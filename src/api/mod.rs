@@ -50,6 +50,12 @@
 //! | GET /v1/services/{service} | – | [`Service`] |
 //! | POST /v1/services/{service}/update | [`ServiceUpdate`] | [`Service`] |
 //! | DELETE /v1/services/{service} | – | 204 |
+//! | GET /v1/policy?{filter} | [`PolicyFilter`], as parameters | [`Policy`] |
+//! | POST /v1/policy | [`PolicyChange`] | [`PolicyChanged`] |
+//! | POST /v1/policy/check | [`PolicyCheck`] | [`PolicyDecision`] |
+//! | GET /v1/policy/labels | – | the labels of endpoints, by their ids |
+//! | POST /v1/policy/networks | [`NetworkWithRules`] | 201, [`Network`] |
+//! | POST /v1/policy/endpoints | [`AttachWithPolicy`] | 201, [`Endpoint`] |
 //! | GET /v1/cluster | – | [`Cluster`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
@@ -90,6 +96,7 @@ mod network;
 mod openapi;
 mod path;
 mod peer_query;
+mod policy;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -111,6 +118,10 @@ pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};
 
 pub(crate) use peer_query::{PeerQuery, UnderlayAnswer};
+pub use policy::{
+    AttachWithPolicy, NetworkWithRules, Policy, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, PolicyFilter,
+    PolicyRule, PolicySuggestions,
+};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
 pub use traffic::{
     Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,
@@ -124,6 +135,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
+pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{
     Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe, Protocol, PublishMode,
     Published, ServiceCreate,

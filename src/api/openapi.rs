@@ -130,6 +130,15 @@ fn add_routes(api: &mut OpenApi) {
     api.add("DELETE /v1/services/{service}", "Remove a service").returns_nothing();
     api.add("POST /v1/services/{service}/update", "Change a service").takes::<ServiceUpdate>().returns::<Service>();
 
+    api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();
+    api.add("POST /v1/policy", "Add and remove rules").takes::<PolicyChange>().returns::<PolicyChanged>();
+    api.add("POST /v1/policy/check", "Judge a connection").takes::<PolicyCheck>().returns::<PolicyDecision>();
+    api.add("GET /v1/policy/labels", "The labels of endpoints, by their ids")
+        .returns::<BTreeMap<String, BTreeMap<String, String>>>();
+    api.add("POST /v1/policy/networks", "Create a network with rules").takes::<NetworkWithRules>().creates::<Network>();
+    api.add("POST /v1/policy/endpoints", "Attach a container with labels and rules")
+        .takes::<AttachWithPolicy>().creates::<Endpoint>();
+
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();
     api.add("GET /v1/cluster/token", "The join token").returns::<Token>();

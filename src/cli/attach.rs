@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use super::output::FormatArg;
 use super::parse;
+use super::policy::RuleFlags;
 use super::ports::{PUBLISH_HELP, PUBLISH_LONG_HELP, PUBLISH_VALUE_NAME, PublishSpec, ports};
 use crate::api;
 use crate::client::{Client, path};
@@ -26,6 +27,7 @@ Examples:
   vxmesh attach web --pid \"$(docker inspect -f '{{.State.Pid}}' box1)\" --alias db
   vxmesh attach web --netns box2 --service shop --weight 2
   vxmesh attach web --netns box3 --publish 8080:80
+  vxmesh attach web --netns box5 --label team=video --allow pypi.org
   vxmesh attach web --netns db1 --allow-address 10.1.0.100
   vxmesh attach web --pid \"$(machinectl show --property Leader --value box4)\" --follow
   vxmesh attach web --tap vm0")]
@@ -92,6 +94,11 @@ pub(super) struct AttachArgs {
     /// The MAC that is configured inside that VM
     #[arg(long, value_name = "MAC", requires_all = ["tap", "guest_ip"])]
     guest_mac: Option<Mac>,
+    /// A label, by which rules name the container; repeat for more
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse::key_value)]
+    label: Vec<(String, String)>,
+    #[command(flatten)]
+    rules: RuleFlags,
     #[command(flatten)]
     output: FormatArg,
 }
@@ -140,13 +147,17 @@ impl AttachArgs {
             resolv_conf: self.resolv_conf,
             ..Default::default()
         };
-        send(client, &request, &self.output)
+        let (labels, rules) = (self.label.into_iter().collect(), self.rules.specs());
+        send(client, &api::AttachWithPolicy { labels, rules, ..request.into() }, &self.output)
     }
 }
 
 /// Creates an endpoint, and prints its warnings and its id.
-pub(super) fn send(client: &Client, request: &api::Attach, output: &FormatArg) -> anyhow::Result<()> {
-    let endpoint: api::Endpoint = client.post(&path(&["endpoints"]), request)?;
+pub(super) fn send(client: &Client, request: &api::AttachWithPolicy, output: &FormatArg) -> anyhow::Result<()> {
+    let endpoint: api::Endpoint = match request.is_plain() {
+        true => client.post(&path(&["endpoints"]), &request.endpoint)?,
+        false => client.post(&path(&["policy", "endpoints"]), request)?,
+    };
     for warning in &endpoint.warnings {
         anstream::eprintln!("warning: {warning}");
     }

@@ -79,7 +79,7 @@ impl NetworkConnectArgs {
             aliases: self.alias,
             ..Default::default()
         };
-        attach::send(client, &request, &self.output)
+        attach::send(client, &request.into(), &self.output)
     }
 }
 

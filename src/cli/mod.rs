@@ -47,6 +47,7 @@ mod objects;
 mod output;
 mod parse;
 mod ping;
+mod policy;
 mod ports;
 mod seal;
 mod service;
@@ -122,6 +123,8 @@ enum CliCommand {
     Endpoint(endpoint::EndpointCommand),
     #[command(subcommand)]
     Service(service::ServiceCommand),
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     #[command(subcommand)]
     Vtep(vtep::VtepCommand),
     TapSocket(tap_socket::TapSocketArgs),
@@ -212,6 +215,7 @@ impl Cli {
             CliCommand::Detach(verb) => verb.run(&client()?),
             CliCommand::Endpoint(verb) => verb.run(&client()?),
             CliCommand::Service(verb) => verb.run(&client()?),
+            CliCommand::Policy(verb) => verb.run(&client()?),
             CliCommand::Vtep(verb) => verb.run(&client()?),
             CliCommand::Ping(verb) => verb.run(&client()?),
             CliCommand::Status(verb) => verb.run(&client()?),

@@ -12,6 +12,7 @@ use super::filter::DRIVER_NAMES;
 use super::objects::{self, InspectFormatArg, ListArgs};
 use super::output::{self, FormatArg, row};
 use super::parse;
+use super::policy::{self, RuleFlags};
 use super::verify::NetworkVerifyArgs;
 use crate::api;
 use crate::client::{Client, path};
@@ -91,6 +92,7 @@ Examples:
   vxmesh network create web
   vxmesh network create web --subnet 10.1.0.0/24 --subnet fd00:1::/64 --vni 4096
   vxmesh network create db --subnet 10.2.0.0/16 --ip-range 10.2.1.0/24 --internal
+  vxmesh network create agents --allow pypi.org,files.pythonhosted.org
   vxmesh network create ledger --opt encrypted
   vxmesh network create media --opt multicast=true --label team=video")]
 pub(super) struct NetworkCreateArgs {
@@ -139,6 +141,8 @@ pub(super) struct NetworkCreateArgs {
     #[arg(long)]
     attachable: bool,
     #[command(flatten)]
+    rules: RuleFlags,
+    #[command(flatten)]
     output: FormatArg,
 }
 
@@ -151,7 +155,8 @@ pub(super) struct NetworkCreateArgs {
 #[command(after_help = "\
 Examples:
   vxmesh network update web --subnet 10.1.1.0/24
-  vxmesh network update web --label team=shop --label-rm owner")]
+  vxmesh network update web --label team=shop --label-rm owner
+  vxmesh network update agents --allow github.com --rule-rm pypi.org")]
 pub(super) struct NetworkUpdateArgs {
     /// The network's name, id or unique id prefix
     network: String,
@@ -167,6 +172,11 @@ pub(super) struct NetworkUpdateArgs {
     /// A label to remove; repeat for more
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
+    #[command(flatten)]
+    rules: RuleFlags,
+    /// A rule to remove, by its target or id; repeat for more
+    #[arg(long, aliases = ["allow-rm", "deny-rm"], value_name = "TARGET|ID")]
+    rule_rm: Vec<String>,
     #[command(flatten)]
     output: FormatArg,
 }
@@ -201,9 +211,17 @@ impl NetworkCreateArgs {
             labels: BTreeMap::from_iter(self.label),
             ..Default::default()
         };
+        let rules = self.rules.specs();
+        let send = |network: &api::NetworkCreate| match rules.is_empty() {
+            true => client.post(&path(&["networks"]), network),
+            false => {
+                let request = api::NetworkWithRules { network: network.clone(), rules: rules.clone() };
+                client.post(&path(&["policy", "networks"]), &request)
+            }
+        };
         let network: api::Network = match self.ipv6 {
-            true => dual_stack::create(client, request)?,
-            false => client.post(&path(&["networks"]), &request)?,
+            true => dual_stack::create_by(client, request, send)?,
+            false => send(&request)?,
         };
         for warning in &network.warnings {
             anstream::eprintln!("warning: {}", output::escape_control(warning));
@@ -220,8 +238,16 @@ impl NetworkUpdateArgs {
             labels_add: BTreeMap::from_iter(self.label),
             labels_rm: self.label_rm,
         };
-        let path = path(&["networks", &self.network, "update"]);
-        let network: api::Network = client.post(&path, &request)?;
+        let rules = api::PolicyChange { add: self.rules.specs(), remove: self.rule_rm, ..Default::default() };
+        let changes_rules = !(rules.add.is_empty() && rules.remove.is_empty());
+        // An engine's network refuses updates, but may have rules.
+        let network: api::Network = match changes_rules && request == api::NetworkUpdate::default() {
+            true => client.get(&path(&["networks", &self.network]))?,
+            false => client.post(&path(&["networks", &self.network, "update"]), &request)?,
+        };
+        if changes_rules {
+            policy::change(client, &api::PolicyChange { subject: Some(format!("network:{}", network.id)), ..rules })?;
+        }
         self.output.line(&network, &network.name)
     }
 }

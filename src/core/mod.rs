@@ -12,6 +12,7 @@
 //! | [`conntrack`] | the flow key, the TCP state machine and the timeouts of all flow tables |
 //! | [`edge`] | the NAT tables for egress and ingress, and the protocol with the edge process |
 //! | [`connections`] | accounting: what each connection of a container has carried, and its outcome |
+//! | [`policy`] | rules: which connections a container may begin and accept |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
 //! | [`pmtu`] | path MTU discovery |
 //! | [`shard`] | which worker carries whose frames |
@@ -40,6 +41,7 @@ mod named;
 pub mod node;
 pub mod plan;
 pub mod pmtu;
+pub mod policy;
 pub mod seal;
 pub mod shard;
 pub mod stats;

@@ -32,6 +32,16 @@ use crate::host::restarted;
 impl Control {
     /// Creates a container's interface and attaches it to a network. `caller` is the PID of the API client.
     pub fn attach(&self, request: api::Attach, caller: Option<i32>) -> Result<api::Endpoint, Error> {
+        self.attach_with_policy(request.into(), caller)
+    }
+
+    /// As [`Control::attach`], with labels and rules that hold from the first packet.
+    pub(super) fn attach_with_policy(
+        &self,
+        whole: api::AttachWithPolicy,
+        caller: Option<i32>,
+    ) -> Result<api::Endpoint, Error> {
+        let request = whole.endpoint.clone();
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
         check_vm_options(&request)?;
@@ -42,11 +52,12 @@ impl Control {
         let endpoint = self.reserve_or_recover(&request, &namespace, &attachment)?;
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
-        let made = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
+        let staged = self.stage_policy(&endpoint.id, &whole);
+        let made = staged.and_then(|()| namespace.run(|| self.create_tap(&setup, attachment.kind, &request)));
         let made = made.map(|made| made.for_guest(&attachment, &endpoint));
         self.commit_attach(&endpoint, request.container.clone(), made)?;
         if request.follow
-            && let Err(e) = self.reattacher.add(&endpoint, request, cgroup)
+            && let Err(e) = self.reattacher.add(&endpoint, whole, cgroup)
         {
             self.detach_local(&endpoint.id)?;
             return Err(e);
@@ -56,6 +67,12 @@ impl Control {
         self.container_dns.serve();
         self.edge.reconcile();
         self.endpoint(&endpoint.id.to_string())
+    }
+
+    fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
+        let host = &mut self.lock().host;
+        let rules = host.resolve_rules(&request.rules)?;
+        Ok(host.stage_policy(id, request.labels.clone(), rules)?)
     }
 
     /// Opens the sandbox's network namespace, and chooses the interface's name.
@@ -243,6 +260,7 @@ impl Control {
 
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(super) fn forget(&self, endpoint: &EndpointRecord) {
+        self.reattacher.keep_policy(&endpoint.id);
         match self.change_without_rollback(|state| Ok(state.host.detach(self.now(), endpoint))) {
             Ok(heir) => heir.iter().for_each(|heir| self.set_default_route(heir)),
             // The next start finds no interface for it, and releases it then.

@@ -26,6 +26,7 @@
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
 //! | [`attach`], `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | `policy` | rules: list, change, check, suggest |
 //! | `node_drain` | drains all backends of a node |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
@@ -77,6 +78,7 @@ mod networks;
 mod node_drain;
 mod observer;
 mod peer_query;
+mod policy;
 mod problems;
 mod reachability;
 mod reattach;

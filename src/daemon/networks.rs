@@ -28,25 +28,41 @@ impl Control {
     }
 
     pub fn create_network(&self, request: api::NetworkCreate) -> Result<api::Network, Error> {
+        self.create_ruled_network(&api::NetworkWithRules { network: request, rules: Vec::new() })
+    }
+
+    pub(super) fn create_ruled_network(&self, request: &api::NetworkWithRules) -> Result<api::Network, Error> {
         let random = random()?;
-        let seed = self.lock().host.network_seed(&request, random);
-        let (network, warning) = self.create_network_and_warn(&request, seed)?;
+        let seed = self.lock().host.network_seed(&request.network, random);
+        let (network, warning) = self.create_network_and_warn(&request.network, seed, &request.rules)?;
         Ok(api::Network { warnings: warning.into_iter().collect(), ..view::network(self, &self.lock(), &network) })
     }
 
     /// Creates a network whose id is derived from `seed`.
     pub(super) fn create_network_with_seed(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
-        self.create_network_and_warn(new, seed).map(|(network, _)| network)
+        self.create_network_with_rules(new, seed, &[])
+    }
+
+    pub(super) fn create_network_with_rules(
+        &self,
+        new: &NewNetwork,
+        seed: [u8; 32],
+        rules: &[api::RuleSpec],
+    ) -> Result<NetworkRecord, Error> {
+        self.create_network_and_warn(new, seed, rules).map(|(network, _)| network)
     }
 
     fn create_network_and_warn(
         &self,
         new: &NewNetwork,
         seed: [u8; 32],
+        rules: &[api::RuleSpec],
     ) -> Result<(NetworkRecord, Option<String>), Error> {
         check_settled(&self.lock())?;
         let created = SystemTime::now();
-        let create = |routes: &[IpNet]| self.decide(|host, now| host.create_network(now, new, seed, created, routes));
+        let create = |routes: &[IpNet]| {
+            self.decide(|host, now| host.create_network_with_rules(now, new, seed, created, routes, rules))
+        };
         let (network, warning) = match new.subnets.is_empty() {
             true => self.choose_subnet(create)?,
             false => (create(&self.host_routes()?)?, None),

@@ -58,6 +58,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(ActiveProblem::about("metrics", state.problems.metrics.clone()));
     found.extend(state.problems.losses.iter().chain(&state.problems.tap_queue_losses).cloned());
     found.extend(control.observer.problems());
+    found.extend(super::policy::view::problems(&state.host));
     found.extend(control.reattacher.problems());
     found.extend(ActiveProblem::about("config", state.problems.config.clone()));
     found.extend(service::view::all_warnings(control, state));

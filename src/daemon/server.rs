@@ -94,6 +94,11 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/services/{service}", get(named(Control::service)))
         .route("/v1/services/{service}", delete(removal(Control::remove_service)))
         .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
+        .route("/v1/policy", get(policy).post(change_policy))
+        .route("/v1/policy/check", post(check_policy))
+        .route("/v1/policy/labels", get(whole(|c| Ok(c.endpoint_labels()))))
+        .route("/v1/policy/networks", post(create_network_with_rules))
+        .route("/v1/policy/endpoints", post(attach_with_policy))
         .route("/v1/cluster", get(whole(|c| Ok(c.cluster()))))
         .route("/v1/cluster/init", post(cluster_init))
         .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
@@ -241,6 +246,30 @@ async fn explain(State(control): ControlState, Json(request): Json<api::Explain>
 
 async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
+}
+
+async fn policy(State(control): ControlState, Params(filter): Params<api::PolicyFilter>) -> ApiResult {
+    answer(StatusCode::OK, move || control.policy(&filter)).await
+}
+
+async fn change_policy(State(control): ControlState, Json(request): Json<api::PolicyChange>) -> ApiResult {
+    answer(StatusCode::OK, move || control.change_policy(&request)).await
+}
+
+async fn check_policy(State(control): ControlState, Json(request): Json<api::PolicyCheck>) -> ApiResult {
+    answer(StatusCode::OK, move || control.check_policy(&request)).await
+}
+
+async fn create_network_with_rules(State(control): ControlState, Json(new): Json<api::NetworkWithRules>) -> ApiResult {
+    answer(StatusCode::CREATED, move || control.create_ruled_network(&new)).await
+}
+
+async fn attach_with_policy(
+    State(control): ControlState,
+    ConnectInfo(caller): ConnectInfo<UnixPeer>,
+    Json(request): Json<api::AttachWithPolicy>,
+) -> ApiResult {
+    answer(StatusCode::CREATED, move || control.attach_with_policy(request, caller.pid)).await
 }
 
 async fn cluster_init(State(control): ControlState, Json(request): Json<api::ClusterInit>) -> ApiResult {

@@ -47,7 +47,7 @@ impl Control {
     fn reattach_restarted(&self) {
         for (id, container) in self.reattacher.away() {
             let attached = self.reattacher.find(&id, &container).and_then(|request| match request {
-                Some(request) => self.attach(request, None).and_then(|_| self.reattacher.forget(&id)),
+                Some(request) => self.attach_with_policy(request, None).and_then(|_| self.reattacher.forget(&id)),
                 None => Ok(()),
             });
             self.reattacher.set_refused(&id, attached.err());

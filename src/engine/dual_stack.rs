@@ -9,18 +9,27 @@ use crate::api::{self, NetworkCreate, NetworkUpdate};
 use crate::client::{Client, path};
 
 /// Creates a network with subnets of both families, also if the user names none.
-pub(crate) fn create(daemon: &Client, mut request: NetworkCreate) -> anyhow::Result<api::Network> {
+pub(crate) fn create(daemon: &Client, request: NetworkCreate) -> anyhow::Result<api::Network> {
+    create_by(daemon, request, |request| daemon.post(&path(&["networks"]), request))
+}
+
+/// As [`create`]. `send` makes the request that creates the network.
+pub(crate) fn create_by(
+    daemon: &Client,
+    mut request: NetworkCreate,
+    send: impl Fn(&NetworkCreate) -> anyhow::Result<api::Network>,
+) -> anyhow::Result<api::Network> {
     let of_ipv6 = |ip: &IpAddr| ip.is_ipv6();
     let missing = !request.subnets.iter().any(|net| net.addr().is_ipv4())
         || !request.subnets.iter().any(|net| net.addr().is_ipv6());
     if !missing {
-        return daemon.post(&path(&["networks"]), &request);
+        return send(&request);
     }
     // The daemon chooses an IPv4 subnet if it is given none at all.
     let (subnets_add, subnets) = request.subnets.drain(..).partition(|net| net.addr().is_ipv6());
     let (gateways_add, gateways) = request.gateways.drain(..).partition(of_ipv6);
     (request.subnets, request.gateways) = (subnets, gateways);
-    let network: api::Network = daemon.post(&path(&["networks"]), &request)?;
+    let network = send(&request)?;
     let mut update = NetworkUpdate { subnets_add, gateways: gateways_add, ..NetworkUpdate::default() };
     if update.subnets_add.is_empty() {
         update.subnets_add.push(own_subnet(&network.id));

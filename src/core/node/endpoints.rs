@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use super::{Attachment, IpamResult, NodeState, records};
 use crate::core::Now;
+use crate::core::policy::Subject;
 use crate::core::tables::{
     EndpointBody, EndpointRecord, Id, NewEndpoint, Published, Refusal, ServiceMembership, check_list_lengths,
 };
@@ -115,6 +116,7 @@ impl NodeState {
             let why = "the endpoint was released while it was attached";
             return Err(Refusal::Conflict(why.to_owned()));
         }
+        self.write_staged_policy(now, endpoint.network, endpoint.id)?;
         self.change_attachment(&endpoint.id, made);
         let default_route = self.gets_default_route(endpoint);
         self.publish_endpoint(now, &EndpointRecord { default_route, container, ..endpoint.clone() });
@@ -126,6 +128,8 @@ impl NodeState {
         self.release_addresses(endpoint);
         self.stale |= self.tables.remove_endpoint(&endpoint.id);
         self.attachments.remove(&endpoint.id);
+        self.rules.staged.remove(&endpoint.id);
+        self.rules.doubt(&Subject::Endpoint(endpoint.id));
     }
 
     /// Writes the cluster's entry for a new or changed local endpoint.

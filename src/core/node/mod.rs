@@ -14,7 +14,8 @@
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes |
 //! | `departure` | leaving the cluster |
-//! | `networks`, `endpoints`, `services` | the commands |
+//! | `networks`, `endpoints`, `services`, `rules` | the commands |
+//! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
 //! | `attachment` | the namespace and interface of a local endpoint |
@@ -35,6 +36,10 @@ mod range_request;
 mod reachability;
 mod reconcile;
 mod records;
+mod rule_entries;
+mod rule_follower;
+mod rule_subjects;
+mod rules;
 mod service_edits;
 mod services;
 #[cfg(test)]
@@ -50,6 +55,7 @@ pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
+use self::rule_follower::RuleFollower;
 pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};
 use super::Now;
 pub use super::cluster::allocate::{IpamError, IpamResult};
@@ -82,6 +88,7 @@ pub struct NodeState {
     shown: BTreeMap<NodeId, Option<NodePresence>>,
     /// Networks, services and ranges of this node that have changed, and may need further writes.
     unsettled: BTreeSet<EntryKey>,
+    rules: RuleFollower,
     /// The undo log of the current change.
     before: UndoLog,
     /// Records that have changed, without the cluster's entries.
@@ -133,6 +140,7 @@ impl NodeState {
             no_session_since: BTreeMap::new(),
             shown: BTreeMap::new(),
             unsettled: BTreeSet::new(),
+            rules: RuleFollower::default(),
             before: UndoLog::default(),
             changes: DirtyRecords::default(),
         }

@@ -5,6 +5,7 @@ use std::iter;
 
 use super::availability::DrainedNode;
 use super::network_edits::{self, LabelEdit};
+use super::rule_entries::EndpointLabels;
 use super::service_edits::ServiceEdit;
 use super::{DirtyRecords, EndpointOwner, NodePresence, NodeState, UndoLog, edits, records};
 use crate::core::Now;
@@ -23,7 +24,8 @@ impl NodeState {
             self.apply(now, &changed);
             entries.extend(changed);
             // A copy of this node may be running, and must not write as it.
-            if self.unsettled.is_empty() || self.machine.check_sole().is_err() || self.machine.removed_by().is_some() {
+            let is_settled = self.unsettled.is_empty() && !self.rules.has_doubts();
+            if is_settled || self.machine.check_sole().is_err() || self.machine.removed_by().is_some() {
                 break;
             }
             self.settle(now);
@@ -35,6 +37,8 @@ impl NodeState {
     /// Writes what this node has to after concurrent updates. That is nearly always nothing.
     fn settle(&mut self, now: Now) {
         let machine = &mut self.machine;
+        self.rules
+            .sweep(machine, now, |id| self.attachments.contains_key(id) || !self.endpoint_owners.of(id).is_empty());
         for key in std::mem::take(&mut self.unsettled) {
             match key {
                 EntryKey::Network(id) => {
@@ -84,6 +88,7 @@ impl NodeState {
         if changed.iter().any(|key| matches!(key, EntryKey::Node(_) | EntryKey::Member(_) | EntryKey::Decision(_))) {
             self.apply_releases();
         }
+        self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
         let may_drain = |key: &EntryKey| {
             matches!(key, EntryKey::Node(_) | EntryKey::Extension(ExtensionKey { kind: DrainedNode::KIND, .. }))
         };
@@ -119,6 +124,7 @@ impl NodeState {
             self.tables.remove_service(id);
         });
         self.tables.forget_vips();
+        self.rules.clear(&mut self.tables);
         self.remote_nodes.clear();
         self.shown.clear();
         self.tables.forget_paths();
@@ -126,6 +132,8 @@ impl NodeState {
         let keys = keys.chain(self.endpoint_owners.keys()).collect();
         self.note_owners(&keys);
         self.apply(now, &keys);
+        // Stored rules are no news.
+        self.rules.changes.clear();
     }
 
     fn apply_network(&mut self, now: Now, id: Id) {
@@ -204,6 +212,7 @@ impl NodeState {
             self.stale |= is_here && self.tables.remove_endpoint(&id);
         }
         self.stale |= self.tables.put_endpoint(endpoint);
+        self.stale |= self.tables.put_labels(id, EndpointLabels::read(&self.machine, owner.node, owner.network, id));
     }
 
     /// The record of an owner's entry. `None` if the entry is gone, or has no [`NodeState::holder`].
@@ -283,7 +292,7 @@ impl NodeState {
     }
 
     /// Whether two endpoints are known to be in one container. Of other hosts, only the engines' ids tell.
-    fn is_same_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
+    pub(super) fn is_same_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
         // The TAPs of all VMs are in the host's namespace.
         let namespace = |e: &EndpointRecord| {
             let attachment = self.attachments.get(&e.id);

@@ -7,12 +7,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::network_edits::{AddedSubnet, LabelEdit};
+use super::rule_entries::{EndpointLabels, HAS_RULES_OPTION, RulesKey};
 use super::service_edits::{self, ServiceEdit};
 use super::{edits, network_edits};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
 use crate::core::cluster::extensions::{AllowedAddresses, ExtensionContent};
 use crate::core::cluster::state::ClusterState;
+use crate::core::policy::{Labels, Subject};
 use crate::core::tables::{
     EndpointBody, EndpointLocation, EndpointRecord, EngineServiceState, Id, MAX_PUBLISHED_PORTS, NetworkBody,
     NetworkRecord, PORTS_PER_ENTRY, PortRange, Published, ServiceBody, ServiceRecord,
@@ -22,7 +24,7 @@ use crate::core::tables::{
 pub(super) fn subject(key: EntryKey) -> EntryKey {
     let EntryKey::Extension(ExtensionKey { kind, owner, realm, id }) = key else { return key };
     match (kind, owner, realm) {
-        (AllowedAddresses::KIND | OverflowPorts::KIND, Some(node), Realm::Network(network)) => {
+        (AllowedAddresses::KIND | OverflowPorts::KIND | EndpointLabels::KIND, Some(node), Realm::Network(network)) => {
             EntryKey::Endpoint(node, network, id)
         }
         (OverflowPorts::KIND | EngineServiceState::KIND, None, Realm::Cluster) => EntryKey::Service(id),
@@ -46,14 +48,29 @@ pub(super) fn edited(machine: &ClusterState, key: EntryKey) -> Option<EntryKey> 
 /// The record of a network. `None` if the network is unknown or deleted.
 pub(super) fn network(machine: &ClusterState, id: Id) -> Option<NetworkRecord> {
     let body = network_edits::merged(machine, id)?;
-    let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, options, labels } = body;
+    let NetworkBody { id, name, created, vni, mtu, pools, allocator, internal, mut options, labels } = body;
+    options.remove(HAS_RULES_OPTION);
     Some(NetworkRecord { id, name, created, vni, mtu, pools, allocator, internal, options, labels })
 }
 
 /// Writes a network. The extensions of a network go when the network is deleted.
 pub(super) fn write_network(machine: &mut ClusterState, now: Now, network: &NetworkRecord) {
-    network_edits::write(machine, now, &network.entry());
-    machine.publish_network(now, &network.entry());
+    let mut entry = network.entry();
+    if RulesKey::of(&Subject::Network(network.id)).is_announced(machine) {
+        entry.options.insert(HAS_RULES_OPTION.to_owned(), String::new());
+    }
+    network_edits::write(machine, now, &entry);
+    machine.publish_network(now, &entry);
+}
+
+/// Says in the entry of a network that it has rules. A host that lacks them keeps the network's containers closed.
+pub(super) fn mark_rules(machine: &mut ClusterState, now: Now, id: Id) {
+    let entry = machine.replica().content::<NetworkBody>(&EntryKey::Network(id));
+    if entry.is_some_and(|entry| !entry.options.contains_key(HAS_RULES_OPTION))
+        && let Some(network) = network(machine, id)
+    {
+        write_network(machine, now, &network);
+    }
 }
 
 /// The record of a service. `None` if the service is unknown or deleted.
@@ -90,6 +107,9 @@ pub(super) fn update_service(machine: &mut ClusterState, now: Now, new: &Service
 pub(super) fn write_service(machine: &mut ClusterState, now: Now, id: Id, service: Option<&ServiceRecord>) {
     edits::delete::<ServiceEdit>(machine, now, id, |_, _| true);
     write_service_entries(machine, now, id, service);
+    if service.is_none() {
+        RulesKey::of(&Subject::Service(id)).delete(machine, now);
+    }
 }
 
 fn write_service_entries(machine: &mut ClusterState, now: Now, id: Id, service: Option<&ServiceRecord>) {
@@ -130,7 +150,7 @@ pub(super) fn endpoint(
     }
 }
 
-/// Writes an endpoint of this host. `None` deletes the endpoint, after its extensions.
+/// Writes an endpoint of this host. `None` deletes the endpoint with its extensions.
 pub(super) fn write_endpoint(
     machine: &mut ClusterState,
     now: Now,
@@ -148,6 +168,8 @@ pub(super) fn write_endpoint(
     machine.write_addition(now, place, endpoint.and_then(|e| OverflowPorts::of(&e.published)));
     if endpoint.is_none() {
         machine.write(now, key, None);
+        EndpointLabels::write(machine, now, network, id, Labels::new());
+        RulesKey::of(&Subject::Endpoint(id)).delete(machine, now);
     }
 }
 

@@ -13,11 +13,14 @@
 //! | `allowed` | addresses that containers may use besides their own |
 //! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
 //! | `deny_list` | the egress deny list |
+//! | `policy`, `judge` | the rules of local endpoints, and their verdicts |
 
 mod allowed;
 mod backend;
 mod deny_list;
 mod endpoints;
+mod judge;
+mod policy;
 mod published;
 pub(in crate::core) mod schedule;
 mod target;
@@ -45,6 +48,7 @@ pub use self::allowed::{AddressHolders, AllowedAddressTable};
 pub use self::backend::{BackendHealth, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
 pub(crate) use self::endpoints::{ForwardingTables, PlannedEndpoint};
+pub(crate) use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};
 pub(crate) use self::published::PortSet;
 pub use self::published::PublishedPorts;
 pub use self::target::{ForwardTarget, Neighbor, PortId};
@@ -65,6 +69,7 @@ pub struct Plan {
     callers: RankedMap<IpAddr, IpAddr>,
     /// The VTEPs of nodes that take partial TCP checksums.
     partial_checksums: SeededMap<IpAddr, ()>,
+    policy: Arc<PlannedPolicy>,
 }
 
 impl Plan {
@@ -78,6 +83,7 @@ impl Plan {
             ports: Vec::new(),
             callers: RankedMap::new(seed),
             partial_checksums: map::map(seed),
+            policy: Arc::default(),
         };
         for network in networks {
             plan.encrypted |= network.encrypted.is_some();

@@ -39,6 +39,8 @@ impl Tables {
     fn change_lookups(&mut self, id: &Id, change: LookupChange) {
         let Some(endpoint) = self.endpoints.get(id) else { return };
         self.cache.touch_endpoint(Some(endpoint));
+        self.policy.change_tags(self.seed, change, endpoint);
+        self.policy.stale.extend(self.ports.contains_key(id).then_some(*id));
         if let Some(lookups) = self.cache.lookups.get_mut(&endpoint.network) {
             lookups.change(change, endpoint, self.ports.get(id).copied());
         }
@@ -74,6 +76,7 @@ impl Tables {
         self.change_endpoint(endpoint, |tables| {
             tables.ports.remove(endpoint);
             tables.vms.remove(endpoint);
+            tables.policy.labels.remove(endpoint);
             tables.endpoints.remove(endpoint)
         })
     }

@@ -24,10 +24,11 @@
 //! | --- | --- |
 //! | `id`, `refusal`, `limits`, `name`, `port`, `network`, `service`, `endpoint` | requests and records |
 //! | `frozen` | the records' form in entries |
-//! | `underlay`, `index`, `lookups`, `cache` | the parts of the state |
+//! | `underlay`, `index`, `lookups`, `cache`, `policy_state` | the parts of the state |
 //! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
 //! | `change`, `isolation`, `known_names`, `mtu`, `reachability`, `drained` | mutations |
-//! | `vips`, `published`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
+//! | `vips`, `published`, `policy_plan`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
+//! | `policy`, `peer_names` | rules and labels, and the names in rules |
 //! | `check` | validation of users' requests |
 //!
 //! [`plan`]: super::plan
@@ -49,6 +50,10 @@ mod lookups;
 mod mtu;
 mod name;
 mod network;
+mod peer_names;
+mod policy;
+mod policy_plan;
+mod policy_state;
 mod port;
 mod projection;
 mod published;

@@ -24,6 +24,7 @@ impl Tables {
         self.cache.lookups.retain(|id, _| ids.contains(id));
         let networks: Vec<_> = live.iter().filter_map(|id| self.planned(id)).collect();
         let plan = Plan::new(self.seed, self.underlay.vtep, networks)
+            .with_policy(self.planned_policy(&live))
             .with_partial_checksums(self.partial_checksums.iter().copied());
         if self.entrances().is_empty() {
             self.cache.callers = None;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::cache::{NetworkRuntime, PlanCache};
 use super::index::{EndpointIndex, EndpointsByAddress};
+use super::policy_state::PolicyState;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
 use crate::core::collections::cow_map::CowMap;
 use crate::core::plan::{self, PortId};
@@ -45,6 +46,7 @@ pub struct Tables {
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     /// The egress configuration of networks that are not internal.
     pub(super) egress: Option<Arc<plan::Egress>>,
+    pub(super) policy: PolicyState,
 }
 
 /// Names in lower case.
@@ -78,6 +80,7 @@ impl Tables {
             services: BTreeMap::new(),
             vips: BTreeMap::new(),
             egress: None,
+            policy: PolicyState::default(),
         }
     }
 

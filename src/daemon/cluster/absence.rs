@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::core::node::{Attachment, NamespaceId};
+use crate::core::policy::{Labels, Rule};
 use crate::core::tables::{EndpointRecord, NewEndpoint, ServiceMembership};
 use crate::daemon::Control;
 use crate::daemon::state::{CutOffContainer, DaemonState, StoredIdentity};
@@ -68,6 +69,7 @@ impl Control {
         };
         let entries = self.ask_to_join(&hosts, &token, &newcomer.identity())?;
         let endpoints = self.close_endpoints();
+        let policies: Vec<_> = endpoints.iter().map(|(endpoint, _)| self.lock().host.policy_of(&endpoint.id)).collect();
         let joined = self.change(|state| {
             let tag = token.tag().0;
             self.start_anew(state, StoredIdentity { tag, ..newcomer }, entries)
@@ -76,8 +78,8 @@ impl Control {
             self.restore(Vec::new());
             return Err(e);
         }
-        for (endpoint, attachment) in &endpoints {
-            if let Err(e) = self.attach_again(endpoint, attachment) {
+        for ((endpoint, attachment), policy) in endpoints.iter().zip(&policies) {
+            if let Err(e) = self.attach_again(endpoint, attachment, policy) {
                 self.cut_off(endpoint, attachment, &e);
             }
         }
@@ -99,8 +101,13 @@ impl Control {
         attached
     }
 
-    /// Gives an endpoint of the removed node to the new one, with the same addresses.
-    fn attach_again(&self, endpoint: &EndpointRecord, attachment: &Attachment) -> Result<(), Error> {
+    /// Gives an endpoint of the removed node to the new one, with the same addresses, labels and rules.
+    fn attach_again(
+        &self,
+        endpoint: &EndpointRecord,
+        attachment: &Attachment,
+        (labels, rules): &(Labels, Vec<Rule>),
+    ) -> Result<(), Error> {
         let new = NewEndpoint {
             name: Some(endpoint.name.clone()),
             ips: endpoint.addresses.clone(),
@@ -121,6 +128,8 @@ impl Control {
             let (created, container) = (endpoint.created.clone(), endpoint.container.clone());
             let default_route = endpoint.default_route;
             let added = EndpointRecord { created, container, default_route, ..added };
+            host.stage_policy(&id, labels.clone(), rules.clone())?;
+            host.write_staged_policy(now, added.network, id)?;
             host.publish_endpoint(now, &added);
             Ok(added)
         })?;

@@ -36,7 +36,7 @@ impl Reattacher {
     pub(super) fn add(
         &self,
         endpoint: &EndpointRecord,
-        request: api::Attach,
+        whole: api::AttachWithPolicy,
         cgroup: Option<PathBuf>,
     ) -> Result<(), Error> {
         let request = api::Attach {
@@ -45,13 +45,33 @@ impl Reattacher {
             ips: endpoint.addresses.clone(),
             mac: Some(endpoint.mac),
             descriptor: None,
-            ..request
+            ..whole.endpoint
         };
-        let followed = ReattachRecord { request, cgroup, refused: None };
-        let record = (endpoint.id, &followed);
-        self.shared.store.commit(|changes| changes.put(store::FOLLOWED, &endpoint.id.to_string(), &record))?;
+        let (labels, rules) = (whole.labels, whole.rules);
+        let followed = ReattachRecord { request, labels, rules, cgroup, refused: None };
+        self.store(&endpoint.id, &followed)?;
         locked(&self.all).insert(endpoint.id, followed);
         Ok(())
+    }
+
+    fn store(&self, id: &Id, followed: &ReattachRecord) -> Result<(), Error> {
+        self.shared.store.commit(|changes| changes.put(store::FOLLOWED, &id.to_string(), &(id, followed)))
+    }
+
+    /// Keeps the present rules of an endpoint that is about to go, so that a restart does not open its container.
+    pub(super) fn keep_policy(&self, id: &Id) {
+        let (labels, rules) = self.shared.lock().host.policy_of(id);
+        let rules: Vec<api::RuleSpec> = rules.iter().map(api::RuleSpec::from).collect();
+        let mut all = locked(&self.all);
+        let Some(followed) = all.get_mut(id).filter(|known| (&known.labels, &known.rules) != (&labels, &rules)) else {
+            return;
+        };
+        (followed.labels, followed.rules) = (labels, rules);
+        let followed = followed.clone();
+        drop(all);
+        if let Err(e) = self.store(id, &followed) {
+            tracing::warn!(endpoint = followed.request.name, "cannot store the rules for the container's return: {e}");
+        }
     }
 
     /// Forgets a container, if it was followed.
@@ -106,7 +126,7 @@ impl Reattacher {
     }
 
     /// The request to replay, if the container is running again. Forgets a container whose network is gone.
-    pub(super) fn find(&self, id: &Id, followed: &ReattachRecord) -> Result<Option<api::Attach>, Error> {
+    pub(super) fn find(&self, id: &Id, followed: &ReattachRecord) -> Result<Option<api::AttachWithPolicy>, Error> {
         if self.shared.lock().host.tables.network(&followed.request.network).is_err() {
             return self.forget(id).map(|()| None);
         }
@@ -115,7 +135,8 @@ impl Reattacher {
         let found = restarted::find(&followed.request.sandbox, cgroup, self.shared.own.id());
         let Some(sandbox) = found else { return Ok(None) };
         self.set_reserved(followed, false);
-        Ok(Some(api::Attach { sandbox, ..followed.request.clone() }))
+        let ReattachRecord { request, labels, rules, .. } = followed.clone();
+        Ok(Some(api::AttachWithPolicy { labels, rules, ..api::Attach { sandbox, ..request }.into() }))
     }
 
     /// Reserves the container's addresses, or releases them.

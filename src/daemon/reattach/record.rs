@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{self, GuestAddress, Published, Sandbox};
+use crate::core::policy::{Labels, RuleSpec};
 use crate::wire::mac::Mac;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -17,6 +18,8 @@ use crate::wire::mac::Mac;
 pub(in crate::daemon) struct ReattachRecord {
     /// Reattaches the container with its original name and addresses.
     pub(super) request: api::Attach,
+    pub(super) labels: Labels,
+    pub(super) rules: Vec<RuleSpec>,
     /// The container's cgroup. `None` if its namespace is found by path.
     pub(super) cgroup: Option<PathBuf>,
     /// Why the last attempt to reattach failed.
@@ -29,6 +32,10 @@ struct StoredReattach {
     cgroup: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     allowed: Vec<IpNet>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    labels: Labels,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    rules: Vec<RuleSpec>,
 }
 
 /// The attach request as version 0.1 defined it. Frozen.
@@ -65,7 +72,7 @@ struct StoredAttachRequest {
 }
 
 impl From<StoredReattach> for ReattachRecord {
-    fn from(StoredReattach { request, cgroup, allowed }: StoredReattach) -> ReattachRecord {
+    fn from(StoredReattach { request, cgroup, allowed, labels, rules }: StoredReattach) -> ReattachRecord {
         // Not stored: `descriptor` was only valid in the caller's process, and `owner` applies only to VMs.
         let request = api::Attach {
             network: request.network,
@@ -86,12 +93,12 @@ impl From<StoredReattach> for ReattachRecord {
             allowed,
             ..Default::default()
         };
-        ReattachRecord { request, cgroup, refused: None }
+        ReattachRecord { request, labels, rules, cgroup, refused: None }
     }
 }
 
 impl From<ReattachRecord> for StoredReattach {
-    fn from(ReattachRecord { request, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
+    fn from(ReattachRecord { request, labels, rules, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
         let api::Attach {
             network,
             sandbox,
@@ -135,6 +142,8 @@ impl From<ReattachRecord> for StoredReattach {
             },
             cgroup,
             allowed,
+            labels,
+            rules,
         }
     }
 }

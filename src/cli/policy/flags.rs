@@ -1,0 +1,42 @@
+//! `--allow` and `--deny`, which `attach`, `network create` and `network update` share.
+
+use clap::Args;
+
+use crate::api::{Action, Direction, RuleSpec};
+use crate::core::policy::parse_targets;
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct RuleFlags {
+    /// Allow connections to these targets, and close all others; see `vxmesh policy allow --help`
+    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    allow: Vec<String>,
+    /// Refuse connections to these targets, such as `private`
+    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    deny: Vec<String>,
+    /// Accept connections from these targets, and refuse all others
+    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    allow_ingress: Vec<String>,
+    /// Refuse connections from these targets
+    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    deny_ingress: Vec<String>,
+}
+
+impl RuleFlags {
+    pub(in crate::cli) fn specs(self) -> Vec<RuleSpec> {
+        let lists = [
+            (Action::Allow, Direction::Egress, self.allow),
+            (Action::Deny, Direction::Egress, self.deny),
+            (Action::Allow, Direction::Ingress, self.allow_ingress),
+            (Action::Deny, Direction::Ingress, self.deny_ingress),
+        ];
+        let specs = |(action, direction, list): (Action, Direction, Vec<String>)| {
+            list.into_iter().map(move |target| RuleSpec::new(action, direction, target))
+        };
+        lists.into_iter().flat_map(specs).collect()
+    }
+}
+
+/// Checks the form only. The daemon knows which words are names of containers.
+pub(super) fn targets(list: &str) -> Result<String, String> {
+    parse_targets(list).map(|_| list.to_owned())
+}

@@ -1,0 +1,216 @@
+//! `vxmesh policy`: allow, deny, ls, rm, check, suggest.
+
+mod flags;
+
+use clap::{Args, Subcommand};
+
+pub(super) use self::flags::RuleFlags;
+use super::output::{self, CommandFailures, FormatArg, row};
+use crate::api::{self, Action, Direction};
+use crate::client::{Client, encode, path};
+
+const TARGETS_HELP: &str = "\
+Subjects:
+  web                   a container, a service or a network; container:web, service:web and
+                        network:web say which
+  team=video            all containers with this label
+
+Targets:
+  pypi.org              a domain; '*.github.com' is all below github.com. Only in `allow`
+  203.0.113.0/24        an address or a subnet; [2001:db8::1]:443 with a port
+  db                    the containers and services with this name or alias
+  team=video            the containers with this label
+  network:back          all containers of a network
+  private, internet     all private, or all public addresses outside the subject's network
+  any                   everything
+
+  A target may end in ports and a protocol: db:5432, db:8000-8100/tcp, db:80,443, db/icmp.
+  A URL stands for its host and port.";
+
+/// Say who may talk to whom: allowlists by domain, address, container and label
+///
+/// A subject's first `allow` closes all else that it may begin. Deny beats allow, and answers always pass. A container
+/// obeys its own rules and those of its service, its labels and its network. A change holds at once on all hosts, and
+/// ends connections that are no longer allowed.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "\
+Examples:
+  vxmesh policy allow web pypi.org '*.github.com' db:5432
+  vxmesh policy deny web private
+  vxmesh policy ls web
+  vxmesh policy check web https://pypi.org")]
+pub(super) enum PolicyCommand {
+    /// Allow connections, and close all that no rule allows
+    ///
+    /// Prints the rules. `vxmesh install cni --allow` is something else: it names the networks that pods may join.
+    #[command(after_help = format!("{TARGETS_HELP}
+
+Examples:
+  vxmesh policy allow web pypi.org '*.github.com' 203.0.113.0/24:5432
+  vxmesh policy allow web db:5432
+  vxmesh policy allow --ingress db api:5432
+  vxmesh policy allow --dry-run team=video cdn.example.org"))]
+    Allow(PolicyAddArgs),
+    /// Refuse connections, whatever other rules allow
+    #[command(after_help = format!("{TARGETS_HELP}
+
+Examples:
+  vxmesh policy deny web private
+  vxmesh policy deny network:agents any:25
+  vxmesh policy deny --ingress db team=video"))]
+    Deny(PolicyAddArgs),
+    /// List rules
+    #[command(alias = "list")]
+    #[command(after_help = "\
+Examples:
+  vxmesh policy ls
+  vxmesh policy ls web --format json")]
+    Ls {
+        /// Only the rules that this container, service, network or label obeys
+        subject: Option<String>,
+        /// Print ids only
+        #[arg(short, long)]
+        quiet: bool,
+        #[command(flatten)]
+        output: FormatArg,
+    },
+    /// Remove rules
+    ///
+    /// A subject without an allow rule is open again. Prints the rules that have gone.
+    #[command(alias = "remove")]
+    #[command(after_help = "\
+Examples:
+  vxmesh policy rm web pypi.org
+  vxmesh policy rm 3f2a9c01b7de
+  vxmesh policy rm web --all")]
+    Rm(PolicyRmArgs),
+    /// Tell whether the rules let a connection pass, and by which rule
+    ///
+    /// Asks the rules of both ends, and sends nothing. The exit status is 1 if the connection is refused. A domain
+    /// without a port means port 443, and counts as having public addresses.
+    #[command(after_help = "\
+Examples:
+  vxmesh policy check web https://pypi.org
+  vxmesh policy check web db:5432
+  vxmesh policy check --ingress db 198.51.100.7:5432")]
+    Check {
+        /// A container, a service, a network or a label
+        subject: String,
+        /// A domain, an address, a container or a service, with the server's port; or a URL
+        #[arg(value_parser = flags::targets)]
+        target: String,
+        /// The target begins the connection, and the port is the subject's
+        #[arg(long)]
+        ingress: bool,
+        #[command(flatten)]
+        output: FormatArg,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PolicyAddArgs {
+    /// A container, a service, a network, or a label as KEY=VALUE
+    subject: String,
+    /// The other ends of the connections
+    #[arg(required = true, value_name = "TARGET", value_parser = flags::targets)]
+    targets: Vec<String>,
+    /// The targets begin the connections, and the ports are the subject's
+    #[arg(long)]
+    ingress: bool,
+    /// Refuse nothing, but report in `flows` and `events` what these rules would refuse
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    output: FormatArg,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PolicyRmArgs {
+    /// The subject of the rules, or a rule's id
+    #[arg(value_name = "SUBJECT|ID")]
+    subject: String,
+    /// The targets of its rules, or further ids
+    #[arg(value_name = "TARGET|ID", conflicts_with = "all")]
+    targets: Vec<String>,
+    /// Remove the ingress rules of these targets [default: the egress rules, if there are any]
+    #[arg(long, conflicts_with = "all")]
+    ingress: bool,
+    /// Remove all rules of the subject
+    #[arg(short, long)]
+    all: bool,
+    #[command(flatten)]
+    output: FormatArg,
+}
+
+impl PolicyCommand {
+    pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
+        match self {
+            PolicyCommand::Allow(verb) => verb.run(client, Action::Allow),
+            PolicyCommand::Deny(verb) => verb.run(client, Action::Deny),
+            PolicyCommand::Rm(verb) => verb.run(client),
+            PolicyCommand::Ls { subject, quiet, output } => {
+                let query = subject.map(|subject| format!("?subject={}", encode(&subject))).unwrap_or_default();
+                let policy: api::Policy = client.get(&(path(&["policy"]) + &query))?;
+                report("warning", &policy.warnings);
+                match quiet {
+                    true => output::names(&Vec::from_iter(policy.rules.into_iter().map(|rule| rule.id)), output.format),
+                    false => output.show(&policy.rules, &table(&policy.rules)),
+                }
+            }
+            PolicyCommand::Check { subject, target, ingress, output } => {
+                let check = api::PolicyCheck { subject, target, direction: direction(ingress) };
+                let decision: api::PolicyDecision = client.post(&path(&["policy", "check"]), &check)?;
+                output.line(&decision, &output::escape_control(&decision.reason))?;
+                if decision.allowed { Ok(()) } else { Err(CommandFailures::already_logged().into()) }
+            }
+        }
+    }
+}
+
+impl PolicyAddArgs {
+    fn run(self, client: &Client, action: Action) -> anyhow::Result<()> {
+        let (direction, dry_run) = (direction(self.ingress), self.dry_run);
+        let add = self.targets.into_iter().map(|target| api::RuleSpec { action, direction, target, dry_run }).collect();
+        let changed = change(client, &api::PolicyChange { subject: Some(self.subject), add, ..Default::default() })?;
+        self.output.show(&changed, &table(&changed.added))
+    }
+}
+
+impl PolicyRmArgs {
+    fn run(self, client: &Client) -> anyhow::Result<()> {
+        // A container's short id looks like a rule's, but only a subject has targets behind it.
+        let is_id = |word: &String| word.len() == 12 && word.bytes().all(|b| b.is_ascii_hexdigit());
+        let are_ids = self.targets.is_empty() || self.targets.iter().chain([&self.subject]).all(is_id);
+        let has_subject = self.all || !are_ids;
+        let (subject, remove) = match has_subject {
+            true => (Some(self.subject), self.targets),
+            false => (None, [vec![self.subject], self.targets].concat()),
+        };
+        let (remove_ingress, replace) = (self.ingress, self.all);
+        let changed = change(client, &api::PolicyChange { subject, remove, remove_ingress, replace, add: Vec::new() })?;
+        self.output.show(&changed, &table(&changed.removed))
+    }
+}
+
+/// Sends a change, and prints its notes.
+pub(super) fn change(client: &Client, change: &api::PolicyChange) -> anyhow::Result<api::PolicyChanged> {
+    let changed: api::PolicyChanged = client.post(&path(&["policy"]), change)?;
+    report("note", &changed.notes);
+    Ok(changed)
+}
+
+fn report(kind: &str, sentences: &[String]) {
+    sentences.iter().for_each(|sentence| anstream::eprintln!("{kind}: {}", output::escape_control(sentence)));
+}
+
+fn direction(is_ingress: bool) -> Direction {
+    if is_ingress { Direction::Ingress } else { Direction::Egress }
+}
+
+fn table(rules: &[api::PolicyRule]) -> String {
+    let rows = rules.iter().map(|rule| {
+        let mode = if rule.dry_run { "dry-run" } else { "enforced" };
+        row([&rule.id, &rule.subject, &rule.direction.to_string(), &rule.action.to_string(), &rule.target, mode])
+    });
+    output::table(&["RULE ID", "SUBJECT", "DIRECTION", "ACTION", "TARGET", "MODE"], rows)
+}

@@ -1,0 +1,314 @@
+//! A subject's rules in the cluster's entries.
+//!
+//! The rules stand as text on *pages*, nearly always on one. The last writer of a page wins, so each change is also an
+//! *edit* with all that it adds and removes. The rules are the pages with the latest edits applied: concurrent changes
+//! both hold, and no host sees a part of one, such as `allow any` without `deny private`.
+//!
+//! A rule that this version cannot read closes its subject, as one that has not arrived does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use blake2::{Blake2s256, Digest};
+use serde::{Deserialize, Serialize};
+
+use super::edits::ids_like;
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
+use crate::core::cluster::extensions::{self, ExtensionContent};
+use crate::core::cluster::state::ClusterState;
+use crate::core::policy::{Labels, Rule, Subject, check_labels};
+use crate::core::tables::{Id, NetworkBody};
+
+pub(super) const MAX_SUBJECT_RULES: usize = 16_384;
+const MAX_RULE_PAGES: usize = 64;
+/// The text of one page or edit. An entry also has room for a subject that is the longest label.
+const RULE_PAGE_BYTES: usize = 14 << 10;
+/// So many changes of one subject can be made during a partition.
+const MAX_RULE_EDITS: usize = 128;
+/// The option of a network that has, or had, rules. Its entry may arrive long before them.
+pub(super) const HAS_RULES_OPTION: &str = "vxmesh.rules";
+
+/// The id begins as the subject's digest, and ends in the page's number.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RulePage {
+    subject: Subject,
+    /// The node of a subject that is an endpoint. It deletes rules that have outlived the endpoint.
+    holder: Option<NodeId>,
+    /// On the first page, the number of pages. It never falls, so that a missing page is one that will come.
+    pages: u16,
+    rules: Vec<String>,
+}
+
+impl ExtensionContent for RulePage {
+    const KIND: u16 = 32;
+}
+
+/// The id begins as the subject's digest, and ends in a hash of the edit.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RuleEdit {
+    subject: Subject,
+    holder: Option<NodeId>,
+    remove: Vec<String>,
+    add: Vec<String>,
+}
+
+impl ExtensionContent for RuleEdit {
+    const KIND: u16 = 33;
+}
+
+/// The extension has the endpoint's owner and id.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EndpointLabels {
+    labels: Labels,
+}
+
+impl ExtensionContent for EndpointLabels {
+    const KIND: u16 = 34;
+}
+
+impl EndpointLabels {
+    pub(super) fn read(machine: &ClusterState, node: NodeId, network: Id, id: Id) -> Labels {
+        let found = machine.addition::<EndpointLabels>(Some(node), Realm::Network(network), id);
+        found.map(|found| found.labels).filter(|labels| check_labels(labels).is_ok()).unwrap_or_default()
+    }
+
+    pub(super) fn write(machine: &mut ClusterState, now: Now, network: Id, id: Id, labels: Labels) {
+        let content = Some(EndpointLabels { labels }).filter(|content| !content.labels.is_empty());
+        machine.write_addition(now, (Some(machine.me()), Realm::Network(network), id), content);
+    }
+}
+
+/// What the keys of one subject's entries have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RulesKey {
+    realm: Realm,
+    first: Id,
+}
+
+/// What the entries say about one subject.
+#[derive(Debug, Default)]
+pub(super) struct StoredRules {
+    /// `None` if there is no entry.
+    pub(super) subject: Option<Subject>,
+    pub(super) holder: Option<NodeId>,
+    /// Whether each rule is in a dry run, by [`Rule::enforced`].
+    rules: BTreeMap<Rule, bool>,
+    pub(super) is_pending: bool,
+}
+
+impl StoredRules {
+    /// Sorted.
+    pub(super) fn rules(&self) -> Vec<Rule> {
+        self.rules.iter().map(|(rule, dry_run)| Rule { dry_run: *dry_run, ..rule.clone() }).collect()
+    }
+
+    fn apply(&mut self, remove: &[String], add: &[String]) {
+        for rule in remove.iter().filter_map(|text| text.parse::<Rule>().ok()) {
+            self.rules.remove(&rule.enforced());
+        }
+        for text in add {
+            // Concurrent changes may add up to more than one host can write.
+            match text.parse::<Rule>().ok().filter(|_| self.rules.len() < 2 * MAX_SUBJECT_RULES) {
+                Some(rule) => _ = self.rules.insert(rule.enforced(), rule.dry_run),
+                None => self.is_pending = true,
+            }
+        }
+    }
+}
+
+impl RulesKey {
+    /// A network's rules are in its realm, and are dropped with it.
+    pub(super) fn of(subject: &Subject) -> RulesKey {
+        let realm = if let Subject::Network(id) = subject { Realm::Network(*id) } else { Realm::Cluster };
+        RulesKey { realm, first: ids_like(Id(subject.digest()))[0] }
+    }
+
+    /// `None` for entries that are not about rules.
+    pub(super) fn of_entry(key: &EntryKey) -> Option<RulesKey> {
+        match *key {
+            EntryKey::Extension(ExtensionKey { owner: None, realm, kind: RulePage::KIND | RuleEdit::KIND, id }) => {
+                Some(RulesKey { realm, first: ids_like(id)[0] })
+            }
+            _ => None,
+        }
+    }
+
+    fn page(self, number: usize) -> EntryKey {
+        let mut id = self.first;
+        id.0[31] = number as u8;
+        extensions::key::<RulePage>(None, self.realm, id)
+    }
+
+    /// The keys of the live entries of one kind, the oldest first.
+    fn keys<T: ExtensionContent>(self, machine: &ClusterState) -> Vec<EntryKey> {
+        let [first, last] = ids_like(self.first).map(|id| extensions::key::<T>(None, self.realm, id));
+        let mut keys: Vec<EntryKey> = machine.replica().contents::<Vec<u8>>(first..=last).map(|(key, _)| key).collect();
+        keys.sort_by_cached_key(|key| machine.replica().entry(key).map(|entry| entry.version));
+        keys
+    }
+
+    fn read_page(self, machine: &ClusterState, number: usize) -> Option<RulePage> {
+        let page: RulePage = extensions::read(machine.replica().content::<Vec<u8>>(&self.page(number))?)?;
+        self.is_for(&page.subject).then_some(page)
+    }
+
+    /// Subjects appear in messages, so a member's entry must not smuggle any text in.
+    fn is_for(self, subject: &Subject) -> bool {
+        let is_valid = match subject {
+            Subject::Label(key, value) => check_labels(&[(key.clone(), value.clone())].into()).is_ok(),
+            _ => true,
+        };
+        is_valid && RulesKey::of(subject) == self
+    }
+
+    /// Whether the first page exists, or the entry of the subject's network says that it does.
+    pub(super) fn is_announced(self, machine: &ClusterState) -> bool {
+        let network = |id| machine.replica().content::<NetworkBody>(&EntryKey::Network(id));
+        let marked = |id| network(id).is_some_and(|network| network.options.contains_key(HAS_RULES_OPTION));
+        machine.replica().get(&self.page(0)).is_some() || matches!(self.realm, Realm::Network(id) if marked(id))
+    }
+
+    pub(super) fn read(self, machine: &ClusterState) -> StoredRules {
+        let mut stored = StoredRules::default();
+        let (mut number, mut pages) = (0, usize::from(self.is_announced(machine)));
+        while number < pages {
+            match self.read_page(machine, number) {
+                Some(page) => {
+                    stored.apply(&[], &page.rules);
+                    pages = pages.max(usize::from(page.pages).min(MAX_RULE_PAGES));
+                    (stored.subject, stored.holder) = (Some(page.subject), page.holder);
+                }
+                None => stored.is_pending = true,
+            }
+            number += 1;
+        }
+        let keys = self.keys::<RuleEdit>(machine);
+        let latest = keys[keys.len().saturating_sub(MAX_RULE_EDITS)..].iter();
+        let edits = latest.filter_map(|key| extensions::read::<RuleEdit>(machine.replica().content::<Vec<u8>>(key)?));
+        for edit in edits.filter(|edit| self.is_for(&edit.subject)) {
+            stored.apply(&edit.remove, &edit.add);
+            (stored.subject, stored.holder) = (Some(edit.subject), stored.holder.or(edit.holder));
+        }
+        if let (Realm::Network(id), true) = (self.realm, stored.is_pending) {
+            stored.subject = Some(Subject::Network(id));
+        }
+        stored
+    }
+
+    /// Deletes all entries of the subject.
+    pub(super) fn delete(self, machine: &mut ClusterState, now: Now) {
+        for key in [self.keys::<RulePage>(machine), self.keys::<RuleEdit>(machine)].concat() {
+            machine.write(now, key, None);
+        }
+    }
+}
+
+/// Writes the change from the `old` rules of a subject to the `new` ones. Fails, before any write, if they do not fit.
+pub(super) fn write_rules(
+    machine: &mut ClusterState,
+    now: Now,
+    (subject, holder): (&Subject, Option<NodeId>),
+    old: &StoredRules,
+    new: &[Rule],
+) -> Result<(), String> {
+    let key = RulesKey::of(subject);
+    let texts: BTreeSet<String> = new.iter().map(Rule::to_string).collect();
+    let pages = paginate(machine, key, texts.clone());
+    if pages.len() > MAX_RULE_PAGES {
+        let kib = (MAX_RULE_PAGES * RULE_PAGE_BYTES) >> 10;
+        return Err(format!("the rules of one subject may take {kib} KiB: use wildcards and subnets"));
+    }
+    // Without other members nothing is concurrent. Edits that cannot be read must not outlive a replacement.
+    let is_merged = machine.replica().others().next().is_some();
+    if old.is_pending || !is_merged {
+        key.keys::<RuleEdit>(machine).into_iter().for_each(|edit| machine.write(now, edit, None));
+    }
+    if is_merged {
+        let before: BTreeSet<String> = old.rules().iter().map(Rule::to_string).collect();
+        write_edits(machine, now, (subject, holder), before.difference(&texts), texts.difference(&before));
+    } else if new.is_empty() && key.realm == Realm::Cluster {
+        key.delete(machine, now);
+        return Ok(());
+    }
+    let count = pages.len() as u16;
+    for (number, rules) in pages.into_iter().enumerate().rev() {
+        let page = RulePage { subject: subject.clone(), holder, pages: if number == 0 { count } else { 0 }, rules };
+        if key.read_page(machine, number).as_ref() != Some(&page) {
+            machine.write(now, key.page(number), Some(extensions::body(&page)));
+        }
+    }
+    Ok(())
+}
+
+/// A rule stays on its page, so that pages of different writers never lose it between them.
+fn paginate(machine: &ClusterState, key: RulesKey, mut texts: BTreeSet<String>) -> Vec<Vec<String>> {
+    let count = key.read_page(machine, 0).map_or(1, |page| usize::from(page.pages).clamp(1, MAX_RULE_PAGES));
+    let page = |number| key.read_page(machine, number).map(|page| page.rules).unwrap_or_default();
+    let mut pages: Vec<Vec<String>> = (0..count).map(page).collect();
+    pages.iter_mut().for_each(|page| page.retain(|text| texts.remove(text)));
+    let mut sizes: Vec<usize> = pages.iter().map(|page| page.iter().map(|text| stored_len(text)).sum()).collect();
+    for text in texts {
+        let at = sizes.iter().position(|size| size + stored_len(&text) <= RULE_PAGE_BYTES).unwrap_or_else(|| {
+            pages.push(Vec::new());
+            sizes.push(0);
+            sizes.len() - 1
+        });
+        sizes[at] += stored_len(&text);
+        pages[at].push(text);
+    }
+    pages
+}
+
+/// One edit, unless the change is larger than an entry.
+fn write_edits<'a>(
+    machine: &mut ClusterState,
+    now: Now,
+    (subject, holder): (&Subject, Option<NodeId>),
+    removed: impl Iterator<Item = &'a String>,
+    added: impl Iterator<Item = &'a String>,
+) {
+    let (key, mut edits, mut room) = (RulesKey::of(subject), Vec::<RuleEdit>::new(), 0);
+    for (text, is_added) in removed.map(|text| (text, false)).chain(added.map(|text| (text, true))) {
+        if room < stored_len(text) {
+            edits.push(RuleEdit { subject: subject.clone(), holder, remove: Vec::new(), add: Vec::new() });
+            room = RULE_PAGE_BYTES;
+        }
+        room -= stored_len(text);
+        if let Some(edit) = edits.last_mut() {
+            if is_added { edit.add.push(text.clone()) } else { edit.remove.push(text.clone()) }
+        }
+    }
+    for edit in edits {
+        let (bytes, mut id) = (postcard::to_stdvec(&edit).unwrap_or_default(), key.first);
+        id.0[24..].copy_from_slice(&Blake2s256::digest(&bytes)[24..]);
+        let entry = extensions::key::<RuleEdit>(None, key.realm, id);
+        // An equal body would keep its old version, and with it its place before the edit that has undone it.
+        if machine.replica().get(&entry).is_some() {
+            machine.write(now, entry, None);
+        }
+        machine.write(now, entry, Some(EntryBody::Extension(bytes)));
+    }
+    let keys = key.keys::<RuleEdit>(machine);
+    keys[..keys.len().saturating_sub(MAX_RULE_EDITS)].iter().for_each(|edit| machine.write(now, *edit, None));
+}
+
+/// With postcard's length.
+fn stored_len(text: &str) -> usize {
+    text.len() + 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_each_type_stay() {
+        let (subject, rules) = (Subject::Label("a".into(), "b".into()), vec!["x".to_owned()]);
+        let page = RulePage { subject: subject.clone(), holder: None, pages: 1, rules: rules.clone() };
+        assert_eq!(extensions::body(&page), EntryBody::Extension(vec![3, 1, b'a', 1, b'b', 0, 1, 1, 1, b'x']));
+        let edit = RuleEdit { subject, holder: None, remove: Vec::new(), add: rules };
+        assert_eq!(extensions::body(&edit), EntryBody::Extension(vec![3, 1, b'a', 1, b'b', 0, 0, 1, 1, b'x']));
+        let labels = EndpointLabels { labels: [("a".into(), "b".into())].into() };
+        assert_eq!(extensions::body(&labels), EntryBody::Extension(vec![1, 1, b'a', 1, b'b']));
+    }
+}

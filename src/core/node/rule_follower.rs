@@ -1,0 +1,121 @@
+//! Follows the entries of rules with the tables, notes each change, and deletes rules whose subject is gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::rule_entries::RulesKey;
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::state::ClusterState;
+use crate::core::policy::{Labels, Rule, Subject};
+use crate::core::tables::{Id, Tables};
+
+/// More changes between two looks of the daemon come only when a host joins.
+const MAX_UNREPORTED_RULE_CHANGES: usize = 256;
+
+#[derive(Debug, Default)]
+pub(super) struct RuleFollower {
+    /// The subjects that have entries, each with the node of its endpoint. A tombstone does not tell its subject.
+    subjects: BTreeMap<RulesKey, (Subject, Option<NodeId>)>,
+    /// Subjects that may be gone.
+    doubtful: BTreeSet<RulesKey>,
+    pub(super) changes: Vec<RuleChange>,
+    /// The labels and rules of endpoints that are being attached.
+    pub(super) staged: BTreeMap<Id, (Labels, Vec<Rule>)>,
+}
+
+/// A change of a subject's rules, for the event log.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RuleChange {
+    /// The subject, as people write it.
+    pub(crate) name: String,
+    /// The nodes that have signed it.
+    pub(crate) authors: BTreeSet<NodeId>,
+    pub(crate) added: Vec<Rule>,
+    pub(crate) removed: Vec<Rule>,
+}
+
+impl RuleFollower {
+    /// Returns whether the tables have changed.
+    pub(super) fn apply(&mut self, machine: &ClusterState, tables: &mut Tables, changed: &BTreeSet<EntryKey>) -> bool {
+        let mut touched = BTreeMap::<RulesKey, BTreeSet<NodeId>>::new();
+        for key in changed {
+            match (RulesKey::of_entry(key), *key) {
+                (Some(rules), _) => {
+                    touched.entry(rules).or_default().extend(machine.replica().entry(key).map(|e| e.author))
+                }
+                // The network's mark may have come or gone, and its entries go with it.
+                (_, EntryKey::Network(id)) => _ = touched.entry(RulesKey::of(&Subject::Network(id))).or_default(),
+                _ if self.subjects.is_empty() => {}
+                (_, EntryKey::Service(id)) => self.doubt(&Subject::Service(id)),
+                (_, EntryKey::Decision(_)) => self.doubtful.extend(self.subjects.keys()),
+                _ => {}
+            }
+        }
+        let mut has_changed = false;
+        for (key, authors) in touched {
+            has_changed |= self.apply_subject(machine, tables, key, authors);
+        }
+        has_changed
+    }
+
+    fn apply_subject(
+        &mut self,
+        machine: &ClusterState,
+        tables: &mut Tables,
+        key: RulesKey,
+        authors: BTreeSet<NodeId>,
+    ) -> bool {
+        let stored = key.read(machine);
+        let known = self.subjects.remove(&key).map(|(subject, _)| subject);
+        let Some(subject) = stored.subject.clone().or(known) else { return false };
+        if stored.subject.is_some() || stored.is_pending {
+            self.subjects.insert(key, (subject.clone(), stored.holder));
+            self.doubtful.insert(key);
+        }
+        let (old, new) = (tables.rules_of(&subject), stored.rules());
+        let lacking = |from: &[Rule], other: &[Rule]| -> Vec<Rule> {
+            from.iter().filter(|rule| other.binary_search(rule).is_err()).cloned().collect()
+        };
+        if old != new && !authors.is_empty() && self.changes.len() < MAX_UNREPORTED_RULE_CHANGES {
+            let (added, removed) = (lacking(&new, old), lacking(old, &new));
+            self.changes.push(RuleChange { name: tables.subject_name(&subject), authors, added, removed });
+        }
+        tables.put_rule_set(subject, new, stored.is_pending)
+    }
+
+    /// Forgets all rules, before the tables are built anew.
+    pub(super) fn clear(&mut self, tables: &mut Tables) {
+        for (subject, _) in std::mem::take(&mut self.subjects).into_values() {
+            tables.put_rule_set(subject, Vec::new(), false);
+        }
+    }
+
+    pub(super) fn doubt(&mut self, subject: &Subject) {
+        self.doubtful.extend(Some(RulesKey::of(subject)).filter(|key| self.subjects.contains_key(key)));
+    }
+
+    pub(super) fn has_doubts(&self) -> bool {
+        !self.doubtful.is_empty()
+    }
+
+    /// Deletes the rules that another host has written while their subject went, and those of a removed node's
+    /// endpoints. A subject that is merely unknown may still arrive, and would be open without its rules.
+    pub(super) fn sweep(&mut self, machine: &mut ClusterState, now: Now, has_endpoint: impl Fn(&Id) -> bool) {
+        let doubtful = std::mem::take(&mut self.doubtful);
+        for (key, (subject, holder)) in doubtful.iter().filter_map(|key| self.subjects.get_key_value(key)) {
+            let replica = machine.replica();
+            // One node does it for all.
+            let is_first = || replica.members().next() == Some(replica.me());
+            let is_gone = match (subject, holder) {
+                (Subject::Endpoint(id), Some(node)) => {
+                    !has_endpoint(id) && (*node == replica.me() || (replica.is_removed(node) && is_first()))
+                }
+                (Subject::Service(id), _) => replica.is_deleted(&EntryKey::Service(*id)) && is_first(),
+                _ => false,
+            };
+            if is_gone {
+                key.delete(machine, now);
+            }
+        }
+    }
+}

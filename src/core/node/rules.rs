@@ -1,0 +1,194 @@
+//! Commands for rules, and for the labels of endpoints.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use ipnet::IpNet;
+
+use super::rule_entries::{EndpointLabels, MAX_SUBJECT_RULES, RulesKey, StoredRules, write_rules};
+use super::rule_follower::RuleChange;
+use super::{IpamResult, NodeState, records};
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::release::Release;
+use crate::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_targets};
+use crate::core::tables::{Id, NetworkRecord, NewNetwork, Refusal};
+
+impl NodeState {
+    /// Fails if a member would not obey rules.
+    pub(crate) fn check_can_have_rules(&self) -> Result<(), Refusal> {
+        self.check_belongs()?;
+        self.machine.check_level(Release::WITH_POLICY, "policy").map_err(Refusal::Conflict)
+    }
+
+    /// Reads rules as people write them. A name that nothing has yet is fine: its container may come later.
+    pub(crate) fn resolve_rules(&self, specs: &[RuleSpec]) -> Result<Vec<Rule>, Refusal> {
+        let (mut rules, mut names) = (Vec::new(), None);
+        for RuleSpec { action, direction, target, dry_run } in specs {
+            for Target { peer, ports } in parse_targets(target).map_err(Refusal::Invalid)? {
+                let peer = match peer {
+                    Peer::Name(_) | Peer::Domain(_) => {
+                        names.get_or_insert_with(|| self.tables.peer_names()).resolve(peer)
+                    }
+                    peer => peer,
+                };
+                let rule =
+                    Rule { action: *action, direction: *direction, target: Target { peer, ports }, dry_run: *dry_run };
+                rules.push(rule.checked().map_err(Refusal::Invalid)?);
+            }
+            check_rule_count(rules.len())?;
+        }
+        Ok(rules)
+    }
+
+    /// Removes rules of a subject, then adds others. A rule replaces its own form in or outside a dry run.
+    pub(crate) fn change_rules(
+        &mut self,
+        now: Now,
+        subject: &Subject,
+        add: &[Rule],
+        remove: &[Rule],
+    ) -> Result<(), Refusal> {
+        let old = RulesKey::of(subject).read(&self.machine);
+        if old.is_pending {
+            return Err(Refusal::Conflict(format!(
+                "some rules of {} have not reached this host: try again, or drop them all with `vxmesh policy rm --all`",
+                self.tables.subject_name(subject)
+            )));
+        }
+        let mut rules: BTreeMap<Rule, Rule> = old.rules().into_iter().map(|rule| (rule.enforced(), rule)).collect();
+        remove.iter().for_each(|rule| _ = rules.remove(&rule.enforced()));
+        self.replace_rules(now, subject, &old, rules.values().chain(add))
+    }
+
+    /// Replaces all rules of a subject.
+    pub(crate) fn set_rules(&mut self, now: Now, subject: &Subject, rules: &[Rule]) -> Result<(), Refusal> {
+        self.replace_rules(now, subject, &RulesKey::of(subject).read(&self.machine), rules.iter())
+    }
+
+    fn replace_rules<'a>(
+        &mut self,
+        now: Now,
+        subject: &Subject,
+        old: &StoredRules,
+        rules: impl Iterator<Item = &'a Rule>,
+    ) -> Result<(), Refusal> {
+        let rules: BTreeMap<Rule, &Rule> = rules.map(|rule| (rule.enforced(), rule)).collect();
+        let (before, rules) = (old.rules(), rules.into_values().cloned().collect::<Vec<Rule>>());
+        if rules == before && !old.is_pending {
+            return Ok(());
+        }
+        // Rules can always be removed, also after a member was downgraded.
+        if rules.iter().all(|rule| before.binary_search(rule).is_ok()) {
+            self.check_belongs()?;
+        } else {
+            self.check_can_have_rules()?;
+            check_rule_count(rules.len())?;
+        }
+        let holder = self.holder_of(subject)?.or(old.holder);
+        write_rules(&mut self.machine, now, (subject, holder), old, &rules).map_err(Refusal::Invalid)?;
+        if let Subject::Network(id) = subject {
+            records::mark_rules(&mut self.machine, now, *id);
+        }
+        Ok(())
+    }
+
+    /// The node of a subject that is an endpoint. Fails for a subject that cannot have rules.
+    fn holder_of(&self, subject: &Subject) -> Result<Option<NodeId>, Refusal> {
+        match subject {
+            Subject::Endpoint(id) if self.attachments.contains_key(id) => Ok(Some(self.machine.me())),
+            Subject::Endpoint(id) => Ok(self.endpoint_owners.of(id).first().map(|owner| owner.node)),
+            Subject::Network(id) if self.machine.replica().get(&EntryKey::Network(*id)).is_none() => {
+                Err(Refusal::NotFound(format!("network {} has been removed", id.short())))
+            }
+            Subject::Label(key, value) => {
+                format!("{key}={value}").parse::<Target>().map(|_| None).map_err(Refusal::Invalid)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Creates a network that no host knows without its rules.
+    pub(crate) fn create_network_with_rules(
+        &mut self,
+        now: Now,
+        new: &NewNetwork,
+        seed: [u8; 32],
+        created: SystemTime,
+        routes: &[IpNet],
+        rules: &[RuleSpec],
+    ) -> IpamResult<NetworkRecord> {
+        if !rules.is_empty() {
+            self.check_can_have_rules()?;
+            self.resolve_rules(rules)?;
+        }
+        let network = self.create_network(now, new, seed, created, routes)?;
+        if !rules.is_empty() {
+            // Only now can a rule name the network itself.
+            let rules = self.resolve_rules(rules)?;
+            self.set_rules(now, &Subject::Network(network.id), &rules)?;
+        }
+        Ok(network)
+    }
+
+    /// Replaces the labels of a local endpoint.
+    pub(crate) fn set_labels(&mut self, now: Now, id: &Id, labels: Labels) -> Result<(), Refusal> {
+        check_labels(&labels).map_err(Refusal::Invalid)?;
+        let endpoint = self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id));
+        let Some(network) = endpoint.map(|endpoint| endpoint.network) else {
+            return Err(Refusal::NotFound(format!("endpoint {} is not on this host", id.short())));
+        };
+        match self.machine.replica().get(&EntryKey::Endpoint(self.machine.me(), network, *id)) {
+            Some(_) => EndpointLabels::write(&mut self.machine, now, network, *id, labels),
+            None => self.rules.staged.entry(*id).or_default().0 = labels,
+        }
+        Ok(())
+    }
+
+    /// Gives labels and rules to an endpoint that is being attached. They are written with it.
+    pub(crate) fn stage_policy(&mut self, id: &Id, labels: Labels, rules: Vec<Rule>) -> Result<(), Refusal> {
+        check_labels(&labels).map_err(Refusal::Invalid)?;
+        if !rules.is_empty() {
+            self.check_can_have_rules()?;
+        }
+        if !(labels.is_empty() && rules.is_empty()) {
+            self.rules.staged.insert(*id, (labels, rules));
+        }
+        Ok(())
+    }
+
+    /// The labels and the own rules of an endpoint, for the one that follows it in its container.
+    pub(crate) fn policy_of(&self, id: &Id) -> (Labels, Vec<Rule>) {
+        let labels = self.tables.labels_of(id).cloned().unwrap_or_default();
+        (labels, self.tables.rules_of(&Subject::Endpoint(*id)).to_vec())
+    }
+
+    /// The names of members that were downgraded to a version without rules.
+    pub(crate) fn members_without_rules(&self) -> Vec<String> {
+        let replica = self.machine.replica();
+        let nodes = replica.members().filter_map(|id| replica.node(&id));
+        nodes.filter(|node| Release::of(&node.program) < Release::WITH_POLICY).map(|node| node.name.clone()).collect()
+    }
+
+    /// Writes what was staged for an endpoint. Its own entry comes afterwards, so that a deny by label meets it at once.
+    pub(crate) fn write_staged_policy(&mut self, now: Now, network: Id, id: Id) -> Result<(), Refusal> {
+        let Some((labels, rules)) = self.rules.staged.remove(&id) else { return Ok(()) };
+        self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;
+        EndpointLabels::write(&mut self.machine, now, network, id, labels);
+        Ok(())
+    }
+
+    /// The changes of rules since the last call, by this host and by others.
+    pub(crate) fn take_rule_changes(&mut self) -> Vec<RuleChange> {
+        std::mem::take(&mut self.rules.changes)
+    }
+}
+
+fn check_rule_count(count: usize) -> Result<(), Refusal> {
+    match count > MAX_SUBJECT_RULES {
+        true => Err(Refusal::Invalid(format!(
+            "{count} rules are too many for one subject: give at most {MAX_SUBJECT_RULES}, with wildcards and subnets"
+        ))),
+        false => Ok(()),
+    }
+}

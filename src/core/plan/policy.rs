@@ -1,0 +1,45 @@
+//! The rules of the local endpoints, and what they need to know of other endpoints.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use crate::core::collections::map::SeededMap;
+use crate::core::collections::ranked_map::RankedMap;
+use crate::core::policy::{EndpointPolicy, PeerTag};
+use crate::wire::mac::Mac;
+use crate::wire::vxlan::Vni;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PlannedPolicy {
+    /// Rises whenever a verdict may change.
+    pub(crate) version: u64,
+    /// By the number of the TAP. Empty if no endpoint has rules.
+    pub(crate) ports: Vec<Option<Arc<EndpointPolicy>>>,
+    /// Sorted by VNI. Empty unless a local endpoint has a rule that names containers.
+    pub(crate) networks: Vec<(Vni, Arc<NetworkTags>)>,
+}
+
+/// The tags of all that is on one network.
+#[derive(Debug)]
+pub(crate) struct NetworkTags {
+    pub(crate) network: PeerTag,
+    /// By MAC and not by address, which `--allow-address` moves between endpoints without a new plan.
+    pub(crate) endpoints: RankedMap<Mac, Arc<EndpointTags>>,
+    /// By the service's id.
+    pub(crate) services: SeededMap<[u8; 32], Arc<[PeerTag]>>,
+    pub(crate) vips: SeededMap<IpAddr, Arc<[PeerTag]>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct EndpointTags {
+    /// Of its name, aliases and labels.
+    pub(crate) own: Box<[PeerTag]>,
+    pub(crate) service: Option<[u8; 32]>,
+}
+
+impl PlannedPolicy {
+    pub(super) fn tags(&self, vni: Vni) -> Option<&NetworkTags> {
+        let at = self.networks.binary_search_by_key(&vni, |(vni, _)| *vni).ok()?;
+        Some(&self.networks[at].1)
+    }
+}

@@ -1,0 +1,67 @@
+//! Collects the rules that match a connection, and decides by them.
+
+use super::dry_run::WithDryRun;
+use super::rule::{Action, RuleId};
+use super::rule_set::Clause;
+use super::verdict::{PolicyVerdict, RefusalCause};
+
+/// The first matching rule of each kind.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RuleMatches {
+    pub(super) deny: Option<RuleId>,
+    pub(super) allow: Option<RuleId>,
+    pub(super) allow_by_name: Option<RuleId>,
+    /// Whether a rule would allow it, if it were not another resolver.
+    pub(super) is_resolver: bool,
+}
+
+impl RuleMatches {
+    pub(super) fn note(&mut self, clause: &Clause) {
+        match clause.action {
+            Action::Allow => self.allow.get_or_insert(clause.id),
+            Action::Deny => self.deny.get_or_insert(clause.id),
+        };
+    }
+
+    /// For two descriptions of one server, such as a host's published port and the container behind it.
+    pub(super) fn either(self, other: RuleMatches) -> RuleMatches {
+        RuleMatches {
+            deny: self.deny.or(other.deny),
+            allow: self.allow.or(other.allow),
+            allow_by_name: self.allow_by_name.or(other.allow_by_name),
+            is_resolver: self.is_resolver || other.is_resolver,
+        }
+    }
+
+    /// For two servers of which either may get the connection.
+    pub(super) fn both(self, other: RuleMatches) -> RuleMatches {
+        RuleMatches { deny: self.deny.or(other.deny), allow: other.allow.and(self.allow), ..RuleMatches::default() }
+    }
+
+    /// `is_allowlist` says whether the endpoint has an allow rule in this direction.
+    fn decide(self, is_allowlist: bool) -> PolicyVerdict {
+        match self {
+            RuleMatches { deny: Some(rule), .. } => PolicyVerdict::Refuse(RefusalCause::Denied(rule)),
+            _ if !is_allowlist => PolicyVerdict::Allow(None),
+            RuleMatches { allow: Some(rule), .. } => PolicyVerdict::Allow(Some(rule)),
+            RuleMatches { allow_by_name: Some(rule), .. } => PolicyVerdict::AllowByName(rule),
+            RuleMatches { is_resolver: true, .. } => PolicyVerdict::Refuse(RefusalCause::ForeignResolver),
+            _ => PolicyVerdict::Refuse(RefusalCause::NotAllowed),
+        }
+    }
+}
+
+impl WithDryRun<RuleMatches> {
+    /// A dry run never changes what passes. `checks_name` says that [`PolicyVerdict::AllowByName`] leads to a further
+    /// check, which a report must not replace.
+    pub(super) fn verdict(self, is_allowlist: WithDryRun<bool>, checks_name: bool) -> PolicyVerdict {
+        let WithDryRun { enforced, all } = self.zip(is_allowlist, RuleMatches::decide);
+        match (enforced, all) {
+            (PolicyVerdict::Refuse(_), _) => enforced,
+            (PolicyVerdict::AllowByName(_), _) if checks_name => enforced,
+            (_, PolicyVerdict::Refuse(cause)) => PolicyVerdict::WouldRefuse(cause),
+            (PolicyVerdict::Allow(None), _) => PolicyVerdict::Allow(all.rule()),
+            _ => enforced,
+        }
+    }
+}

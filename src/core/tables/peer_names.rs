@@ -1,0 +1,51 @@
+//! Tells what a word in a rule means, by the names that the cluster has.
+
+use std::collections::BTreeSet;
+
+use super::Tables;
+use crate::core::policy::Peer;
+
+/// All in lower case.
+#[derive(Debug)]
+pub(crate) struct PeerNames {
+    /// Of containers and services, with their aliases.
+    names: BTreeSet<String>,
+    networks: BTreeSet<String>,
+}
+
+impl Tables {
+    pub(crate) fn peer_names(&self) -> PeerNames {
+        let endpoints = self.endpoints.values().flat_map(|e| [&e.name].into_iter().chain(&e.aliases));
+        let aliases = self.services().flat_map(|s| s.networks.iter().flat_map(|network| s.aliases_on(network)));
+        let names = endpoints.chain(self.services().map(|s| &s.name)).chain(aliases);
+        PeerNames {
+            names: names.map(|name| name.to_ascii_lowercase()).collect(),
+            networks: self.networks().map(|n| n.name.to_ascii_lowercase()).collect(),
+        }
+    }
+}
+
+impl PeerNames {
+    /// A domain that DNS answers from the network is a name, and a name that only a network has is that network.
+    pub(crate) fn resolve(&self, peer: Peer) -> Peer {
+        match peer {
+            Peer::Domain(name) if self.names.contains(&name) => Peer::Name(name),
+            Peer::Domain(name) => {
+                let mut splits = name.match_indices('.').map(|(at, _)| (&name[..at], &name[at + 1..]));
+                let own = splits.find(|(own, network)| self.names.contains(*own) && self.networks.contains(*network));
+                own.map(|(own, _)| Peer::Name(own.to_owned())).unwrap_or_else(|| Peer::Domain(name.clone()))
+            }
+            Peer::Name(name) if !self.names.contains(&name) && self.networks.contains(&name) => Peer::Network(name),
+            peer => peer,
+        }
+    }
+
+    /// Whether a peer is a name or a network that nothing has.
+    pub(crate) fn is_unknown(&self, peer: &Peer) -> bool {
+        match peer {
+            Peer::Name(name) => !self.names.contains(name),
+            Peer::Network(name) => !self.networks.contains(name),
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Rules and labels in the tables: their changes, and their lookups.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::lookups::LookupChange;
+use super::policy_plan::service_tags;
+use super::policy_state::endpoint_tags;
+use super::{EndpointRecord, Id, NetworkRecord, Tables};
+use crate::core::policy::{
+    Attempt, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet, Subject,
+};
+use crate::wire::mac::Mac;
+
+impl Tables {
+    /// Replaces the rules of a subject.
+    #[cfg(test)]
+    pub(crate) fn put_rules(&mut self, subject: Subject, rules: Vec<Rule>) -> bool {
+        self.put_rule_set(subject, rules, false)
+    }
+
+    /// Replaces the rules of a subject. `is_pending` says that it has further ones. Returns whether they have changed.
+    pub(crate) fn put_rule_set(&mut self, subject: Subject, mut rules: Vec<Rule>, is_pending: bool) -> bool {
+        rules.sort_unstable();
+        if self.rules_of(&subject) == rules && self.awaits_rules(&subject) == is_pending {
+            return false;
+        }
+        match &subject {
+            Subject::Endpoint(id) => self.policy.stale.extend(self.ports.contains_key(id).then_some(*id)),
+            _ => self.policy.stale.extend(self.ports.keys()),
+        }
+        if rules.is_empty() && !is_pending {
+            self.policy.sets.remove(&subject);
+        } else {
+            let set = RuleSet::new(self.seed, &subject, rules, is_pending);
+            self.policy.sets.insert(subject, Arc::new(set));
+        }
+        true
+    }
+
+    /// Replaces the labels of an endpoint. They go with its record. Returns whether they have changed.
+    pub(crate) fn put_labels(&mut self, id: Id, labels: Labels) -> bool {
+        if self.labels_of(&id).map_or(labels.is_empty(), |known| *known == labels) {
+            return false;
+        }
+        let (seed, endpoint) = (self.seed, self.endpoints.get(&id));
+        endpoint.into_iter().for_each(|e| self.policy.change_tags(seed, LookupChange::Remove, e));
+        match labels.is_empty() {
+            true => self.policy.labels.remove(&id),
+            false => self.policy.labels.insert(id, labels),
+        };
+        endpoint.into_iter().for_each(|e| self.policy.change_tags(seed, LookupChange::Add, e));
+        endpoint.into_iter().for_each(|e| self.cache.touch_network(&e.network));
+        self.policy.stale.extend(self.ports.contains_key(&id).then_some(id));
+        true
+    }
+
+    pub(crate) fn rule_sets(&self) -> impl Iterator<Item = (&Subject, &RuleSet)> {
+        self.policy.sets.iter().map(|(subject, set)| (subject, &**set))
+    }
+
+    /// The sets that an endpoint obeys.
+    pub(crate) fn rule_sets_of(&self, endpoint: &EndpointRecord) -> impl Iterator<Item = (&Subject, &RuleSet)> {
+        self.policy.sets_of(endpoint).map(|(subject, set)| (subject, &**set))
+    }
+
+    pub(crate) fn rule_set(&self, subject: &Subject) -> Option<&RuleSet> {
+        self.policy.sets.get(subject).map(|set| &**set)
+    }
+
+    /// Sorted.
+    pub(crate) fn rules_of(&self, subject: &Subject) -> &[Rule] {
+        self.rule_set(subject).map(RuleSet::rules).unwrap_or_default()
+    }
+
+    /// Whether a subject has rules that are not known here.
+    pub(crate) fn awaits_rules(&self, subject: &Subject) -> bool {
+        self.rule_set(subject).is_some_and(RuleSet::is_pending)
+    }
+
+    /// Whether an endpoint obeys any rules: its own, or those of its service, labels or network.
+    pub(crate) fn has_rules(&self, endpoint: &EndpointRecord) -> bool {
+        self.policy.sets_of(endpoint).next().is_some()
+    }
+
+    pub(crate) fn has_label_rules(&self) -> bool {
+        self.policy.has_label_rules()
+    }
+
+    pub(crate) fn labels_of(&self, endpoint: &Id) -> Option<&Labels> {
+        self.policy.labels.get(endpoint)
+    }
+
+    /// The rules of a local endpoint in the last plan.
+    pub(crate) fn endpoint_policy(&self, endpoint: &Id) -> Option<Arc<EndpointPolicy>> {
+        self.policy.compiled.get(endpoint).cloned()
+    }
+
+    /// The rules of any endpoint, also of another host's.
+    pub(crate) fn compile_policy(&self, endpoint: &EndpointRecord) -> Option<EndpointPolicy> {
+        self.policy.compile(endpoint)
+    }
+
+    pub(crate) fn find_rule(&self, id: RuleId) -> Option<(&Subject, &Rule)> {
+        self.rule_sets().find_map(|(subject, set)| Some((subject, set.with_ids().find(|(own, _)| *own == id)?.1)))
+    }
+
+    /// A rule for people: `web: deny private`.
+    pub(crate) fn describe_rule(&self, id: RuleId) -> Option<String> {
+        let (subject, rule) = self.find_rule(id)?;
+        let name = self.subject_name(subject);
+        Some(format!("{}: {}", name.strip_prefix("container:").unwrap_or(&name), rule.enforced()))
+    }
+
+    /// A subject as people write it, with its kind: `service:db`.
+    pub(crate) fn subject_name(&self, subject: &Subject) -> String {
+        let named = |kind, id: &Id, name: Option<&String>| format!("{kind}:{}", name.map_or(id.short(), String::clone));
+        match subject {
+            Subject::Endpoint(id) => named("container", id, self.endpoints.get(id).map(|e| &e.name)),
+            Subject::Service(id) => named("service", id, self.services.get(id).map(|s| &s.name)),
+            Subject::Network(id) => named("network", id, self.networks.get(id).map(|n| &n.name)),
+            Subject::Label(key, value) => format!("{key}={value}"),
+        }
+    }
+
+    /// The verdict that an endpoint's own host would give.
+    pub(crate) fn judge(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
+        match (self.compile_policy(endpoint), self.network_of(endpoint)) {
+            (Some(policy), Some(network)) => policy.judge(attempt, &RecordedNeighborhood { tables: self, network }),
+            _ => PolicyVerdict::Allow(None),
+        }
+    }
+}
+
+struct RecordedNeighborhood<'a> {
+    tables: &'a Tables,
+    network: &'a NetworkRecord,
+}
+
+impl Neighborhood for RecordedNeighborhood<'_> {
+    fn place(&self, ip: IpAddr, _: Option<Mac>) -> PeerPlace {
+        let tables = self.tables;
+        let is_host = || tables.egress.as_ref().is_some_and(|e| e.rules.own.contains(&ip) || e.hosts.contains(&ip));
+        match self.network.pool_of(ip) {
+            Some(pool) if pool.gateway == ip => PeerPlace::Gateway,
+            Some(_) => PeerPlace::Inside,
+            None if ip == tables.underlay.vtep || is_host() => PeerPlace::Host,
+            None => PeerPlace::Outside,
+        }
+    }
+
+    fn visit_tags(&self, ip: IpAddr, _: Option<Mac>, mut visit: impl FnMut(PeerTag)) {
+        let (tables, network, seed) = (self.tables, &self.network.id, self.tables.seed);
+        let endpoint = tables.endpoint_at(network, ip);
+        let service = match endpoint {
+            Some(endpoint) => endpoint.service.as_ref().and_then(|backing| tables.get_service(&backing.service)),
+            None => tables.vip_holders(network).get(&ip).copied(),
+        };
+        let own = endpoint.into_iter().flat_map(|e| endpoint_tags(seed, e, tables.labels_of(&e.id)).own);
+        own.chain(service.into_iter().flat_map(|service| service_tags(seed, service, network))).for_each(&mut visit);
+        if self.network.pool_of(ip).is_some() {
+            visit(PeerTag::network(seed, &self.network.name));
+        }
+    }
+
+    fn backends(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let service = self.tables.vip_holders(&self.network.id).get(&ip).copied();
+        let backends = service.into_iter().flat_map(|service| self.tables.backends_on(&service.id, self.network.id));
+        backends.filter_map(move |e| e.addresses.iter().copied().find(|own| own.is_ipv4() == ip.is_ipv4()))
+    }
+}

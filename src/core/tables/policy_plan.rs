@@ -1,0 +1,89 @@
+//! Puts the rules into the plan. A subject's rules are indexed once, and its endpoints only point to them, so an attach
+//! costs the same with any number of rules.
+
+use std::sync::{Arc, Weak};
+
+use super::lookups::LookupChange;
+use super::policy_state::NetworkTagCache;
+use super::{Id, ServiceRecord, Tables};
+use crate::core::collections::map;
+use crate::core::collections::ranked_map::RankedMap;
+use crate::core::plan::{NetworkPlan, NetworkTags, PlannedPolicy};
+use crate::core::policy::PeerTag;
+
+impl Tables {
+    /// The policy for a plan of these networks, which are in the cache and sorted by VNI.
+    pub(super) fn planned_policy(&mut self, live: &[Id]) -> Arc<PlannedPolicy> {
+        let has_changed = self.compile_stale();
+        let mut networks: Vec<(Id, Arc<NetworkPlan>)> = Vec::new();
+        if !self.policy.compiled.is_empty() {
+            networks.extend(live.iter().filter_map(|id| Some((*id, self.cache.networks.get(id)?.clone()))));
+        }
+        let before = self.policy.planned_for.iter().map(Weak::as_ptr);
+        if !has_changed && before.eq(networks.iter().map(|(_, plan)| Arc::as_ptr(plan))) {
+            return self.policy.planned.clone();
+        }
+        let mut planned = PlannedPolicy { version: self.policy.planned.version + 1, ..PlannedPolicy::default() };
+        for (id, policy) in &self.policy.compiled {
+            let Some(slot) = self.ports.get(id).map(|port| port.0 as usize) else { continue };
+            planned.ports.resize(planned.ports.len().max(slot + 1), None);
+            planned.ports[slot] = Some(policy.clone());
+        }
+        let needs_tags = self.policy.compiled.values().any(|policy| policy.has_tag_rules());
+        self.policy.tags.retain(|id, _| needs_tags && live.contains(id));
+        for (id, plan) in networks.iter().filter(|_| needs_tags) {
+            planned.networks.extend(self.network_tags(id, plan).map(|tags| (plan.vni, tags)));
+        }
+        self.policy.planned_for = networks.iter().map(|(_, plan)| Arc::downgrade(plan)).collect();
+        self.policy.planned = Arc::new(planned);
+        self.policy.planned.clone()
+    }
+
+    /// Returns whether the rules of an endpoint have changed.
+    fn compile_stale(&mut self) -> bool {
+        let mut has_changed = false;
+        for id in std::mem::take(&mut self.policy.stale) {
+            let endpoint = self.endpoints.get(&id).filter(|_| self.ports.contains_key(&id));
+            match endpoint.and_then(|endpoint| self.policy.compile(endpoint)) {
+                Some(new) if self.policy.compiled.get(&id).is_some_and(|old| old.is_same(&new)) => {}
+                Some(new) => {
+                    self.policy.compiled.insert(id, Arc::new(new));
+                    has_changed = true;
+                }
+                None => has_changed |= self.policy.compiled.remove(&id).is_some(),
+            }
+        }
+        has_changed
+    }
+
+    fn network_tags(&mut self, id: &Id, plan: &Arc<NetworkPlan>) -> Option<Arc<NetworkTags>> {
+        let seed = self.seed;
+        if !self.policy.tags.contains_key(id) {
+            self.policy.tags.insert(*id, NetworkTagCache { endpoints: RankedMap::new(seed), planned: None });
+            self.endpoints.of_network(*id).for_each(|e| self.policy.change_tags(seed, LookupChange::Add, e));
+        }
+        let cache = self.policy.tags.get(id)?;
+        if let Some((_, tags)) = cache.planned.as_ref().filter(|(of, _)| of.as_ptr() == Arc::as_ptr(plan)) {
+            return Some(tags.clone());
+        }
+        let (mut services, mut vips) = (map::map(seed), map::map(seed));
+        for service in self.services().filter(|service| service.is_on(id)) {
+            services.insert(service.id.0, service_tags(seed, service, id).collect::<Arc<[PeerTag]>>());
+        }
+        for (ip, service) in self.vip_holders(id) {
+            vips.extend(services.get(&service.id.0).map(|tags| (ip, tags.clone())));
+        }
+        let network = PeerTag::network(seed, &self.networks.get(id)?.name);
+        let tags = Arc::new(NetworkTags { network, endpoints: cache.endpoints.clone(), services, vips });
+        self.policy.tags.get_mut(id)?.planned = Some((Arc::downgrade(plan), tags.clone()));
+        Some(tags)
+    }
+}
+
+pub(super) fn service_tags<'a>(
+    seed: u64,
+    service: &'a ServiceRecord,
+    network: &Id,
+) -> impl Iterator<Item = PeerTag> + use<'a> {
+    [&service.name].into_iter().chain(service.aliases_on(network)).map(move |name| PeerTag::name(seed, name))
+}

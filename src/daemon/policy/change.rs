@@ -1,0 +1,179 @@
+//! Adds and removes rules, and says what follows from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::view;
+use crate::api;
+use crate::core::Now;
+use crate::core::node::NodeState;
+use crate::core::policy::{Action, Direction, Peer, Rule, RuleSpec, Subject, Target};
+use crate::core::tables::{Refusal, Tables, listed};
+use crate::daemon::Control;
+use crate::host::error::Error;
+
+/// A shorter word is a name.
+const MIN_RULE_ID_DIGITS: usize = 4;
+
+/// The rules to remove from each subject of a change.
+type Removals = BTreeMap<Subject, Vec<Rule>>;
+
+impl Control {
+    /// A subject may be new on another host, so an unknown one is looked for there first.
+    pub(super) fn find_subjects(&self, text: &str) -> Result<Vec<Subject>, Error> {
+        let find = |host: &NodeState| host.find_subjects(self.now(), text);
+        let state = self.lock_knowing(|state| !matches!(find(&state.host), Err(Refusal::NotFound(_))));
+        Ok(find(&state.host)?)
+    }
+
+    pub(in crate::daemon) fn change_policy(&self, change: &api::PolicyChange) -> Result<api::PolicyChanged, Error> {
+        if !change.add.is_empty() {
+            self.lock().host.check_can_have_rules()?;
+        }
+        let subjects = match &change.subject {
+            Some(text) => self.find_subjects(text)?,
+            None if change.add.is_empty() && !change.replace => Vec::new(),
+            None => return Err(Error::invalid("rules need a subject: name a container, service, network or label")),
+        };
+        // A rule to remove may be new on another host, and a replacement must know all that it replaces.
+        drop(self.lock_knowing(|state| {
+            !change.replace
+                && !subjects.iter().any(|subject| state.host.tables.awaits_rules(subject))
+                && !matches!(removals(&state.host, &subjects, change), Err(Refusal::NotFound(_)))
+        }));
+        self.change(|state| Ok(apply(&mut state.host, self.now(), &subjects, change)?))
+    }
+}
+
+fn apply(
+    host: &mut NodeState,
+    now: Now,
+    subjects: &[Subject],
+    change: &api::PolicyChange,
+) -> Result<api::PolicyChanged, Refusal> {
+    let add: BTreeSet<Rule> = host.resolve_rules(&change.add)?.into_iter().collect();
+    let add: Vec<Rule> = add.into_iter().collect();
+    let mut changed = api::PolicyChanged { notes: unknown_names(&host.tables, &add), ..Default::default() };
+    for (subject, mut remove) in removals(host, subjects, change)? {
+        let old = host.tables.rules_of(&subject).to_vec();
+        if change.replace {
+            remove = old.iter().filter(|rule| add.binary_search(rule).is_err()).cloned().collect();
+            host.set_rules(now, &subject, &add)?;
+        } else {
+            host.change_rules(now, &subject, &add, &remove)?;
+        }
+        let (name, digest) = (host.tables.subject_name(&subject), subject.digest());
+        changed.added.extend(add.iter().map(|rule| view::rule(&name, rule.id(&digest), rule)));
+        changed.removed.extend(remove.iter().map(|rule| view::rule(&name, rule.id(&digest), rule)));
+        let gone: BTreeSet<Rule> = remove.iter().chain(&add).map(Rule::enforced).collect();
+        let kept = old.iter().filter(|rule| !gone.contains(&rule.enforced()));
+        let new: Vec<Rule> = kept.chain(&add).cloned().collect();
+        for note in consequences(host, &subject, &old, &new) {
+            if !changed.notes.contains(&note) {
+                changed.notes.push(note);
+            }
+        }
+    }
+    if add.iter().any(|rule| rule.dry_run) {
+        let note = "a dry run refuses nothing: `vxmesh flows` and `vxmesh events` show what it would refuse";
+        changed.notes.push(note.to_owned());
+    }
+    Ok(changed)
+}
+
+/// Has each of `subjects`, also without anything to remove.
+fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) -> Result<Removals, Refusal> {
+    let mut removals: Removals = subjects.iter().map(|subject| (subject.clone(), Vec::new())).collect();
+    if change.remove.is_empty() {
+        return Ok(removals);
+    }
+    let sets = host.tables.rule_sets().filter(|(subject, _)| subjects.is_empty() || subjects.contains(subject));
+    let all = sets.flat_map(|(subject, set)| set.with_ids().map(move |(id, rule)| (id.to_string(), (subject, rule))));
+    let by_id: BTreeMap<String, (&Subject, &Rule)> = all.collect();
+    let mut targets = Vec::new();
+    for word in &change.remove {
+        let alike = by_id.range(word.clone()..).take_while(|(id, _)| id.starts_with(word.as_str()));
+        match alike.filter(|_| word.len() >= MIN_RULE_ID_DIGITS).take(2).collect::<Vec<_>>()[..] {
+            [(_, (subject, rule))] => removals.entry((*subject).clone()).or_default().push((*rule).clone()),
+            [] if subjects.is_empty() => {
+                return Err(Refusal::NotFound(format!(
+                    "there is no rule {word:?}: give an id from `vxmesh policy ls`, a subject and its targets, or a \
+                     subject and --all"
+                )));
+            }
+            [] => targets.push(RuleSpec::new(Action::Allow, Direction::Egress, word)),
+            _ => return Err(Refusal::Conflict(format!("{word:?} begins the ids of several rules: give more digits"))),
+        }
+    }
+    let mut by_target: BTreeMap<(Direction, String), Vec<(&Subject, &Rule)>> = BTreeMap::new();
+    for (subject, rule) in by_id.values() {
+        by_target.entry((rule.direction, spelling(&rule.target))).or_default().push((subject, rule));
+    }
+    for Rule { target, .. } in host.resolve_rules(&targets)? {
+        let of = |direction| by_target.get(&(direction, spelling(&target)));
+        let found = of(Direction::Egress).filter(|_| !change.remove_ingress).or(of(Direction::Ingress));
+        let found = found.ok_or_else(|| {
+            let name = change.subject.as_deref().unwrap_or_default();
+            Refusal::NotFound(format!("{name} has no rule of its own for {target}: see `vxmesh policy ls {name}`"))
+        })?;
+        found.iter().for_each(|(subject, rule)| removals.entry((*subject).clone()).or_default().push((*rule).clone()));
+    }
+    for rules in removals.values_mut() {
+        rules.sort_unstable();
+        rules.dedup();
+    }
+    Ok(removals)
+}
+
+/// A target as it was typed. What a word resolves to may have changed since its rule was added.
+fn spelling(target: &Target) -> String {
+    let peer = match &target.peer {
+        Peer::Name(name) if name.contains('.') => Peer::Domain(name.clone()),
+        Peer::Network(name) => Peer::Name(name.clone()),
+        peer => peer.clone(),
+    };
+    Target { peer, ports: target.ports }.to_string()
+}
+
+/// A mistyped name would otherwise look like a rule that works.
+fn unknown_names(tables: &Tables, rules: &[Rule]) -> Vec<String> {
+    let named: Vec<&Peer> = rules.iter().map(|rule| &rule.target.peer).filter(|peer| peer.is_named()).collect();
+    if named.is_empty() {
+        return Vec::new();
+    }
+    let names = tables.peer_names();
+    let unknown: BTreeSet<String> =
+        named.into_iter().filter(|peer| names.is_unknown(peer)).map(Peer::to_string).collect();
+    let note = || format!("nothing is called {} yet: the rule holds for whatever gets that name", listed(&unknown));
+    (!unknown.is_empty()).then(note).into_iter().collect()
+}
+
+/// Says when a subject gets its first enforced allow rule, or loses its last.
+fn consequences(host: &NodeState, subject: &Subject, old: &[Rule], new: &[Rule]) -> Vec<String> {
+    let (tables, name) = (&host.tables, host.tables.subject_name(subject));
+    let endpoints = host.endpoints_obeying(subject);
+    let mut notes = Vec::new();
+    for (direction, verb) in [(Direction::Egress, "begin"), (Direction::Ingress, "accept")] {
+        let closes = |rules: &[Rule]| {
+            rules.iter().any(|rule| (rule.action, rule.direction, rule.dry_run) == (Action::Allow, direction, false))
+        };
+        let others = || {
+            let sets = endpoints.iter().flat_map(|endpoint| tables.rule_sets_of(endpoint));
+            let sets: BTreeMap<_, _> = sets.filter(|(other, _)| *other != subject).collect();
+            listed(sets.iter().filter(|(_, set)| closes(set.rules())).map(|(other, _)| tables.subject_name(other)))
+        };
+        notes.extend(match (closes(old), closes(new)) {
+            (false, true) => Some(format!("{name} may now {verb} only the connections that a rule allows")),
+            (true, false) => Some(match others() {
+                others if others.is_empty() => {
+                    format!("{name} has no allow rule left, so it is open again: it may {verb} all that is not denied")
+                }
+                others => format!("{name} has no allow rule left, and those of {others} still hold"),
+            }),
+            _ => None,
+        });
+    }
+    if old.is_empty() && !new.is_empty() && endpoints.is_empty() && matches!(subject, Subject::Label(..)) {
+        notes.push(format!("no container has the label {name} yet"));
+    }
+    notes
+}
