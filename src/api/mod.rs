@@ -41,15 +41,22 @@
 //! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
-//! | POST /v1/endpoints/{endpoint}/capture | [`CaptureRequest`] | [`Capture`]; 403 unless the caller is root |
-//! | GET /v1/traffic | – | [`Traffic`] |
-//! | GET /v1/flows?{filter} | [`FlowFilter`], as parameters | [`Flows`] |
+//! | POST /v1/endpoints/{endpoint}/capture | [`CapturePoll`] | [`CaptureBatch`]; 403 unless the caller is root |
+//! | GET /v1/traffic?{detail} | [`TrafficQuery`], as parameters | [`TrafficReport`] |
+//! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
+//! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
 //! | POST /v1/services/{service}/update | [`ServiceUpdate`] | [`Service`] |
 //! | DELETE /v1/services/{service} | – | 204 |
+//! | GET /v1/policy?{filter} | [`PolicyFilter`], as parameters | [`Policy`] |
+//! | POST /v1/policy | [`PolicyChange`] | [`PolicyChanged`] |
+//! | POST /v1/policy/check | [`PolicyCheck`] | [`PolicyDecision`] |
+//! | GET /v1/policy/labels | – | the labels of endpoints, by their ids |
+//! | POST /v1/policy/networks | [`NetworkWithRules`] | 201, [`Network`] |
+//! | POST /v1/policy/endpoints | [`AttachWithPolicy`] | 201, [`Endpoint`] |
 //! | GET /v1/cluster | – | [`Cluster`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
@@ -82,14 +89,17 @@
 
 mod capture;
 mod cluster;
+pub(crate) mod conditions;
 mod encrypted;
 mod explain;
+mod flow_reports;
 mod known;
 mod network;
 #[cfg(test)]
 mod openapi;
 mod path;
 mod peer_query;
+mod policy;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -99,18 +109,27 @@ mod verify;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use capture::{Capture, CaptureRequest, CapturedFrame};
+pub use capture::{Capture, CaptureBatch, CaptureOptions, CapturePoll, CaptureRequest, CapturedFrame, CapturedPacket};
 pub use cluster::{
     Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node, NodeDrain,
     NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use explain::{Destination, Explain, Explanation, Step, StepResult};
+pub(crate) use flow_reports::{Call, CallTarget, Calls};
+pub use flow_reports::{
+    ContainerReport, DnsQuery, DnsQueryList, FlowList, FlowQuery, FlowReport, FlowState, LinkReport, ListCoverage,
+    RefusingRule, TrafficQuery, TrafficReport, Workloads,
+};
 pub use known::{Known, as_it_came};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};
 
 pub(crate) use peer_query::{PeerQuery, UnderlayAnswer};
+pub use policy::{
+    AttachWithPolicy, NetworkWithRules, Policy, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, PolicyFilter,
+    PolicyRule, PolicySuggestions,
+};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
 pub use traffic::{
     Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,
@@ -124,6 +143,7 @@ use serde::{Deserialize, Serialize};
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
+pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{
     Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe, Protocol, PublishMode,
     Published, ServiceCreate,

@@ -118,10 +118,11 @@ fn add_routes(api: &mut OpenApi) {
     api.add("DELETE /v1/endpoints/{endpoint}", "Detach an endpoint").query::<DetachQuery>().returns_nothing();
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
-        .takes::<CaptureRequest>().returns::<Capture>();
+        .takes::<CapturePoll>().returns::<CaptureBatch>();
 
-    api.add("GET /v1/traffic", "Traffic of all containers").returns::<Traffic>();
-    api.add("GET /v1/flows", "Connections of all hosts").query::<FlowFilter>().returns::<Flows>();
+    api.add("GET /v1/traffic", "Traffic of all containers").query::<TrafficQuery>().returns::<TrafficReport>();
+    api.add("GET /v1/flows", "Connections of all hosts").query::<FlowQuery>().returns::<FlowList>();
+    api.add("GET /v1/dns/queries", "DNS queries of all containers").query::<FlowQuery>().returns::<DnsQueryList>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
 
     api.add("GET /v1/services", "List services").returns::<Vec<Service>>();
@@ -129,6 +130,15 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/services/{service}", "Inspect a service").returns::<Service>();
     api.add("DELETE /v1/services/{service}", "Remove a service").returns_nothing();
     api.add("POST /v1/services/{service}/update", "Change a service").takes::<ServiceUpdate>().returns::<Service>();
+
+    api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();
+    api.add("POST /v1/policy", "Add and remove rules").takes::<PolicyChange>().returns::<PolicyChanged>();
+    api.add("POST /v1/policy/check", "Judge a connection").takes::<PolicyCheck>().returns::<PolicyDecision>();
+    api.add("GET /v1/policy/labels", "The labels of endpoints, by their ids")
+        .returns::<BTreeMap<String, BTreeMap<String, String>>>();
+    api.add("POST /v1/policy/networks", "Create a network with rules").takes::<NetworkWithRules>().creates::<Network>();
+    api.add("POST /v1/policy/endpoints", "Attach a container with labels and rules")
+        .takes::<AttachWithPolicy>().creates::<Endpoint>();
 
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();

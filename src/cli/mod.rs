@@ -35,6 +35,7 @@ mod endpoint;
 mod events;
 mod explain;
 mod filter;
+mod flow_table;
 mod flows;
 mod hold;
 mod install;
@@ -47,6 +48,7 @@ mod objects;
 mod output;
 mod parse;
 mod ping;
+mod policy;
 mod ports;
 mod seal;
 mod service;
@@ -122,6 +124,8 @@ enum CliCommand {
     Endpoint(endpoint::EndpointCommand),
     #[command(subcommand)]
     Service(service::ServiceCommand),
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     #[command(subcommand)]
     Vtep(vtep::VtepCommand),
     TapSocket(tap_socket::TapSocketArgs),
@@ -212,6 +216,7 @@ impl Cli {
             CliCommand::Detach(verb) => verb.run(&client()?),
             CliCommand::Endpoint(verb) => verb.run(&client()?),
             CliCommand::Service(verb) => verb.run(&client()?),
+            CliCommand::Policy(verb) => verb.run(&client()?),
             CliCommand::Vtep(verb) => verb.run(&client()?),
             CliCommand::Ping(verb) => verb.run(&client()?),
             CliCommand::Status(verb) => verb.run(&client()?),
