@@ -1,7 +1,8 @@
 //! A member signs extensions of its endpoint and of a service, with any content. The tables, the plan and the
 //! published ports follow, and stay within their bounds.
 //!
-//! Input: the kind, the subject (the endpoint, the service, the network, the node or the cluster), then the content.
+//! Input: the kind, the subject (the endpoint, the service, the network, the node, the cluster or the
+//! network's rules), then the content. The content is also read as a rule.
 #![no_main]
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use vxmesh_fuzz::core::balance::Scheduler;
 use vxmesh_fuzz::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionKey, Realm};
 use vxmesh_fuzz::core::cluster::rpc::RpcRequest;
 use vxmesh_fuzz::core::ipam::IpamPool;
+use vxmesh_fuzz::core::policy::{Rule, Subject};
 use vxmesh_fuzz::core::tables::{
     AddressAllocator, EndpointBody, Id, MAX_ALLOWED_PREFIXES, MAX_PUBLISHED_PORTS, Mode, NetworkBody, ServiceBody,
 };
@@ -27,13 +29,18 @@ const CREATED: &str = "2026-01-01T00:00:00Z";
 
 fuzz_target!(|input: &[u8]| {
     let [kind, subject, content @ ..] = input else { return };
+    // Entries have rules as text, so a rule must mean the same once it is printed.
+    if let Some(rule) = str::from_utf8(content).ok().and_then(|text| text.parse::<Rule>().ok()) {
+        assert_eq!(rule.to_string().parse(), Ok(rule));
+    }
     let (mut host, peer) = cluster();
-    let (owner, realm, id) = match subject % 5 {
+    let (owner, realm, id) = match subject % 6 {
         0 => (Some(peer.id()), Realm::Network(NETWORK), ENDPOINT),
         1 => (None, Realm::Cluster, SERVICE),
         2 => (None, Realm::Network(NETWORK), NETWORK),
         3 => (Some(peer.id()), Realm::Cluster, peer.id().id()),
-        _ => (None, Realm::Cluster, Id::FIRST),
+        4 => (None, Realm::Cluster, Id::FIRST),
+        _ => (None, Realm::Network(NETWORK), first_rule_page()),
     };
     let extension = ExtensionKey { owner, realm, kind: (*kind).into(), id };
     let entries = [
@@ -55,6 +62,12 @@ fuzz_target!(|input: &[u8]| {
     let network = host.tables.get_network(&NETWORK).expect("no extension removes its network");
     assert!(network.pools.iter().all(|pool| pool.net.contains(&pool.gateway)));
 });
+
+fn first_rule_page() -> Id {
+    let mut id = Subject::Network(NETWORK).digest();
+    id[24..].fill(0);
+    Id(id)
+}
 
 fn network() -> NetworkBody {
     let net = "10.0.0.0/24".parse().expect("a subnet");

@@ -139,6 +139,7 @@ mod operator;
 mod pauses;
 mod peers_kernel;
 mod peers_ovs;
+mod policy_commands;
 mod ports;
 mod problems;
 mod publish;

@@ -151,6 +151,12 @@ impl Talk {
         self.run_newer("network connect", &second_network);
         self.run_newer("network disconnect", &second_network);
         self.run_newer("service ps", "shop");
+        self.run_newer("policy allow", "one any");
+        self.run_newer("policy deny", "one any:25");
+        self.run_newer("policy ls", "");
+        self.run_newer("policy check", "one two:80");
+        self.run_newer("policy suggest", "one");
+        self.run_newer("policy rm", "one --all");
         assert_eq!(self.json("endpoint ls", "").as_array().unwrap().len(), 3);
         boxes
     }

@@ -116,6 +116,7 @@ impl NodeState {
             let why = "the endpoint was released while it was attached";
             return Err(Refusal::Conflict(why.to_owned()));
         }
+        container.iter().try_for_each(|container| self.unpark_rules(now, &endpoint.id, container))?;
         self.write_staged_policy(now, endpoint.network, endpoint.id)?;
         self.change_attachment(&endpoint.id, made);
         let default_route = self.gets_default_route(endpoint);
@@ -154,6 +155,7 @@ impl NodeState {
         if let Some(heir) = &heir {
             self.publish_endpoint(now, &EndpointRecord { default_route: true, ..heir.clone() });
         }
+        self.park_rules(now, endpoint);
         records::write_endpoint(&mut self.machine, now, endpoint.network, endpoint.id, None);
         self.release_addresses(endpoint);
         self.forget_attachment(&endpoint.id);

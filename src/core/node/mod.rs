@@ -16,6 +16,7 @@
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
+//! | `parked_rules` | the rules of an engine's stopped containers |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
 //! | `attachment` | the namespace and interface of a local endpoint |
@@ -32,6 +33,7 @@ pub mod health;
 mod network_edits;
 mod network_seed;
 mod networks;
+mod parked_rules;
 mod range_request;
 mod reachability;
 mod reconcile;

@@ -16,6 +16,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm};
 use crate::core::cluster::extensions::{self, ExtensionContent};
 use crate::core::cluster::state::ClusterState;
+use crate::core::collections::work;
 use crate::core::policy::{Labels, Rule, Subject, check_labels};
 use crate::core::tables::{Id, NetworkBody};
 
@@ -106,6 +107,7 @@ impl StoredRules {
         for rule in remove.iter().filter_map(|text| text.parse::<Rule>().ok()) {
             self.rules.remove(&rule.enforced());
         }
+        work::count(add.len());
         for text in add {
             // Concurrent changes may add up to more than one host can write.
             match text.parse::<Rule>().ok().filter(|_| self.rules.len() < 2 * MAX_SUBJECT_RULES) {

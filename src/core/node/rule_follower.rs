@@ -7,7 +7,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::state::ClusterState;
 use crate::core::policy::{Labels, Rule, Subject};
-use crate::core::tables::{Id, Tables};
+use crate::core::tables::{EndpointLocation, Id, Tables};
 
 /// More changes between two looks of the daemon come only when a host joins.
 const MAX_UNREPORTED_RULE_CHANGES: usize = 256;
@@ -76,7 +76,15 @@ impl RuleFollower {
         let lacking = |from: &[Rule], other: &[Rule]| -> Vec<Rule> {
             from.iter().filter(|rule| other.binary_search(rule).is_err()).cloned().collect()
         };
-        if old != new && !authors.is_empty() && self.changes.len() < MAX_UNREPORTED_RULE_CHANGES {
+        // Containers come and go by the thousand, so only the two hosts that are concerned report their rules.
+        let me = machine.me();
+        let is_news = match &subject {
+            Subject::Endpoint(id) => tables
+                .get_endpoint(id)
+                .is_some_and(|endpoint| endpoint.holder == EndpointLocation::Here || authors.contains(&me)),
+            _ => true,
+        };
+        if is_news && old != new && !authors.is_empty() && self.changes.len() < MAX_UNREPORTED_RULE_CHANGES {
             let (added, removed) = (lacking(&new, old), lacking(old, &new));
             self.changes.push(RuleChange { name: tables.subject_name(&subject), authors, added, removed });
         }

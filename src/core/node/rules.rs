@@ -42,13 +42,7 @@ impl NodeState {
     }
 
     /// Removes rules of a subject, then adds others. A rule replaces its own form in or outside a dry run.
-    pub(crate) fn change_rules(
-        &mut self,
-        now: Now,
-        subject: &Subject,
-        add: &[Rule],
-        remove: &[Rule],
-    ) -> Result<(), Refusal> {
+    pub fn change_rules(&mut self, now: Now, subject: &Subject, add: &[Rule], remove: &[Rule]) -> Result<(), Refusal> {
         let old = RulesKey::of(subject).read(&self.machine);
         if old.is_pending {
             return Err(Refusal::Conflict(format!(

@@ -3,6 +3,7 @@
 mod additions;
 mod block_mtu;
 mod endpoint_owners;
+mod rules;
 mod updates;
 
 use std::net::{IpAddr, SocketAddr};

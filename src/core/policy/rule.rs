@@ -60,7 +60,7 @@ impl RuleSpec {
 
 /// The endpoints that obey a rule. Entries have this type, so variants are only appended.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) enum Subject {
+pub enum Subject {
     Endpoint(Id),
     Service(Id),
     Network(Id),
@@ -68,14 +68,15 @@ pub(crate) enum Subject {
 }
 
 impl Subject {
-    pub(crate) fn digest(&self) -> [u8; 32] {
+    /// The keys of its entries begin with this.
+    pub fn digest(&self) -> [u8; 32] {
         Blake2s256::digest(postcard::to_stdvec(self).unwrap_or_default()).into()
     }
 }
 
 /// Entries have the text form: `allow|deny [ingress] TARGET [dry-run]`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Rule {
+pub struct Rule {
     pub(crate) direction: Direction,
     pub(crate) action: Action,
     pub(crate) target: Target,

@@ -8,6 +8,7 @@ use super::dry_run::WithDryRun;
 use super::rule::{Action, Direction, Rule, RuleId, Subject};
 use super::tag::PeerTag;
 use super::target::{Peer, Ports};
+use crate::core::collections::work;
 
 #[derive(Debug)]
 pub(crate) struct RuleSet {
@@ -96,6 +97,7 @@ pub(super) struct RuleIndex {
 impl RuleSet {
     /// `seed` keys the tags.
     pub(crate) fn new(seed: u64, subject: &Subject, mut rules: Vec<Rule>, is_pending: bool) -> RuleSet {
+        work::count(rules.len());
         rules.sort_unstable();
         let digest = subject.digest();
         let ids: Box<[RuleId]> = rules.iter().map(|rule| rule.id(&digest)).collect();

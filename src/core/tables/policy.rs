@@ -1,6 +1,6 @@
 //! Rules and labels in the tables: their changes, and their lookups.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::lookups::LookupChange;
@@ -8,7 +8,8 @@ use super::policy_plan::service_tags;
 use super::policy_state::endpoint_tags;
 use super::{EndpointRecord, Id, NetworkRecord, Tables};
 use crate::core::policy::{
-    Attempt, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet, Subject,
+    Attempt, Direction, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet,
+    Subject,
 };
 use crate::wire::mac::Mac;
 
@@ -69,7 +70,7 @@ impl Tables {
     }
 
     /// Sorted.
-    pub(crate) fn rules_of(&self, subject: &Subject) -> &[Rule] {
+    pub fn rules_of(&self, subject: &Subject) -> &[Rule] {
         self.rule_set(subject).map(RuleSet::rules).unwrap_or_default()
     }
 
@@ -125,10 +126,24 @@ impl Tables {
 
     /// The verdict that an endpoint's own host would give.
     pub(crate) fn judge(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
-        match (self.compile_policy(endpoint), self.network_of(endpoint)) {
-            (Some(policy), Some(network)) => policy.judge(attempt, &RecordedNeighborhood { tables: self, network }),
-            _ => PolicyVerdict::Allow(None),
+        let (Some(policy), Some(network)) = (self.compile_policy(endpoint), self.network_of(endpoint)) else {
+            return PolicyVerdict::Allow(None);
+        };
+        let around = |network| RecordedNeighborhood { tables: self, network };
+        match self.behind_published(attempt) {
+            Some((there, to)) => {
+                let behind = Attempt { peer: to.ip(), port: to.port(), names: &[], ..*attempt };
+                policy.judge_published((attempt, &around(network)), (&behind, &around(there)))
+            }
+            None => policy.judge(attempt, &around(network)),
         }
+    }
+
+    /// Where a container's connection to a host's published port leads.
+    pub(crate) fn behind_published(&self, attempt: &Attempt<'_>) -> Option<(&NetworkRecord, SocketAddr)> {
+        let egress = self.egress.as_ref().filter(|_| attempt.direction == Direction::Egress)?;
+        let target = egress.binding(SocketAddr::new(attempt.peer, attempt.port), attempt.protocol)?;
+        Some((self.networks().find(|network| network.vni == target.vni)?, target.to))
     }
 }
 

@@ -7,7 +7,7 @@ use crate::api;
 use crate::core::Now;
 use crate::core::node::NodeState;
 use crate::core::policy::{Action, Direction, Peer, Rule, RuleSpec, Subject, Target};
-use crate::core::tables::{Refusal, Tables, listed};
+use crate::core::tables::{Id, Refusal, Tables, listed};
 use crate::daemon::Control;
 use crate::host::error::Error;
 
@@ -40,7 +40,29 @@ impl Control {
                 && !subjects.iter().any(|subject| state.host.tables.awaits_rules(subject))
                 && !matches!(removals(&state.host, &subjects, change), Err(Refusal::NotFound(_)))
         }));
-        self.change(|state| Ok(apply(&mut state.host, self.now(), &subjects, change)?))
+        let mut changed = self.change(|state| Ok(apply(&mut state.host, self.now(), &subjects, change)?))?;
+        // Gossip would take a moment, and the caller's next step may be to start something on another host.
+        let state = self.lock_knowing(|_| false);
+        let machine = &state.host.machine;
+        let away = machine.replica().others().filter(|node| !machine.is_visible(self.now(), node));
+        let away: Vec<String> = away.map(|node| machine.name_of(&node)).collect();
+        if !away.is_empty() {
+            changed.notes.push(format!("the change holds on {} only once it answers again", listed(away)));
+        }
+        Ok(changed)
+    }
+
+    /// Gives an engine's endpoint the rules that its container had before it stopped.
+    pub(crate) fn restore_rules(&self, endpoint: &Id, container: &str) -> Result<(), Error> {
+        if !self.lock().host.has_parked_rules(endpoint, container) {
+            return Ok(());
+        }
+        self.change(|state| Ok(state.host.unpark_rules(self.now(), endpoint, container)?))
+    }
+
+    /// Whether a new container of an engine must wait until its id and its service are known.
+    pub(crate) fn awaits_description(&self, network: &Id) -> bool {
+        self.lock().host.rules_depend_on_engine(network)
     }
 }
 

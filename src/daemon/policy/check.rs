@@ -125,13 +125,7 @@ fn newcomer(network: &NetworkRecord, name: &str, service: Option<Id>) -> Endpoin
 fn inside<'a>(tables: &'a Tables, own: &'a EndpointRecord, peer: &Peer) -> Vec<Counterpart<'a>> {
     let Some(network) = tables.network_of(own) else { return Vec::new() };
     let backends = |service: &Id| tables.backends_of(service).filter(|e| e.network == network.id).collect::<Vec<_>>();
-    let at = |ip: IpAddr| {
-        let endpoints = match tables.endpoint_at(&network.id, ip) {
-            Some(endpoint) => vec![endpoint],
-            None => tables.vip_holders(&network.id).get(&ip).map(|service| backends(&service.id)).unwrap_or_default(),
-        };
-        Counterpart { ip, names: Vec::new(), endpoints }
-    };
+    let at = |ip| Counterpart { ip, names: Vec::new(), endpoints: endpoints_at(tables, &network.id, ip) };
     let first = |endpoint: &EndpointRecord| endpoint.addresses.first().copied();
     let neighbors = tables.endpoints_of(&own.network);
     let addresses: Vec<IpAddr> = match peer {
@@ -158,6 +152,15 @@ fn inside<'a>(tables: &'a Tables, own: &'a EndpointRecord, peer: &Peer) -> Vec<C
         _ => Vec::new(),
     };
     addresses.into_iter().map(at).collect()
+}
+
+/// The endpoint with an address, or the backends of a virtual IP.
+fn endpoints_at<'a>(tables: &'a Tables, network: &Id, ip: IpAddr) -> Vec<&'a EndpointRecord> {
+    if let Some(endpoint) = tables.endpoint_at(network, ip) {
+        return vec![endpoint];
+    }
+    let service = tables.vip_holders(network).get(&ip).copied();
+    service.into_iter().flat_map(|service| tables.backends_of(&service.id)).filter(|e| e.network == *network).collect()
 }
 
 fn is_single(peer: &Peer) -> bool {
@@ -193,7 +196,7 @@ fn likely_ports(tables: &Tables, pairs: &[(&EndpointRecord, Counterpart<'_>)]) -
 
 /// The verdicts of both ends. `direction` is that of `own`.
 fn judge<'a>(
-    tables: &Tables,
+    tables: &'a Tables,
     own: &'a EndpointRecord,
     other: &Counterpart<'a>,
     direction: Direction,
@@ -205,9 +208,13 @@ fn judge<'a>(
         rulings.push(Ruling { by: own, direction, verdict: policy.judge_query(name) });
     }
     let direction = if direction == Direction::Egress { Direction::Ingress } else { Direction::Egress };
+    let (servers, port) = match tables.behind_published(&attempt) {
+        Some((network, to)) => (endpoints_at(tables, &network.id, to.ip()), to.port()),
+        None => (other.endpoints.clone(), port),
+    };
     if let Some(peer) = own.addresses.iter().copied().find(|ip| ip.is_ipv4() == other.ip.is_ipv4()) {
-        let back = Attempt { direction, peer, names: &[], ..attempt };
-        rulings.extend(other.endpoints.iter().map(|by| Ruling { by, direction, verdict: tables.judge(by, &back) }));
+        let back = Attempt { direction, peer, port, names: &[], ..attempt };
+        rulings.extend(servers.into_iter().map(|by| Ruling { by, direction, verdict: tables.judge(by, &back) }));
     }
     rulings
 }

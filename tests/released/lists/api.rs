@@ -125,6 +125,24 @@ fn observe(host: &Host, [client, server]: &[Netns; 2], lines: &mut BTreeSet<Stri
     call(host, "POST /v1/explain", &[], &json!({ "from": "box0", "to": "box1:81" }), lines);
 }
 
+/// Creates, reads and removes rules.
+fn policy(host: &Host, lines: &mut BTreeSet<String>) {
+    let mut call = |route: &str, names: &[&str], body: Value| call(host, route, names, &body, lines);
+    let rules = json!([{ "action": "allow", "direction": "egress", "target": "pypi.org", "dry_run": true }]);
+    call("POST /v1/policy/networks", &[], json!({ "network": { "name": "ruled" }, "rules": rules }));
+    let sandbox = Netns::new("ruled");
+    let endpoint = json!({ "network": "ruled", "sandbox": { "netns": sandbox.name() }, "name": "agent" });
+    call("POST /v1/policy/endpoints", &[], json!({ "endpoint": endpoint, "labels": { "a": "b" }, "rules": rules }));
+    call("GET /v1/policy", &[], Value::Null);
+    call("GET /v1/policy/suggestions?subject={subject}", &["agent"], Value::Null);
+    call("POST /v1/policy/check", &[], json!({ "subject": "agent", "target": "pypi.org", "direction": "egress" }));
+    let add = json!([{ "action": "deny", "target": "private" }]);
+    call("POST /v1/policy", &[], json!({ "subject": "agent", "add": add, "remove": ["pypi.org"], "replace": false }));
+    call("DELETE /v1/endpoints/{endpoint}", &["agent"], Value::Null);
+    call("GET /v1/policy/labels", &[], Value::Null);
+    call("DELETE /v1/networks/{network}", &["ruled"], Value::Null);
+}
+
 /// Returns the method and path of each route in the source of the daemon's router, since axum cannot list them.
 fn routes_of_router() -> BTreeSet<String> {
     let source = include_str!("../../../src/daemon/server.rs");
@@ -244,13 +262,16 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
         let is_read = |list, today| lost(list, today).iter().all(|line| !line.contains("GET "));
         !is_new && is_read("api", &lines) && lost("metrics", &series).is_empty()
     });
+    policy(&hosts[0], &mut lines);
     remove(&hosts, &mut lines);
     call(&hosts[1], "POST /v1/cluster/leave", &[], &json!({ "force": true }), &mut lines);
     recover(&fabric, &mut lines);
 
     // `Host::metrics` calls the page for Prometheus.
-    let called =
-        |route: &String| route == "GET /metrics" || lines.iter().any(|line| line.starts_with(&format!("{route} ")));
+    let called = |route: &String| {
+        route == "GET /metrics"
+            || lines.iter().any(|line| [" ", "?"].iter().any(|next| line.starts_with(&format!("{route}{next}"))))
+    };
     let routes = routes_of_router();
     assert!(routes.len() > 35, "the router is not understood: {routes:#?}");
     let forgotten: Vec<_> = routes.iter().filter(|route| !called(route)).collect();

@@ -1,0 +1,104 @@
+//! Keeps the rules of an engine's container while it is stopped. `docker restart` gives the container a new endpoint,
+//! which would be open without them.
+//!
+//! They go by the engine's id, so no other container gets them. Engines do not tell when a stopped container is
+//! removed, so the oldest give way.
+
+use blake2::{Blake2s256, Digest};
+use serde::{Deserialize, Serialize};
+
+use super::NodeState;
+use super::edits::ids_like;
+use crate::core::Now;
+use crate::core::cluster::entry::{EntryKey, Realm};
+use crate::core::cluster::extensions::{self, ExtensionContent};
+use crate::core::policy::{Rule, Subject};
+use crate::core::tables::{EndpointRecord, Id, Refusal};
+
+/// The most entries of one node on one network. Nearly every container needs only one.
+const MAX_PARKED_ENTRIES: usize = 1024;
+const PARKED_ENTRY_BYTES: usize = 14 << 10;
+
+/// The extension has the container's node as its owner. Its id begins as a hash of the container's, and ends in a
+/// running number.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct ParkedRules {
+    rules: Vec<String>,
+}
+
+impl ExtensionContent for ParkedRules {
+    const KIND: u16 = 35;
+}
+
+impl NodeState {
+    /// Call this before the endpoint is deleted.
+    pub(super) fn park_rules(&mut self, now: Now, endpoint: &EndpointRecord) {
+        // The caller's record may be from before the engine has described the container.
+        let container = self.tables.get_endpoint(&endpoint.id).and_then(|known| known.container.clone());
+        let rules = self.tables.rules_of(&Subject::Endpoint(endpoint.id));
+        let Some(container) = container.filter(|_| !rules.is_empty()) else { return };
+        let (mut entries, mut room) = (Vec::<ParkedRules>::new(), 0);
+        for text in rules.iter().map(Rule::to_string) {
+            if room < text.len() + 2 {
+                entries.push(ParkedRules { rules: Vec::new() });
+                room = PARKED_ENTRY_BYTES;
+            }
+            room -= text.len() + 2;
+            entries.last_mut().into_iter().for_each(|entry| entry.rules.push(text.clone()));
+        }
+        let (me, realm, [mut id, last]) = (self.machine.me(), Realm::Network(endpoint.network), parked_ids(&container));
+        self.delete_entries(now, self.parked_keys(endpoint.network, [id, last]));
+        for (number, entry) in (0..=u8::MAX).zip(entries) {
+            id.0[31] = number;
+            self.machine.write_addition(now, (Some(me), realm, id), Some(entry));
+        }
+        let mut all = self.parked_keys(endpoint.network, [Id::FIRST, Id::LAST]);
+        all.sort_by_cached_key(|key| self.machine.replica().entry(key).map(|entry| entry.version));
+        all.truncate(all.len().saturating_sub(MAX_PARKED_ENTRIES));
+        self.delete_entries(now, all);
+    }
+
+    /// Gives a local endpoint the rules that its container had before it stopped.
+    pub(crate) fn unpark_rules(&mut self, now: Now, endpoint: &Id, container: &str) -> Result<(), Refusal> {
+        let keys = self.keys_parked_for(endpoint, container);
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let read = |key| extensions::read::<ParkedRules>(self.machine.replica().content::<Vec<u8>>(key)?);
+        let texts = keys.iter().filter_map(read).flat_map(|parked| parked.rules);
+        let rules: Vec<Rule> = texts.map(|text| text.parse()).collect::<Result<_, _>>().map_err(Refusal::Invalid)?;
+        self.change_rules(now, &Subject::Endpoint(*endpoint), &rules, &[])?;
+        self.delete_entries(now, keys);
+        Ok(())
+    }
+
+    pub(crate) fn has_parked_rules(&self, endpoint: &Id, container: &str) -> bool {
+        !self.keys_parked_for(endpoint, container).is_empty()
+    }
+
+    /// Whether a new container on a network may turn out to have rules, once its engine tells its id and its service.
+    pub(crate) fn rules_depend_on_engine(&self, network: &Id) -> bool {
+        let is_here = |subject: &Subject| matches!(subject, Subject::Service(id) if self.tables.get_service(id).is_some_and(|s| s.is_on(network)));
+        !self.parked_keys(*network, [Id::FIRST, Id::LAST]).is_empty()
+            || self.tables.rule_sets().any(|(subject, _)| is_here(subject))
+    }
+
+    fn keys_parked_for(&self, endpoint: &Id, container: &str) -> Vec<EntryKey> {
+        let endpoint = self.tables.get_endpoint(endpoint).filter(|e| self.attachments.contains_key(&e.id));
+        endpoint.map(|e| self.parked_keys(e.network, parked_ids(container))).unwrap_or_default()
+    }
+
+    fn parked_keys(&self, network: Id, ids: [Id; 2]) -> Vec<EntryKey> {
+        let key = |id| extensions::key::<ParkedRules>(Some(self.machine.me()), Realm::Network(network), id);
+        let [first, last] = ids.map(key);
+        self.machine.replica().contents::<Vec<u8>>(first..=last).map(|(key, _)| key).collect()
+    }
+
+    fn delete_entries(&mut self, now: Now, keys: Vec<EntryKey>) {
+        keys.into_iter().for_each(|key| self.machine.write(now, key, None));
+    }
+}
+
+fn parked_ids(container: &str) -> [Id; 2] {
+    ids_like(Id(Blake2s256::digest(container).into()))
+}

@@ -1,0 +1,299 @@
+//! Rules between two hosts: their entries, their subjects, and the plans that follow from them.
+
+use std::sync::Arc;
+
+use super::*;
+use crate::core::cluster::entry::EntryBody;
+use crate::core::cluster::owned::NumberRange;
+use crate::core::collections::work;
+use crate::core::node::rule_entries::{MAX_SUBJECT_RULES, RulesKey};
+use crate::core::policy::{Action, Attempt, Direction, Labels, PolicyVerdict, RefusalCause, Rule, RuleSpec, Subject};
+use crate::core::tables::ServiceCreate;
+use crate::wire::frame::protocol::TCP;
+
+const SHOP: Id = Id([200; 32]);
+
+/// Gives the other host those entries of `from` that `is_sent` chooses.
+fn send(hosts: &mut [NodeState; 2], from: usize, is_sent: impl Fn(&SignedEntry) -> bool) {
+    let entries = hosts[from].machine.replica().entries().filter(|entry| is_sent(entry)).cloned().collect();
+    let sender = hosts[from].machine.me();
+    hosts[1 - from].machine.absorb(NOW, sender, RpcResponse::Entries(entries)).unwrap();
+    hosts[1 - from].follow(NOW);
+}
+
+fn sync(hosts: &mut [NodeState; 2]) {
+    [0, 1, 0, 1, 0, 1].into_iter().for_each(|from| send(hosts, from, |_| true));
+}
+
+fn run_version(host: &mut NodeState, program: &str) {
+    host.machine.describe(NodeBody { program: program.into(), ..host.machine.own().clone() });
+    host.follow(NOW);
+}
+
+/// Two hosts of this version, with a network and the service `shop`. The second owns the upper half of the subnet.
+fn cluster() -> ([NodeState; 2], Id) {
+    let mut hosts = pair();
+    hosts.iter_mut().for_each(|host| run_version(host, "0.3.0"));
+    let network = create(&mut hosts[0], "red", "10.1.0.0/24");
+    let service =
+        ServiceCreate { name: "shop".into(), ..ServiceCreate::default() }.record(SHOP, String::new(), vec![network]);
+    decide(&mut hosts[0], |host, now| host.create_service(now, &service));
+    let want = RangeRequest::Exactly(NumberRange::from("10.1.0.128/25".parse::<ipnet::IpNet>().unwrap()));
+    let request = RpcRequest::Share { resource: IpamResource::Pool(network, 0), want, entries: vec![] };
+    hosts[0].machine.request(NOW, identity(2).id(), request);
+    hosts[0].follow(NOW);
+    sync(&mut hosts);
+    (hosts, network)
+}
+
+fn rules(texts: &[&str]) -> Vec<Rule> {
+    texts.iter().map(|text| text.parse().unwrap()).collect()
+}
+
+fn change(host: &mut NodeState, subject: &Subject, add: &[&str], remove: &[&str]) {
+    host.change_rules(NOW, subject, &rules(add), &rules(remove)).unwrap();
+    host.follow(NOW);
+}
+
+fn texts(host: &NodeState, subject: &Subject) -> Vec<String> {
+    host.tables.rules_of(subject).iter().map(Rule::to_string).collect()
+}
+
+fn team(name: &str) -> Labels {
+    [("team".into(), name.into())].into()
+}
+
+/// Attaches the container `c{n}` with the TAP `n`.
+fn join(host: &mut NodeState, network: &Id, n: u8, labels: Labels, service: Option<Id>) -> EndpointRecord {
+    let backing = service.map(|service| host.backing(network, &service, None).unwrap());
+    let new = NewEndpoint { default_name: Some(format!("c{n}")), backing, ..NewEndpoint::default() };
+    let attachment = Attachment { namespace: NamespaceId { dev: 4, ino: n.into() }, ..attachment("eth0") };
+    let endpoint = decide(host, |host, now| host.attach(now, network, &new, &Id([n; 32]), &attachment, CREATED));
+    host.stage_policy(&endpoint.id, labels, Vec::new()).unwrap();
+    host.finish_attach(NOW, &endpoint, Some(format!("engine-{}", n % 100)), |_| ()).unwrap();
+    host.follow(NOW);
+    host.tables.bind(&endpoint.id, PortId(n.into()));
+    endpoint
+}
+
+/// The verdict of the plan, which must be that of `policy check`.
+fn judge(host: &mut NodeState, own: &EndpointRecord, direction: Direction, peer: IpAddr, port: u16) -> PolicyVerdict {
+    let attempt = Attempt { direction, peer, mac: None, protocol: TCP, port, names: &[] };
+    let verdict = host.tables.plan().judge(host.tables.port(&own.id).unwrap(), &attempt);
+    assert_eq!(verdict, host.tables.judge(own, &attempt));
+    verdict
+}
+
+fn reaches(host: &mut NodeState, own: &EndpointRecord, peer: IpAddr, port: u16) -> bool {
+    judge(host, own, Direction::Egress, peer, port).passes()
+}
+
+fn rule_entries(host: &NodeState) -> usize {
+    host.machine.replica().entries().filter(|e| e.body.is_some() && RulesKey::of_entry(&e.key).is_some()).count()
+}
+
+#[test]
+fn an_endpoint_obeys_its_own_rules_and_those_of_its_service_labels_and_network() {
+    let (mut hosts, network) = cluster();
+    let web = join(&mut hosts[0], &network, 2, team("video"), Some(SHOP));
+    let other = join(&mut hosts[0], &network, 3, team("audio"), None);
+    sync(&mut hosts);
+    let outside = IpAddr::from([203, 0, 113, 7]);
+    for (port, subject) in (1..).zip(["c2", "shop", "team=video", "red"]) {
+        let subjects = hosts[1].find_subjects(NOW, subject).unwrap();
+        change(&mut hosts[1], &subjects[0], &[&format!("deny any:{port}")], &[]);
+    }
+    sync(&mut hosts);
+    let open =
+        |host: &mut NodeState, own| (1..=5).filter(|port| reaches(host, own, outside, *port)).collect::<Vec<_>>();
+    assert_eq!(open(&mut hosts[0], &web), [5]);
+    assert_eq!(open(&mut hosts[0], &other), [1, 2, 3, 5]);
+    hosts[0].set_labels(NOW, &other.id, team("video")).unwrap();
+    hosts[0].follow(NOW);
+    assert_eq!(open(&mut hosts[0], &other), [1, 2, 5]);
+}
+
+#[test]
+fn targets_follow_containers_labels_and_backends() {
+    let (mut hosts, network) = cluster();
+    let web = join(&mut hosts[0], &network, 2, Labels::new(), None);
+    let subject = Subject::Endpoint(web.id);
+    let allowed =
+        ["allow shop:80", "allow team=video:81", "allow c4:82", "allow network:red:83", "allow ingress c4:22"];
+    change(&mut hosts[0], &subject, &allowed, &[]);
+    let version = hosts[0].tables.plan().policy_version();
+    let backend = join(&mut hosts[1], &network, 3, team("video"), Some(SHOP)).addresses[0];
+    let plain = join(&mut hosts[1], &network, 4, Labels::new(), None).addresses[0];
+    sync(&mut hosts);
+    assert_ne!(hosts[0].tables.plan().policy_version(), version);
+    let vip = *hosts[0].tables.vips(&SHOP, &network).next().unwrap();
+    let open = |host: &mut NodeState, ip| (80..=84).filter(|port| reaches(host, &web, ip, *port)).collect::<Vec<_>>();
+    assert_eq!(
+        [vip, backend, plain].map(|ip| open(&mut hosts[0], ip)),
+        [vec![80, 81, 83], vec![80, 81, 83], vec![82, 83]]
+    );
+    assert!(judge(&mut hosts[0], &web, Direction::Ingress, plain, 22).passes());
+    assert!(!judge(&mut hosts[0], &web, Direction::Ingress, backend, 22).passes());
+    // The balancer could choose the backend without the label, or the denied one.
+    join(&mut hosts[1], &network, 5, Labels::new(), Some(SHOP));
+    sync(&mut hosts);
+    assert_eq!(open(&mut hosts[0], vip), [80, 83]);
+    change(&mut hosts[0], &subject, &["deny c5:80"], &[]);
+    assert_eq!([vip, backend].map(|ip| open(&mut hosts[0], ip)), [vec![83], vec![80, 81, 83]]);
+}
+
+#[test]
+fn concurrent_changes_both_hold_and_name_their_hosts() {
+    let (mut hosts, network) = cluster();
+    let subject = Subject::Network(network);
+    change(&mut hosts[0], &subject, &["allow a.org", "allow b.org"], &[]);
+    sync(&mut hosts);
+    hosts[1].take_rule_changes();
+    change(&mut hosts[0], &subject, &["allow c.org"], &["allow a.org"]);
+    change(&mut hosts[1], &subject, &["deny private"], &["allow b.org"]);
+    sync(&mut hosts);
+    for host in &hosts {
+        assert_eq!(texts(host, &subject), ["allow c.org", "deny private"]);
+    }
+    let changes = hosts[1].take_rule_changes();
+    let told: Vec<_> = changes.iter().map(|c| (c.name.as_str(), Vec::from_iter(c.authors.clone()), &c.added)).collect();
+    let (own, other) = (rules(&["deny private"]), rules(&["allow c.org"]));
+    assert_eq!(told, [("network:red", vec![identity(2).id()], &own), ("network:red", vec![identity(1).id()], &other)]);
+    // The same change as before counts again.
+    change(&mut hosts[0], &subject, &["allow a.org", "allow b.org"], &[]);
+    sync(&mut hosts);
+    assert_eq!(texts(&hosts[1], &subject).len(), 4);
+}
+
+#[test]
+fn no_order_of_entries_opens_a_network() {
+    let (mut hosts, network) = cluster();
+    let web = join(&mut hosts[1], &network, 2, Labels::new(), None);
+    change(&mut hosts[0], &Subject::Network(network), &["allow any", "deny private"], &[]);
+    let (lan, world) = (IpAddr::from([192, 168, 1, 1]), IpAddr::from([203, 0, 113, 7]));
+    send(&mut hosts, 0, |entry| RulesKey::of_entry(&entry.key).is_none());
+    assert_eq!(judge(&mut hosts[1], &web, Direction::Egress, world, 80), PolicyVerdict::Refuse(RefusalCause::Pending));
+    assert!(hosts[1].tables.get_network(&network).unwrap().options.is_empty());
+    assert!(hosts[1].change_rules(NOW, &Subject::Network(network), &rules(&["allow db"]), &[]).is_err());
+    let keys: Vec<EntryKey> = hosts[0].machine.replica().entries().map(|entry| entry.key).collect();
+    for key in keys.into_iter().rev() {
+        send(&mut hosts, 0, |entry| entry.key == key);
+        assert!(!reaches(&mut hosts[1], &web, lan, 80));
+    }
+    assert!(reaches(&mut hosts[1], &web, world, 80));
+}
+
+#[test]
+fn a_rule_of_a_later_version_closes_its_subject() {
+    let (mut hosts, network) = cluster();
+    let web = join(&mut hosts[0], &network, 2, Labels::new(), None);
+    let subject = Subject::Endpoint(web.id);
+    change(&mut hosts[0], &subject, &["deny private"], &[]);
+    let page = hosts[0].machine.replica().entries().find(|e| RulesKey::of_entry(&e.key).is_some()).unwrap().clone();
+    let Some(EntryBody::Extension(mut bytes)) = page.body else { panic!("a page has bytes") };
+    let at = bytes.len() - "deny private".len();
+    bytes[at..].copy_from_slice(b"drop private");
+    hosts[0].machine.write(NOW, page.key, Some(EntryBody::Extension(bytes)));
+    hosts[0].follow(NOW);
+    assert!(!reaches(&mut hosts[0], &web, [203, 0, 113, 7].into(), 80));
+    hosts[0].set_rules(NOW, &subject, &[]).unwrap();
+    hosts[0].follow(NOW);
+    assert!(reaches(&mut hosts[0], &web, [203, 0, 113, 7].into(), 80));
+}
+
+#[test]
+fn rules_go_with_their_subject_also_if_they_are_written_meanwhile() {
+    let (mut hosts, network) = cluster();
+    let web = join(&mut hosts[0], &network, 2, team("video"), None);
+    sync(&mut hosts);
+    for subject in [Subject::Endpoint(web.id), Subject::Service(SHOP)] {
+        change(&mut hosts[0], &subject, &["deny any"], &[]);
+        change(&mut hosts[1], &subject, &["deny private"], &[]);
+    }
+    hosts[0].detach(NOW, &web);
+    hosts[0].remove_service(NOW, &SHOP).unwrap();
+    hosts[0].follow(NOW);
+    sync(&mut hosts);
+    assert_eq!(hosts.each_ref().map(rule_entries), [0, 0]);
+    assert!(
+        hosts.iter().all(|host| host.tables.rule_sets().next().is_none() && host.tables.labels_of(&web.id).is_none())
+    );
+    let heir = join(&mut hosts[0], &network, 3, Labels::new(), None);
+    assert_eq!((&heir.addresses, heir.mac), (&web.addresses, web.mac));
+    assert!(hosts[0].tables.plan().policy(PortId(3)).is_none());
+    change(&mut hosts[0], &Subject::Network(network), &["deny any"], &[]);
+    sync(&mut hosts);
+    hosts[0].withdraw_network(NOW, &network).unwrap();
+    hosts[0].follow(NOW);
+    sync(&mut hosts);
+    assert!(hosts.iter().all(|host| rule_entries(host) == 0 && host.tables.rule_sets().next().is_none()));
+}
+
+#[test]
+fn an_engines_container_has_its_rules_again_after_a_restart() {
+    let (mut hosts, network) = cluster();
+    let host = &mut hosts[0];
+    let web = join(host, &network, 2, Labels::new(), None);
+    change(host, &Subject::Endpoint(web.id), &["allow pypi.org"], &[]);
+    host.detach(NOW, &web);
+    host.follow(NOW);
+    assert!(host.rules_depend_on_engine(&network));
+    let [stranger, again] = [3, 102].map(|n| Subject::Endpoint(join(host, &network, n, Labels::new(), None).id));
+    assert_eq!([texts(host, &stranger), texts(host, &again)], [vec![], vec!["allow pypi.org"]]);
+    assert!(!host.rules_depend_on_engine(&network));
+}
+
+#[test]
+fn rules_wait_for_the_last_old_member() {
+    let (mut hosts, network) = cluster();
+    let subject = Subject::Network(network);
+    change(&mut hosts[0], &subject, &["deny private"], &[]);
+    run_version(&mut hosts[1], "0.2.0");
+    sync(&mut hosts);
+    let refusal = hosts[0].change_rules(NOW, &subject, &rules(&["deny any"]), &[]).unwrap_err();
+    assert!(refusal.to_string().contains("upgrade n2 first"), "{refusal}");
+    assert_eq!(hosts[0].members_without_rules(), ["n2"]);
+    change(&mut hosts[0], &subject, &[], &["deny private"]);
+}
+
+#[test]
+fn words_mean_what_dns_would_answer() {
+    let (mut hosts, network) = cluster();
+    join(&mut hosts[0], &network, 2, Labels::new(), None);
+    let spec = RuleSpec::new(Action::Allow, Direction::Egress, "C2.red:80 shop.red red c2.org later");
+    let resolved = hosts[0].resolve_rules(&[spec]).unwrap();
+    assert_eq!(resolved, rules(&["allow c2:80", "allow shop", "allow network:red", "allow c2.org", "allow later"]));
+    create(&mut hosts[0], "c2", "10.2.0.0/24");
+    let refusal = hosts[0].find_subjects(NOW, "c2").unwrap_err();
+    assert!(refusal.to_string().contains("container:c2 or network:c2"), "{refusal}");
+    assert_eq!(hosts[0].find_subjects(NOW, "container:C2"), Ok(vec![Subject::Endpoint(Id([2; 32]))]));
+    assert!(matches!(hosts[0].find_subjects(NOW, "02"), Err(Refusal::NotFound(_))));
+}
+
+#[test]
+fn ten_thousand_rules_fit_and_cost_an_attach_nothing() {
+    let (mut hosts, network) = cluster();
+    let subject = Subject::Network(network);
+    let rule = |n: usize| format!("deny 11.{}.{}.0/24", n / 256, n % 256).parse::<Rule>().unwrap();
+    let many: Vec<Rule> = (0..10_000).map(rule).chain(rules(&["deny team=video"])).collect();
+    hosts[0].begin();
+    hosts[0].set_rules(NOW, &subject, &many).unwrap();
+    let written = hosts[0].end();
+    hosts[0].check_written(&written).unwrap();
+    hosts[0].follow(NOW);
+    send(&mut hosts, 0, |_| true);
+    assert_eq!(hosts[1].tables.rules_of(&subject).len(), many.len());
+    let too_many: Vec<Rule> = (0..=MAX_SUBJECT_RULES).map(rule).collect();
+    assert!(hosts[0].set_rules(NOW, &Subject::Service(SHOP), &too_many).unwrap_err().to_string().contains("too many"));
+
+    let host = &mut hosts[0];
+    let web = join(host, &network, 2, Labels::new(), None);
+    assert!(!reaches(host, &web, [11, 39, 15, 1].into(), 80) && reaches(host, &web, [11, 39, 16, 1].into(), 80));
+    let compiled = host.tables.endpoint_policy(&web.id).unwrap();
+    let cost = work::of(|| {
+        join(host, &network, 3, team("video"), None);
+        host.tables.plan();
+    });
+    assert!(cost < 1000, "{cost}");
+    assert!(Arc::ptr_eq(&compiled, &host.tables.endpoint_policy(&web.id).unwrap()));
+}

@@ -1,0 +1,84 @@
+//! The commands of `vxmesh policy` on two hosts. `policy/` has what the rules do to packets.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::common::host::Host;
+use crate::common::lab::{Family, Pair};
+use crate::common::netns::{Netns, Output};
+use crate::common::{root, wait_until};
+
+/// `SUBJECT ACTION TARGET` of each rule that `policy ls` shows.
+fn listed(host: &Host, subject: &str) -> Vec<String> {
+    let rules: Vec<Value> = serde_json::from_str(&host.ok(&format!("policy ls {subject} --format json"))).unwrap();
+    rules.iter().map(|rule| ["subject", "action", "target"].map(|key| rule[key].as_str().unwrap()).join(" ")).collect()
+}
+
+/// Expects an exit status, and words on stdout or stderr.
+#[track_caller]
+fn expect(host: &Host, line: &str, code: i32, words: &str) {
+    let output = host.try_line(line);
+    assert!(output.code == Some(code) && (output.out.contains(words) || output.err.contains(words)), "{output:?}");
+}
+
+#[test]
+fn rules_are_changed_listed_and_checked_on_any_host() {
+    need!(root());
+    let Pair { a, mut b } = Pair::start(Family::V4, &[], &[]);
+    a.ok("network create red --subnet 10.1.0.0/24 --ipv6 --deny private");
+    let [web, db, api] = ["web", "db", "api"].map(Netns::new);
+    a.ok(&format!("attach red --name web --netns {} --label team=video", web.name()));
+    b.ok(&format!("attach red --name db --netns {} --allow-ingress api:5432 --follow", db.name()));
+    a.ok(&format!("attach red --name api --netns {}", api.name()));
+
+    // The command returns once the other host has the rules.
+    expect(&b, "policy allow web https://PyPI.org./simple,*.github.com db:5432", 0, "may now begin only");
+    expect(&b, "policy deny team=video 203.0.113.7/24:25", 0, "203.0.113.0/24:25");
+    let own = ["*.github.com", "pypi.org:443/tcp", "db:5432"].map(|target| format!("container:web allow {target}"));
+    let shown = listed(&a, "web");
+    assert!(own.iter().all(|rule| shown.contains(rule)), "{shown:?}");
+    assert_eq!(shown[3..], ["network:red deny private", "team=video deny 203.0.113.0/24:25"]);
+    let by = format!("by={}", b.ns.name());
+    assert!(a.log().lines().any(|line| line.contains("rules changed") && line.replace('"', "").contains(&by)));
+
+    for host in [&a, &b] {
+        expect(host, "policy check web https://pypi.org", 0, "(web: allow pypi.org:443/tcp)");
+        expect(host, "policy check web pypi.org:80", 1, "no egress rule of web allows it");
+        expect(host, "policy check web github.com", 1, "is refused");
+        expect(host, "policy check api 192.168.1.1:22", 1, "(network:red: deny private)");
+        expect(host, "policy check web db:5432", 1, "no ingress rule of db allows it");
+    }
+    expect(&a, "policy check api db", 0, "api -> db:5432/tcp is allowed");
+    expect(&a, "policy check --ingress db 198.51.100.7:5432", 1, "198.51.100.7 -> db:5432/tcp is refused");
+    expect(&a, "policy check red example.org", 0, "no rule closes it");
+    expect(&a, "policy allow --dry-run api dbb", 0, "nothing is called dbb yet");
+    expect(&a, "policy check api example.org", 0, "would be refused");
+
+    // A mistake changes nothing.
+    expect(&a, "policy deny web 198.51.100.9 evil.org", 1, "cannot be denied by name");
+    expect(&a, "policy allow web a.org db:99999", 2, "1 to 65535");
+    expect(&a, "policy allow wbe a.org", 1, "there is no container, service or network \"wbe\"");
+    expect(&a, "policy rm web db:5432 a.org", 1, "no rule of its own for a.org");
+    expect(&a, "network create blue --deny evil.org", 1, "cannot be denied by name");
+    assert_eq!((listed(&a, "web"), a.networks().len()), (shown, 1));
+
+    let id = a.ok("policy ls team=video -q");
+    expect(&b, &format!("policy rm {id}"), 0, "203.0.113.0/24:25");
+    b.ok("policy rm web db:5432 https://pypi.org");
+    expect(&a, "policy rm web --all", 0, "it is open again");
+    a.ok("network update red --allow pypi.org --rule-rm private");
+    assert_eq!(listed(&b, "web"), ["network:red allow pypi.org"]);
+
+    // Rules go with their container, unless it is followed. They outlive the daemon.
+    a.ok("detach api");
+    a.ok("policy deny db any:25");
+    let followed = listed(&b, "db");
+    let netns = |verb| assert!(Output::of(Command::new("ip").args(["netns", verb, db.name()])).ok());
+    netns("del");
+    wait_until("the rules go with their endpoints", || listed(&b, "").len() == 1);
+    b.kill_9();
+    b.restart();
+    netns("add");
+    wait_until("the container has its rules again", || listed(&b, "") == followed);
+}
