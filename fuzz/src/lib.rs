@@ -20,6 +20,7 @@ pub mod balance;
 #[allow(dead_code, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod core;
 pub mod edge;
+pub mod explain;
 pub mod hosts;
 pub mod member;
 pub mod outside_icmp;

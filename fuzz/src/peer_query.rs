@@ -3,7 +3,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::{Capture, Destination, Explanation, Flow, PeerQuery, Traffic, UnderlayAnswer};
+use crate::api::probe::{ContainerState, HostPort, TapSightings};
+use crate::api::{Capture, Destination, ExplainIngress, Explanation, Flow, PeerQuery, Traffic, UnderlayAnswer};
 
 /// Reads `input` as the daemon does, and uses what was read.
 pub fn run(input: &[u8]) {
@@ -12,12 +13,16 @@ pub fn run(input: &[u8]) {
     {
         assert_eq!(destination.to_string().parse(), Ok(destination));
     }
+    let _ = ExplainIngress::new(String::from_utf8_lossy(input)).parts();
     if let Some(mut traffic) = read::<Traffic>(input) {
         traffic.containers.sort_by(|a, b| a.order().cmp(&b.order()));
         traffic.links.sort_by_key(|link| link.amounts.bytes());
     }
     read::<Flow>(input);
     read::<Explanation>(input);
+    read::<Vec<Result<ContainerState, String>>>(input);
+    read::<Vec<Option<TapSightings>>>(input);
+    read::<HostPort>(input);
     read::<Capture>(input);
     read::<UnderlayAnswer>(input);
 }

@@ -10,6 +10,7 @@ fuzz_target!(|frame: &[u8]| {
     let Ok(view) = View::parse(frame) else { return };
     assert!(View::L3 <= view.l4 && view.l4 <= view.payload);
     assert!(view.payload <= view.end && view.end <= frame.len());
+    vxmesh_fuzz::explain::frame(frame, &view);
     assert_eq!(view.dst.0, frame[..6]);
     assert_eq!(view.src.0, frame[6..12]);
 

@@ -39,6 +39,7 @@ static VIEW: LazyLock<DnsView> = LazyLock::new(|| {
 });
 
 fuzz_target!(|input: &[u8]| {
+    vxmesh_fuzz::explain::resolver(input);
     let Some((kind, message)) = input.split_first() else { return };
     let transport = if kind & 1 == 0 { DnsTransport::Datagram(4096) } else { DnsTransport::Tcp };
     match answer(&VIEW, transport, message, (*kind).into()) {

@@ -20,6 +20,36 @@ pub struct Explain {
     pub to: String,
 }
 
+/// A request to try a published port as clients outside the cluster do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ExplainIngress {
+    /// The port on all hosts, as `:8080` or `:53/udp`; or on one, with the host's name or address before it.
+    pub to: String,
+}
+
+impl ExplainIngress {
+    /// A request for a port such as `:8080`.
+    pub fn new(to: impl Into<String>) -> ExplainIngress {
+        ExplainIngress { to: to.into() }
+    }
+
+    /// The host if one is named, the port and its protocol.
+    pub(crate) fn parts(&self) -> Result<(Option<String>, u16, Protocol), String> {
+        let text = self.to.trim();
+        let port = text.strip_prefix("*:").or(text.strip_prefix(':')).unwrap_or(text);
+        match format!("0.0.0.0:{port}").parse().or_else(|_| text.parse()) {
+            Ok(Destination { host, port: Some((port, protocol)) }) => {
+                let is_any = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+                Ok(((!is_any).then_some(host), port, protocol))
+            }
+            _ => Err(format!("{:?} is no published port: write :8080, :53/udp, or host-a:8080 for one host", self.to)),
+        }
+    }
+}
+
 /// A destination, such as `db`, `db:5432`, `192.0.2.7:53/udp` or `[fd00::7]:80`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Destination {
@@ -73,7 +103,8 @@ impl fmt::Display for Destination {
     }
 }
 
-/// The steps from a container to a destination, up to the first that fails.
+/// The steps from a container to a destination, up to the first that fails. A step may have several rows: for each
+/// address, backend or host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Explanation {
@@ -87,7 +118,7 @@ pub struct Explanation {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Step {
-    /// `source`, `name`, `route`, `backend`, `path`, `listener` or `connect`.
+    /// `source`, `name`, `route`, `backend`, `port`, `path`, `interface`, `policy`, `listener` or `connect`.
     pub step: String,
     /// The node that performed the step.
     pub node_name: String,
@@ -105,7 +136,7 @@ named! {
     pub enum StepResult {
         /// The step found no problem.
         Ok = "ok",
-        /// Packets pass, but the path is degraded, for example by a small path MTU.
+        /// Something is wrong, but connections can work: a small path MTU, or one address family of two.
         Impaired = "impaired",
         /// Packets get no further than this step.
         Failed = "failed",
@@ -118,6 +149,19 @@ named! {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn published_ports_are_read_as_people_type_them() {
+        let read = |text: &str| ExplainIngress::new(text).parts();
+        for all in [":8080", "8080", " *:8080/tcp", "0.0.0.0:8080", "[::]:8080"] {
+            assert_eq!(read(all), Ok((None, 8080, Protocol::Tcp)), "{all}");
+        }
+        assert_eq!(read("host-a:53/udp"), Ok((Some("host-a".to_owned()), 53, Protocol::Udp)));
+        assert_eq!(read("[fd00::1]:80"), Ok((Some("fd00::1".to_owned()), 80, Protocol::Tcp)));
+        for wrong in ["", "host-a", ":0", "70000", "::1", ":80/sctp"] {
+            assert!(read(wrong).unwrap_err().contains("write :8080"), "{wrong}");
+        }
+    }
 
     #[test]
     fn destinations_are_read_as_people_type_them() {

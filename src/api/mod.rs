@@ -45,6 +45,7 @@
 //! | GET /v1/traffic | – | [`Traffic`] |
 //! | GET /v1/flows?{filter} | [`FlowFilter`], as parameters | [`Flows`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
+//! | POST /v1/explain/ingress | [`ExplainIngress`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
@@ -90,6 +91,7 @@ mod network;
 mod openapi;
 mod path;
 mod peer_query;
+pub(crate) mod probe;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -105,7 +107,7 @@ pub use cluster::{
     NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
-pub use explain::{Destination, Explain, Explanation, Step, StepResult};
+pub use explain::{Destination, Explain, ExplainIngress, Explanation, Step, StepResult};
 pub use known::{Known, as_it_came};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};

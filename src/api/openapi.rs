@@ -123,6 +123,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/traffic", "Traffic of all containers").returns::<Traffic>();
     api.add("GET /v1/flows", "Connections of all hosts").query::<FlowFilter>().returns::<Flows>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
+    api.add("POST /v1/explain/ingress", "Test a published port on each host")
+        .takes::<ExplainIngress>().returns::<Explanation>();
 
     api.add("GET /v1/services", "List services").returns::<Vec<Service>>();
     api.add("POST /v1/services", "Create a service").takes::<ServiceCreate>().creates::<Service>();

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::capture::CaptureRequest;
 use super::explain::Explain;
+use super::probe::ProbeQuery;
 use super::traffic::FlowFilter;
 use crate::core::tables::Id;
 use crate::wire::protocol::Protocol;
@@ -21,7 +22,7 @@ pub(crate) enum PeerQuery {
     Flows { filter: FlowFilter, after: Option<u64> },
     /// Returns [`super::Explanation`].
     Explain(Explain),
-    /// Returns the addresses of the container's listening sockets, or `None` for a VM.
+    /// Returns the addresses of the container's listening sockets, or `None` for a VM. For version 0.2.
     Listeners { endpoint: Id, protocol: Protocol },
     /// Returns [`super::Capture`].
     Capture { endpoint: Id, request: CaptureRequest },
@@ -32,6 +33,8 @@ pub(crate) enum PeerQuery {
     SetDrained { drained: bool },
     /// Returns those `backends` of a drained node to which the receiver has flows, and resets the flows to `reset`.
     BusyBackends { backends: Vec<Id>, reset: Vec<Id> },
+    /// A part of an explanation that another host leads.
+    Probe(ProbeQuery),
 }
 
 /// How the receiver of [`PeerQuery::Underlay`] sees the path.

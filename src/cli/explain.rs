@@ -9,30 +9,39 @@ use crate::client::{Client, path};
 
 /// Show each step from a container to a destination, up to the first that fails
 ///
-/// The container's host resolves the name, follows the route, lists a service's backends and tries the path to their
-/// hosts. These check whether the port is open. For TCP, the container's host then connects on the container's behalf,
-/// and closes at once. Exits with status 1 if something is wrong, and says what to do.
+/// Does what a program in the container does: looks the name up by the container's resolv.conf, and calls each address,
+/// and each backend of a service. A TCP connection is closed at once; UDP sends an empty datagram. The hosts watch
+/// where the packets stop. Exits with status 1 if something is wrong, and says what to do.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh explain web db:5432
   vxmesh explain web 192.0.2.53:53/udp
-  vxmesh explain web example.com:443 --format json")]
+  vxmesh explain web example.com:443 --format json
+  vxmesh explain --from-outside :8080")]
 pub(super) struct ExplainArgs {
     /// The container, on any host: name, id or unique id prefix
-    #[arg(value_name = "ENDPOINT")]
-    from: String,
+    #[arg(value_name = "ENDPOINT", required_unless_present = "from_outside")]
+    from: Option<String>,
     /// The destination: a name or an address, and a port
-    #[arg(value_name = "HOST[:PORT[/udp]]")]
-    to: Destination,
+    #[arg(value_name = "HOST[:PORT[/udp]]", required_unless_present = "from_outside")]
+    to: Option<Destination>,
+    /// Instead, call a published port of each host from another host; or of the host that is named
+    #[arg(long, value_name = "[HOST]:PORT[/udp]", value_parser = published_port, conflicts_with_all = ["from", "to"])]
+    from_outside: Option<api::ExplainIngress>,
     #[command(flatten)]
     output: FormatArg,
 }
 
 impl ExplainArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let request = api::Explain { from: self.from, to: self.to.to_string() };
-        let told: Explanation = output::with_progress("Trying", || client.post(&path(&["explain"]), &request))?;
+        let told: Explanation = output::with_progress("Trying", || match (self.from_outside, self.from, self.to) {
+            (Some(request), ..) => client.post(&path(&["explain", "ingress"]), &request),
+            (None, Some(from), Some(to)) => {
+                client.post(&path(&["explain"]), &api::Explain { from, to: to.to_string() })
+            }
+            _ => bail!("name a container and a destination, or a published port with --from-outside"),
+        })?;
         self.output.show(&told, &output::table(&["STEP", "NODE", "RESULT", "FOUND"], told.steps.iter().map(row)))?;
         match told.problem {
             // The sentence comes from another host, which must not write lines of its own.
@@ -40,6 +49,11 @@ impl ExplainArgs {
             None => Ok(()),
         }
     }
+}
+
+fn published_port(text: &str) -> Result<api::ExplainIngress, String> {
+    let request = api::ExplainIngress::new(text);
+    request.parts().map(|_| request)
 }
 
 fn row(step: &api::Step) -> Vec<String> {

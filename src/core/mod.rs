@@ -14,6 +14,7 @@
 //! | [`connections`] | accounting: what each connection of a container has carried, and its outcome |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
 //! | [`pmtu`] | path MTU discovery |
+//! | `probe` | what a TAP has seen of the connections of `vxmesh explain` |
 //! | [`shard`] | which worker carries whose frames |
 //! | [`dns`] | DNS answers, and the upstream resolver for other names |
 //!
@@ -40,6 +41,7 @@ mod named;
 pub mod node;
 pub mod plan;
 pub mod pmtu;
+pub(crate) mod probe;
 pub mod seal;
 pub mod shard;
 pub mod stats;

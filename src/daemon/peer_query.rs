@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::state::DaemonShared;
+use crate::api::probe::ProbeQuery;
 pub(super) use crate::api::{PeerQuery, UnderlayAnswer};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::release::Release;
@@ -29,7 +30,7 @@ impl PeerQuery {
     fn timeout(&self) -> Duration {
         Duration::from_secs(match self {
             PeerQuery::Traffic => 2,
-            PeerQuery::Explain(_) => 25,
+            PeerQuery::Explain(_) | PeerQuery::Probe(ProbeQuery::CallBack { .. }) => 25,
             _ => 5,
         })
     }

@@ -90,6 +90,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
         .route("/v1/explain", post(explain))
+        .route("/v1/explain/ingress", post(explain_ingress))
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
         .route("/v1/services/{service}", delete(removal(Control::remove_service)))
@@ -237,6 +238,10 @@ async fn flows(State(control): ControlState, Params(filter): Params<api::FlowFil
 
 async fn explain(State(control): ControlState, Json(request): Json<api::Explain>) -> ApiResult {
     Ok(Json(control.explain(request).await?).into_response())
+}
+
+async fn explain_ingress(State(control): ControlState, Json(request): Json<api::ExplainIngress>) -> ApiResult {
+    Ok(Json(control.explain_ingress(&request).await?).into_response())
 }
 
 async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {

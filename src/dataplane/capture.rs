@@ -3,6 +3,7 @@
 //! The copies are made at the TAP, so they are plaintext on encrypted networks too. The shard that switches a frame
 //! from the container copies it; the container's own shard copies the frames to it.
 
+use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -10,9 +11,11 @@ use std::time::SystemTime;
 
 use crossbeam::queue::SegQueue;
 
+use super::probe_log::ProbeLog;
 use super::tap;
 use crate::core::connections::{LocalEndpointKey, TapDirection};
 use crate::core::plan::{Plan, PortId};
+use crate::core::probe::{ProbeFilter, ProbeSighting};
 use crate::core::stats::drops::DropReason;
 
 /// Most bytes that wait for a capture's reader. Further frames are only counted.
@@ -39,11 +42,24 @@ pub struct CaptureQueue {
     queue: SegQueue<CaptureRecord>,
     bytes: AtomicUsize,
     lost: AtomicU64,
+    /// With this, nothing is copied.
+    probes: Option<ProbeLog>,
 }
 
 impl CaptureQueue {
     pub fn new(owner: LocalEndpointKey) -> CaptureQueue {
-        CaptureQueue { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into() }
+        CaptureQueue { owner, queue: SegQueue::new(), bytes: 0.into(), lost: 0.into(), probes: None }
+    }
+
+    /// Notes only which probes pass the TAP.
+    pub(crate) fn of_probes(owner: LocalEndpointKey, filter: ProbeFilter) -> CaptureQueue {
+        CaptureQueue { probes: Some(ProbeLog::new(filter)), ..CaptureQueue::new(owner) }
+    }
+
+    /// The probes that have been seen, by their index in the filter.
+    pub(crate) fn probe_sightings(&self) -> BTreeMap<usize, ProbeSighting> {
+        let all = self.probes.as_ref().map(|log| log.sightings().clone()).unwrap_or_default();
+        all.into_iter().enumerate().filter(|(_, sighting)| *sighting != ProbeSighting::default()).collect()
     }
 
     /// Takes the oldest frames, until they have `bytes` bytes.
@@ -65,6 +81,9 @@ impl CaptureQueue {
     }
 
     fn put(&self, direction: TapDirection, dropped: Option<DropReason>, frame: &[IoSlice<'_>]) {
+        if let (Some(log), [headers, ..]) = (&self.probes, frame) {
+            return log.note(direction, dropped, headers);
+        }
         if self.bytes.load(Relaxed) >= MAX_CAPTURE_QUEUE_BYTES {
             self.lost.fetch_add(1, Relaxed);
             return;

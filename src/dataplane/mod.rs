@@ -26,7 +26,7 @@
 //! | ports, gro | writes to TAPs: GRO, checksums, software fallbacks |
 //! | big_tcp | probes for BIG TCP |
 //! | stalls | detects containers that receive slowly |
-//! | capture | packet capture |
+//! | capture, probe_log | packet capture; the packets of `explain` |
 //! | udp, steering | the underlay's sockets, and SO_REUSEPORT steering between them |
 //! | source_ports | the sending sockets, which give way to published and reserved ports |
 //! | mmsg, gro_layout | sendmmsg with UDP_SEGMENT; recvmmsg with UDP_GRO, and the datagrams in a message |
@@ -61,6 +61,7 @@ mod packet_socket;
 mod peer_traffic;
 mod ports;
 mod privileged_ports;
+mod probe_log;
 mod queue_limit;
 mod read_ahead;
 mod reply;

@@ -18,6 +18,7 @@
 //! | `upstream` | this host's gateways and DNS servers |
 //! | [`dns`] | the embedded DNS server, resolv.conf, upstream resolvers |
 //! | `sockets` | sockets inside containers |
+//! | `probe`, `inspect`, `sock_diag` | for `explain`: calls from a container, and what its kernel has |
 //! | `tx_stats` | what a container's interface has sent and dropped |
 //! | [`ping`] | ICMP echo |
 //! | `progress` | a progress line on a terminal |
@@ -43,6 +44,7 @@ pub mod error;
 pub(crate) mod fd_store;
 pub mod flows;
 pub(crate) mod http;
+pub(crate) mod inspect;
 pub mod interface;
 pub(crate) mod iptables;
 pub(crate) mod listener_store;
@@ -52,8 +54,10 @@ pub mod netns;
 pub(crate) mod netns_paths;
 pub mod peer_rpc;
 pub mod ping;
+pub(crate) mod probe;
 pub(crate) mod progress;
 pub mod restarted;
+mod sock_diag;
 pub(crate) mod socket_file;
 pub(crate) mod sockets;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]

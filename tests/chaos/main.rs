@@ -11,6 +11,7 @@
 //! | [`sockets`] | clients and echo servers |
 //! | [`probes`] | new connections after a step |
 //! | [`lasting`] | connections that stay open over steps |
+//! | [`explain`] | what `vxmesh explain` says of the probed paths |
 //! | [`status`] | the problems of `status`, and what they excuse |
 //! | [`run`] | one seed from its first step to its report |
 
@@ -23,6 +24,7 @@ mod common;
 
 mod deadline;
 mod dice;
+mod explain;
 mod lab;
 mod lasting;
 mod model;
@@ -35,6 +37,7 @@ mod status;
 use std::collections::HashSet;
 use std::mem::discriminant;
 
+use explain::ExplainedPaths;
 use operations::{ChaosOperation, ChaosScript};
 
 const FIXED_SEEDS: [u64; 3] = [57, 58, 59];
@@ -48,19 +51,19 @@ fn can_run() -> Result<(), String> {
 #[test]
 fn the_first_fixed_seed_keeps_to_the_model() {
     need!(can_run());
-    run::seed(FIXED_SEEDS[0], FIXED_STEPS);
+    run::seed(FIXED_SEEDS[0], FIXED_STEPS, ExplainedPaths::Sample);
 }
 
 #[test]
 fn the_second_fixed_seed_keeps_to_the_model() {
     need!(can_run());
-    run::seed(FIXED_SEEDS[1], FIXED_STEPS);
+    run::seed(FIXED_SEEDS[1], FIXED_STEPS, ExplainedPaths::Sample);
 }
 
 #[test]
 fn the_third_fixed_seed_keeps_to_the_model() {
     need!(can_run());
-    run::seed(FIXED_SEEDS[2], FIXED_STEPS);
+    run::seed(FIXED_SEEDS[2], FIXED_STEPS, ExplainedPaths::Sample);
 }
 
 /// Whether these seeds have every kind of operation, fault and restart between them.
@@ -101,12 +104,12 @@ mod long {
         need!(can_run());
         let steps = variable("VXMESH_CHAOS_STEPS").map_or(40, |steps| steps as usize);
         if let Some(seed) = variable("VXMESH_CHAOS_SEED") {
-            return run::seed(seed, steps);
+            return run::seed(seed, steps, ExplainedPaths::All);
         }
         let seconds = variable("VXMESH_CHAOS_SECONDS").unwrap_or(30 * 60);
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
-            run::seed(getrandom::u32().unwrap().into(), steps);
+            run::seed(getrandom::u32().unwrap().into(), steps, ExplainedPaths::All);
         }
     }
 }

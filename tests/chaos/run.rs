@@ -10,6 +10,7 @@ use tokio::sync::Semaphore;
 use crate::common::{CONVERGENCE_WAIT, holds_within};
 use crate::deadline::ProgressDeadline;
 use crate::dice::ChaosRng;
+use crate::explain::{self, ExplainedPaths};
 use crate::lab::ChaosLab;
 use crate::lasting::LastingConnections;
 use crate::model::{ChaosModel, PathExpectation, TrafficPath};
@@ -19,11 +20,11 @@ use crate::sockets::{EchoServers, ProbeToken};
 use crate::status::{DaemonStatuses, tables};
 
 /// Runs the steps of a seed, and panics at the first one that breaks an invariant.
-pub(crate) fn seed(seed: u64, steps: usize) {
+pub(crate) fn seed(seed: u64, steps: usize, explained: ExplainedPaths) {
     let script = ChaosScript::new(seed, steps);
     // Dropped after the lab, so that the report stands below the daemons' logs.
     let mut report = FailureReport { seed, steps, script: &script, step: 0, failures: Vec::new() };
-    let mut run = ChaosRun::new(seed, &script);
+    let mut run = ChaosRun::new(seed, &script, explained);
     for operation in std::iter::once(None).chain(script.steps.iter().copied().map(Some)) {
         let begin = Instant::now();
         report.failures = run.step(report.step, operation);
@@ -41,6 +42,8 @@ struct ChaosRun {
     runtime: Runtime,
     model: ChaosModel,
     lab: ChaosLab,
+    /// With choices of their own, so that a seed probes the same paths however many are explained.
+    explained: (ExplainedPaths, ChaosRng),
 }
 
 /// What the checks keep from step to step.
@@ -52,7 +55,7 @@ struct StepChecks {
 }
 
 impl ChaosRun {
-    fn new(seed: u64, script: &ChaosScript) -> ChaosRun {
+    fn new(seed: u64, script: &ChaosScript, explained: ExplainedPaths) -> ChaosRun {
         let (mut lab, mut model) = (ChaosLab::new(script.workers), ChaosModel::default());
         for operation in &script.setup {
             let agree = || lab.hosts.iter().all(|host| tables(host) == tables(&lab.hosts[0]));
@@ -64,12 +67,12 @@ impl ChaosRun {
         let servers = runtime.block_on(async { EchoServers::start(&lab) });
         let (lasting, forbidden) = Default::default();
         let checks = StepChecks { rng: ChaosRng::new(!seed), lasting, forbidden };
-        ChaosRun { checks, servers, runtime, model, lab }
+        ChaosRun { checks, servers, runtime, model, lab, explained: (explained, ChaosRng::new(seed)) }
     }
 
     /// Returns the failures. Step 0 has no operation: it checks the setup.
     fn step(&mut self, step: usize, operation: Option<ChaosOperation>) -> Vec<String> {
-        let ChaosRun { checks, servers, runtime, model, lab } = self;
+        let ChaosRun { checks, servers, runtime, model, lab, explained: (explained, rng) } = self;
         let before = model.clone();
         if let Some(operation) = operation {
             operation.apply(model);
@@ -77,10 +80,14 @@ impl ChaosRun {
             lab.perform(operation, model);
         }
         let ways = probes::choose(&mut checks.rng, lab, &before, model);
+        let questions = explain::choose(rng, model, &ways, (*explained, step));
         DaemonStatuses::during(&lab.hosts, model, |statuses| {
             let (attempts, deadline) = (&Semaphore::new(MAX_ATTEMPTS), &ProgressDeadline::new());
             let prober = PathProber { lab, model, servers, statuses, attempts, deadline };
             let mut failures = runtime.block_on(checks.all(prober, &ways, step));
+            if failures.is_empty() {
+                failures = explain::check(runtime, prober, questions);
+            }
             if !failures.is_empty() {
                 failures.extend(statuses.lines());
             }

@@ -119,6 +119,11 @@ impl EchoServers {
         let mut message = vec![0; UDP_MESSAGE];
         loop {
             let (length, peer) = socket.recv_from(&mut message).await.unwrap();
+            if length == 0 {
+                // From `explain`, which can tell a path that works from a silent one only by an answer.
+                let _ = socket.send_to(&[], peer).await;
+                continue;
+            }
             let end = ServerEnd { server, peer, writer: ServerWriter::Udp(socket.clone()) };
             // The container may have been detached meanwhile. The client judges a missing answer.
             let _ = self.echo(&message[..length], &end).await;

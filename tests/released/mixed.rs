@@ -160,8 +160,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
 
 #[test]
 fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
-    let released = released!("0.1");
-    let mixed = Mixed::new(&released, &released);
+    let mixed = Mixed::new(&released!("0.1"), &released!("0.2"));
     let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
     old.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &mixed.all());
@@ -176,6 +175,13 @@ fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
     for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {
         let refused = new.try_line(&line);
         assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
+    }
+    // What the hosts of 0.1 and 0.2 cannot tell is not ok.
+    let middle = container(&mixed.hosts[2], "red", "");
+    for (from, to, step) in [(&server, &client, "interface"), (&server, &middle, "interface"), (&middle, &server, "source")] {
+        let is_untried = |line: &str| line.starts_with(step) && line.contains("untried") && line.contains("runs vxmesh 0.");
+        let line = format!("explain {} {}", from.name(), to.ip);
+        wait_until(&line, || new.try_line(&line).out.lines().any(is_untried));
     }
 }
 

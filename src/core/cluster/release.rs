@@ -21,6 +21,8 @@ impl Release {
     pub(crate) const WITH_HANDOVER: Release = Release(0, 3);
     /// The first release whose nodes tell their data port, and call back on request.
     pub const WITH_UNDERLAY_QUESTION: Release = Release(0, 3);
+    /// The first release whose nodes watch the probes of `explain`, and look into their containers.
+    pub(crate) const WITH_PROBES: Release = Release(0, 3);
     /// The first release whose nodes are sent TCP segments with partial checksums.
     pub const WITH_PARTIAL_CHECKSUMS: Release = Release(0, 3);
     /// The first release whose nodes keep the members of `vxmesh-ingress` apart.

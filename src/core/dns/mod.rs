@@ -36,6 +36,7 @@ mod message;
 mod records;
 mod reverse;
 mod service;
+pub(crate) mod stub;
 #[cfg(test)]
 mod tests;
 mod zone;

@@ -30,6 +30,7 @@ impl Control {
         let control = self.clone();
         let answer = match query {
             PeerQuery::Explain(request) => self.explain_here(&request).await.and_then(json),
+            PeerQuery::Probe(query) => self.answer_probe_query(peer, query).await,
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),
             PeerQuery::Traffic => blocking(move || json(control.observer.traffic())).await,
             PeerQuery::Flows { filter, after } => blocking(move || json(control.observer.flows(&filter, after))).await,

@@ -34,6 +34,7 @@ mod host_tap;
 mod liveness;
 mod orders;
 mod port_room;
+mod port_state;
 mod ports;
 mod process;
 mod quota_problems;

@@ -1,19 +1,32 @@
-//! `vxmesh explain`: traces the path from a container to a destination, step by step. It runs on the container's node,
-//! which has the DNS view, the egress rules and the data paths that apply. Listening sockets are queried from the
-//! destination's node.
+//! `vxmesh explain`: does what a container's program does, and watches where the packets stop. It runs on the
+//! container's node. The tables say what to call and where to watch, and give the cause of a failure; what was observed
+//! outweighs them. A step that could not be checked is `untried`.
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `source` | the container and its networks |
-//! | `name`, `route`, `listener` | one step each, without I/O |
-//! | `trace` | runs the steps in order, with pings, peer queries and a TCP connect |
+//! | `trace`, `ingress` | lead an explanation: from a container, and from outside |
+//! | `source`, `lookup`, `name` | the container; its lookup of the name; why a name has no address |
+//! | `attempt`, `route`, `backends`, `publishers` | what to call, and which containers may get it |
+//! | `survey`, `hosts`, `paths` | make the calls; each host's part; ping the hosts |
+//! | `servers`, `interface`, `listener`, `calls` | judge the observations, without I/O |
 //! | `steps` | collects the results |
 
+mod attempt;
+mod backends;
+mod calls;
+mod hosts;
+mod ingress;
+mod interface;
 mod listener;
+mod lookup;
 mod name;
+mod paths;
+mod publishers;
 mod route;
+mod servers;
 mod source;
 mod steps;
+mod survey;
 mod trace;
 
 use std::sync::Arc;
@@ -23,8 +36,10 @@ use self::steps::StepLog;
 use self::trace::PathTrace;
 use super::Control;
 use super::peer_query::PeerQuery;
-use crate::api::{self, Destination, Explanation};
-use crate::host::error::Error;
+use crate::api::probe::ProbeQuery;
+use crate::api::{self, Destination, Explanation, Step, StepResult};
+use crate::core::cluster::entry::NodeId;
+use crate::host::error::{Error, blocking};
 
 impl Control {
     /// Traces the path from a container on any node.
@@ -45,14 +60,23 @@ impl Control {
         };
         let Some(node) = node else { return self.explain_here(&request).await };
         let answer = self.query_peer(&node, &PeerQuery::Explain(request)).await;
-        Ok(answer.unwrap_or_else(|why| self.without_source(&name, why.to_string())))
+        let mut told: Explanation = match answer {
+            Ok(told) => told,
+            Err(why) => return Ok(self.without_source(&name, why.to_string())),
+        };
+        if let Some(old) = self.too_old_for_probes(&node) {
+            let node_name = self.lock().host.machine.name_of(&node);
+            let found = format!("{old}, which does not look into {name}, and calls one address only");
+            told.steps.insert(0, Step { step: "source".to_owned(), node_name, result: StepResult::Untried, found });
+        }
+        Ok(told)
     }
 
     /// The explanation if the source container's node does not answer.
     fn without_source(&self, name: &str, why: String) -> Explanation {
-        let mut steps = self.step_log();
+        let mut steps = StepLog::new(&self.options.name);
         steps.fail("source", format!("the host of {name} gives no explanation"), why);
-        steps.explanation
+        steps.up_to_failure()
     }
 
     /// Traces the path from a local container.
@@ -65,13 +89,18 @@ impl Control {
         let source = source.ok_or_else(|| {
             Error::conflict(format!("endpoint {} is not on host {}: try again", request.from, self.options.name))
         })?;
-        let mut walk = PathTrace { control: self, source, to, steps: self.step_log() };
-        // A failure is already recorded as the last step.
+        let mut walk = PathTrace { control: self, source, to, steps: StepLog::new(&self.options.name) };
+        // A failure is already among the steps.
         let _ = walk.run().await;
-        Ok(walk.steps.explanation)
+        Ok(walk.steps.up_to_failure())
     }
 
-    fn step_log(&self) -> StepLog {
-        StepLog { here: self.options.name.clone(), explanation: Explanation::default() }
+    /// Answers a member that leads an explanation, in JSON.
+    pub(super) async fn answer_probe_query(self: &Arc<Self>, peer: NodeId, query: ProbeQuery) -> Result<String, Error> {
+        if let ProbeQuery::CallBack { port, protocol, addresses } = query {
+            return hosts::json(self.call_back(peer, (port, protocol), addresses).await);
+        }
+        let control = self.clone();
+        blocking(move || control.tell_about_probes(query)).await
     }
 }

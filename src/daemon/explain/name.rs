@@ -4,12 +4,14 @@ use std::net::IpAddr;
 
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
+use crate::api::StepResult;
 use crate::core::Now;
 use crate::core::node::NodeState;
 use crate::core::tables::{Id, NetworkRecord};
 use crate::host::dns::DnsLookupError;
 
 /// What the tables have under a name that does not resolve.
+#[derive(Debug)]
 pub(super) enum UnresolvedTarget {
     /// A service, and the network that it shares with the container.
     Service(Id, Id),
@@ -36,7 +38,8 @@ pub(super) fn diagnose(
         .flat_map(|service| service.networks.iter().filter_map(move |id| Some((service, tables.get_network(id)?))));
     let services: Vec<_> = services.filter(|(s, network)| fits(&s.name, &s.aliases, network)).collect();
     if let Some((service, network)) = services.iter().find(|(_, network)| source.is_on(network)) {
-        steps.ok("name", format!("{name} is service {} on {}", service.name, network.name));
+        let found = format!("{name} has no address now; it is service {} on {}", service.name, network.name);
+        steps.note("name", StepResult::Impaired, found);
         return Ok(UnresolvedTarget::Service(service.id, network.id));
     }
     let away: Vec<_> = host.away_endpoints(now).map(|(_, endpoint)| endpoint).collect();
@@ -44,7 +47,7 @@ pub(super) fn diagnose(
     let endpoints: Vec<_> = endpoints.filter(|(e, network)| fits(&e.name, &e.aliases, network)).collect();
     let seen = endpoints.iter().find(|(_, network)| source.is_on(network));
     if let Some((ip, network)) = seen.and_then(|(e, network)| Some((*e.addresses.first()?, network))) {
-        steps.ok("name", format!("{name} was {ip} on {}", network.name));
+        steps.note("name", StepResult::Impaired, format!("{name} has no address now; it was {ip} on {}", network.name));
         return Ok(UnresolvedTarget::Away(ip));
     }
     let elsewhere = services.first().map(|(_, n)| n).or(endpoints.first().map(|(_, n)| n));

@@ -10,7 +10,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::node::NodeState;
 use crate::core::plan::{Egress, EgressDenyList, Plan};
-use crate::core::tables::{EndpointRecord, Id, NetworkRecord};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord};
 use crate::wire::protocol::Protocol;
 
 /// A container that may get the connection.
@@ -19,24 +19,34 @@ pub(super) struct TraceTarget {
     pub(super) id: Id,
     pub(super) name: String,
     pub(super) network: Id,
-    pub(super) address: IpAddr,
+    /// The port is 0 if the user has named none.
+    pub(super) at: SocketAddr,
     /// `None` for a local container.
     pub(super) node: Option<NodeId>,
+    /// The name of its host.
+    pub(super) host: String,
+    /// Whether this host would give it new connections.
+    pub(super) is_ready: bool,
 }
 
 impl TraceTarget {
-    pub(super) fn new(host: &NodeState, endpoint: &EndpointRecord, address: IpAddr) -> TraceTarget {
-        let node = host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id);
-        let node = node.map(|(node, ..)| node).filter(|node| *node != host.machine.me());
-        TraceTarget { id: endpoint.id, name: endpoint.name.clone(), network: endpoint.network, address, node }
+    pub(super) fn new(host: &NodeState, endpoint: &EndpointRecord, at: SocketAddr) -> TraceTarget {
+        let me = host.machine.me();
+        let of_entry = || host.machine.endpoints().find(|(_, _, id, _)| *id == endpoint.id).map(|(node, ..)| node);
+        let node = match endpoint.holder {
+            EndpointLocation::Here => None,
+            EndpointLocation::Vtep(_) => host.other_node_of(endpoint).or_else(of_entry).filter(|node| *node != me),
+        };
+        let (name, host) = (endpoint.name.clone(), host.machine.name_of(&node.unwrap_or(me)));
+        TraceTarget { id: endpoint.id, name, network: endpoint.network, at, node, host, is_ready: true }
     }
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum NextHop {
     Container(TraceTarget),
-    /// A service, and the network.
-    Service(Id, Id),
+    /// A service, the network, and the virtual IP with the backends' port.
+    Service(Id, Id, SocketAddr),
     /// An external address, a shared address, or one behind a foreign VTEP.
     Elsewhere,
 }
@@ -50,13 +60,8 @@ pub(super) struct RouteLookup<'a> {
 }
 
 impl RouteLookup<'_> {
-    /// Where the container's packets to `to` go, and the destination port after any DNAT.
-    pub(super) fn route(
-        &self,
-        steps: &mut StepLog,
-        to: SocketAddr,
-        protocol: Protocol,
-    ) -> Result<(NextHop, u16), StepFailed> {
+    /// Where the container's packets to `to` go.
+    pub(super) fn route(&self, steps: &mut StepLog, to: SocketAddr, protocol: Protocol) -> Result<NextHop, StepFailed> {
         let (ip, legs) = (to.ip(), &self.source.interfaces);
         let is_near = |network: &NetworkRecord| {
             let planned = self.plan.network(network.vni);
@@ -68,7 +73,7 @@ impl RouteLookup<'_> {
                 let problem = format!("network {name} carries published ports only: put both on another network");
                 return Err(steps.fail("route", format!("{ip} is on network {name}"), problem));
             }
-            return Ok((self.within(steps, network, ip, "")?, to.port()));
+            return self.within(steps, network, to, "");
         }
         let tables = &self.host.tables;
         if let Some(network) = tables.networks().find(|network| network.pool_of(ip).is_some()) {
@@ -80,14 +85,14 @@ impl RouteLookup<'_> {
         let there = ingress.and_then(|e| Some((e.to, tables.networks().find(|n| n.vni == e.vni)?)));
         if let Some((behind, network)) = there {
             let via = format!("{to} is a published port; ");
-            return Ok((self.within(steps, network, behind.ip(), &via)?, behind.port()));
+            return self.within(steps, network, behind, &via);
         }
         let mut sources = legs.iter().flat_map(|(endpoint, _)| &endpoint.addresses);
         if !sources.any(|from| egress.rules.allow_from(*from, to)) {
             return Err(steps.fail("route", format!("{ip} is closed to containers"), closed(steps, &egress.rules, to)));
         }
         steps.ok("route", format!("{ip} is outside, and open to containers"));
-        Ok((NextHop::Elsewhere, to.port()))
+        Ok(NextHop::Elsewhere)
     }
 
     /// Looks up an address inside a network. `via` prefixes the step's text.
@@ -95,19 +100,19 @@ impl RouteLookup<'_> {
         &self,
         steps: &mut StepLog,
         network: &NetworkRecord,
-        ip: IpAddr,
+        to: SocketAddr,
         via: &str,
     ) -> Result<NextHop, StepFailed> {
-        let (host, name) = (self.host, &network.name);
+        let (host, name, ip) = (self.host, &network.name, to.ip());
         if let Some(service) = host.tables.vip_holders(&network.id).get(&ip) {
             steps.ok("route", format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
-            return Ok(NextHop::Service(service.id, network.id));
+            return Ok(NextHop::Service(service.id, network.id, to));
         }
         let has = |e: &EndpointRecord| e.network == network.id && e.addresses.contains(&ip);
         let away = || host.away_endpoints(self.now).map(|(_, endpoint)| endpoint).find(has);
         if let Some(endpoint) = host.tables.endpoints().find(|e| has(e)).cloned().or_else(away) {
             steps.ok("route", format!("{via}{ip} is {} on {name}", endpoint.name));
-            return Ok(NextHop::Container(TraceTarget::new(host, &endpoint, ip)));
+            return Ok(NextHop::Container(TraceTarget::new(host, &endpoint, to)));
         }
         let planned = self.plan.network(network.vni);
         if planned.is_some_and(|planned| planned.is_gateway(ip)) {

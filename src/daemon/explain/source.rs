@@ -1,5 +1,7 @@
 //! The source container of an explanation.
 
+use std::net::IpAddr;
+
 use crate::core::Now;
 use crate::core::node::{Attachment, NodeState, Sandbox};
 use crate::core::tables::{EndpointRecord, NetworkRecord, Refusal, listed};
@@ -45,6 +47,10 @@ impl TraceSource {
         self.interfaces.iter().any(|(_, own)| own.id == network.id)
     }
 
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.interfaces.iter().flat_map(|(endpoint, _)| endpoint.addresses.iter().copied())
+    }
+
     /// The names of the container's networks.
     pub(super) fn networks(&self) -> String {
         listed(self.interfaces.iter().map(|(_, network)| &network.name))
@@ -53,7 +59,7 @@ impl TraceSource {
 
 /// Resolves a name or id to an endpoint. A name that one container has on several networks is not ambiguous here.
 pub(super) fn find<'a>(host: &'a NodeState, now: Now, reference: &str) -> Result<&'a EndpointRecord, Refusal> {
-    let found = host.endpoint(now, reference);
+    let found = host.endpoints_meant(now, reference).map(|all| all[0]);
     let mut named = host.tables.endpoints().filter(|e| e.name.eq_ignore_ascii_case(reference));
     let place = |e: &EndpointRecord| (e.holder, host.attachments.get(&e.id).map(|place| place.namespace));
     match named.next() {

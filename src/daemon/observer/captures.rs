@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::parties::fate;
+use super::probe_watches::ProbeWatches;
 use crate::api;
 use crate::core::connections::{ConnectionOutcome, LocalEndpointKey, TapDirection};
 use crate::core::tables::{Id, Refusal};
@@ -36,6 +37,7 @@ pub(in crate::daemon) struct CaptureRegistry {
     running: Mutex<BTreeMap<String, RunningCapture>>,
     /// Serializes the commands to the workers, so that an older list cannot overwrite a newer one.
     telling: Mutex<()>,
+    pub(in crate::daemon) probes: ProbeWatches,
 }
 
 impl CaptureRegistry {
@@ -91,14 +93,14 @@ impl CaptureRegistry {
     /// Removes expired captures. If it returns true, [`CaptureRegistry::sync_workers`] must follow.
     pub(super) fn end_abandoned(&self) -> bool {
         let abandoned = |_: &String, it: &mut RunningCapture| it.asked.elapsed() >= CAPTURE_IDLE_TIMEOUT;
-        locked(&self.running).extract_if(.., abandoned).count() > 0
+        self.probes.end_abandoned() | (locked(&self.running).extract_if(.., abandoned).count() > 0)
     }
 
     /// Sends the list of running captures to the workers. May wait for them.
-    pub(super) fn sync_workers(&self, shared: &DaemonShared) {
+    pub(in crate::daemon) fn sync_workers(&self, shared: &DaemonShared) {
         let _turn = locked(&self.telling);
         let all: Vec<_> = locked(&self.running).values().map(|it| it.capture.clone()).collect();
-        shared.dataplane.capture(&all);
+        shared.dataplane.capture(&[all, self.probes.taps()].concat());
     }
 }
 

@@ -9,13 +9,14 @@
 //! | `parties` | connections with named ends, and filters |
 //! | `history` | totals, links and recent connections of each container |
 //! | `log` | the file of `--flow-log` |
-//! | `captures` | packet captures |
+//! | `captures`, `probe_watches` | packet captures; the TAPs that `explain` watches |
 
 mod captures;
 mod directory;
 mod history;
 mod log;
 mod parties;
+mod probe_watches;
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};

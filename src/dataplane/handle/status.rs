@@ -89,6 +89,12 @@ impl Dataplane {
         sums
     }
 
+    /// Waits until the workers that are not stalled have carried out all earlier commands.
+    pub(crate) fn wait_for_commands(&self) {
+        // A shard takes its commands in order.
+        self.peer_traffic();
+    }
+
     /// The sums over all shards.
     pub fn counters(&self) -> CounterSnapshot {
         let of_crew = Counters::default();

@@ -13,6 +13,7 @@
 //! | `sk_lookup` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
 //! | `lookup` | resolves a name as a container would |
+//! | `stub`, `container_files` | resolves a name inside a container, by its own resolv.conf; finds that file |
 //! | `upstream` | one exchange with a resolver |
 //! | `framing` | the length prefix of DNS over TCP |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and restored |
@@ -22,6 +23,7 @@
 mod address;
 mod bridge;
 mod bridge_watch;
+mod container_files;
 mod engine_resolver;
 mod etc_netns;
 mod framing;
@@ -33,6 +35,7 @@ mod resolv;
 mod service;
 mod sk_lookup;
 mod sockets;
+mod stub;
 mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,12 +47,14 @@ pub(crate) use address::RESOLVER_IP;
 use arc_swap::ArcSwap;
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
+pub(crate) use container_files::ResolverFiles;
 pub(crate) use lookup::{DnsLookupError, look_up};
 use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path};
 pub(crate) use service::DnsClient;
 use service::DnsResponder;
 use sockets::DnsServerTask;
+pub(crate) use stub::{StubLookup, local_query, look_up_inside};
 use tokio::runtime::Handle;
 
 use super::error::Error;

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_core::NetlinkPayload;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 
@@ -55,6 +56,18 @@ impl Netlink {
     pub fn all_routes(&self) -> Result<Vec<KernelRoute>, Error> {
         let others = self.routes_in(|table| table != RouteHeader::RT_TABLE_MAIN)?;
         Ok([self.routes()?, others].concat())
+    }
+
+    /// The route that the kernel chooses for a destination, as `ip route get` shows it.
+    pub(crate) fn route_to(&self, to: IpAddr) -> Option<KernelRoute> {
+        let mut query = RouteMessage::default();
+        query.header.address_family = family(to);
+        query.header.destination_prefix_length = IpNet::from(to).prefix_len();
+        query.attributes.push(RouteAttribute::Destination(to.into()));
+        match self.ask(RouteNetlinkMessage::GetRoute(query), 0).ok()?.pop()?.payload {
+            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(message)) => route(&message),
+            _ => None,
+        }
     }
 
     /// `wanted` gets RT_TABLE_COMPAT (252) for all tables above 255.

@@ -14,10 +14,10 @@ use crate::common::problems::wait_named;
 use crate::common::{root, tool, wait_until};
 
 /// Two hosts with a resolver outside. `web` is on the first host, and `db` listens on the second.
-struct Lab {
-    hosts: [Host; 2],
-    _web: Netns,
-    db: Netns,
+pub(super) struct Lab {
+    pub(super) hosts: [Host; 2],
+    pub(super) web: Netns,
+    pub(super) db: Netns,
     _server: TcpListener,
     upstream: Option<Upstream>,
     outside: Netns,
@@ -25,7 +25,7 @@ struct Lab {
 }
 
 impl Lab {
-    fn new(options: &str) -> Lab {
+    pub(super) fn new(options: &str) -> Lab {
         let fabric = Fabric::new();
         let outside = fabric.plug(99);
         let upstream = Upstream::start(&outside, Ipv4Addr::new(10, 99, 0, 99), Manner::Honest);
@@ -39,26 +39,26 @@ impl Lab {
         let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&hosts, host, "red", name, ""));
         let server = db.enter(|| TcpListener::bind(("0.0.0.0", 5432)).unwrap());
         web.ping(at(&hosts[0], "db", 0).ip());
-        Lab { hosts, _web: web, db, _server: server, upstream: Some(upstream), outside, fabric }
+        Lab { hosts, web, db, _server: server, upstream: Some(upstream), outside, fabric }
     }
 
     /// Asks the second host, so that the first must tell.
-    fn explain(&self, line: &str) -> Explanation {
+    pub(super) fn explain(&self, line: &str) -> Explanation {
         explain(&self.hosts[1], line)
     }
 
-    fn passes(&self, line: &str, steps: &str) {
+    pub(super) fn passes(&self, line: &str, steps: &str) {
         let told = self.explain(line);
         let passed = told.steps.iter().filter(|step| step.result == StepResult::Ok).map(|step| &*step.step);
         assert_eq!((&*passed.collect::<Vec<_>>().join(" "), &told.problem), (steps, &None), "{told:#?}");
     }
 
-    fn fails(&self, line: &str, step: &str, cause: &str) {
+    pub(super) fn fails(&self, line: &str, step: &str, cause: &str) {
         check(&self.explain(line), step, cause);
     }
 }
 
-fn explain(host: &Host, line: &str) -> Explanation {
+pub(super) fn explain(host: &Host, line: &str) -> Explanation {
     let output = host.try_line(&format!("explain {line} --format json"));
     let told: Explanation = serde_json::from_str(&output.out).expect(&output.err);
     let said = told.problem.as_ref().map(|problem| format!("vxmesh: {problem}\n")).unwrap_or_default();
@@ -67,7 +67,7 @@ fn explain(host: &Host, line: &str) -> Explanation {
 }
 
 /// The last step must be the only one that fails.
-fn check(told: &Explanation, step: &str, cause: &str) {
+pub(super) fn check(told: &Explanation, step: &str, cause: &str) {
     println!("{step}: {}", told.problem.as_deref().unwrap_or_default());
     let failed: Vec<_> = told.steps.iter().skip_while(|step| step.result != StepResult::Failed).collect();
     assert!(matches!(*failed, [last] if last.step == step), "not at {step}: {told:#?}");
@@ -97,7 +97,7 @@ fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
         "nft add table ip wall ; add chain ip wall in { type filter hook input priority 0 ; } ; \
          add rule ip wall in tcp dport 5432 drop",
     );
-    lab.fails("web db:5432", "connect", "look at the firewalls and routes inside web and db");
+    lab.fails("web db:5432", "connect", "which does not answer: a firewall in db drops port 5432/tcp");
     assert!(lab.hosts[0].try_line("explain nobody db:1").err.contains("there is no endpoint \"nobody\""));
     assert_eq!(lab.hosts[0].try_line("explain web db:x").code, Some(2));
 }

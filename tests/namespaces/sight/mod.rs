@@ -5,6 +5,7 @@ mod capture;
 mod counts;
 mod crowd;
 mod explain;
+mod explain_faults;
 mod page;
 
 use std::io::{BufRead, BufReader};

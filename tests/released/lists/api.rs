@@ -123,6 +123,7 @@ fn observe(host: &Host, [client, server]: &[Netns; 2], lines: &mut BTreeSet<Stri
     let vip = shop["networks"][0]["vips"][0].as_str().unwrap().parse().unwrap();
     wait_until("the service answers", || connect(SocketAddr::new(vip, 80)).is_ok());
     call(host, "POST /v1/explain", &[], &json!({ "from": "box0", "to": "box1:81" }), lines);
+    call(host, "POST /v1/explain/ingress", &[], &json!({ "to": ":1" }), lines);
 }
 
 /// Returns the method and path of each route in the source of the daemon's router, since axum cannot list them.

@@ -1,0 +1,123 @@
+//! What hosts tell each other during an explanation. Not part of the HTTP API.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::core::probe::ProbeSighting;
+use crate::core::tables::Id;
+use crate::wire::protocol::Protocol;
+
+/// The most addresses of containers that one explanation looks at.
+pub(crate) const MAX_PROBE_TARGETS: usize = 256;
+/// The most connections that one explanation opens.
+pub(crate) const MAX_PROBES: usize = 512;
+
+/// The probes that a TAP has seen, by their index in [`ProbeWatchRequest::clients`].
+pub(crate) type TapSightings = BTreeMap<usize, ProbeSighting>;
+
+/// A query of `vxmesh explain` to a host of version 0.3 or later.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ProbeQuery {
+    /// Begins to watch for probes. Returns the watch's id.
+    Watch(ProbeWatchRequest),
+    /// Returns [`TapSightings`] for each endpoint of a watch, or `null` for one that is not on the host.
+    Sightings { watch: String, end: bool },
+    /// Returns a `Result` with [`ContainerState`] or a sentence for each endpoint.
+    Inspect(InspectRequest),
+    /// Returns [`HostPort`].
+    Port { port: u16, protocol: Protocol },
+    /// Calls the sender's published port at these addresses. Returns [`super::Explanation`].
+    CallBack { port: u16, protocol: Protocol, addresses: Vec<IpAddr> },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ProbeWatchRequest {
+    pub(crate) endpoints: Vec<Id>,
+    pub(crate) protocol: Protocol,
+    /// The socket of each probe.
+    pub(crate) clients: Vec<SocketAddr>,
+    /// Whether the endpoints send the probes.
+    pub(crate) are_clients: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct InspectRequest {
+    /// Each with the port that is called.
+    pub(crate) endpoints: Vec<(Id, u16)>,
+    pub(crate) protocol: Protocol,
+    /// The addresses that need a route back.
+    pub(crate) clients: Vec<IpAddr>,
+}
+
+/// A container as its kernel has it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ContainerState {
+    pub(crate) interface: InterfaceState,
+    /// Those at the called port first.
+    pub(crate) listeners: Vec<ListeningSocket>,
+    /// The clients to which the container has no route, or one by the interface that is named.
+    pub(crate) misrouted: BTreeMap<IpAddr, Option<String>>,
+    /// For IPv4 and IPv6.
+    pub(crate) udp: [Option<UdpCounters>; 2],
+}
+
+/// An endpoint's interface inside its container.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct InterfaceState {
+    /// `None` if the interface is gone.
+    pub(crate) name: Option<String>,
+    pub(crate) is_up: bool,
+    /// The interface's MAC, if it is not the endpoint's.
+    pub(crate) other_mac: Option<String>,
+    /// The endpoint's addresses that no interface of the container has.
+    pub(crate) lost: Vec<IpAddr>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListeningSocket {
+    pub(crate) at: SocketAddr,
+    /// IPV6_V6ONLY. This and `queue` are `None` without the kernel's sock_diag.
+    pub(crate) is_v6_only: Option<bool>,
+    pub(crate) queue: Option<SocketQueue>,
+}
+
+impl From<SocketAddr> for ListeningSocket {
+    fn from(at: SocketAddr) -> ListeningSocket {
+        ListeningSocket { at, is_v6_only: None, queue: None }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SocketQueue {
+    /// TCP: connections that wait for accept(2). UDP: bytes of memory that wait to be read.
+    pub(crate) waiting: u32,
+    /// TCP: the backlog of listen(2).
+    pub(crate) backlog: u32,
+}
+
+/// Counters of a container's whole UDP (RFC 4113), which count behind its firewall.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UdpCounters {
+    /// InDatagrams. Linux counts when a program reads the datagram.
+    pub(crate) read: u64,
+    /// RcvbufErrors.
+    pub(crate) overflows: u64,
+}
+
+/// A published port on one host.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct HostPort {
+    /// The host's addresses, first those of the underlay's interface.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// How many of them are those of the underlay's interface.
+    pub(crate) on_underlay: usize,
+    /// Where the port is open. An unspecified address stands for all of its family.
+    pub(crate) open: Vec<IpAddr>,
+    /// Why the port is open nowhere.
+    pub(crate) closed: Option<String>,
+    /// Whether it is closed because it belongs to other hosts, as with `mode=host`.
+    pub(crate) is_elsewhere: bool,
+}

@@ -1,0 +1,49 @@
+//! The state of one published port on this host, for `vxmesh explain --from-outside`.
+
+use super::{EdgeSupervisor, ports};
+use crate::api::probe::HostPort;
+use crate::core::tables::{PortClosedReason, Protocol};
+use crate::host::error::Error;
+
+/// A host of Kubernetes has an address for each service.
+const MAX_REPORTED_ADDRESSES: usize = 1024;
+
+impl EdgeSupervisor {
+    /// Blocks.
+    pub(in crate::daemon) fn port_state(&self, port: u16, protocol: Protocol) -> Result<HostPort, Error> {
+        let (mut own, _) = ports::own_addresses(&self.shared)?;
+        let (mut openings, vtep) = {
+            let host = &mut self.shared.lock().host;
+            let vtep = host.machine.replica().node(&host.machine.me()).map(|node| node.vtep);
+            (host.tables.openings(&own), vtep)
+        };
+        openings.retain(|opening| (opening.port.published, opening.port.protocol) == (Some(port), protocol));
+        let underlay = own.iter().find(|(_, ip)| Some(*ip) == vtep).map(|(interface, _)| interface.clone());
+        own.sort_by_key(|(interface, ip)| (Some(*ip) != vtep, Some(interface) != underlay.as_ref()));
+        let addresses = own.iter().map(|(_, ip)| *ip).take(MAX_REPORTED_ADDRESSES).collect();
+        let on_underlay = own.iter().filter(|(interface, _)| Some(interface) == underlay.as_ref()).count();
+        let mut state = HostPort { addresses, on_underlay, ..HostPort::default() };
+        let mut reasons = Vec::new();
+        for opening in &openings {
+            let closed = self.closed_ports(&opening.owner);
+            let failure = closed.into_iter().find(|closed| closed.port == opening.port);
+            match (&opening.bindings, failure) {
+                (Ok(sockets), None) => state.open.extend(sockets.iter().map(|(socket, _)| socket.at.ip())),
+                (Ok(_), Some(failure)) => reasons.push((false, failure.reason)),
+                (Err(reason), _) => {
+                    let is_elsewhere = matches!(
+                        reason,
+                        PortClosedReason::IdleHere | PortClosedReason::Elsewhere(_) | PortClosedReason::Shared(_)
+                    );
+                    reasons.push((is_elsewhere, reason.to_string()));
+                }
+            }
+        }
+        if state.open.is_empty() {
+            let unknown = || (false, "the host has not heard of the port".to_owned());
+            let (is_elsewhere, reason) = reasons.into_iter().min().unwrap_or_else(unknown);
+            (state.is_elsewhere, state.closed) = (is_elsewhere, Some(reason));
+        }
+        Ok(state)
+    }
+}

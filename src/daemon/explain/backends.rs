@@ -1,0 +1,65 @@
+//! The `backend` step: the containers of a service that take connections.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::route::TraceTarget;
+use super::steps::{StepFailed, StepLog};
+use crate::api::{self, StepResult};
+use crate::core::node::NodeState;
+use crate::core::tables::{Id, listed};
+use crate::daemon::Control;
+use crate::daemon::service::view::ServiceIndex;
+use crate::daemon::state::DaemonState;
+
+/// A service's name and backends, as `service inspect` has them.
+pub(super) fn of_service(control: &Control, state: &DaemonState, service: &Id) -> (String, Vec<api::Backend>) {
+    let shown = state.host.tables.get_service(service).map(|it| ServiceIndex::new(control, state).show(it));
+    shown.map(|it| (it.name, it.backends)).unwrap_or_default()
+}
+
+/// Reports how many backends take connections. Fails if none does.
+pub(super) fn report(
+    steps: &mut StepLog,
+    (service, network): (&str, &str),
+    backends: &[api::Backend],
+) -> Result<(), StepFailed> {
+    let ready: Vec<&String> = backends.iter().filter(|it| it.reason.is_none()).map(|it| &it.name).collect();
+    let found = format!("{} of {} are ready", ready.len(), backends.len());
+    if !ready.is_empty() {
+        steps.ok("backend", format!("{found}: {}", listed(ready)));
+        return Ok(());
+    }
+    let problem = match backends.iter().find_map(|backend| Some((&backend.name, backend.reason.as_ref()?))) {
+        Some((name, reason)) => format!(
+            "no backend of service {service} takes connections ({name}: {reason}): \
+             `vxmesh service inspect {service}` shows all"
+        ),
+        None => format!("service {service} has no backend on network {network}: attach one with --service {service}"),
+    };
+    Err(steps.fail("backend", found, problem))
+}
+
+/// The first `room` backends as targets, at an address of the family of `like` if they have one.
+pub(super) fn targets(
+    steps: &mut StepLog,
+    host: &NodeState,
+    backends: &[api::Backend],
+    (like, room): (SocketAddr, usize),
+) -> Vec<TraceTarget> {
+    if backends.len() > room {
+        let found =
+            format!("{} of {} backends are not checked: there are too many", backends.len() - room, backends.len());
+        steps.note("backend", StepResult::Untried, found);
+    }
+    let target = |backend: &api::Backend| {
+        let endpoint = host.tables.endpoint(&backend.id).ok()?;
+        let target = TraceTarget::new(host, endpoint, (nearest(&backend.addresses, like.ip())?, like.port()).into());
+        Some(TraceTarget { is_ready: backend.reason.is_none(), ..target })
+    };
+    backends.iter().take(room).filter_map(target).collect()
+}
+
+/// Clients of both families reach a single-stack network through a published port.
+pub(super) fn nearest(addresses: &[IpAddr], like: IpAddr) -> Option<IpAddr> {
+    addresses.iter().find(|ip| ip.is_ipv4() == like.is_ipv4()).or(addresses.first()).copied()
+}

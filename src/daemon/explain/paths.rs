@@ -1,0 +1,75 @@
+//! The `path` step: the underlay between this host and those of the destination's containers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+
+use super::route::TraceTarget;
+use super::steps::StepLog;
+use crate::api::{self, StepResult};
+use crate::core::cluster::entry::NodeId;
+use crate::core::tables::Id;
+use crate::daemon::Control;
+use crate::host::error::blocking;
+
+#[derive(Debug)]
+pub(super) struct PathFinding {
+    pub(super) node: NodeId,
+    result: StepResult,
+    found: String,
+    problem: Option<String>,
+}
+
+impl PathFinding {
+    /// `has_carried` says that a call has taken the path: frames pass also while the control ports are closed.
+    pub(super) fn report(self, steps: &mut StepLog, has_carried: bool) {
+        let is_overruled = has_carried && self.result == StepResult::Failed;
+        let result = if is_overruled { StepResult::Impaired } else { self.result };
+        steps.add("path", &steps.here.clone(), result, self.found, self.problem);
+    }
+}
+
+/// Pings the nodes of the targets.
+pub(super) async fn test(control: &Arc<Control>, targets: &[TraceTarget]) -> Vec<PathFinding> {
+    let nodes: BTreeMap<NodeId, Id> = targets.iter().filter_map(|it| Some((it.node?, it.network))).collect();
+    let mut sessions = None;
+    if nodes.values().any(Id::is_encrypted) {
+        let control = control.clone();
+        sessions = blocking(move || Ok(control.status().encrypted)).await.ok();
+    }
+    let mut pings = Vec::new();
+    for node in nodes.keys() {
+        pings.push(async move { control.ping(&node.to_string()).await });
+    }
+    let judge = |((node, network), ping): ((&NodeId, &Id), Result<api::Ping, _>)| {
+        let (result, found, problem) = match ping {
+            Ok(ping) => judge(&ping, &control.options.name, lack_of_session(sessions.as_ref(), &ping.node, network)),
+            Err(why) => (StepResult::Untried, format!("cannot ping the host: {why}"), None),
+        };
+        PathFinding { node: *node, result, found, problem }
+    };
+    nodes.iter().zip(join_all(pings).await).map(judge).collect()
+}
+
+fn judge(ping: &api::Ping, here: &str, lack_of_session: Option<&str>) -> (StepResult, String, Option<String>) {
+    let (node, advice) = (&ping.node, ping.advice(here));
+    let (Some(time), Some(_)) = (ping.data_there, ping.data_back) else {
+        let is_dead = ping.control_tcp.is_none() && ping.control_udp.is_none();
+        let found = if is_dead { format!("{node} does not answer") } else { format!("no frames to and from {node}") };
+        return (StepResult::Failed, found, advice);
+    };
+    if let Some(why) = lack_of_session {
+        let problem = format!("the network is encrypted, and there is no session with {node}: {why}");
+        return (StepResult::Failed, format!("no encrypted session with {node}"), Some(problem));
+    }
+    let size = ping.packet.map_or("no".to_owned(), |size| size.to_string());
+    let found = format!("to {node} and back in {:.1} ms, {size} of {} bytes", time as f64 / 1000.0, ping.packet_limit);
+    (if advice.is_some() { StepResult::Impaired } else { StepResult::Ok }, found, advice)
+}
+
+/// If `network` is encrypted and there is no session with `node`, the reason.
+fn lack_of_session<'a>(sessions: Option<&'a api::Encrypted>, node: &str, network: &Id) -> Option<&'a str> {
+    let shown = sessions?.networks.iter().find(|shown| shown.id == network.to_string())?;
+    shown.unreachable.iter().find(|lack| lack.node == node).map(|lack| lack.reason.as_str())
+}

@@ -1,0 +1,98 @@
+//! The services and containers behind a published port, for `--from-outside`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
+
+use super::backends;
+use super::route::TraceTarget;
+use super::steps::{StepFailed, StepLog};
+use crate::api::probe::MAX_PROBE_TARGETS;
+use crate::api::{self, StepResult};
+use crate::core::tables::{EndpointRecord, PortRange, Published, listed};
+use crate::daemon::Control;
+use crate::wire::protocol::Protocol;
+
+/// The containers that a published port may lead to, each with its own port. Those that are not ready here are among
+/// them, because another host may reach them.
+#[derive(Debug, Default)]
+pub(super) struct PortBackends {
+    of_services: Vec<(Vec<api::Backend>, u16)>,
+    endpoints: Vec<(EndpointRecord, u16)>,
+}
+
+/// The steps `route` and `backend`. Fails if nothing publishes the port.
+pub(super) fn find(
+    control: &Control,
+    steps: &mut StepLog,
+    port: u16,
+    protocol: Protocol,
+) -> Result<PortBackends, StepFailed> {
+    let state = control.lock();
+    let (tables, mut found) = (&state.host.tables, PortBackends::default());
+    let is_it = |it: &&Published| (it.published, it.protocol) == (Some(port), protocol);
+    for service in tables.services() {
+        let Some(published) = service.published.iter().find(is_it) else { continue };
+        steps.ok("route", format!("service {} publishes {published}", service.name));
+        let (name, all) = backends::of_service(control, &state, &service.id);
+        let networks = listed(service.networks.iter().filter_map(|id| Some(&tables.get_network(id)?.name)));
+        // The hosts are asked all the same: each has its own view of the backends.
+        let _ = backends::report(steps, (&name, &networks), &all);
+        found.of_services.push((all, published.target));
+    }
+    let away: Vec<_> = state.host.away_endpoints(control.now()).map(|(_, endpoint)| endpoint).collect();
+    for endpoint in tables.endpoints().chain(&away) {
+        let Some(published) = endpoint.published.iter().find(is_it) else { continue };
+        steps.ok("route", format!("{} publishes {published}", endpoint.name));
+        found.endpoints.push((endpoint.clone(), published.target));
+    }
+    if !found.of_services.is_empty() || !found.endpoints.is_empty() {
+        return Ok(found);
+    }
+    let all = tables.services().flat_map(|it| &it.published).chain(tables.endpoints().flat_map(|it| &it.published));
+    // People give the container's port, or forget /udp.
+    let alike = PortRange::join(all.filter(|it| it.published == Some(port) || it.target == port).cloned());
+    let remedy = match alike.is_empty() {
+        true => "publish it with `vxmesh service update --publish-add` or `vxmesh attach --publish`".to_owned(),
+        false => format!("clients must call the left port of {}", listed(alike.iter().map(ToString::to_string))),
+    };
+    let found = format!("no service or container publishes port {port}/{protocol}");
+    Err(steps.fail("route", &found, format!("{found}: {remedy}")))
+}
+
+impl PortBackends {
+    pub(super) fn ready(&self) -> usize {
+        let of_services = self.of_services.iter().flat_map(|(all, _)| all).filter(|it| it.reason.is_none());
+        of_services.count() + self.endpoints.len()
+    }
+
+    /// Appends the containers as targets for clients of the family of `like`, and returns their range. Each family has
+    /// half of the room.
+    pub(super) fn add_targets(
+        &self,
+        control: &Control,
+        steps: &mut StepLog,
+        like: IpAddr,
+        targets: &mut Vec<TraceTarget>,
+    ) -> Range<usize> {
+        let (host, start) = (&control.lock().host, targets.len());
+        let end = start + MAX_PROBE_TARGETS / 2;
+        for (all, port) in &self.of_services {
+            targets.extend(backends::targets(steps, host, all, (SocketAddr::new(like, *port), end - targets.len())));
+        }
+        let room = end - targets.len();
+        if self.endpoints.len() > room {
+            let found = format!("{} containers are not checked: there are too many", self.endpoints.len() - room);
+            steps.note("backend", StepResult::Untried, found);
+        }
+        for (endpoint, port) in self.endpoints.iter().take(room) {
+            let at = backends::nearest(&endpoint.addresses, like).map(|ip| SocketAddr::new(ip, *port));
+            targets.extend(at.map(|at| TraceTarget::new(host, endpoint, at)));
+        }
+        start..targets.len()
+    }
+
+    /// Whether a call may have gone to a container that is not among `targets`.
+    pub(super) fn has_more_than(&self, targets: usize) -> bool {
+        self.of_services.iter().map(|(all, _)| all.len()).sum::<usize>() + self.endpoints.len() > targets
+    }
+}

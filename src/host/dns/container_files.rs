@@ -1,0 +1,122 @@
+//! Finds the resolv.conf and hosts files that a container's programs read.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, openat, readlinkat, statat};
+
+use super::{etc_netns, nofollow};
+use crate::core::node::{Attachment, Sandbox};
+use crate::host::netns;
+
+/// Blocklists make hosts files long.
+const MAX_ETC_FILE_SIZE: u64 = 4 << 20;
+/// Components of a path, with those of its symbolic links.
+const MAX_PATH_STEPS: usize = 64;
+/// A pod's first process may have no files.
+const MAX_PROCESSES_TRIED: usize = 8;
+
+/// The texts of a container's files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ResolverFiles {
+    pub(crate) resolv_conf: String,
+    pub(crate) hosts: String,
+}
+
+impl ResolverFiles {
+    /// `None` if the container has no process, and vxmesh knows no file of it. An engine mounts files of its own,
+    /// whatever /etc/netns has for the namespace. Blocks.
+    pub(crate) fn of(place: &Attachment, is_of_engine: bool) -> Option<ResolverFiles> {
+        let Some(path) = place.resolv_conf.as_ref().filter(|_| !is_of_engine) else { return of_processes(place) };
+        let resolv_conf = nofollow::read(path).ok()?;
+        let Some(directory) = etc_netns::of(path) else {
+            let hosts = of_processes(place).unwrap_or_default().hosts;
+            return Some(ResolverFiles { resolv_conf: resolv_conf?, hosts });
+        };
+        // `ip netns exec` leaves the host's file where the namespace has none.
+        let of_host = |name: &str| read_in_root(Path::new("/"), name).unwrap_or_default();
+        let hosts = nofollow::read(&directory.join("hosts")).ok().flatten();
+        Some(ResolverFiles {
+            resolv_conf: resolv_conf.unwrap_or_else(|| of_host("etc/resolv.conf")),
+            hosts: hosts.unwrap_or_else(|| of_host("etc/hosts")),
+        })
+    }
+}
+
+fn of_processes(place: &Attachment) -> Option<ResolverFiles> {
+    let inside = netns::of_processes().ok()?.into_iter().filter(|(id, _)| *id == place.namespace);
+    let mut roots: Vec<PathBuf> = inside.filter_map(|(_, path)| Some(path.parent()?.parent()?.join("root"))).collect();
+    if let Sandbox::Pid(pid) = place.sandbox {
+        roots.sort_by_key(|root| !root.starts_with(format!("/proc/{pid}")));
+    }
+    roots.iter().take(MAX_PROCESSES_TRIED).find_map(|root| {
+        let resolv_conf = read_in_root(root, "etc/resolv.conf").ok()?;
+        Some(ResolverFiles { resolv_conf, hosts: read_in_root(root, "etc/hosts").unwrap_or_default() })
+    })
+}
+
+/// Reads a regular file as a process with this root would: no symbolic link leads out of it. openat2(2) does the same,
+/// but needs Linux 5.6, and systemd's RestrictSUIDSGID forbids it.
+fn read_in_root(root: &Path, path: &str) -> io::Result<String> {
+    let directory = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let root = openat(CWD, root, directory, Mode::empty())?;
+    let mut below: Vec<OwnedFd> = Vec::new();
+    let mut rest: Vec<OsString> = Path::new(path).iter().rev().map(ToOwned::to_owned).collect();
+    for _ in 0..MAX_PATH_STEPS {
+        let name = rest.pop().ok_or(ErrorKind::IsADirectory)?;
+        if name == "/" || name == ".." {
+            below.truncate(if name == "/" { 0 } else { below.len().saturating_sub(1) });
+            continue;
+        }
+        let here = below.last().unwrap_or(&root);
+        match FileType::from_raw_mode(statat(here, &name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode) {
+            FileType::Symlink => {
+                let target = PathBuf::from(OsString::from_vec(readlinkat(here, &name, Vec::new())?.into_bytes()));
+                rest.extend(target.iter().rev().map(ToOwned::to_owned));
+            }
+            FileType::Directory if name == "." => {}
+            FileType::Directory => below.push(openat(here, &name, directory | OFlags::NOFOLLOW, Mode::empty())?),
+            FileType::RegularFile if rest.is_empty() => {
+                let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+                let mut bytes = Vec::new();
+                let file = File::from(openat(here, &name, flags, Mode::empty())?);
+                if file.metadata()?.is_file() {
+                    file.take(MAX_ETC_FILE_SIZE).read_to_end(&mut bytes)?;
+                }
+                return Ok(String::from_utf8_lossy(&bytes).into_owned());
+            }
+            _ => break,
+        }
+    }
+    Err(ErrorKind::InvalidInput.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn links_are_followed_but_never_out_of_the_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("root");
+        ["etc", "run"].iter().for_each(|name| fs::create_dir_all(root.join(name)).unwrap());
+        fs::write(root.join("run/stub"), "inside").unwrap();
+        fs::write(dir.path().join("secret"), "outside").unwrap();
+        let read = |name: &str, target: &Path| {
+            symlink(target, root.join("etc").join(name)).unwrap();
+            read_in_root(&root, &format!("etc/{name}")).ok()
+        };
+        assert_eq!(read("a", Path::new("../run/stub")).as_deref(), Some("inside"));
+        assert_eq!(read("b", Path::new("/run/stub")).as_deref(), Some("inside"));
+        assert_eq!(read("c", Path::new("../../secret")), None);
+        assert_eq!(read("d", &dir.path().join("secret")), None);
+        assert_eq!(read("loop", Path::new("loop")), None);
+    }
+}

@@ -1,0 +1,85 @@
+//! Looks a name up from inside a container, at the resolvers of its own resolv.conf.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use hickory_proto::rr::RecordType;
+
+use super::address::RESOLVER_PORT;
+use crate::core::dns::CLUSTER_DOMAIN;
+use crate::core::dns::stub::{self, STUB_PAYLOAD_LEN, StubConfig, StubReply};
+
+/// For all names and resolvers together. The C libraries wait as long for one resolver.
+const STUB_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of a lookup.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StubLookup {
+    pub(crate) addresses: Vec<IpAddr>,
+    /// Whether the resolver has more addresses.
+    pub(crate) is_truncated: bool,
+    /// The resolver that has replied last.
+    pub(crate) server: Option<IpAddr>,
+    /// The resolvers whose timeout a program has to wait for.
+    pub(crate) silent: Vec<IpAddr>,
+}
+
+/// Looks for the addresses of both families, from the calling thread's namespace. Blocks.
+pub(crate) fn look_up_inside(config: &StubConfig, name: &str) -> StubLookup {
+    let (mut found, end) = (StubLookup::default(), Instant::now() + STUB_LOOKUP_TIMEOUT);
+    for candidate in config.candidates(name) {
+        for (place, server) in config.servers.iter().enumerate() {
+            let share = end.saturating_duration_since(Instant::now()) / (config.servers.len() - place) as u32;
+            if share.is_zero() || found.silent.contains(server) {
+                continue;
+            }
+            let mut replies = Vec::new();
+            let ended = exchange(*server, &candidate, Instant::now() + share, &mut replies);
+            if ended.is_err_and(|e| matches!(e.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut)) {
+                found.silent.push(*server);
+            }
+            found.server = replies.first().map(|_| *server).or(found.server);
+            found.is_truncated = replies.iter().any(|reply| reply.is_truncated);
+            found.addresses = replies.iter().flat_map(|reply| reply.addresses.iter().flatten().copied()).collect();
+            if !found.addresses.is_empty() {
+                return found;
+            }
+            if replies.iter().any(|reply| reply.addresses.is_some()) {
+                break;
+            }
+        }
+    }
+    found
+}
+
+/// Asks for A and AAAA at once, and waits for both replies.
+fn exchange(server: IpAddr, name: &str, end: Instant, replies: &mut Vec<StubReply>) -> io::Result<()> {
+    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect((server, RESOLVER_PORT))?;
+    let first = getrandom::u32().map_err(|e| io::Error::other(e.to_string()))? as u16;
+    let mut open = vec![first, first.wrapping_add(1)];
+    for (id, kind) in open.iter().zip([RecordType::A, RecordType::AAAA]) {
+        socket.send(&stub::query(*id, name, kind).ok_or(io::ErrorKind::InvalidInput)?)?;
+    }
+    let mut buffer = vec![0; STUB_PAYLOAD_LEN.into()];
+    while !open.is_empty() {
+        let left = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero());
+        socket.set_read_timeout(Some(left.ok_or(io::ErrorKind::TimedOut)?))?;
+        let length = match socket.recv(&mut buffer) {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
+            received => received?,
+        };
+        if let Some(reply) = StubReply::read(&buffer[..length]).filter(|reply| open.contains(&reply.id)) {
+            open.retain(|id| *id != reply.id);
+            replies.push(reply);
+        }
+    }
+    Ok(())
+}
+
+/// A query that every resolver replies to, and that ours does not forward.
+pub(crate) fn local_query() -> Vec<u8> {
+    stub::query(0, CLUSTER_DOMAIN, RecordType::A).unwrap_or_default()
+}

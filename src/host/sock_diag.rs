@@ -1,0 +1,97 @@
+//! Lists listening sockets by sock_diag(7). Unlike /proc/net/tcp, it has the backlog and IPV6_V6ONLY.
+
+use std::io::{self, Read};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use socket2::{Domain, Socket, Type};
+
+use crate::api::probe::{ListeningSocket, SocketQueue};
+use crate::wire::protocol::Protocol;
+
+/// A container can open any number of sockets.
+const MAX_DIAG_SOCKETS: usize = 10_000;
+/// The kernel answers at once. This only bounds a sandbox that ignores the request.
+const SOCK_DIAG_TIMEOUT: Duration = Duration::from_secs(1);
+
+// From linux/sock_diag.h, linux/inet_diag.h and net/tcp_states.h.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const INET_DIAG_SKV6ONLY: u16 = 11;
+const TCP_CLOSE: u32 = 7;
+const TCP_LISTEN: u32 = 10;
+const NLMSG_HEADER_LEN: usize = 16;
+const INET_DIAG_REQUEST_LEN: usize = 56;
+const INET_DIAG_MESSAGE_LEN: usize = 72;
+
+/// The TCP listeners or unconnected UDP sockets of the calling thread's namespace. Fails on a kernel without the
+/// modules `tcp_diag` or `udp_diag`.
+pub(super) fn listeners(protocol: Protocol) -> io::Result<Vec<ListeningSocket>> {
+    let mut found = Vec::new();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        // A dump that is cut short would block the next one on its socket.
+        let mut socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(libc::NETLINK_SOCK_DIAG.into()))?;
+        socket.set_read_timeout(Some(SOCK_DIAG_TIMEOUT))?;
+        socket.send(&request(family as u8, protocol))?;
+        let mut buffer = vec![0; 1 << 15];
+        while found.len() < MAX_DIAG_SOCKETS {
+            let length = socket.read(&mut buffer)?;
+            if read_messages(&buffer[..length], &mut found).ok_or(io::ErrorKind::Unsupported)? {
+                break;
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// A `nlmsghdr` and an `inet_diag_req_v2`.
+fn request(family: u8, protocol: Protocol) -> Vec<u8> {
+    let length = NLMSG_HEADER_LEN + INET_DIAG_REQUEST_LEN;
+    let state = if protocol == Protocol::Tcp { TCP_LISTEN } else { TCP_CLOSE };
+    let mut request = Vec::with_capacity(length);
+    request.extend((length as u32).to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
+    request.resize(NLMSG_HEADER_LEN, 0);
+    request.extend([family, protocol.number(), 0, 0]);
+    request.extend((1u32 << state).to_ne_bytes());
+    request.resize(length, 0);
+    request
+}
+
+/// Returns whether the dump has ended, and `None` if it has failed.
+fn read_messages(mut bytes: &[u8], found: &mut Vec<ListeningSocket>) -> Option<bool> {
+    while !bytes.is_empty() {
+        let length = u32::from_ne_bytes(field(bytes, 0)?) as usize;
+        let body = bytes.get(NLMSG_HEADER_LEN..length)?;
+        match u16::from_ne_bytes(field(bytes, 4)?) {
+            SOCK_DIAG_BY_FAMILY => found.push(read_socket(body)?),
+            // NLMSG_DONE carries the dump's errno.
+            kind => return (i32::from(kind) == libc::NLMSG_DONE && field(body, 0)? == [0; 4]).then_some(true),
+        }
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    Some(false)
+}
+
+/// Reads an `inet_diag_msg` with its attributes.
+fn read_socket(body: &[u8]) -> Option<ListeningSocket> {
+    let ip = match i32::from(*body.first()?) {
+        libc::AF_INET => IpAddr::from(field::<4>(body, 8)?),
+        _ => IpAddr::from(field::<16>(body, 8)?).to_canonical(),
+    };
+    let [waiting, backlog] = [field(body, 56)?, field(body, 60)?].map(u32::from_ne_bytes);
+    let (mut attributes, mut is_v6_only) = (body.get(INET_DIAG_MESSAGE_LEN..)?, None);
+    while let Some([a, b, c, d, value]) = field(attributes, 0) {
+        if u16::from_ne_bytes([c, d]) == INET_DIAG_SKV6ONLY {
+            is_v6_only = Some(value != 0);
+        }
+        let length = usize::from(u16::from_ne_bytes([a, b])).max(4);
+        attributes = attributes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    }
+    let at = (ip, u16::from_be_bytes(field(body, 4)?)).into();
+    Some(ListeningSocket { at, is_v6_only, queue: Some(SocketQueue { waiting, backlog }) })
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}

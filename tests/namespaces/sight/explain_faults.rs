@@ -1,0 +1,163 @@
+//! `explain` does what a program does, and says where the packets stop.
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::thread;
+
+use socket2::{Domain, Socket, Type};
+use vxmesh::api::{Explanation, StepResult};
+
+use super::explain::{Lab, check, explain};
+use super::{at, named};
+use crate::common::netns::Netns;
+use crate::common::{SHORT_WAIT, root, tool, wait_until};
+
+fn listen(ns: &Netns, port: u16) -> TcpListener {
+    ns.enter(|| TcpListener::bind(("::", port)).unwrap())
+}
+
+fn listen_with(ns: &Netns, port: u16, backlog: i32, v6_only: bool) -> Socket {
+    let socket = ns.enter(|| Socket::new(Domain::IPV6, Type::STREAM, None).unwrap());
+    socket.set_only_v6(v6_only).unwrap();
+    socket.bind(&SocketAddr::from(([0; 16], port)).into()).unwrap();
+    socket.listen(backlog).unwrap();
+    socket
+}
+
+fn firewall(ns: &Netns, hook: &str, rules: &[&str]) {
+    let chain =
+        format!("nft add table inet wall ; add chain inet wall {hook} {{ type filter hook {hook} priority 0 ; }}");
+    ns.run(&rules.iter().fold(chain, |line, rule| format!("{line} ; add rule inet wall {hook} {rule}")));
+}
+
+fn rows<'a>(told: &'a Explanation, step: &str) -> Vec<(&'a str, StepResult)> {
+    told.steps.iter().filter(|row| row.step == step).map(|row| (&*row.node_name, row.result)).collect()
+}
+
+/// Each silent call takes its timeout, so they run side by side.
+fn all_fail(lab: &Lab, cases: &[(&str, &str, &str)]) {
+    thread::scope(|scope| {
+        for (line, step, cause) in cases {
+            scope.spawn(move || check(&explain(&lab.hosts[0], line), step, cause));
+        }
+    });
+}
+
+#[test]
+fn the_side_and_the_family_at_which_packets_stop_are_named() {
+    need!(root().and(tool("nft")));
+    let lab = Lab::new("--subnet fd00:1::/64");
+    let (web, db) = (&lab.web, &lab.db);
+    let _servers = [6001, 6002, 6003, 6004].map(|port| listen(db, port));
+    let _others = (listen_with(db, 6005, 128, true), listen_with(db, 6006, 0, false));
+    let _waiting = web.enter(|| TcpStream::connect_timeout(&at(&lab.hosts[0], "db", 6006), SHORT_WAIT).unwrap());
+    let [_walled, _quiet, echo] = [6007, 6008, 6009].map(|port| db.enter(|| UdpSocket::bind(("::", port)).unwrap()));
+    firewall(db, "input", &["meta nfproto ipv6 tcp dport 6001 drop", "tcp dport 6004 reject", "udp dport 6007 drop"]);
+    firewall(web, "output", &["tcp dport 6002 drop"]);
+    firewall(web, "input", &["tcp sport 6003 drop"]);
+    let v4 = |port: u16| format!("web {}", at(&lab.hosts[0], "db", port));
+    all_fail(
+        &lab,
+        &[
+            ("web db:6001", "connect", "]:6001), which does not answer: a firewall in db drops port 6001/tcp"),
+            (&v4(6002), "connect", "does not leave web: a firewall in web"),
+            (&v4(6003), "connect", "arrives at web, but not at its socket: a firewall in web"),
+            (&v4(6004), "connect", "a firewall in db rejects port 6004/tcp"),
+            (&v4(6005), "listener", "listens for IPv6 only"),
+            (&v4(6006), "listener", "does not accept connections, and 1 wait in its full queue"),
+            (&(v4(6007) + "/udp"), "connect", "but not at its socket: a firewall in db drops port 6007/udp"),
+        ],
+    );
+    let quiet = lab.explain(&(v4(6008) + "/udp"));
+    assert_eq!((rows(&quiet, "connect"), &quiet.problem), (vec![("host-b", StepResult::Untried)], &None));
+    thread::scope(|scope| {
+        echo.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+        scope.spawn(|| echo.send_to(b"hello", echo.recv_from(&mut [0]).unwrap().1).unwrap());
+        lab.passes(&(v4(6009) + "/udp"), "source route path listener connect");
+    });
+
+    // Clients that are refused over IPv6 go on with IPv4.
+    let told = lab.explain("web db:5432");
+    assert_eq!(rows(&told, "listener"), [("host-b", StepResult::Ok), ("host-b", StepResult::Impaired)]);
+    assert_eq!(told.problem, None);
+}
+
+#[test]
+fn the_containers_own_files_routes_and_interfaces_count() {
+    need!(root());
+    let lab = Lab::new("");
+    let (web, db) = (&lab.web, &lab.db);
+    let _own = web.enter(|| TcpListener::bind("127.0.0.1:80").unwrap());
+    for own in ["127.0.0.1:80", "127.0.0.11:53", "127.0.0.11:53/udp"] {
+        lab.passes(&format!("web {own}"), "source route listener connect");
+    }
+    lab.fails("web 127.0.0.1:81", "listener", "127.0.0.1 is web itself");
+
+    let server = at(&lab.hosts[0], "db", 5432);
+    fs::write(web.etc().join("resolv.conf"), "nameserver 127.0.0.53\n").unwrap();
+    lab.fails("web db:5432", "name", "resolv.conf of web names 127.0.0.53, which does not answer");
+    fs::write(web.etc().join("hosts"), format!("{} db\n", server.ip())).unwrap();
+    lab.passes("web db:5432", "source name route path listener connect");
+
+    web.ip("route del default");
+    lab.fails("web 10.99.0.99:80", "route", "web has no route to 10.99.0.99: add one via 10.1.0.1");
+    db.ip("link set eth0 down");
+    let down = ("interface", "eth0 of db is down");
+    all_fail(&lab, &[("web db", down.0, down.1), ("web db:8125/udp", down.0, down.1)]);
+    web.ip("address flush dev eth0");
+    lab.fails("web db", "source", "web has lost its address 10.1.0.");
+
+    // Nothing is known of the inside of a virtual machine.
+    lab.hosts[1].ok("attach red --tap vm0 --name vm");
+    let told = lab.explain("vm db:5432");
+    for step in ["source", "name"] {
+        assert_eq!(rows(&told, step), [("host-b", StepResult::Untried)], "{told:#?}");
+    }
+}
+
+#[test]
+fn each_backend_and_each_host_of_a_published_port_is_called() {
+    need!(root().and(tool("nft")));
+    let lab = Lab::new("");
+    let hosts = &lab.hosts;
+    hosts[0].ok("service create shop --network red --publish 8080:80 --publish 8081:81 --publish 8082:80");
+    hosts[0].ok("service create solo --network red --publish mode=host,published=8083,target=80");
+    wait_until("the services are known", || hosts[1].try_line("service inspect solo").ok());
+    let backends: Vec<Netns> =
+        (0..10).map(|n| named(hosts, n % 2, "red", &format!("shop-{n}"), "--service shop")).collect();
+    let solo = named(hosts, 1, "red", "solo-1", "--service solo --publish 127.0.0.1:8084:80");
+    let _servers: Vec<_> =
+        backends.iter().chain([&solo]).flat_map(|ns| [80, 81].map(|port| listen(ns, port))).collect();
+    let outside = |to: &str| explain(&hosts[0], &format!("--from-outside {to}"));
+    wait_until("both hosts lead the port to all backends", || {
+        let told = outside(":8080");
+        told.steps.iter().all(|row| row.result == StepResult::Ok)
+            && told.steps.iter().any(|row| row.found.starts_with("10 of 10"))
+    });
+    let mut called = rows(&outside("8080"), "connect").into_iter().map(|(host, _)| host.to_owned()).collect::<Vec<_>>();
+    called.sort();
+    assert_eq!(called, ["host-a", "host-b"]);
+    let told = lab.explain("web shop:80");
+    assert!(told.steps.last().unwrap().found.ends_with("10 of 10 backends have answered"), "{told:#?}");
+
+    let fails = |to: &str, cause: &str| {
+        let told = outside(to);
+        assert!(told.problem.as_ref().is_some_and(|problem| problem.contains(cause)), "not {cause:?}: {told:#?}");
+        told
+    };
+    fails(":80", "clients must call the left port of *:8080->80/tcp");
+    fails(":8084", "is open at 127.0.0.1 only");
+    fails("host-a:8083", "closed on host host-a, so clients are refused there: no container on this host is ready");
+    let told = outside(":8083");
+    assert_eq!((rows(&told, "connect"), &told.problem), (vec![("host-b", StepResult::Ok)], &None), "{told:#?}");
+
+    firewall(&backends[9], "input", &["tcp dport 81 drop"]);
+    firewall(&hosts[0].ns, "input", &["iifname != lo tcp dport 8082 drop"]);
+    let walled = "a firewall in shop-9 drops port 81/tcp";
+    thread::scope(|scope| {
+        scope.spawn(|| lab.fails("web shop:81", "connect", walled));
+        scope.spawn(|| fails("host-b:8081", walled));
+        let told = fails(":8082", "called from host host-b: open the port in the firewall of host-a");
+        assert_eq!(rows(&told, "connect"), [("host-b", StepResult::Ok), ("host-a", StepResult::Failed)]);
+    });
+}
