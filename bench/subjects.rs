@@ -4,7 +4,7 @@
 use std::hint::black_box;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use vxmesh::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
 use vxmesh::core::connections::{ConnectionTable, ObservedFrame, RecordCount, TapDirection};
@@ -13,6 +13,7 @@ use vxmesh::core::plan::{
 };
 use vxmesh::core::stats::traffic::TrafficVolume;
 use vxmesh::core::switch::{Encap, FrameVerdict, Switch};
+use vxmesh::core::tables::{Id, LocalUnderlay, NewEndpoint, NewNetwork, Tables};
 use vxmesh::wire::checksum;
 use vxmesh::wire::coalesce::{Append, Checksum, GroFlow};
 use vxmesh::wire::frame::View;
@@ -91,6 +92,12 @@ pub(crate) const SUBJECTS: &[Subject] = &[
     subject("connections/udp4", || connections(Wire::udp4(SMALL))),
     subject("connections/tcp4", || connections(Wire::tcp4(SMALL))),
     subject("connections/tcp6", || connections(Wire::tcp6(SMALL))),
+    subject("no-rules/known", || judged(0, Calls::Known)),
+    subject("rules/known", || judged(10, Calls::Known)),
+    subject("no-rules/first", || judged(0, Calls::New { servers: 8 })),
+    subject("rules/first", || judged(10, Calls::New { servers: 8 })),
+    subject("no-rules/new-server", || judged(0, Calls::New { servers: 999 })),
+    subject("rules/new-server", || judged(10, Calls::New { servers: 999 })),
 ];
 
 /// A packet from 10.0.0.1 to 10.0.0.2, or fd00::1 to fd00::2, and its transport.
@@ -364,6 +371,76 @@ fn connections(wire: Wire) -> Work {
         );
     };
     (0..1_000).for_each(|_| next());
+    Box::new(next)
+}
+
+/// The connections that the packets of [`judged`] belong to.
+#[derive(Clone, Copy)]
+enum Calls {
+    /// A thousand known ones, in turn.
+    Known,
+    /// Each packet begins one, to so many servers in turn.
+    New { servers: u32 },
+}
+
+/// A thousand containers on this host, each with so many rules. The last rule allows the whole network.
+fn containers(rules: u32) -> Plan {
+    let mut tables = Tables::new(1, LocalUnderlay { vtep: vtep(1), mtu: 1500 });
+    let subnets = vec!["10.0.0.0/16".parse().expect("a subnet")];
+    let (new, vni) =
+        (NewNetwork { name: "red".into(), subnets, ..NewNetwork::default() }, Vni::new(5000).expect("a VNI"));
+    let network = tables.create_network(new, vni, [1; 32], UNIX_EPOCH, &[]).expect("it is the first").id;
+    for n in 0..1_000_u32 {
+        let mut id = Id([2; 32]);
+        id.0[..4].copy_from_slice(&n.to_le_bytes());
+        let new = NewEndpoint { name: Some(format!("c{n}")), ips: vec![address(2 + n)], ..NewEndpoint::default() };
+        tables.add_endpoint(&network, new, id, UNIX_EPOCH).expect("its name and address are free");
+        tables.bind(&id, PortId(n));
+        let rule = |k: u32| match k % 3 {
+            _ if k + 1 == rules => "allow network:red:80".to_owned(),
+            0 => format!("allow c{}:5432", (n + k + 1) % 1_000),
+            1 => format!("deny 198.51.{k}.0/24"),
+            _ => format!("allow site{n}-{k}.example.org"),
+        };
+        tables.put_endpoint_rules(id, &(0..rules).map(rule).collect::<Vec<_>>()).expect("they are rules");
+    }
+    tables.plan()
+}
+
+/// Parses, judges, counts and switches datagrams from one container to others.
+fn judged(rules: u32, calls: Calls) -> Work {
+    let plan = containers(rules);
+    let (mut table, mut switch) = (ConnectionTable::new(1, RecordCount::default()), Switch::new(1));
+    let mut frame = Wire::udp4(SMALL).complete();
+    frame[6..12].copy_from_slice(&Mac::for_ip(address(2)).0);
+    frame[26..30].copy_from_slice(&[10, 0, 0, 2]);
+    let mut at = 0_u32;
+    let mut next = move || {
+        at += 1;
+        // So that a benchmark does not run into the limit of records.
+        if at.is_multiple_of(50_000) && matches!(calls, Calls::New { .. }) {
+            table = ConnectionTable::new(1, RecordCount::default());
+        }
+        let (server, port) = match calls {
+            Calls::Known => (at % 8, at % 1_000),
+            Calls::New { servers } => (at % servers, at % 50_000),
+        };
+        let server = (0x0a00_0003 + server).to_be_bytes();
+        frame[..2].copy_from_slice(&[2, 66]);
+        frame[2..6].copy_from_slice(&server);
+        frame[30..34].copy_from_slice(&server);
+        frame[34..36].copy_from_slice(&(1_024 + port as u16).to_be_bytes());
+        let frame = black_box(&mut frame[..]);
+        let view = &View::parse(frame).expect("a whole frame");
+        let (way, volume) = (TapDirection::Sent, TrafficVolume::new(1, SMALL));
+        let passage = ObservedFrame { port: PortId(0), way, frame, view, volume };
+        assert!(
+            table.count_known(Duration::ZERO, passage) || table.admit(&plan, Duration::ZERO, passage, false).is_ok()
+        );
+        let verdict = switch.from_port(&plan, Duration::ZERO, PortId(0), frame, view, &Offload::NONE);
+        assert!(matches!(verdict, FrameVerdict::To(ForwardTarget::Port(_))));
+    };
+    (0..2_400).for_each(|_| next());
     Box::new(next)
 }
 

@@ -18,13 +18,14 @@ use super::reload::{self, LoadOptions};
 use super::server::ApiSocket;
 use super::state::{self, DaemonShared};
 use super::systemd::{self, notify};
-use super::{Control, address, change, dns, metrics};
+use super::{Control, address, change, dns, metrics, policy_events};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Tables};
 use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
 use crate::host::big_tcp;
 use crate::host::ciphers::CipherRanking;
 use crate::host::config::{DaemonOptions, OffloadMode};
+use crate::host::connections::{self, ConnectionCheckpointer};
 use crate::host::descriptors;
 use crate::host::error::{Error, failed};
 use crate::host::fd_store;
@@ -156,12 +157,15 @@ async fn run_until_signal(
     control.observer.finish(SHUTDOWN_STEP_TIMEOUT);
     let handover = control.start_fd_store();
     // From here on, no frames are forwarded until the next start.
+    let judged = control.dataplane.halt_and_save_connections();
     let (flows, taps) = control.dataplane.end();
     if let Some(handover) = handover {
         control.store_taps(handover, taps);
     }
     let left = flows::save(&control.options.data_dir, &flows, Fsync::Yes);
+    let judged = connections::save(&control.options.data_dir, &judged, Fsync::Yes);
     left.map_err(failed("cannot save the flows of services for the next start"))?;
+    judged.map_err(failed("cannot save the connections of containers with rules for the next start"))?;
     served
 }
 
@@ -198,6 +202,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     shared.lock().problems.address = no_address;
     let control = Control::new(Arc::new(shared), ability)?;
     restore_flows(&control);
+    connections::restore(&control.dataplane, &control.options.data_dir);
     control.restore(held);
     // Last, so that the probe does not lengthen a restart's outage.
     if control.options.big_tcp == OffloadMode::Auto {
@@ -232,7 +237,7 @@ async fn reconcile_edge(control: Arc<Control>) {
 
 /// Periodically checkpoints the flows for the next daemon, and checks the data directory's free space and permissions.
 async fn checkpoint_loop(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Receiver<()>) {
-    let mut keeper = FlowCheckpointer::default();
+    let mut keeper = (FlowCheckpointer::default(), ConnectionCheckpointer::default());
     let mut tick = tokio::time::interval(flows::FLOW_CHECKPOINT_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -242,7 +247,8 @@ async fn checkpoint_loop(control: Arc<Control>, mut stopped: tokio::sync::onesho
         }
         let control = control.clone();
         let keep = move || {
-            keeper.checkpoint(&control.dataplane, &control.options.data_dir);
+            keeper.0.checkpoint(&control.dataplane, &control.options.data_dir);
+            keeper.1.checkpoint(&control.dataplane, &control.options.data_dir);
             control.save_netns_paths();
             let dir = &control.options.data_dir;
             let (is_full, exposure) = (store::is_full(dir), store::exposure(dir));
@@ -278,6 +284,7 @@ async fn event_loop(control: Arc<Control>, mut events: Receiver<DataplaneEvent>)
             Some(DataplaneEvent::EdgeGone) => control.edge.reconcile(),
             Some(DataplaneEvent::EdgeFull(full)) => control.edge.limit_reached(&full),
             Some(DataplaneEvent::Refused(refusal)) => control.edge.container_refused(refusal),
+            Some(DataplaneEvent::Denied(attempt)) => policy_events::announce(&control, &attempt),
             None => control.sweep(),
         };
         if let Err(e) = tokio::task::spawn_blocking(look).await {

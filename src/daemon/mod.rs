@@ -79,6 +79,7 @@ mod node_drain;
 mod observer;
 mod peer_query;
 mod policy;
+mod policy_events;
 mod problems;
 mod reachability;
 mod reattach;

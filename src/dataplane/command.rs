@@ -20,7 +20,7 @@ use super::edge::EdgeLink;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::balance::SaveScope;
-use crate::core::connections::{ConnectionCursor, ConnectionReport, ConnectionSnapshot};
+use crate::core::connections::{ConnectionCursor, ConnectionReport, ConnectionSnapshot, DeniedAttempt, SavedContainer};
 use crate::core::edge::message::EdgeQuotaReached;
 use crate::core::plan::PortId;
 use crate::core::seal;
@@ -49,6 +49,9 @@ pub enum DataplaneEvent {
     /// A container's packets to the outside are dropped. At most one event for each container and
     /// reason every ten seconds.
     Refused(RefusedPacket),
+    /// A container's policy has refused a connection or a name. At most one event for each container and reason every
+    /// ten seconds.
+    Denied(DeniedAttempt),
 }
 
 /// From the daemon to a shard.
@@ -95,6 +98,10 @@ pub(super) enum ShardCommand {
     SaveFlows(SaveScope, channel::Sender<Vec<u8>>),
     /// Take over flows that were saved this long ago. Report their number, and whether all could be read.
     RestoreFlows(Vec<u8>, Duration, channel::Sender<(usize, bool)>),
+    /// Serialize at most so many connections and opened addresses of containers with rules.
+    SaveConnections(usize, channel::Sender<Vec<u8>>),
+    /// Take over those that were saved this long ago.
+    RestoreConnections(Vec<SavedContainer>, Duration),
     /// Use this socket to the edge process, or none.
     SetEdge(Option<EdgeLink>),
     /// Read neither TAPs nor sockets any more. Frames of other shards still pass.

@@ -131,6 +131,8 @@ counters! {
     handed_frames,
     /// Bytes of frames that one shard has handed to another.
     handed_bytes,
+    /// Addresses that DNS answers had opened for a container, and that were forgotten early for lack of room.
+    policy_addresses_evicted,
     /// Moves of a shard to another worker.
     groups_moved,
     /// Messages sent to the underlay, segmented or not.

@@ -40,6 +40,8 @@ pub(super) struct Handoff {
     pub(super) plan: Arc<Plan>,
     /// Where the frames of this batch come from.
     pub(super) source: MailboxSource,
+    /// Whether the present frames come from this host's router or programs, which no ingress rule keeps out.
+    pub(super) is_of_own_host: bool,
     pub(super) buffers: Box<HandoffBuffers>,
     /// A bit for each shard that has unsent frames.
     begun: u16,
@@ -48,13 +50,14 @@ pub(super) struct Handoff {
 impl Handoff {
     pub(super) fn new(shard: ShardId, shared: Arc<SharedByShards>, counters: Arc<Counters>) -> Handoff {
         let (plan, source) = (shared.plan.load_full(), MailboxSource::group(shard));
-        Handoff { shard, shared, counters, plan, source, buffers: Box::default(), begun: 0 }
+        Handoff { shard, shared, counters, plan, source, is_of_own_host: false, buffers: Box::default(), begun: 0 }
     }
 
     /// Sends a frame to a TAP that the shard does not have.
     pub(super) fn deliver(&mut self, port: PortId, frame: &[IoSlice<'_>], offload: Offload) {
         let is_elsewhere = |to: &PortIdentity| self.shared.is_sharded() && to.group() != self.shard;
         match PortIdentity::of(&self.plan, port).filter(is_elsewhere) {
+            Some(to) if self.is_of_own_host => self.put(to.group(), HandoffAction::FromOwnHost(to, offload), frame),
             Some(to) => self.put(to.group(), HandoffAction::ToPort(to, offload), frame),
             None => self.counters.dropped(DropReason::TapRefused),
         }

@@ -65,6 +65,8 @@ impl PortIdentity {
 pub(super) enum HandoffAction {
     /// Write a frame to one of its containers.
     ToPort(PortIdentity, Offload),
+    /// The same, for a frame of this host's router or programs.
+    FromOwnHost(PortIdentity, Offload),
     /// Switch a container's frame.
     FromPort(PortIdentity, Offload),
     /// Switch a VTEP's frame. The number is the segment size of a kernel VTEP's UDP super-frame.

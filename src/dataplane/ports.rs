@@ -12,6 +12,7 @@ use super::capture::ShardCaptures;
 use super::counters::Counters;
 use super::gso_paths::OFFLOAD_RETRY_BACKOFF;
 use super::handoff::Handoff;
+use super::shared::ResolverQueue;
 use super::stalls::{TapStalls, TapWriteTimer};
 use super::tap::{self, Tap};
 use crate::core::Now;
@@ -108,11 +109,54 @@ impl TapPorts {
         self.ports.get_mut(id.0 as usize)?.as_deref_mut()
     }
 
-    /// Writes a complete frame to a TAP.
-    pub(super) fn write_complete(&mut self, now: Now, id: PortId, frame: &[u8]) {
-        if let Ok(view) = View::parse(frame) {
-            self.observe(now, id, &[IoSlice::new(frame)], &view, payload(&view, &Offload::NONE));
+    /// The numbers of all TAPs.
+    pub(super) fn ids(&self) -> impl Iterator<Item = PortId> {
+        self.ports.iter().flatten().map(|port| port.id)
+    }
+
+    /// Gives the containers what the previous daemon has saved of them. Call this after each new TAP and plan.
+    pub(super) fn adopt_saved_connections(&mut self, now: Now) {
+        if self.connections.has_unadopted() {
+            self.ports.iter().flatten().for_each(|port| self.connections.adopt(&self.handoff.plan, now, port.id));
         }
+    }
+
+    /// Takes in what the resolver has told the containers.
+    #[inline]
+    pub(super) fn hear_resolver(&mut self, queue: &ResolverQueue, now: Now) {
+        // `pop` needs a fence, and the queue is nearly always empty.
+        while !queue.is_empty()
+            && let Some((port, name, outcome)) = queue.pop()
+        {
+            self.counters.policy_addresses_evicted.add(self.connections.note_query(now, port, name, outcome));
+        }
+    }
+
+    /// Writes a complete frame of this host's router to a TAP.
+    pub(super) fn write_complete(&mut self, now: Now, id: PortId, frame: &[u8]) {
+        let before = std::mem::replace(&mut self.handoff.is_of_own_host, true);
+        self.write_relayed(now, id, frame);
+        self.handoff.is_of_own_host = before;
+    }
+
+    /// Writes a complete frame that the switch sends in somebody else's name, such as a SYN for another backend.
+    pub(super) fn write_relayed(&mut self, now: Now, id: PortId, frame: &[u8]) {
+        let is_refused =
+            |view: View| !self.observe(now, id, &[IoSlice::new(frame)], &view, payload(&view, &Offload::NONE));
+        if !View::parse(frame).is_ok_and(is_refused) {
+            self.write_unobserved(id, frame);
+        }
+    }
+
+    /// Writes a reset or an ICMP error of policy to a TAP of this shard.
+    pub(super) fn write_unjudged(&mut self, id: PortId, frame: &[u8]) {
+        if self.captures.are_on() {
+            self.captures.received(&self.handoff.plan, id, &[IoSlice::new(frame)]);
+        }
+        self.write_unobserved(id, frame);
+    }
+
+    fn write_unobserved(&mut self, id: PortId, frame: &[u8]) {
         let start = Instant::now();
         match self.ports.get_mut(id.0 as usize) {
             Some(Some(port)) => {
@@ -143,7 +187,9 @@ impl TapPorts {
     /// Writes a frame to a TAP, and does in software what the TAP does not offload. If it completes
     /// the checksum, it removes the checksum from `offload`.
     pub(super) fn deliver(&mut self, now: Now, id: PortId, frame: &mut [u8], view: &View, offload: &mut Offload) {
-        self.observe(now, id, &[IoSlice::new(frame)], view, payload(view, offload));
+        if !self.observe(now, id, &[IoSlice::new(frame)], view, payload(view, offload)) {
+            return;
+        }
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.handoff.deliver(id, &[IoSlice::new(frame)], *offload);
@@ -178,7 +224,9 @@ impl TapPorts {
         let slice = |piece: &Range<usize>| IoSlice::new(&memory[piece.clone()]);
         let slices = &pieces.iter().map(slice).collect::<Vec<_>>();
         let end = pieces.iter().map(Range::len).sum::<usize>();
-        self.observe(now, id, slices, view, TrafficVolume::new(slices.len(), end - view.payload));
+        if !self.observe(now, id, slices, view, TrafficVolume::new(slices.len(), end - view.payload)) {
+            return;
+        }
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.handoff.deliver(id, slices, *offload);
@@ -191,15 +239,24 @@ impl TapPorts {
         self.write_timer.note(id, &mut port.stalls, start, end);
     }
 
-    /// Counts and captures a frame to a TAP of this shard. The first iovec has the headers.
+    /// Judges, counts and captures a frame to a TAP of this shard. The first iovec has the headers. Returns `false` if
+    /// the container's policy refuses the frame.
+    #[must_use]
     #[inline(always)]
-    fn observe(&mut self, now: Now, port: PortId, iov: &[IoSlice<'_>], view: &View, volume: TrafficVolume) {
-        let (Some(_), [frame, ..]) = (self.tap(port), iov) else { return };
+    fn observe(&mut self, now: Now, port: PortId, iov: &[IoSlice<'_>], view: &View, volume: TrafficVolume) -> bool {
+        let (Some(_), [frame, ..]) = (self.tap(port), iov) else { return true };
         let plan = &self.handoff.plan;
-        self.connections.count(plan, now, ObservedFrame { port, way: TapDirection::Received, frame, view, volume });
+        let passage = ObservedFrame { port, way: TapDirection::Received, frame, view, volume };
+        if !self.connections.count_known(now, passage)
+            && let Err(reason) = self.connections.admit(plan, now, passage, self.handoff.is_of_own_host)
+        {
+            self.counters.dropped_at(reason, port);
+            return false;
+        }
         if self.captures.are_on() {
             self.captures.received(plan, port, iov);
         }
+        true
     }
 }
 

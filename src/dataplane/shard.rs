@@ -13,6 +13,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam::channel;
@@ -121,6 +122,7 @@ impl Shard {
             now = self.now();
             self.forwarder.flush(&plan, now);
         }
+        self.forwarder.hear_resolver(now);
         if std::mem::take(&mut self.edge_ready) {
             self.read_edge_reports(&plan);
             now = self.now();
@@ -131,6 +133,7 @@ impl Shard {
         }
         let now = self.receive(&plan, now);
         let ended = self.read(&plan, now);
+        self.forwarder.send_policy_notices(&plan, ended);
         self.forwarder.tick_sessions(ended);
         self.report();
         let ShardForwarder { shared, shard, .. } = &self.forwarder;
@@ -193,6 +196,12 @@ impl Shard {
         }
         for refusal in self.forwarder.switch.take_refusals() {
             self.tell(DataplaneEvent::Refused(refusal));
+        }
+        for attempt in self.forwarder.ports.connections.take_denials() {
+            self.tell(DataplaneEvent::Denied(attempt));
+        }
+        if self.forwarder.ports.connections.take_unsaved() {
+            self.forwarder.shared.has_unsaved_connections.store(true, Relaxed);
         }
         for full in self.forwarder.switch.outside.take_full() {
             self.tell(DataplaneEvent::EdgeFull(full));
@@ -257,6 +266,11 @@ impl Shard {
             ShardCommand::RestoreFlows(flows, elapsed, reply) => {
                 answer(&reply, forwarder.switch.restore_flows(&flows, elapsed, now));
             }
+            ShardCommand::SaveConnections(budget, reply) => {
+                forwarder.hear_resolver(now);
+                answer(&reply, forwarder.ports.connections.save(plan, now, budget, forwarder.ports.ids()));
+            }
+            ShardCommand::RestoreConnections(saved, elapsed) => forwarder.ports.connections.restore(saved, elapsed),
             ShardCommand::SetEdge(link) => {
                 // The daemon may have noticed the end of the process first. Its connections must still be reset.
                 self.read_edge_reports(plan);
@@ -327,6 +341,8 @@ impl Shard {
         match self.poll.registry().register(&mut SourceFd(&fd), token, Interest::READABLE) {
             Ok(()) => {
                 self.forwarder.ports.insert(id, tap);
+                let now = self.now();
+                self.forwarder.ports.adopt_saved_connections(now);
                 self.mark_ready(id);
             }
             Err(e) => {

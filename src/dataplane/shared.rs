@@ -2,24 +2,28 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use crossbeam::queue::ArrayQueue;
+use crossbeam::queue::{ArrayQueue, SegQueue};
 use crossbeam::utils::CachePadded;
 use mio::Poll;
 
 use super::heartbeat::Heartbeat;
 use super::mailbox::Mailbox;
 use crate::core::Now;
-use crate::core::connections::RecordCount;
-use crate::core::plan::Plan;
+use crate::core::connections::{RecordCount, ResolverOutcome};
+use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{SealUsage, SessionKeyring};
 use crate::core::shard::{PerShard, ShardId};
 
 /// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
 const USAGE_REPORTS_PER_SHARD: usize = 64;
+
+/// The resolver's messages to one shard: a container, the name that it has asked for, and the outcome. They do not take
+/// the queue of commands, which a shard cannot read in the middle of a batch.
+pub(super) type ResolverQueue = SegQueue<(PortId, Arc<str>, ResolverOutcome)>;
 
 pub(super) struct SharedByShards {
     started: Instant,
@@ -33,6 +37,9 @@ pub(super) struct SharedByShards {
     pub(super) loads: PerShard<CachePadded<ShardLoad>>,
     pub(super) heartbeats: PerShard<CachePadded<Heartbeat>>,
     pub(super) records: RecordCount,
+    pub(super) queries: PerShard<ResolverQueue>,
+    /// Set by the shards, and cleared by the daemon before it saves.
+    pub(super) has_unsaved_connections: AtomicBool,
 }
 
 impl SharedByShards {
@@ -48,6 +55,8 @@ impl SharedByShards {
             loads: Default::default(),
             heartbeats: Default::default(),
             records: RecordCount::default(),
+            queries: Default::default(),
+            has_unsaved_connections: AtomicBool::new(false),
         })
     }
 

@@ -17,10 +17,14 @@ pub(crate) const FLOWS_FILE: &str = "flows";
 
 /// Returns the flows that the previous daemon has saved; empty if there are none, or if the file is unreadable.
 pub(crate) fn read(dir: &Path) -> Vec<u8> {
-    let path = dir.join(FLOWS_FILE);
+    read_file(dir, FLOWS_FILE)
+}
+
+pub(super) fn read_file(dir: &Path, name: &str) -> Vec<u8> {
+    let path = dir.join(name);
     fs::read(&path).unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
-            tracing::warn!("cannot restore saved flows from {}: {e}", path.display());
+            tracing::warn!("cannot restore saved {name} from {}: {e}", path.display());
         }
         Vec::new()
     })
@@ -30,9 +34,9 @@ pub(crate) fn read(dir: &Path) -> Vec<u8> {
 pub(crate) const FLOW_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How often unchanged flows are saved. Otherwise the next daemon would take a busy UDP flow for timed
 /// out five minutes after the last change.
-const FLOW_CHECKPOINT_MAX_AGE: Duration = Duration::from_secs(60);
+pub(super) const FLOW_CHECKPOINT_MAX_AGE: Duration = Duration::from_secs(60);
 /// A larger table is saved only at exit, because a checkpoint would stall the worker for too long.
-const MAX_CHECKPOINT_FLOWS: u64 = 20_000;
+pub(super) const MAX_CHECKPOINT_FLOWS: u64 = 20_000;
 
 /// What a checkpoint would include, and numbers that change with its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,10 +103,14 @@ pub(crate) enum Fsync {
 
 /// Saves flows for the next daemon, atomically. Only the owner can read the file.
 pub(crate) fn save(dir: &Path, flows: &[u8], durable: Fsync) -> io::Result<()> {
-    if flows.is_empty() && !dir.join(FLOWS_FILE).metadata().is_ok_and(|file| file.len() > 0) {
+    replace_file(dir, FLOWS_FILE, flows, durable)
+}
+
+pub(super) fn replace_file(dir: &Path, name: &str, flows: &[u8], durable: Fsync) -> io::Result<()> {
+    if flows.is_empty() && !dir.join(name).metadata().is_ok_and(|file| file.len() > 0) {
         return Ok(());
     }
-    let new = dir.join("flows.new");
+    let new = dir.join(format!("{name}.new"));
     // A file that a crash has left would keep its mode.
     let _ = fs::remove_file(&new);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
@@ -110,7 +118,7 @@ pub(crate) fn save(dir: &Path, flows: &[u8], durable: Fsync) -> io::Result<()> {
     if durable == Fsync::Yes {
         file.sync_all()?;
     }
-    fs::rename(&new, dir.join(FLOWS_FILE))
+    fs::rename(&new, dir.join(name))
 }
 
 #[cfg(test)]

@@ -67,6 +67,7 @@
 //! | [`edge_process`] | connections between containers and the outside |
 //! | [`edge_tcp`] | dead peers, lost addresses and source ports of those connections |
 //! | [`edge_udp`] | UDP with the outside: source ports, marks, DF, bursts; descriptors of ports |
+//! | [`policy`] | rules about who may talk to whom, and the ways around them |
 //! | [`hostile_wire`] | bad datagrams from the underlay |
 //! | [`hostile_member`] | members that send as others |
 //! | [`hostile_container`] | bad frames from a container |
@@ -139,6 +140,7 @@ mod operator;
 mod pauses;
 mod peers_kernel;
 mod peers_ovs;
+mod policy;
 mod policy_commands;
 mod ports;
 mod problems;

@@ -1,11 +1,13 @@
 //! A container's records and next report.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use hashbrown::HashTable;
 use ipnet::IpNet;
 
+use super::denial::Denial;
 use super::key::{ConnectionEvent, ConnectionHasher, ConnectionKey, TapDirection};
 use super::links::PendingLinks;
 use super::neighbors::UnresolvedNeighbors;
@@ -32,6 +34,8 @@ pub type BackendLookup<'a> = &'a dyn Fn(LocalEndpointKey, &ConnectionKey) -> Opt
 pub(super) struct ContainerAccount {
     tables: [HashTable<ConnectionRecord>; TABLES_PER_ACCOUNT],
     len: usize,
+    /// The epoch in which verdicts hold, if the container has rules.
+    pub(super) epoch: u8,
     /// For each direction, the IP identification and the key of the last fragmented packet.
     fragments: [Option<(u32, ConnectionKey)>; 2],
     pub(super) neighbors: UnresolvedNeighbors,
@@ -52,12 +56,13 @@ struct PendingReport {
 }
 
 impl ContainerAccount {
-    pub(super) fn new(owner: LocalEndpointKey, subnets: Vec<IpNet>, seed: u64) -> ContainerAccount {
+    pub(super) fn new(owner: LocalEndpointKey, subnets: Vec<IpNet>, seed: u64, epoch: u8) -> ContainerAccount {
         let (links, connections) = (PendingLinks::new(seed, subnets), Vec::new());
         let draft = PendingReport { owner, links, connections, left_out: 0, unrecorded: 0, not_open: 0 };
         ContainerAccount {
             tables: Default::default(),
             len: 0,
+            epoch,
             fragments: [None; 2],
             neighbors: Default::default(),
             draft,
@@ -72,6 +77,23 @@ impl ContainerAccount {
     #[inline(always)]
     pub(super) fn find(&mut self, hash: u64, key: ConnectionKey) -> Option<&mut ConnectionRecord> {
         self.tables[table_of(hash)].find_mut(hash, move |record| key.is(&record.key))
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = &ConnectionRecord> {
+        self.tables.iter().flatten()
+    }
+
+    /// The records in some of the tables.
+    pub(super) fn records_mut(&mut self, tables: Range<usize>) -> impl Iterator<Item = &mut ConnectionRecord> {
+        self.tables[tables].iter_mut().flatten()
+    }
+
+    /// Counts a refused connection that gets no record.
+    pub(super) fn count_denied(&mut self, key: &ConnectionKey, direction: TapDirection, denial: Denial) {
+        let outcome = ConnectionOutcome::Dropped(denial.drop_reason());
+        let link = TrafficLink::of_others(direction == TapDirection::Sent, outcome);
+        let link = TrafficLink { peer: Some(key.ends().1.ip()), denial: Some(denial), ..link };
+        self.draft.links.add_without_port(link, LinkTraffic { connections: 1, ..LinkTraffic::default() });
     }
 
     /// The key and the meaning of a packet. Later fragments get the key of the first.

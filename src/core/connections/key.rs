@@ -130,6 +130,11 @@ impl ConnectionKey {
         if matches!(sign, ConnectionEvent::Datagram | ConnectionEvent::Accept) {
             return Some((ConnectionKey::new(direction, view.protocol, view.addresses(frame), [a, b, a, b]), sign));
         }
+        Some((ConnectionKey::of_quote(direction, frame, view)?, sign))
+    }
+
+    /// The key of the packet that an ICMP error quotes. `None` for other frames.
+    pub(super) fn of_quote(direction: TapDirection, frame: &[u8], view: &View) -> Option<ConnectionKey> {
         let quote = Quote::read(frame, view)?;
         let addresses = if view.net == Net::V4 { 12..20 } else { 8..40 };
         let ports = match (quote.protocol, frame.get(quote.l4..)?) {
@@ -138,7 +143,24 @@ impl ConnectionKey {
             _ => [0; 4],
         };
         let addresses = frame.get(quote.l3..)?.get(addresses)?;
-        Some((ConnectionKey::new(direction.back(), quote.protocol, addresses, ports), sign))
+        Some(ConnectionKey::new(direction.back(), quote.protocol, addresses, ports))
+    }
+
+    /// The inverse of [`ConnectionKey::ends`]. `None` if the families differ.
+    pub(crate) fn between(protocol: u8, own: SocketAddr, peer: SocketAddr) -> Option<ConnectionKey> {
+        let ([a, b], [c, d]) = (own.port().to_be_bytes(), peer.port().to_be_bytes());
+        let key = |addresses: &[u8]| ConnectionKey::new(TapDirection::Sent, protocol, addresses, [a, b, c, d]);
+        match (own.ip(), peer.ip()) {
+            (IpAddr::V4(own), IpAddr::V4(peer)) => Some(key([own.octets(), peer.octets()].as_flattened())),
+            (IpAddr::V6(own), IpAddr::V6(peer)) => Some(key([own.octets(), peer.octets()].as_flattened())),
+            _ => None,
+        }
+    }
+
+    /// This key with the container's port and the peer's, or with 0 for them.
+    pub(super) fn with_ports(self, own: bool, peer: bool) -> ConnectionKey {
+        let [own, peer] = [own, peer].map(|stays| if stays { 0 } else { u8::MAX });
+        ConnectionKey { rest: self.rest & !u64::from(u32::from_ne_bytes([own, own, peer, peer])), ..self }
     }
 
     /// `addresses` has 8 or 32 bytes. Both it and `ports` begin with the source.

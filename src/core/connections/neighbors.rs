@@ -77,6 +77,7 @@ impl UnresolvedNeighbors {
             backend: None,
             outgoing: true,
             outcome: ConnectionOutcome::Dropped(DropReason::UnknownNeighbour),
+            denial: None,
             stage: ConnectionStage::Ended,
             is_reset: false,
             traffic: TrafficTotals { sent: TrafficVolume { packets: requests, bytes: 0 }, ..Default::default() },

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use super::judgement::{Judgement, NO_RULES_EPOCH};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::report::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey};
 use crate::core::Now;
@@ -56,11 +57,12 @@ pub(super) struct ConnectionRecord {
     fault: ConnectionOutcome,
     /// The number of the client's packets at that time.
     fault_at: u32,
-    state: TcpState,
+    pub(super) state: TcpState,
     marks: u8,
+    pub(super) judgement: Judgement,
 }
 
-const _: () = assert!(size_of::<ConnectionRecord>() <= 136);
+const _: () = assert!(size_of::<ConnectionRecord>() <= 152);
 
 impl ConnectionRecord {
     /// The record for a connection's first packet, which [`ConnectionRecord::see`] must count.
@@ -93,6 +95,7 @@ impl ConnectionRecord {
             fault_at: 0,
             state: if sign == ConnectionEvent::Syn || is_ping { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
             marks: outgoing,
+            judgement: Judgement::new(direction, sign),
         }
     }
 
@@ -165,7 +168,7 @@ impl ConnectionRecord {
         self.state.is_closed()
     }
 
-    fn way_of_client(&self) -> TapDirection {
+    pub(super) fn way_of_client(&self) -> TapDirection {
         if self.has(MARK_OUTGOING) { TapDirection::Sent } else { TapDirection::Received }
     }
 
@@ -183,6 +186,9 @@ impl ConnectionRecord {
 
     /// `None` while a handshake may still succeed.
     fn outcome(&self, now: Now) -> Option<ConnectionOutcome> {
+        if let Some(denial) = self.judgement.enforced_denial() {
+            return Some(ConnectionOutcome::Dropped(denial.drop_reason()));
+        }
         let is_late = self.is_closed() || now >= self.began.time() + LONG_LIVED_AGE;
         match self.state.is_answered() {
             true => self.present_fault().or(Some(ConnectionOutcome::Forwarded)),
@@ -202,10 +208,26 @@ impl ConnectionRecord {
 
     pub(super) fn is_over(&self, now: Now) -> bool {
         let timeout = match self.present_fault() {
+            _ if self.judgement.epoch != NO_RULES_EPOCH => self.timeout_under_rules(),
             Some(_) if !self.is_closed() => LONG_LIVED_AGE,
             _ => ConntrackTimeouts::ACCOUNTING.of(self.is_tcp(), self.state),
         };
         now >= self.last.time() + timeout
+    }
+
+    /// Under rules, a connection that loses its record may be refused, so a drop must not end it.
+    fn timeout_under_rules(&self) -> Duration {
+        let (judgement, is_tcp) = (&self.judgement, self.is_tcp());
+        let is_stream = self.last.time() >= self.began.time() + LONG_LIVED_AGE;
+        let has_failed = self.present_fault().is_some() && !self.is_closed() && !(is_tcp && self.state.is_answered());
+        match judgement.is_refused() {
+            // The server's next datagram would otherwise begin a connection, which the client could answer.
+            true if !is_tcp && judgement.has_passed() => ConntrackTimeouts::ACCOUNTING.of(false, self.state),
+            true => LONG_LIVED_AGE,
+            false if has_failed && !is_stream => LONG_LIVED_AGE,
+            false if is_tcp || is_stream => ConntrackTimeouts::POLICY.of(is_tcp, self.state),
+            false => ConntrackTimeouts::ACCOUNTING.of(false, self.state),
+        }
     }
 
     /// Whether the record has something for a link.
@@ -264,6 +286,7 @@ impl ConnectionRecord {
             backend: (!self.backend.is_unspecified()).then(|| self.backend.to_canonical()),
             outgoing: self.has(MARK_OUTGOING),
             outcome: self.outcome(now).unwrap_or(ConnectionOutcome::Forwarded),
+            denial: self.judgement.denial(),
             stage,
             is_reset: self.has(MARK_RESET),
             traffic,

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::denial::Denial;
 use crate::core::Now;
 use crate::core::plan::{Plan, PortId};
 use crate::core::stats::drops::DropReason;
@@ -63,6 +64,8 @@ pub struct ConnectionSnapshot {
     /// Whether the container is the client.
     pub outgoing: bool,
     pub outcome: ConnectionOutcome,
+    /// Why the container's policy refuses the connection, or would.
+    pub(crate) denial: Option<Denial>,
     pub stage: ConnectionStage,
     /// Whether a RST has ended the connection.
     pub(crate) is_reset: bool,
@@ -77,10 +80,10 @@ pub struct ConnectionSnapshot {
 impl ConnectionSnapshot {
     /// The link that the connection belongs to.
     pub fn link(&self) -> TrafficLink {
-        let ConnectionSnapshot { protocol, backend, outgoing, outcome, .. } = *self;
+        let ConnectionSnapshot { protocol, backend, outgoing, outcome, denial, .. } = *self;
         let server = if outgoing { self.peer } else { self.own };
         let port = Protocol::numbered(protocol).map_or(0, |_| server.port());
-        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome }
+        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome, denial }
     }
 }
 
@@ -98,12 +101,14 @@ pub struct TrafficLink {
     /// The server's port, or 0.
     pub port: u16,
     pub outcome: ConnectionOutcome,
+    /// As [`ConnectionSnapshot::denial`].
+    pub(crate) denial: Option<Denial>,
 }
 
 impl TrafficLink {
     /// The common link for all remaining traffic.
     pub fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
-        TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome }
+        TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome, denial: None }
     }
 
     /// The common link for all protocols and ports of this peer.

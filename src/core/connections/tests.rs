@@ -1,4 +1,5 @@
 mod outcomes;
+mod policy;
 
 use std::net::{IpAddr, SocketAddr};
 

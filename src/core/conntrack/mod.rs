@@ -8,7 +8,7 @@
 //! | `edge::flows` | egress and ingress NAT | [`FlowKey`] | the edge's socket | `NAT_CLOSED_TIMEOUT` |
 //! | `edge::return_paths` | where replies go | [`FlowKey`] | `TcpState` | `ConntrackTimeouts::RETURN_PATHS` |
 //! | `edge::handshakes` | unanswered ingress SYNs | [`FlowKey`] | the SYN's number | `INGRESS_SYN_TIMEOUT` |
-//! | `connections` | counters for `top` and `flows` | its own | `TcpState` | `ConntrackTimeouts::ACCOUNTING` |
+//! | `connections` | counters, and verdicts of policy | its own | `TcpState` | `ConntrackTimeouts::ACCOUNTING` |
 //!
 //! # Where the tables differ
 //!
@@ -22,8 +22,9 @@
 //! * **The end.** `edge::flows` reads no FIN and has no idle timeout. The edge process terminates the connection in
 //!   a socket, and reports when that is closed. It also ends UDP flows, after `NAT_UDP_TIMEOUT`.
 //! * **Timeouts.** A NAT entry that expires early breaks its connection, so the balancer keeps the minimums of
-//!   RFC 5382 and the recommendation of RFC 4787. No packet depends on a record of `connections`, and users should
-//!   see the end of a connection soon, so its other timeouts are short.
+//!   RFC 5382 and the recommendation of RFC 4787. Users should see the end of a connection soon, so the other
+//!   timeouts of `connections` are short. Only packets of containers with rules depend on its records, which then
+//!   have `ConntrackTimeouts::POLICY`.
 
 mod key;
 mod shared;

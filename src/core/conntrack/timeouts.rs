@@ -48,6 +48,14 @@ impl ConntrackTimeouts {
         datagram: Duration::from_secs(30),
     };
 
+    /// For containers with rules, where a connection without a record may be refused.
+    pub(crate) const POLICY: ConntrackTimeouts = ConntrackTimeouts {
+        half_closed: Some(Duration::from_secs(10 * 60)),
+        // Linux's `nf_conntrack_udp_timeout_stream`.
+        datagram: Duration::from_secs(2 * 60),
+        ..ConntrackTimeouts::ACCOUNTING
+    };
+
     #[inline]
     pub(crate) fn of(&self, is_tcp: bool, state: TcpState) -> Duration {
         match self.half_closed {

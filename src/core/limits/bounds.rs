@@ -16,6 +16,8 @@ pub const MAX_RETURN_PATHS: usize = 65_536;
 pub const MAX_FDB_ENTRIES: usize = 4096;
 /// Addresses of `attach --allow-address` whose present holder a host remembers, for each network.
 pub const MAX_SHARED_ADDRESSES: usize = 4096;
+/// Pairs of name and address that DNS answers have opened for one container with rules.
+pub const MAX_OPENED_ADDRESSES: usize = 8192;
 /// The share of its packets that a queue may lose. TCP finds the speed of a path by losing packets, but far fewer.
 pub const CONGESTION_PERCENT: u64 = 5;
 

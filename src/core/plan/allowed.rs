@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use super::target::{ForwardTarget, Neighbor};
 use crate::core::collections::cow_map::CowMap;
 use crate::core::limits::bounds::MAX_SHARED_ADDRESSES;
+use crate::wire::mac::Mac;
 
 /// A longest-prefix-match table of a network's allowed addresses.
 #[derive(Clone, Debug)]
@@ -84,6 +85,10 @@ impl AllowedAddressTable {
         places.sort_unstable();
         places.dedup();
         places
+    }
+
+    pub(super) fn candidate_macs(&self, ip: IpAddr) -> impl Iterator<Item = Mac> {
+        self.candidates(ip).flatten().map(|neighbor| neighbor.mac)
     }
 
     pub(super) fn has_candidates(&self, ip: IpAddr) -> bool {
@@ -172,7 +177,6 @@ mod tests {
 
     use super::*;
     use crate::core::plan::PortId;
-    use crate::wire::mac::Mac;
 
     fn container(n: u8) -> Neighbor {
         Neighbor { mac: Mac([2, 0, 0, 0, 0, n]), target: ForwardTarget::Port(PortId(n.into())) }

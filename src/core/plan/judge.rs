@@ -1,11 +1,12 @@
 //! The plan's verdicts about new connections.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::policy::{NetworkTags, PlannedPolicy};
 use super::{IngressTarget, Neighbor, NetworkPlan, Plan, PortId};
 use crate::core::policy::{Attempt, EndpointPolicy, Neighborhood, PeerPlace, PeerTag, PolicyVerdict};
+use crate::wire::frame::protocol::UDP;
 use crate::wire::mac::Mac;
 
 impl Plan {
@@ -39,6 +40,25 @@ impl Plan {
         }
     }
 
+    /// See [`EndpointPolicy::judge_stranger`].
+    pub(crate) fn judge_stranger(&self, port: PortId, attempt: &Attempt<'_>) -> PolicyVerdict {
+        match (self.policy(port), self.port(port)) {
+            (Some(policy), Some((network, _))) => policy.judge_stranger(attempt, &self.around(network)),
+            _ => PolicyVerdict::Allow(None),
+        }
+    }
+
+    /// The id of a TAP's endpoint, if it has rules.
+    pub(crate) fn policy_owner(&self, port: PortId) -> Option<[u8; 32]> {
+        self.policy.owners.get(&port).copied()
+    }
+
+    /// Where a port leads that another host publishes with `mode=host`. Only plans with rules know these.
+    pub(crate) fn remote_host_port(&self, at: SocketAddr, protocol: u8) -> Option<IngressTarget> {
+        let (vni, to) = *self.policy.remote_host_ports.get(&(at, protocol))?;
+        Some(IngressTarget { vni, to, udp: protocol == UDP })
+    }
+
     /// As [`Plan::judge`], for a connection to a host's published port that leads to `to`. A rule about either counts.
     pub(crate) fn judge_published(&self, port: PortId, attempt: &Attempt<'_>, to: IngressTarget) -> PolicyVerdict {
         let (Some(policy), Some((network, _)), Some(there)) =
@@ -62,6 +82,7 @@ impl Plan {
         let mut planned = PlannedPolicy { version: VERSION.fetch_add(1, Ordering::Relaxed), ..(*self.policy).clone() };
         planned.ports.resize(planned.ports.len().max(port.0 as usize + 1), None);
         planned.ports[port.0 as usize] = Some(policy);
+        planned.owners.insert(port, [port.0 as u8; 32]);
         self.with_policy(Arc::new(planned))
     }
 }

@@ -530,6 +530,11 @@ impl NetworkPlan {
         if self.is_shared(ip) { self.allowed.places(ip) } else { Vec::new() }
     }
 
+    /// The MACs of all endpoints that may have an address besides their own.
+    pub(crate) fn candidates_for(&self, ip: IpAddr) -> impl Iterator<Item = Mac> {
+        self.can_share(ip).then(|| self.allowed.candidate_macs(ip)).into_iter().flatten()
+    }
+
     /// Notes that an endpoint has an address besides its own.
     pub fn note_holder(&self, ip: IpAddr, by: Neighbor) {
         self.allowed.note(ip, by);

@@ -1,8 +1,10 @@
 //! The rules of the local endpoints, and what they need to know of other endpoints.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use super::target::PortId;
 use crate::core::collections::map::SeededMap;
 use crate::core::collections::ranked_map::RankedMap;
 use crate::core::policy::{EndpointPolicy, PeerTag};
@@ -15,6 +17,10 @@ pub(crate) struct PlannedPolicy {
     pub(crate) version: u64,
     /// By the number of the TAP. Empty if no endpoint has rules.
     pub(crate) ports: Vec<Option<Arc<EndpointPolicy>>>,
+    /// The ids of these endpoints.
+    pub(crate) owners: BTreeMap<PortId, [u8; 32]>,
+    /// The server by a host's address, a port that it publishes with `mode=host`, and the protocol.
+    pub(crate) remote_host_ports: BTreeMap<(SocketAddr, u8), (Vni, SocketAddr)>,
     /// Sorted by VNI. Empty unless a local endpoint has a rule that names containers.
     pub(crate) networks: Vec<(Vni, Arc<NetworkTags>)>,
 }

@@ -77,6 +77,11 @@ impl EndpointPolicy {
         self.is_pending || kinds.allows.all || kinds.denies
     }
 
+    /// As [`EndpointPolicy::governs`], without the rules in a dry run.
+    pub(crate) fn enforces(&self, direction: Direction) -> bool {
+        self.is_pending || self.kinds(direction).is_enforced
+    }
+
     /// Whether verdicts depend on the names or labels of other endpoints.
     pub(crate) fn has_tag_rules(&self) -> bool {
         self.egress.has_tags || self.ingress.has_tags
@@ -140,6 +145,15 @@ impl EndpointPolicy {
             return PolicyVerdict::Allow(None);
         }
         self.verdict(attempt, self.matches(attempt, place, around))
+    }
+
+    /// As [`EndpointPolicy::judge`], for a client that is not the endpoint's own host. Programs of other hosts and some
+    /// clients of published ports have the gateway's address too.
+    pub(crate) fn judge_stranger(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {
+        if !self.governs(attempt.direction) {
+            return PolicyVerdict::Allow(None);
+        }
+        self.verdict(attempt, self.matches(attempt, around.place(attempt.peer, attempt.mac), around))
     }
 
     /// As [`EndpointPolicy::judge`], for a host's published port. `behind` is the same connection at its real server,

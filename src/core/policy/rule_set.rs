@@ -45,6 +45,8 @@ pub(super) struct RuleKinds {
     /// Whether some port of all servers on the internet is allowed.
     pub(super) allows_internet: WithDryRun<bool>,
     pub(super) denies: bool,
+    /// Whether some rule is no dry run.
+    pub(super) is_enforced: bool,
     /// Whether an enforced deny can match an endpoint of the same network.
     pub(super) denies_peers: bool,
     pub(super) has_tags: bool,
@@ -63,6 +65,7 @@ impl RuleKinds {
             allows: twice(allows),
             allows_internet: twice(allows && is_internet),
             denies: !allows,
+            is_enforced: !rule.dry_run,
             denies_peers: !allows && !rule.dry_run && !matches!(peer, Peer::Any | Peer::Internet | Peer::Private),
             has_tags: matches!(peer, Peer::Name(_) | Peer::Network(_) | Peer::Label(..)),
             has_domains: peer.is_domain(),
@@ -74,6 +77,7 @@ impl RuleKinds {
             allows: self.allows.zip(other.allows, |a, b| a || b),
             allows_internet: self.allows_internet.zip(other.allows_internet, |a, b| a || b),
             denies: self.denies || other.denies,
+            is_enforced: self.is_enforced || other.is_enforced,
             denies_peers: self.denies_peers || other.denies_peers,
             has_tags: self.has_tags || other.has_tags,
             has_domains: self.has_domains || other.has_domains,

@@ -83,6 +83,13 @@ reasons! {
     TooBig = "too-big",
     /// A frame from one member of `vxmesh-ingress` to another; that network carries published ports only.
     Isolated = "isolated",
+    // From or to a container with rules.
+    /// A packet that the container's policy refuses; answered by a reset or ICMP. See `vxmesh policy ls`.
+    Policy = "policy",
+    /// A packet of a container whose rules have not reached this host yet.
+    PolicyPending = "policy-pending",
+    /// A new connection of a container with rules, while the table of connections is full; answered by a reset or ICMP.
+    PolicyFull = "policy-full",
     // To a virtual IP.
     /// A packet from or to port 0 at a virtual IP.
     PortZero = "port-zero",

@@ -20,6 +20,15 @@ impl Tables {
         self.put_rule_set(subject, rules, false)
     }
 
+    /// Replaces an endpoint's own rules, each in the form `allow db:5432`. For benchmarks, which have no cluster.
+    ///
+    /// # Errors
+    /// Why a rule cannot be read.
+    pub fn put_endpoint_rules(&mut self, endpoint: Id, rules: &[String]) -> Result<bool, String> {
+        let rules = rules.iter().map(|rule| rule.parse()).collect::<Result<_, _>>()?;
+        Ok(self.put_rule_set(Subject::Endpoint(endpoint), rules, false))
+    }
+
     /// Replaces the rules of a subject. `is_pending` says that it has further ones. Returns whether they have changed.
     pub(crate) fn put_rule_set(&mut self, subject: Subject, mut rules: Vec<Rule>, is_pending: bool) -> bool {
         rules.sort_unstable();

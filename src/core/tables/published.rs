@@ -1,6 +1,7 @@
 //! Ingress through published ports: the sockets that each host listens on, and their forwarding targets.
 
 mod conflicts;
+mod host_mode;
 mod local;
 mod owner;
 mod siblings;

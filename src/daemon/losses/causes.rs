@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use super::history::LossThreshold::{self, Once, Repeated};
 use super::history::TrafficLoss;
+use crate::core::connections::{MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
 use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
 use crate::core::limits::bounds::{
-    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_RETURN_PATHS,
-    MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
+    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_OPENED_ADDRESSES,
+    MAX_RETURN_PATHS, MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
 };
 use crate::core::stats::drops::DropReason;
 use crate::daemon::state::ActiveProblem;
@@ -56,7 +57,7 @@ impl CounterSample<'_> {
             | GatewayClosed | Egress | PortZero | VipTransport | StrayError | VxlanTruncated | VxlanFlags
             | UnknownVni | Stranger | OwnAddress | InnerMalformed | SpoofedMac | SpoofedIp | ClearOnEncrypted
             | SealedOnPlain | SealedMalformed | SealedLane | SealedForged | SealedReplay | HandshakeForged
-            | HandshakeStranger | HandshakeReplay | HostForwarded | Isolated => return None,
+            | HandshakeStranger | HandshakeReplay | HostForwarded | Isolated | Policy => return None,
             // The destination does not exist, or no longer.
             NoEndpoint | UnknownNeighbour | UnknownUnicast | NoRoute | HostUnreachable | NoFlow | BackendGone
             | NotHere | PeerSilent => return None,
@@ -98,6 +99,23 @@ impl CounterSample<'_> {
                 format!(
                     "new connections of {who} to services are dropped, because this host tracks {MAX_FLOWS} at most: \
                      `vxmesh top` shows who has so many"
+                ),
+            ),
+            PolicyFull => (
+                "limit",
+                Once,
+                format!(
+                    "new connections of {who} are refused, because its policy needs a record of each, and there are \
+                     {MAX_RECORDS_PER_CONTAINER} of one container or {MAX_RECORDS_PER_HOST} of this host at most: \
+                     `vxmesh top` shows who has so many"
+                ),
+            ),
+            PolicyPending => (
+                "endpoint",
+                Repeated,
+                format!(
+                    "packets of {who} are dropped, because its rules have not reached this host: see whether `vxmesh \
+                     node ls` shows all hosts as up"
                 ),
             ),
             FlowClash => (
@@ -177,6 +195,10 @@ impl CounterSample<'_> {
                 "new connections from this host's programs, or through other hosts' published ports, are refused, \
                  because {MAX_RETURN_PATHS} are open or have ended within a minute: reuse connections, or publish with \
                  mode=host"
+            )),
+            self.when("policy_addresses_evicted", "limit", Once, format!(
+                "some addresses of allowed names are closed before their time, because {MAX_OPENED_ADDRESSES} are \
+                 kept for one container at most: allow their subnets by address"
             )),
             self.when("fdb_refused", "limit", Once, format!(
                 "some hosts behind a foreign VTEP are out of reach, because {MAX_FDB_ENTRIES} MACs or addresses of \
@@ -354,10 +376,17 @@ mod tests {
 
     #[test]
     fn what_is_rightly_refused_is_no_loss() {
-        let refused = ["stranger", "guard-ip", "egress", "sealed-forged", "port-in-use"];
+        let refused = ["stranger", "guard-ip", "egress", "sealed-forged", "port-in-use", "policy"];
         assert_eq!(faults(&refused.map(|name| (name, 1000))), []);
         assert_eq!(faults(&[("flows_evicted", 9)]), []);
         assert_eq!(faults(&[("flows_evicted", 9), ("flows_active", 1 << 20)]).len(), 1);
+    }
+
+    #[test]
+    fn a_policy_that_fails_closed_is_a_loss() {
+        for counter in ["policy-full", "policy-pending", "policy_addresses_evicted"] {
+            assert_eq!(faults(&[(counter, 1)]).len(), 1, "{counter}");
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 
 use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, trace};
 use crate::core::Now;
-use crate::core::connections::{ConnectionKey, ObservedFrame, TapDirection};
+use crate::core::connections::{ConnectionKey, ObservedFrame, TapDirection, is_refused_flood};
 use crate::core::plan::{ForwardTarget, Plan, PortId};
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
@@ -27,6 +27,7 @@ impl ShardForwarder {
         let (mut frames, mut bytes, mut empty) = (0, 0, None);
         let of_edge = plan.is_edge(id);
         self.ports.handoff.source = MailboxSource::port(id);
+        self.ports.handoff.is_of_own_host = plan.host() == Some(id);
         self.ports.write_timer.start_turn(now);
         let end = loop {
             if frames == MAX_TURN_FRAMES || bytes >= MAX_TURN_BYTES || self.ports.write_timer.is_over() {
@@ -83,6 +84,7 @@ impl ShardForwarder {
             network.meter.count_sent(self.shard, sent);
         }
         self.local_gro.flush(now, &mut self.ports, &mut self.outbox.memory);
+        self.ports.handoff.is_of_own_host = false;
         self.flush(plan, now);
         end
     }
@@ -101,7 +103,13 @@ impl ShardForwarder {
         let volume = payload(&view, &offload);
         self.sent += TrafficVolume { bytes: len as u64, ..volume };
         let passage = ObservedFrame { port: id, way: TapDirection::Sent, frame, view: &view, volume };
-        self.ports.connections.count(plan, now, passage);
+        if !self.ports.connections.count_known(now, passage) {
+            // The resolver's answer may have overtaken its message to this shard.
+            self.ports.hear_resolver(&self.shared.queries[self.shard.index()], now);
+            if let Err(reason) = self.ports.connections.admit(plan, now, passage, false) {
+                return self.note_refusal(plan, id, len, reason);
+            }
+        }
         if offload.gso.is_some() {
             self.counters.tap_super_reads.add(1);
             self.counters.tap_super_read_bytes.add(len);
@@ -156,11 +164,24 @@ impl ShardForwarder {
                 let Some(from) = PortIdentity::of(plan, id) else { return };
                 self.ports.handoff.put(ShardId::COMMON, HandoffAction::FromPort(from, offload), &[IoSlice::new(frame)]);
             }
+            FrameVerdict::Flood if is_refused_flood(plan, id, view) => {
+                self.note_drop(plan, id, len, view, DropReason::Policy);
+            }
             FrameVerdict::Flood => self.flood(plan, now, id, len, view, offload),
             FrameVerdict::Reply(reason) => {
                 reason.into_iter().for_each(|reason| self.note_drop(plan, id, len, view, reason));
                 self.ports.write_complete(now, id, self.switch.reply());
             }
+        }
+    }
+
+    /// Counts and captures the frame in the outbox's slot, which the container's policy has refused.
+    #[cold]
+    fn note_refusal(&mut self, plan: &Plan, id: PortId, len: usize, reason: DropReason) {
+        self.counters.dropped_at(reason, id);
+        if self.ports.captures.are_on() {
+            self.ports.captures.hold(plan, id, self.outbox.read(len).1);
+            self.ports.captures.sent(plan, id, Some(reason));
         }
     }
 

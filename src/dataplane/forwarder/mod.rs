@@ -10,6 +10,7 @@
 mod from_shards;
 mod from_taps;
 mod from_underlay;
+mod policy;
 mod trace;
 
 use std::collections::VecDeque;
@@ -195,7 +196,8 @@ impl ShardForwarder {
 
     /// When [`ShardForwarder::tick_flows`] has something to do.
     pub(super) fn flows_due(&self) -> Option<Now> {
-        [self.switch.due(), self.ports.connections.due()].into_iter().flatten().min()
+        let connections = &self.ports.connections;
+        [self.switch.due(), connections.due(), connections.review_due()].into_iter().flatten().min()
     }
 
     /// Goes on with the latest keys and the latest plan. Returns the plan.
@@ -205,6 +207,8 @@ impl ShardForwarder {
         if !Arc::ptr_eq(&plan, &self.ports.handoff.plan) {
             let now = self.shared.now();
             self.ports.handoff.plan = plan.clone();
+            self.ports.connections.replan(&plan, now);
+            self.ports.adopt_saved_connections(now);
             self.switch.replan(&plan, now);
             self.flush(&plan, now);
         }
@@ -214,7 +218,17 @@ impl ShardForwarder {
     /// Removes a TAP, and closes the records of its connections.
     pub(super) fn remove(&mut self, now: Now, id: PortId) -> Option<Tap> {
         self.ports.connections.close(id, now, &|owner, key| self.switch.backend_of(owner, key));
+        if self.ports.tap(id).is_some() {
+            // The next container with this number must not get what is still queued for this one.
+            self.hear_resolver(now);
+            self.ports.connections.forget_queries(id);
+        }
         self.ports.remove(id)
+    }
+
+    /// Takes in what the resolver has told the shard's containers.
+    pub(super) fn hear_resolver(&mut self, now: Now) {
+        self.ports.hear_resolver(&self.shared.queries[self.shard.index()], now);
     }
 
     /// See [`ConnectionTable::list`].
@@ -228,6 +242,7 @@ impl ShardForwarder {
 
     /// Runs the timers of connections, and of flows through virtual IPs.
     pub(super) fn tick_flows(&mut self, plan: &Plan, now: Now) {
+        self.ports.connections.review(plan, now);
         self.ports.connections.sweep(now, &|owner, key| self.switch.backend_of(owner, key));
         if self.switch.due().is_some_and(|due| due <= now) {
             self.switch.tick(plan, now);
@@ -310,7 +325,7 @@ impl ShardForwarder {
     fn send_notices(&mut self, plan: &Plan, now: Now) {
         for notice in self.switch.notices(plan) {
             match notice.target {
-                ForwardTarget::Port(id) => self.ports.write_complete(now, id, &notice.frame),
+                ForwardTarget::Port(id) => self.ports.write_relayed(now, id, &notice.frame),
                 ForwardTarget::Vtep(to) => self.send(plan, now, to, notice.vni, &notice.frame),
             }
         }

@@ -70,7 +70,7 @@ impl Dataplane {
 }
 
 /// Puts the current time before the flows, in seconds since 1970.
-fn dated(flows: &[u8], now: SystemTime) -> Vec<u8> {
+pub(super) fn dated(flows: &[u8], now: SystemTime) -> Vec<u8> {
     if flows.is_empty() {
         return Vec::new();
     }
@@ -79,7 +79,7 @@ fn dated(flows: &[u8], now: SystemTime) -> Vec<u8> {
 
 /// The flows, and how long ago they were saved. `None` if there are none. If the clock was set
 /// back, the age is zero.
-fn undated(bytes: &[u8], now: SystemTime) -> Option<(&[u8], Duration)> {
+pub(super) fn undated(bytes: &[u8], now: SystemTime) -> Option<(&[u8], Duration)> {
     let (then, flows) = bytes.split_first_chunk()?;
     let elapsed = seconds(now).saturating_sub(u64::from_be_bytes(*then));
     Some((flows, Duration::from_secs(elapsed)))

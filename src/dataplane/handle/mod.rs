@@ -4,6 +4,7 @@
 
 mod commands;
 mod flows;
+mod policy;
 mod status;
 #[cfg(test)]
 mod tests;

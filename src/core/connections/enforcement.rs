@@ -1,0 +1,164 @@
+//! The table's interface for policy: follows the plan, reviews running connections, and hears the resolver.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::account::TABLES_PER_ACCOUNT;
+use super::denial::{Denial, DenialCause, DeniedAttempt, ResolverOutcome};
+use super::judge::{ConnectionJudge, MAX_REVIEW_INTERVAL};
+use super::judgement::NO_RULES_EPOCH;
+use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
+use super::record::ConnectionRecord;
+use super::rejection::PolicyNotice;
+use super::ruling::ContainerRules;
+use super::{ConnectionTable, RECORDS_PER_STEP};
+use crate::core::Now;
+use crate::core::plan::{Plan, PortId};
+use crate::core::policy::Direction;
+use crate::wire::frame::protocol;
+
+/// The shortest time between two reviews. In a large cluster, every new container changes some rule's peers.
+const MIN_REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// How long idle connections wait for a review after a plan with the same rules, which may publish other ports.
+const REPLAN_REVIEW_DELAY: Duration = Duration::from_secs(1);
+
+impl ConnectionTable {
+    /// Applies a new plan. From now on, no packet passes by an earlier verdict. Idle connections follow with the next
+    /// [`ConnectionTable::review`].
+    pub fn replan(&mut self, plan: &Plan, now: Now) {
+        let ConnectionTable { accounts, policy, .. } = self;
+        policy.next_epoch();
+        for (account, port) in accounts.iter_mut().zip((0..).map(PortId)) {
+            let Some(account) = account else { continue };
+            if plan.policy(port).is_some() {
+                account.epoch = policy.epoch;
+            } else if std::mem::replace(&mut account.epoch, NO_RULES_EPOCH) != NO_RULES_EPOCH {
+                let open = account.records_mut(0..TABLES_PER_ACCOUNT).filter(|record| !record.is_closed());
+                open.for_each(|record| record.judgement.set_verdict(None, NO_RULES_EPOCH));
+                policy.forget(port);
+            }
+        }
+        let has_changed = std::mem::replace(&mut policy.version, plan.policy_version()) != plan.policy_version();
+        if plan.has_policy() {
+            let soon = now.max(policy.review.began + MIN_REVIEW_INTERVAL);
+            policy.review.schedule(if has_changed { soon } else { now + REPLAN_REVIEW_DELAY });
+            policy.output.has_unsaved |= has_changed;
+        }
+    }
+
+    /// When to call [`ConnectionTable::review`] next.
+    pub(crate) fn review_due(&self) -> Option<Now> {
+        self.policy.review.due
+    }
+
+    /// Takes the next step of a review, which judges the connections of all containers with rules again.
+    pub(crate) fn review(&mut self, plan: &Plan, now: Now) {
+        let ConnectionTable { accounts, hasher, policy, .. } = self;
+        if policy.review.due.is_none_or(|due| due > now) {
+            return;
+        }
+        if policy.review.cursor.is_none() {
+            policy.review.began = now;
+        }
+        let (mut at, mut seen, epoch) = (policy.review.cursor.unwrap_or(0), 0, policy.epoch);
+        while let Some(account) = accounts.get_mut(at / TABLES_PER_ACCOUNT) {
+            if seen >= RECORDS_PER_STEP {
+                return policy.review.cursor = Some(at);
+            }
+            let (port, table) = (PortId((at / TABLES_PER_ACCOUNT) as u32), at % TABLES_PER_ACCOUNT);
+            let account = account.as_mut().filter(|account| account.epoch != NO_RULES_EPOCH);
+            let Some((account, rules)) = account.zip(ContainerRules::at(plan, port)) else {
+                at += TABLES_PER_ACCOUNT - table;
+                continue;
+            };
+            let (guard, output) = policy.guard_and_output(port);
+            let mut judge = ConnectionJudge { rules, guard, output, hasher, epoch, now };
+            for record in account.records_mut(table..table + 1) {
+                seen += 1;
+                // What is over keeps its outcome in the reports. If another packet comes, that is judged.
+                if record.judgement.has_passed() && !record.is_closed() {
+                    judge.review(record);
+                }
+            }
+            at += 1;
+        }
+        let is_needed = accounts.iter().flatten().any(|account| account.epoch != NO_RULES_EPOCH && account.len() > 0);
+        (policy.review.cursor, policy.review.due) = (None, policy.review.again.take());
+        if is_needed {
+            policy.review.schedule(policy.review.began + MAX_REVIEW_INTERVAL);
+        }
+    }
+
+    /// Notes what the resolver has done with a container's query for a name. Returns how many opened addresses had to
+    /// go before their time.
+    pub(crate) fn note_query(&mut self, now: Now, port: PortId, name: Arc<str>, outcome: ResolverOutcome) -> usize {
+        let (guard, output) = self.policy.guard_and_output(port);
+        match outcome {
+            ResolverOutcome::Answered { addresses, ttl } => {
+                output.has_unsaved = true;
+                addresses.into_iter().map(|ip| guard.opened.open(&name, ip, ttl, now)).sum()
+            }
+            ResolverOutcome::Refused { cause, dry_run } => {
+                let denial = Denial { cause: DenialCause::Rule(cause), direction: Direction::Egress, dry_run };
+                if guard.may_announce(denial, true, now) {
+                    let name = Some(name);
+                    output.events.push(DeniedAttempt { port, denial, connection: None, name, was_open: false });
+                }
+                0
+            }
+        }
+    }
+
+    /// Forgets the queries of a container, before its `PortId` is reused.
+    pub(crate) fn forget_queries(&mut self, port: PortId) {
+        self.policy.forget(port);
+    }
+
+    /// Whether a container's TCP connection may go on with this TLS server name: the resolver must have given the
+    /// server's address for this very name, and the rules must allow it. Later reviews go by this name.
+    pub(crate) fn judge_server_name(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        port: PortId,
+        (container, server): (SocketAddr, SocketAddr),
+        name: Option<&str>,
+    ) -> bool {
+        let ConnectionTable { accounts, hasher, policy, .. } = self;
+        let key = ConnectionKey::between(protocol::TCP, container, server);
+        let Some((key, rules)) = key.zip(ContainerRules::at(plan, port)) else { return false };
+        if plan.policy(port).is_none() {
+            return true;
+        }
+        let epoch = policy.epoch;
+        let (guard, output) = policy.guard_and_output(port);
+        let mut judge = ConnectionJudge { rules, guard, output, hasher, epoch, now };
+        let account = accounts.get_mut(port.0 as usize).and_then(Option::as_mut);
+        // The edge process outlives a daemon that is killed, and the record may not.
+        let mut unknown = ConnectionRecord::new(key, TapDirection::Sent, ConnectionEvent::Syn, now);
+        let record = account.and_then(|account| account.find(hasher.of(&key), key));
+        judge.check_server_name(record.unwrap_or(&mut unknown), name)
+    }
+
+    /// Whether [`ConnectionTable::take_notices`] has any.
+    #[inline]
+    pub(crate) fn has_notices(&self) -> bool {
+        !self.policy.output.notices.is_empty()
+    }
+
+    /// Takes the resets and ICMP errors for refused connections. They grow until they are taken.
+    pub(crate) fn take_notices(&mut self) -> Vec<PolicyNotice> {
+        std::mem::take(&mut self.policy.output.notices)
+    }
+
+    /// Takes the refusals for the event log. Each container and reason appears at most once every ten seconds.
+    pub(crate) fn take_denials(&mut self) -> Vec<DeniedAttempt> {
+        std::mem::take(&mut self.policy.output.events)
+    }
+
+    /// Whether [`ConnectionTable::save`] would give something new since the last call.
+    pub(crate) fn take_unsaved(&mut self) -> bool {
+        std::mem::take(&mut self.policy.output.has_unsaved)
+    }
+}

@@ -1,0 +1,329 @@
+//! The slow path of a container with rules: finds each frame's connection, and passes or refuses the frame.
+
+use std::net::SocketAddr;
+
+use super::account::ContainerAccount;
+use super::denial::{Denial, DenialCause};
+use super::judge::ConnectionJudge;
+use super::judgement::{Judgement, SERVER_NAME_AWAITED, UNCACHED_EPOCH};
+use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
+use super::record::ConnectionRecord;
+use super::rejection::TapEnds;
+use super::ruling::{is_dhcp_request, is_https};
+use crate::core::conntrack::TcpSegment;
+use crate::core::policy::Direction;
+use crate::core::stats::drops::DropReason;
+use crate::core::stats::traffic::TrafficVolume;
+use crate::wire::frame::{Net, View, protocol, tcp};
+use crate::wire::mac::Mac;
+
+const IGMP_PROTOCOL: u8 = 2;
+
+/// How full the table is for a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TableRoom {
+    Plenty,
+    /// Refused connections get no record, or a flood of them would lock out the allowed ones.
+    Scarce,
+    Full,
+}
+
+/// Whether a frame is ARP or neighbor discovery, or asks for a lease. No rule holds for these.
+pub(super) fn is_link_control(direction: TapDirection, frame: &[u8], view: &View) -> bool {
+    view.net == Net::Arp
+        || matches!(icmpv6_type(frame, view), Some(133..=137))
+        || direction == TapDirection::Sent && is_dhcp_request(view)
+}
+
+/// One frame of a container with rules.
+pub(super) struct FrameFilter<'a> {
+    pub(super) judge: ConnectionJudge<'a>,
+    pub(super) direction: TapDirection,
+    pub(super) frame: &'a [u8],
+    pub(super) view: &'a View,
+    pub(super) volume: TrafficVolume,
+    /// Whether the frame comes from this host's router or from one of its programs.
+    pub(super) is_of_own_host: bool,
+    pub(super) room: TableRoom,
+}
+
+impl FrameFilter<'_> {
+    /// Counts the frame. Fails if it must be dropped.
+    pub(super) fn filter(&mut self, account: &mut ContainerAccount) -> Result<(), DropReason> {
+        let FrameFilter { direction, frame, view, .. } = *self;
+        if view.net == Net::Other {
+            return dropped(self.judge.rules.opaque(rule_direction(direction)));
+        }
+        let portless = || ConnectionKey::without_ports(direction, frame, view);
+        let piece = view.piece(frame);
+        if let Some(piece) = piece.filter(|piece| !piece.is_first()) {
+            let key = self.judge.guard.key_of_fragment(direction, piece.id, portless(), self.judge.now);
+            let record = key.and_then(|key| account.find(self.judge.hasher.of(&key), key));
+            return match record {
+                Some(record) => self.follow(record, ConnectionEvent::Segment),
+                None => self.judge_alone(&portless()),
+            };
+        }
+        let (key, event) = match view.protocol {
+            protocol::TCP | protocol::UDP | protocol::SCTP => match ConnectionKey::read(direction, frame, view) {
+                Some(read) => read,
+                None => return self.refuse_opaque(&portless()),
+            },
+            // Extension headers behind a fragment header hide the ports (RFC 7112).
+            0 | 43 | 44 | 51 | 60 if view.net == Net::V6 => return self.refuse_opaque(&portless()),
+            _ if self.is_membership_report() => return self.filter_membership_report(&portless()),
+            _ => match ConnectionKey::of_quote(direction, frame, view) {
+                Some(quoted) => return self.filter_error(account, quoted),
+                None => ConnectionKey::read(direction, frame, view).unwrap_or((portless(), ConnectionEvent::Datagram)),
+            },
+        };
+        if let Some(piece) = piece {
+            self.judge.guard.note_first_fragment(direction, piece.id, key, self.judge.now);
+        }
+        match account.find(self.judge.hasher.of(&key), key) {
+            Some(record) if !self.begins_anew(record, event) => self.follow(record, event),
+            Some(record) => {
+                let is_live = !record.is_closed() && !record.judgement.is_refused();
+                self.begin(account, key, event, Some(is_live))
+            }
+            None => self.begin(account, key, event, None),
+        }
+    }
+
+    /// Whether the packet begins another connection than that of its record.
+    fn begins_anew(&self, record: &ConnectionRecord, event: ConnectionEvent) -> bool {
+        let judgement = &record.judgement;
+        match event {
+            // Otherwise a client could lend its ports to the server, for a connection in the other direction.
+            ConnectionEvent::Syn => record.is_closed() || !judgement.is_client(self.direction),
+            // The other side has never seen the refused datagram, so this is no answer.
+            ConnectionEvent::Datagram => !judgement.has_passed() && record.way_of_client() != self.direction,
+            _ => false,
+        }
+    }
+
+    /// Judges a connection's first packet. `replaced` says whether a record with its key is live, if there is one.
+    fn begin(
+        &mut self,
+        account: &mut ContainerAccount,
+        key: ConnectionKey,
+        event: ConnectionEvent,
+        replaced: Option<bool>,
+    ) -> Result<(), DropReason> {
+        let FrameFilter { direction, volume, .. } = *self;
+        let (now, rules) = (self.judge.now, self.judge.rules);
+        let mut record = ConnectionRecord::new(key, direction, event, now);
+        self.prepare(&key, event, &mut record.judgement);
+        self.judge.decide(&key, &mut record.judgement);
+        // Nobody reads the TLS name of a connection that is allowed by its address.
+        if record.judgement.denial().is_some() && event == ConnectionEvent::Syn && is_https(&key) {
+            record.judgement.server_name = SERVER_NAME_AWAITED;
+            self.judge.decide(&key, &mut record.judgement);
+        }
+        let is_recorded = event.can_begin(volume);
+        let room = if replaced.is_some() { TableRoom::Plenty } else { self.room };
+        let needs_room =
+            is_recorded && !record.judgement.is_of_own_host() && record.judgement.enforced_denial().is_none();
+        if room == TableRoom::Full && needs_room && rules.are_enforced() {
+            let full = Denial { cause: DenialCause::TableFull, direction: rule_direction(direction), dry_run: false };
+            record.judgement.set_verdict(Some(full), UNCACHED_EPOCH);
+        }
+        let (denial, refusal) = (record.judgement.denial(), record.judgement.enforced_denial());
+        if let Some(denial) = denial.filter(|_| is_recorded) {
+            self.judge.announce(&key, denial, None, false);
+        }
+        match refusal {
+            Some(_) => self.reject(&key, &mut record.judgement),
+            None => record.judgement.note_passage(),
+        }
+        if !is_recorded {
+            // A late segment of a connection that has ended, which is not worth a report.
+            return dropped(refusal).map_err(|why| if why == DropReason::Policy { DropReason::NoFlow } else { why });
+        }
+        match refusal {
+            Some(denial) if room != TableRoom::Plenty || replaced == Some(true) => {
+                account.count_denied(&key, direction, denial);
+                return Err(denial.drop_reason());
+            }
+            Some(_) => record.add(direction, self.refused_volume(), now),
+            None if room == TableRoom::Full => {
+                account.count_unrecorded(&key, direction, volume);
+                return Ok(());
+            }
+            None => record.see(direction, event, volume, now),
+        }
+        self.judge.output.has_unsaved |= refusal.is_none();
+        account.insert(self.judge.hasher, record, now);
+        dropped(refusal)
+    }
+
+    /// Says in a new judgement what the first packet shows.
+    fn prepare(&self, key: &ConnectionKey, event: ConnectionEvent, judgement: &mut Judgement) {
+        let (rules, is_sent) = (self.judge.rules, self.direction == TapDirection::Sent);
+        let is_routed = self.peer_mac() == rules.network.router_mac;
+        judgement.next_hop = self.peer_mac();
+        if is_routed && (is_sent || self.is_of_own_host) {
+            judgement.set_of_own_host(rules.network.is_gateway(key.ends().1.ip()));
+        }
+        match event {
+            ConnectionEvent::Syn => {}
+            ConnectionEvent::Datagram if is_sent => {}
+            _ if !is_routed || !rules.is_egress_flow(key) => {}
+            // The NAT remembers a flow for longer than this table. A server must not keep it open against the rules.
+            ConnectionEvent::Datagram => judgement.set_client(None),
+            _ => judgement.set_client(Some(TapDirection::Sent)),
+        }
+    }
+
+    /// Handles a further packet of a connection.
+    fn follow(&mut self, record: &mut ConnectionRecord, event: ConnectionEvent) -> Result<(), DropReason> {
+        let FrameFilter { direction, volume, .. } = *self;
+        let (key, rules, now) = (record.key, self.judge.rules, self.judge.now);
+        let (is_sent, judgement) = (direction == TapDirection::Sent, &mut record.judgement);
+        let is_own_call = judgement.may_be_client(TapDirection::Sent);
+        if is_sent && is_own_call && judgement.next_hop != self.peer_mac() {
+            (judgement.next_hop, judgement.epoch) = (self.peer_mac(), UNCACHED_EPOCH);
+        }
+        if !is_sent && judgement.is_of_own_host() != self.is_of_own_host && rules.network.is_gateway(key.ends().1.ip())
+        {
+            // Another host, or a client outside, must not slip into a connection of this host.
+            if !self.is_of_own_host {
+                judgement.set_client(Some(TapDirection::Received));
+            }
+            judgement.set_of_own_host(self.is_of_own_host);
+            judgement.epoch = UNCACHED_EPOCH;
+        }
+        if judgement.epoch != self.judge.epoch {
+            if !is_sent && !is_own_call {
+                judgement.next_hop = self.peer_mac();
+            }
+            self.judge.review(record);
+        }
+        if let Some(denial) = record.judgement.enforced_denial() {
+            // A server that goes on sending does not keep the refusal alive.
+            if record.judgement.may_be_client(direction) {
+                record.add(direction, self.refused_volume(), now);
+            }
+            if key.protocol() != protocol::TCP || !record.judgement.has_passed() {
+                self.judge.announce(&key, denial, None, false);
+            }
+            self.reject(&key, &mut record.judgement);
+            return Err(denial.drop_reason());
+        }
+        if is_sent && record.judgement.next_hop != self.peer_mac() {
+            match rules.leads_to(self.peer_mac(), key.ends().1.ip()) {
+                true => record.judgement.next_hop = self.peer_mac(),
+                false => self.refuse_opaque(&key)?,
+            }
+        }
+        record.judgement.note_passage();
+        record.see(direction, event, volume, now);
+        Ok(())
+    }
+
+    /// An ICMP error passes if it is about a connection that does, and stays between that connection's ends.
+    fn filter_error(&mut self, account: &mut ContainerAccount, quoted: ConnectionKey) -> Result<(), DropReason> {
+        let FrameFilter { direction, frame, view, volume, .. } = *self;
+        let (rules, outer) = (self.judge.rules, ConnectionKey::without_ports(direction, frame, view));
+        let other = outer.ends().1.ip();
+        let is_plausible = match direction {
+            TapDirection::Sent => other == quoted.ends().1.ip() && rules.leads_to(self.peer_mac(), other),
+            // Errors of routers come through the switch's.
+            TapDirection::Received => {
+                let is_router = rules.network.is_gateway(other) || rules.is_egress_flow(&outer);
+                other == quoted.ends().1.ip() || is_router && self.peer_mac() == rules.network.router_mac
+            }
+        };
+        let record = account.find(self.judge.hasher.of(&quoted), quoted).filter(|_| is_plausible);
+        let Some(record) = record.filter(|record| record.judgement.enforced_denial().is_none()) else {
+            return self.judge_alone(&outer);
+        };
+        if let Some((_, event)) = ConnectionKey::read(direction, frame, view) {
+            record.see(direction, event, volume, self.judge.now);
+        }
+        Ok(())
+    }
+
+    /// Whether the frame is IGMP or MLD, which a container's kernel sends on its own.
+    fn is_membership_report(&self) -> bool {
+        let is_igmp = self.view.net == Net::V4 && self.view.protocol == IGMP_PROTOCOL;
+        self.view.dst.is_multicast() && (is_igmp || matches!(icmpv6_type(self.frame, self.view), Some(130..=132 | 143)))
+    }
+
+    fn filter_membership_report(&mut self, key: &ConnectionKey) -> Result<(), DropReason> {
+        let network = self.judge.rules.network;
+        match self.direction == TapDirection::Sent && !network.multicast && network.foreign.is_empty() {
+            true => Ok(()), // the switch floods nothing
+            false => self.judge_alone(key).map_err(|_| DropReason::Multicast),
+        }
+    }
+
+    /// Judges a packet that belongs to no connection and begins none. Only rules for all ports can allow it.
+    fn judge_alone(&self, key: &ConnectionKey) -> Result<(), DropReason> {
+        let (rules, peer) = (self.judge.rules, SocketAddr::new(key.ends().1.ip(), 0));
+        dropped(match self.direction {
+            TapDirection::Sent => rules.egress(key.protocol(), peer, self.peer_mac(), &[]),
+            TapDirection::Received if self.is_of_own_host && rules.network.is_gateway(peer.ip()) => None,
+            TapDirection::Received => rules.ingress(key.protocol(), peer, self.peer_mac()),
+        })
+    }
+
+    fn refuse_opaque(&mut self, key: &ConnectionKey) -> Result<(), DropReason> {
+        let denial = self.judge.rules.opaque(rule_direction(self.direction));
+        denial.inspect(|denial| self.judge.announce(key, *denial, None, false));
+        dropped(denial)
+    }
+
+    /// Answers a refused packet with a reset or an ICMP error, where the RFCs and the rate limit allow it.
+    fn reject(&mut self, key: &ConnectionKey, judgement: &mut Judgement) {
+        let FrameFilter { direction, frame, view, .. } = *self;
+        let (rules, (own, peer)) = (self.judge.rules, key.ends());
+        let is_group = view.dst.is_multicast() || rules.is_group(own.ip()) || rules.is_group(peer.ip());
+        if !judgement.is_refused() || is_group || view.is_later_fragment(frame) {
+            return;
+        }
+        let ends = TapEnds::new(rules, key, self.peer_mac());
+        let ConnectionJudge { guard, output, now, .. } = &mut self.judge;
+        if view.protocol != protocol::TCP {
+            return output
+                .notices
+                .extend(guard.may_reject(direction, *now).then(|| ends.error(direction, frame, view)));
+        }
+        let segment = frame.get(view.l4..).and_then(|header| TcpSegment::read(header, view.end - view.payload));
+        let Some(segment) = segment else { return };
+        // Only once: the sender chooses the number, and could pass data in it.
+        let is_first = judgement.take_reset(direction);
+        if is_first {
+            let ends = TapEnds::new(rules, key, rules.network.router_mac);
+            output.notices.push(ends.segment(direction, (segment.sequence, 0, tcp::RST)));
+        }
+        if !segment.rst() && (is_first || guard.may_reject(direction, *now)) {
+            output.notices.push(ends.segment(direction.back(), segment.refusal()));
+        }
+    }
+
+    /// The container has sent a refused packet's bytes, but has not received any.
+    fn refused_volume(&self) -> TrafficVolume {
+        if self.direction == TapDirection::Sent { self.volume } else { TrafficVolume { bytes: 0, ..self.volume } }
+    }
+
+    /// The frame's MAC that is not the container's. The view may be from before the switch rewrote the frame.
+    fn peer_mac(&self) -> Mac {
+        let at = if self.direction == TapDirection::Sent { 0 } else { 6 };
+        Mac(self.frame[at..].first_chunk().copied().unwrap_or_default())
+    }
+}
+
+/// The rules that hold for a connection whose client's packets have this direction.
+fn rule_direction(direction: TapDirection) -> Direction {
+    if direction == TapDirection::Sent { Direction::Egress } else { Direction::Ingress }
+}
+
+fn dropped(denial: Option<Denial>) -> Result<(), DropReason> {
+    denial.filter(|denial| !denial.dry_run).map_or(Ok(()), |denial| Err(denial.drop_reason()))
+}
+
+fn icmpv6_type(frame: &[u8], view: &View) -> Option<u8> {
+    let is_icmp = view.net == Net::V6 && view.protocol == protocol::ICMPV6 && !view.fragment;
+    frame.get(view.l4..view.end).filter(|_| is_icmp)?.first().copied()
+}

@@ -1,0 +1,177 @@
+//! What the table keeps for containers with rules, beside their records.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use super::denial::{Denial, DeniedAttempt};
+use super::judgement::{NO_RULES_EPOCH, UNCACHED_EPOCH};
+use super::key::{ConnectionKey, TapDirection};
+use super::opened::OpenedAddresses;
+use super::rejection::PolicyNotice;
+use crate::core::Now;
+use crate::core::limits::token_bucket::TokenRate;
+use crate::core::plan::PortId;
+use crate::wire::mac::Mac;
+
+/// Shortest time between two events about one container and reason.
+const DENIAL_EVENT_INTERVAL: Duration = Duration::from_secs(10);
+/// Reasons of one container that get an event in that time.
+const MAX_ANNOUNCED_DENIALS: usize = 32;
+/// Resets and ICMP errors for each direction of one container. Even a program that retries quickly is refused at once.
+const REJECTION_RATE: TokenRate = TokenRate::per_second(5000, 1000);
+/// Fragmented packets of one direction that may be under way together.
+const MAX_FRAGMENTED_PACKETS: usize = 64;
+/// Linux's `ipfrag_time`.
+const FIRST_FRAGMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const ALLOWED_CALL_SLOTS: usize = 32;
+
+/// A connection without its client's port, with all else that its verdict depends on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct AllowedCall {
+    pub(super) key: ConnectionKey,
+    pub(super) direction: TapDirection,
+    pub(super) next_hop: Mac,
+}
+
+struct FirstFragment {
+    id: u32,
+    key: ConnectionKey,
+    at: Now,
+}
+
+/// The policy state of one container.
+pub(super) struct ContainerGuard {
+    pub(super) opened: OpenedAddresses,
+    /// Most new connections go where the last ones went, and need not ask the rules again. Emptied with each plan.
+    pub(super) allowed: [Option<AllowedCall>; ALLOWED_CALL_SLOTS],
+    /// By direction, the latest last.
+    fragments: [VecDeque<FirstFragment>; 2],
+    /// The token bucket of each direction.
+    rejections: [Now; 2],
+    /// The reasons of the latest events, and whether they were about DNS.
+    announced: Vec<(Denial, bool, Now)>,
+}
+
+impl ContainerGuard {
+    pub(super) fn note_first_fragment(&mut self, direction: TapDirection, id: u32, key: ConnectionKey, now: Now) {
+        let fragments = &mut self.fragments[direction as usize];
+        if fragments.len() == MAX_FRAGMENTED_PACKETS {
+            fragments.pop_front();
+        }
+        fragments.push_back(FirstFragment { id, key, at: now });
+    }
+
+    /// The connection of a later fragment, whose own key has no ports.
+    pub(super) fn key_of_fragment(
+        &self,
+        direction: TapDirection,
+        id: u32,
+        portless: ConnectionKey,
+        now: Now,
+    ) -> Option<ConnectionKey> {
+        let is_same = |first: &&FirstFragment| first.id == id && first.key.with_ports(false, false) == portless;
+        let first = self.fragments[direction as usize].iter().rev().find(is_same)?;
+        (now < first.at + FIRST_FRAGMENT_TIMEOUT).then_some(first.key)
+    }
+
+    /// Counts a reset or an ICMP error for a refused packet. Returns whether the rate allows it.
+    pub(super) fn may_reject(&mut self, direction: TapDirection, now: Now) -> bool {
+        REJECTION_RATE.take(&mut self.rejections[direction as usize], now, 1)
+    }
+
+    /// Counts an event. Returns whether it is the first of its reason for a while.
+    pub(super) fn may_announce(&mut self, denial: Denial, is_query: bool, now: Now) -> bool {
+        self.announced.retain(|(.., at)| now < *at + DENIAL_EVENT_INTERVAL);
+        let is_new = self.announced.iter().all(|known| (known.0, known.1) != (denial, is_query));
+        let may = is_new && self.announced.len() < MAX_ANNOUNCED_DENIALS;
+        self.announced.extend(may.then_some((denial, is_query, now)));
+        may
+    }
+}
+
+/// What judging leaves for the data plane to do.
+#[derive(Default)]
+pub(super) struct PolicyOutput {
+    pub(super) notices: Vec<PolicyNotice>,
+    pub(super) events: Vec<DeniedAttempt>,
+    /// Whether the next daemon would need something that has not been saved.
+    pub(super) has_unsaved: bool,
+}
+
+/// The progress of the walk that judges all records again.
+#[derive(Default)]
+pub(super) struct PolicyReview {
+    /// When the next step is due.
+    pub(super) due: Option<Now>,
+    /// When the latest walk began.
+    pub(super) began: Now,
+    /// The next hash table. `None` between two walks.
+    pub(super) cursor: Option<usize>,
+    /// When the walk after the present one must begin.
+    pub(super) again: Option<Now>,
+}
+
+impl PolicyReview {
+    /// As [`PolicyReview::schedule`], unless a walk is due or under way.
+    pub(super) fn ensure(&mut self, at: Now) {
+        self.due.get_or_insert(at);
+    }
+
+    /// Lets a walk begin at this time, or earlier.
+    pub(super) fn schedule(&mut self, at: Now) {
+        let next = if self.cursor.is_some() { &mut self.again } else { &mut self.due };
+        *next = Some(next.map_or(at, |next| next.min(at)));
+    }
+}
+
+/// The policy state of a shard.
+pub(super) struct PolicyState {
+    /// Indexed by `PortId`.
+    guards: Vec<Option<Box<ContainerGuard>>>,
+    seed: u64,
+    /// Changes with each plan, and so makes all verdicts stale. It repeats after 254 plans, but a review comes sooner.
+    pub(super) epoch: u8,
+    /// The plan's `policy_version`.
+    pub(super) version: u64,
+    pub(super) review: PolicyReview,
+    pub(super) output: PolicyOutput,
+}
+
+impl PolicyState {
+    pub(super) fn new(seed: u64) -> PolicyState {
+        let (review, output) = Default::default();
+        PolicyState { guards: Vec::new(), seed, epoch: NO_RULES_EPOCH + 1, version: 0, review, output }
+    }
+
+    pub(super) fn next_epoch(&mut self) {
+        self.epoch = self.epoch % (UNCACHED_EPOCH - 1) + 1;
+        self.guards.iter_mut().flatten().for_each(|guard| guard.allowed.fill(None));
+    }
+
+    pub(super) fn guard(&self, port: PortId) -> Option<&ContainerGuard> {
+        self.guards.get(port.0 as usize)?.as_deref()
+    }
+
+    /// Finds or creates a container's guard.
+    pub(super) fn guard_and_output(&mut self, port: PortId) -> (&mut ContainerGuard, &mut PolicyOutput) {
+        let at = port.0 as usize;
+        if self.guards.len() <= at {
+            self.guards.resize_with(at + 1, || None);
+        }
+        let guard = self.guards[at].get_or_insert_with(|| {
+            Box::new(ContainerGuard {
+                opened: OpenedAddresses::new(self.seed),
+                allowed: [None; ALLOWED_CALL_SLOTS],
+                fragments: Default::default(),
+                rejections: [Now::ZERO; 2],
+                announced: Vec::new(),
+            })
+        });
+        (guard, &mut self.output)
+    }
+
+    pub(super) fn forget(&mut self, port: PortId) {
+        self.output.has_unsaved |= self.guards.get_mut(port.0 as usize).and_then(Option::take).is_some();
+        self.output.notices.retain(|notice| notice.port != port);
+    }
+}

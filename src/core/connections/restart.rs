@@ -1,0 +1,131 @@
+//! Saves who has begun each connection and which addresses names have opened, and restores both in the next daemon.
+
+use std::time::Duration;
+
+use super::judge::MAX_REVIEW_INTERVAL;
+use super::judgement::Judgement;
+use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
+use super::opened::{NameLease, OPENED_ADDRESS_GRACE};
+use super::record::ConnectionRecord;
+use super::saved::{SavedAddress, SavedConnection, SavedContainer};
+use super::{ConnectionTable, MAX_RECORDS_PER_CONTAINER, account_at};
+use crate::core::Now;
+use crate::core::conntrack::{ConntrackTimeouts, TcpState};
+use crate::core::plan::{Plan, PortId};
+use crate::wire::frame::protocol;
+use crate::wire::mac::Mac;
+
+impl ConnectionTable {
+    /// Serializes the state of the containers with rules, as far as `budget` connections and addresses go. Small
+    /// containers come first, so that a busy one cannot cost the others theirs.
+    pub(crate) fn save(
+        &self,
+        plan: &Plan,
+        now: Now,
+        mut budget: usize,
+        ports: impl Iterator<Item = PortId>,
+    ) -> Vec<u8> {
+        let account = |port: PortId| self.accounts.get(port.0 as usize).and_then(Option::as_ref);
+        let size = |port| account(port).map_or(0, |account| account.len());
+        let mut ports: Vec<PortId> = ports.filter(|port| plan.policy(*port).is_some()).collect();
+        ports.sort_by_key(|port| size(*port));
+        let mut out = Vec::new();
+        for port in ports {
+            let Some(((_, local), endpoint)) = plan.port(port).zip(plan.policy_owner(port)) else { continue };
+            let opened = self.policy.guard(port).into_iter().flat_map(|guard| guard.opened.iter());
+            let addresses: Vec<_> = opened
+                .filter(|(.., lease)| lease.until > now)
+                .take(budget)
+                .map(|(address, name, NameLease { tag, until })| SavedAddress {
+                    address,
+                    name: name.to_string(),
+                    tag,
+                    seconds_left: (until - now).as_secs() as u32,
+                })
+                .collect();
+            budget -= addresses.len();
+            let records = account(port).into_iter().flat_map(|account| account.records());
+            let running = records.filter(|record| record.judgement.has_passed() && !record.is_closed());
+            let connections: Vec<_> = running.take(budget).map(saved).collect();
+            budget -= connections.len();
+            if !(addresses.is_empty() && connections.is_empty()) {
+                SavedContainer { endpoint, mac: local.mac.0, addresses, connections }.write(&mut out);
+            }
+        }
+        out
+    }
+
+    /// Takes what the previous daemon has saved `elapsed` ago. It waits for [`ConnectionTable::adopt`].
+    pub(crate) fn restore(&mut self, containers: Vec<SavedContainer>, elapsed: Duration) {
+        self.unadopted = containers;
+        self.downtime = elapsed;
+    }
+
+    /// Gives the container at this TAP its saved state, if the plan says who it is.
+    pub(crate) fn adopt(&mut self, plan: &Plan, now: Now, port: PortId) {
+        let ConnectionTable { accounts, seed, hasher, of_host, policy, unadopted, downtime, .. } = self;
+        let Some(endpoint) = plan.policy_owner(port) else { return };
+        let Some(at) = unadopted.iter().position(|saved| saved.endpoint == endpoint) else { return };
+        let Some(account) = account_at(accounts, plan, port, *seed, policy.epoch) else { return };
+        let SavedContainer { addresses, connections, .. } = unadopted.swap_remove(at);
+        let (guard, output) = policy.guard_and_output(port);
+        // The daemon's clock begins with its start.
+        let elapsed = *downtime + now;
+        for SavedAddress { address, name, tag, seconds_left } in addresses {
+            let until = now + Duration::from_secs(seconds_left.into()).saturating_sub(elapsed);
+            guard.opened.restore(address, name.into(), NameLease { tag, until });
+        }
+        let before = account.len();
+        let records = connections.iter().filter_map(|saved| restored(saved, elapsed, now));
+        for record in records.take(MAX_RECORDS_PER_CONTAINER.saturating_sub(before)) {
+            guard.opened.keep(record.key.ends().1.ip(), now, now + MAX_REVIEW_INTERVAL + OPENED_ADDRESS_GRACE);
+            if account.find(hasher.of(&record.key), record.key).is_none() {
+                account.insert(hasher, record, now);
+            }
+        }
+        of_host.add(account.len() - before);
+        output.has_unsaved = true;
+        policy.review.schedule(now);
+        self.schedule_sweep(now);
+    }
+
+    /// Whether [`ConnectionTable::adopt`] may have something to do.
+    pub(crate) fn has_unadopted(&self) -> bool {
+        !self.unadopted.is_empty()
+    }
+}
+
+fn saved(record: &ConnectionRecord) -> SavedConnection {
+    let ConnectionRecord { key, judgement, state, .. } = record;
+    let (own, peer) = key.ends();
+    SavedConnection {
+        protocol: key.protocol(),
+        own,
+        peer,
+        next_hop: judgement.next_hop.0,
+        marks: judgement.saved_marks(),
+        server_name: judgement.server_name,
+        phase: state.phase(),
+        fins: state.fins(),
+    }
+}
+
+/// `None` if the connection has timed out meanwhile.
+fn restored(saved: &SavedConnection, elapsed: Duration, now: Now) -> Option<ConnectionRecord> {
+    let state = TcpState::restore(saved.phase, saved.fins);
+    if elapsed >= ConntrackTimeouts::BALANCER.of(saved.protocol == protocol::TCP, state) {
+        return None;
+    }
+    let key = ConnectionKey::between(saved.protocol, saved.own, saved.peer)?;
+    let mut judgement = Judgement::restored(saved.marks, saved.server_name);
+    judgement.next_hop = Mac(saved.next_hop);
+    judgement.note_passage();
+    let (direction, event) = match [TapDirection::Sent, TapDirection::Received].map(|it| judgement.is_client(it)) {
+        [true, _] => (TapDirection::Sent, ConnectionEvent::Syn),
+        [_, true] => (TapDirection::Received, ConnectionEvent::Syn),
+        _ => (TapDirection::Sent, ConnectionEvent::Segment),
+    };
+    let mut record = ConnectionRecord::new(key, direction, event, now);
+    (record.judgement, record.state) = (judgement, state);
+    Some(record)
+}

@@ -1,0 +1,196 @@
+//! Asks a container's rules about a connection: finds out whom the packets really reach, and which names count.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use super::denial::{Denial, DenialCause};
+use super::judgement::{Judgement, SERVER_NAME_AWAITED};
+use super::key::{ConnectionKey, TapDirection};
+use super::opened::OpenedAddresses;
+use crate::core::plan::{Neighbor, NetworkPlan, Plan, PortId};
+use crate::core::policy::{Attempt, Direction, PolicyVerdict};
+use crate::wire::frame::{View, protocol};
+use crate::wire::mac::Mac;
+
+/// The port on which the edge process reads TLS server names.
+const HTTPS_PORT: u16 = 443;
+
+/// What the rules say about a connection.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Ruling {
+    pub(super) denial: Option<Denial>,
+    /// Whether names of the peer's address may have played a part.
+    pub(super) has_names: bool,
+}
+
+impl Ruling {
+    /// An enforced denial beats that of a dry run.
+    fn and(self, other: Ruling) -> Ruling {
+        let denial = [self.denial, other.denial].into_iter().flatten().min_by_key(|denial| denial.dry_run);
+        Ruling { denial, has_names: self.has_names || other.has_names }
+    }
+}
+
+/// The rules of one container, in one plan.
+#[derive(Clone, Copy)]
+pub(super) struct ContainerRules<'a> {
+    pub(super) plan: &'a Plan,
+    pub(super) network: &'a NetworkPlan,
+    pub(super) port: PortId,
+    pub(super) mac: Mac,
+}
+
+impl<'a> ContainerRules<'a> {
+    pub(super) fn at(plan: &'a Plan, port: PortId) -> Option<ContainerRules<'a>> {
+        plan.port(port).map(|(network, local)| ContainerRules { plan, network, port, mac: local.mac })
+    }
+
+    /// Judges a connection in each direction in which it may have begun.
+    pub(super) fn rule(&self, key: &ConnectionKey, judgement: &Judgement, opened: &OpenedAddresses) -> Ruling {
+        let ((own, peer), protocol) = (key.ends(), key.protocol());
+        let mut ruling = Ruling::default();
+        if judgement.may_be_client(TapDirection::Sent) {
+            let names = match judgement.server_name {
+                _ if opened.len() == 0 => &[],
+                tag if is_https(key) && tag != SERVER_NAME_AWAITED => opened.tagged(peer.ip(), tag),
+                _ => opened.names(peer.ip()),
+            };
+            let denial = self.egress(protocol, peer, judgement.next_hop, names);
+            ruling = Ruling { denial, has_names: !names.is_empty() };
+        }
+        if judgement.may_be_client(TapDirection::Received) && !judgement.is_of_own_host() {
+            let denial = self.ingress(protocol, SocketAddr::new(peer.ip(), own.port()), judgement.next_hop);
+            ruling = ruling.and(Ruling { denial, has_names: false });
+        }
+        ruling
+    }
+
+    /// Judges what the container sends to a server, in frames to the MAC `next_hop`.
+    pub(super) fn egress(&self, protocol: u8, server: SocketAddr, next_hop: Mac, names: &[Arc<str>]) -> Option<Denial> {
+        let ContainerRules { plan, network, port, .. } = *self;
+        let policy = plan.policy(port).filter(|policy| policy.governs(Direction::Egress))?;
+        let attempt = attempt(Direction::Egress, protocol, server, None);
+        let verdict = if next_hop == network.router_mac {
+            // The switch lets nothing through there but answers to the host's programs.
+            if network.is_gateway(server.ip()) {
+                return None;
+            }
+            let attempt = &Attempt { names, ..attempt };
+            let published = network.exit.as_ref().and_then(|egress| egress.binding(server, protocol));
+            match published.or_else(|| plan.remote_host_port(server, protocol)) {
+                Some(target) => plan.judge_published(port, attempt, target),
+                None => plan.judge(port, attempt),
+            }
+        } else if next_hop.is_multicast() {
+            // A flooded frame reaches everybody, whatever its IP header says.
+            if !self.is_group(server.ip()) {
+                return self.opaque(Direction::Egress);
+            }
+            let denial = denial(plan.judge(port, &attempt), Direction::Egress);
+            let flood = Denial { cause: DenialCause::Flood, direction: Direction::Egress, dry_run: false };
+            let flood = policy.denies_peers().then_some(flood);
+            return denial.filter(|denial| !denial.dry_run).or(flood).or(denial);
+        } else if self.leads_to(next_hop, server.ip()) {
+            plan.judge(port, &Attempt { mac: Some(next_hop), ..attempt })
+        } else {
+            return self.opaque(Direction::Egress);
+        };
+        denial(verdict, Direction::Egress)
+    }
+
+    /// Judges a client that is not this host. `call` has its address, and the container's port.
+    pub(super) fn ingress(&self, protocol: u8, call: SocketAddr, source: Mac) -> Option<Denial> {
+        let judge = |mac| {
+            let attempt = attempt(Direction::Ingress, protocol, call, mac);
+            denial(self.plan.judge_stranger(self.port, &attempt), Direction::Ingress)
+        };
+        if source != self.network.router_mac {
+            return judge(Some(source));
+        }
+        // Routing has removed the sender's MAC, and every endpoint that may have the address can send from it.
+        let senders = self.network.candidates_for(call.ip()).map(Some).chain([None]);
+        senders.filter_map(judge).min_by_key(|denial| denial.dry_run)
+    }
+
+    /// The denial of a frame that rules cannot judge, if this direction has any.
+    pub(super) fn opaque(&self, direction: Direction) -> Option<Denial> {
+        let policy = self.plan.policy(self.port).filter(|policy| policy.governs(direction))?;
+        Some(Denial { cause: DenialCause::Opaque, direction, dry_run: !policy.enforces(direction) })
+    }
+
+    pub(super) fn governs(&self, direction: Direction) -> bool {
+        self.plan.policy(self.port).is_some_and(|policy| policy.governs(direction))
+    }
+
+    /// Whether some rule of the container is no dry run.
+    pub(super) fn are_enforced(&self) -> bool {
+        let policy = self.plan.policy(self.port);
+        policy.is_some_and(|policy| policy.enforces(Direction::Egress) || policy.enforces(Direction::Ingress))
+    }
+
+    /// Whether a frame to this MAC reaches nobody but the holder of this address, or a container that routes to it.
+    pub(super) fn leads_to(&self, mac: Mac, ip: IpAddr) -> bool {
+        let network = self.network;
+        if mac == network.router_mac {
+            return true;
+        }
+        let owner = network.owner_of(ip);
+        owner == Some(mac)
+            || match network.lookup(mac) {
+                Some(target) => network.may_send(ip, &Neighbor { mac, target }),
+                None if mac.is_multicast() => false,
+                // The switch drops the frame, which happens while a container still has a removed neighbor's MAC.
+                None if network.foreign.is_empty() => true,
+                None => owner.is_none() && network.vip(ip).is_none() && !network.is_gateway(ip),
+            }
+    }
+
+    /// Whether an address is multicast or broadcast.
+    pub(super) fn is_group(&self, ip: IpAddr) -> bool {
+        let is_broadcast = |v4: std::net::Ipv4Addr| {
+            let subnet = self.network.subnet_of(ip).map(|subnet| subnet.net);
+            v4.is_broadcast() || subnet.is_some_and(|net| net.prefix_len() < 31 && net.broadcast() == ip)
+        };
+        ip.is_multicast() || matches!(ip, IpAddr::V4(v4) if is_broadcast(v4))
+    }
+
+    /// Whether only the container can have begun this connection: it crosses the NAT, and not at a published port.
+    pub(super) fn is_egress_flow(&self, key: &ConnectionKey) -> bool {
+        let (network, (own, peer)) = (self.network, key.ends());
+        network.subnet_of(peer.ip()).is_none()
+            && !network.is_gateway(peer.ip())
+            && !network.is_shared(peer.ip())
+            && !matches!(peer.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local())
+            && !network.published.contains(own.ip(), key.protocol(), own.port())
+    }
+}
+
+pub(super) fn is_https(key: &ConnectionKey) -> bool {
+    key.protocol() == protocol::TCP && key.ends().1.port() == HTTPS_PORT
+}
+
+/// Whether a frame asks for a lease. The switch answers these before any rule counts.
+pub(super) fn is_dhcp_request(view: &View) -> bool {
+    view.protocol == protocol::UDP && matches!(view.ports, (68, 67) | (546, 547)) && view.dst.is_multicast()
+}
+
+/// Whether a container's frame must not be flooded: a DHCP request that the switch has not answered, and that no rule
+/// allows. All other frames are judged before the switch.
+pub(crate) fn is_refused_flood(plan: &Plan, port: PortId, view: &View) -> bool {
+    let rules = ContainerRules::at(plan, port).filter(|_| is_dhcp_request(view));
+    let server = SocketAddr::new(view.destination, view.ports.1);
+    rules.and_then(|rules| rules.egress(view.protocol, server, view.dst, &[])).is_some_and(|denial| !denial.dry_run)
+}
+
+/// The port that rules see. The identifier of an ICMP echo is none.
+pub(super) fn rule_port(protocol: u8, port: u16) -> u16 {
+    if matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) { port } else { 0 }
+}
+
+fn attempt(direction: Direction, protocol: u8, at: SocketAddr, mac: Option<Mac>) -> Attempt<'static> {
+    Attempt { direction, peer: at.ip(), mac, protocol, port: rule_port(protocol, at.port()), names: &[] }
+}
+
+fn denial(verdict: PolicyVerdict, direction: Direction) -> Option<Denial> {
+    verdict.refusal().map(|cause| Denial { cause: DenialCause::Rule(cause), direction, dry_run: verdict.passes() })
+}

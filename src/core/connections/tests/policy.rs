@@ -1,0 +1,416 @@
+//! The table as a firewall, with a clock of the test's own.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::super::*;
+use crate::core::balance::reset;
+use crate::core::frames::envelope::FrameEnvelope;
+use crate::core::limits::bounds::MAX_OPENED_ADDRESSES;
+use crate::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec, RemoteEndpoint, RoutedSubnet};
+use crate::core::policy::{EndpointPolicy, RefusalCause};
+use crate::wire::frame::protocol::{ICMP, UDP};
+use crate::wire::frame::tcp::{ACK, FIN, RST, SYN};
+use crate::wire::mac::Mac;
+use crate::wire::vxlan::Vni;
+use TapDirection::{Received, Sent};
+
+const WEB: PortId = PortId(2);
+const WEB_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
+const DB_MAC: Mac = Mac([2, 0, 0, 0, 0, 3]);
+const OTHER_MAC: Mac = Mac([2, 0, 0, 0, 0, 4]);
+const ROUTER_MAC: Mac = Mac([2, 0x42, 10, 0, 0, 1]);
+const DENIED: Result<(), DropReason> = Err(DropReason::Policy);
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn plan(rules: &[&str]) -> Plan {
+    let subnet = |net: &str, gateway| RoutedSubnet { net: net.parse().unwrap(), gateway: ip(gateway) };
+    let addresses = |n| vec![ip(&format!("10.0.0.{n}")), ip(&format!("fd00::{n}"))];
+    let remote = |mac, n| RemoteEndpoint { mac, addresses: addresses(n), vtep: ip("192.0.2.2") };
+    let spec = NetworkPlanSpec {
+        subnets: vec![subnet("10.0.0.0/24", "10.0.0.1"), subnet("fd00::/64", "fd00::1")],
+        ports: vec![LocalPort { id: WEB, mac: WEB_MAC, addresses: addresses(2), machine: false }],
+        remotes: vec![remote(DB_MAC, 3), remote(OTHER_MAC, 4)],
+        multicast: true,
+        ..NetworkPlanSpec::default()
+    };
+    let plan = Plan::new(1, ip("192.0.2.1"), [NetworkPlan::new(1, Vni::new(7).unwrap(), spec).into()]);
+    if rules.is_empty() { plan } else { plan.with_port_policy(WEB, EndpointPolicy::of(rules)) }
+}
+
+/// A connection of `web`, with the peer's MAC.
+#[derive(Clone, Copy)]
+struct Call {
+    own: SocketAddr,
+    peer: SocketAddr,
+    mac: Mac,
+}
+
+fn call(port: u16, peer: &str) -> Call {
+    let peer: SocketAddr = peer.parse().unwrap();
+    let own = SocketAddr::new(ip(if peer.is_ipv4() { "10.0.0.2" } else { "fd00::2" }), port);
+    let mac = match &*peer.ip().to_string() {
+        "10.0.0.3" | "fd00::3" => DB_MAC,
+        "10.0.0.4" | "fd00::4" => OTHER_MAC,
+        _ => ROUTER_MAC,
+    };
+    Call { own, peer, mac }
+}
+
+impl Call {
+    fn ends(&self, direction: TapDirection) -> ((Mac, Mac), (SocketAddr, SocketAddr)) {
+        match direction {
+            Sent => ((WEB_MAC, self.mac), (self.own, self.peer)),
+            Received => ((self.mac, WEB_MAC), (self.peer, self.own)),
+        }
+    }
+
+    fn packet(&self, direction: TapDirection, protocol: u8, message: &[u8]) -> Vec<u8> {
+        let ((macs, (from, to)), mut frame) = (self.ends(direction), Vec::new());
+        let envelope = FrameEnvelope { from: (macs.0, from.ip()), to: (macs.1, to.ip()), hop_limit: 64 };
+        envelope.write(&mut frame, protocol, &[message], usize::from(u16::MAX));
+        frame
+    }
+
+    fn datagram(&self, direction: TapDirection) -> Vec<u8> {
+        let (from, to) = self.ends(direction).1;
+        let header = [from.port(), to.port(), 16, 0].map(u16::to_be_bytes);
+        self.packet(direction, UDP, &[header.as_flattened(), &[7; 8]].concat())
+    }
+
+    /// An IPv4 fragment of a datagram, at an offset in units of eight bytes.
+    fn fragment(&self, id: u16, offset: u8) -> Vec<u8> {
+        let mut frame = self.datagram(Sent);
+        frame[18..20].copy_from_slice(&id.to_be_bytes());
+        frame[20..22].copy_from_slice(&[0x20, offset]);
+        frame
+    }
+}
+
+struct Firewall {
+    table: ConnectionTable,
+    plan: Plan,
+    now: Now,
+}
+
+impl Firewall {
+    fn new(rules: &[&str]) -> Firewall {
+        let table = ConnectionTable::new(1, RecordCount::default());
+        let mut wall = Firewall { table, plan: plan(&[]), now: Now::from_secs(1) };
+        wall.set(rules);
+        wall
+    }
+
+    fn set(&mut self, rules: &[&str]) {
+        self.plan = plan(rules);
+        self.table.replan(&self.plan, self.now);
+    }
+
+    fn pass_from(&mut self, direction: TapDirection, frame: &[u8], is_of_own_host: bool) -> Result<(), DropReason> {
+        let view = &View::parse(frame).unwrap();
+        let volume = TrafficVolume::new(1, view.end - view.payload);
+        let passage = ObservedFrame { port: WEB, way: direction, frame, view, volume };
+        match self.table.count_known(self.now, passage) {
+            true => Ok(()),
+            false => self.table.admit(&self.plan, self.now, passage, is_of_own_host),
+        }
+    }
+
+    fn pass(&mut self, direction: TapDirection, frame: &[u8]) -> Result<(), DropReason> {
+        self.pass_from(direction, frame, false)
+    }
+
+    fn tcp(&mut self, direction: TapDirection, call: Call, flags: u8) -> Result<(), DropReason> {
+        let ((macs, ends), mut frame) = (call.ends(direction), Vec::new());
+        reset::write(&mut frame, macs, ends, (100, 200, flags));
+        self.pass(direction, &frame)
+    }
+
+    fn udp(&mut self, direction: TapDirection, call: Call) -> Result<(), DropReason> {
+        self.pass(direction, &call.datagram(direction))
+    }
+
+    fn connect(&mut self, client: TapDirection, call: Call) -> Result<(), DropReason> {
+        self.tcp(client, call, SYN)?;
+        self.tcp(client.back(), call, SYN | ACK)?;
+        self.tcp(client, call, ACK)
+    }
+
+    fn resolve(&mut self, name: &str, address: IpAddr, ttl: u64) -> usize {
+        let answer = ResolverOutcome::Answered { addresses: vec![address], ttl: Duration::from_secs(ttl) };
+        self.table.note_query(self.now, WEB, name.into(), answer)
+    }
+
+    fn hello(&mut self, call: Call, name: Option<&str>) -> bool {
+        self.table.judge_server_name(&self.plan, self.now, WEB, (call.own, call.peer), name)
+    }
+
+    fn wait(&mut self, seconds: u64) -> Vec<ConnectionReport> {
+        let (end, mut reports) = (self.now + Duration::from_secs(seconds), Vec::new());
+        while let Some(due) = self.table.due().into_iter().chain(self.table.review_due()).min().filter(|at| *at <= end)
+        {
+            self.now = self.now.max(due);
+            self.table.review(&self.plan, self.now);
+            self.table.sweep(self.now, &|_, _| None);
+            reports.extend(self.table.take_reports());
+        }
+        self.now = end;
+        reports
+    }
+
+    /// The direction, the sequence number and the flags of each segment that the table has made.
+    fn segments(&mut self) -> Vec<(TapDirection, u8, u8)> {
+        self.table.take_notices().iter().map(|it| (it.direction, it.frame[41], it.frame[47])).collect()
+    }
+
+    /// The next daemon's table.
+    fn restarted(&self, rules: &[&str], downtime: u64) -> Firewall {
+        let (saved, is_whole) =
+            SavedContainer::read_all(&self.table.save(&self.plan, self.now, 100, [WEB].into_iter()));
+        assert!(is_whole);
+        let mut next = Firewall::new(rules);
+        next.table.restore(saved, Duration::from_secs(downtime));
+        next.table.adopt(&next.plan, next.now, WEB);
+        next
+    }
+}
+
+#[test]
+fn a_connection_is_judged_by_its_first_packet_and_its_answers_pass() {
+    for (db, other) in [("10.0.0.3", "10.0.0.4"), ("[fd00::3]", "[fd00::4]")] {
+        let mut wall = Firewall::new(&[&format!("allow {db}:80"), &format!("allow ingress {other}:22")]);
+        let [to_db, from_db, to_other, from_other] =
+            [(5000, db, 80), (22, db, 5000), (5000, other, 80), (22, other, 5000)]
+                .map(|(own, peer, port)| call(own, &format!("{peer}:{port}")));
+        assert_eq!([wall.connect(Sent, to_db), wall.connect(Received, from_other)], [Ok(()); 2]);
+        assert_eq!([wall.connect(Sent, to_other), wall.connect(Received, from_db)], [DENIED; 2]);
+        assert_eq!([wall.udp(Sent, to_db), wall.udp(Received, to_db)], [Ok(()); 2]);
+        // The ports of an allowed client open nothing in the other direction, and a low source port makes no server.
+        assert_eq!(wall.tcp(Sent, from_other, SYN), DENIED);
+        assert_eq!(wall.tcp(Sent, from_other, ACK), Ok(()));
+        assert_eq!(wall.udp(Sent, from_other), DENIED);
+        assert_eq!([wall.udp(Received, from_other), wall.udp(Sent, from_other)], [Ok(()); 2]);
+        for flags in [ACK, SYN | ACK, FIN | ACK, RST] {
+            assert!(wall.tcp(Sent, call(6000 + u16::from(flags), &format!("{other}:80")), flags).is_err(), "{flags}");
+        }
+    }
+}
+
+#[test]
+fn a_verdict_holds_for_one_mac_only() {
+    let mut wall = Firewall::new(&["allow 10.0.0.3"]);
+    let (outgoing, incoming) = (call(5000, "10.0.0.3:80"), call(80, "10.0.0.3:5000"));
+    for mac in [OTHER_MAC, Mac::BROADCAST] {
+        assert_eq!([wall.udp(Sent, outgoing), wall.udp(Received, incoming), wall.udp(Sent, incoming)], [Ok(()); 3]);
+        assert_eq!([outgoing, incoming].map(|call| wall.udp(Sent, Call { mac, ..call })), [DENIED; 2]);
+    }
+    let mut not_ip = outgoing.datagram(Sent);
+    not_ip[12..14].copy_from_slice(&[0x88, 0xb5]);
+    assert_eq!(wall.pass(Sent, &not_ip), DENIED);
+}
+
+#[test]
+fn an_icmp_error_passes_between_the_ends_of_its_connection_only() {
+    let mut wall = Firewall::new(&["allow 10.0.0.3:80", "deny ingress any"]);
+    let (to_db, to_other) = (call(5000, "10.0.0.3:80"), call(5000, "10.0.0.4:80"));
+    wall.udp(Sent, to_db).unwrap();
+    let error = |about: Vec<u8>| [&[3, 4, 0, 0, 0, 0, 5, 0], &about[14..]].concat();
+    for direction in [Sent, Received] {
+        let about = |call: Call| error(call.datagram(direction.back()));
+        assert_eq!(wall.pass(direction, &to_db.packet(direction, ICMP, &about(to_db))), Ok(()));
+        assert_eq!(wall.pass(direction, &to_other.packet(direction, ICMP, &about(to_db))), DENIED);
+        assert_eq!(wall.pass(direction, &to_other.packet(direction, ICMP, &about(to_other))), DENIED);
+    }
+}
+
+#[test]
+fn trap_8_an_address_stays_open_while_a_connection_lives_and_a_minute_more() {
+    let mut wall = Firewall::new(&["allow a.test"]);
+    let site = |n: u8, port| call(port, &format!("203.0.113.{n}:80"));
+    (1..=200).for_each(|n| _ = wall.resolve("a.test", site(n, 0).peer.ip(), 5));
+    wall.wait(64);
+    wall.connect(Sent, site(1, 5000)).unwrap();
+    wall.wait(2);
+    assert_eq!(wall.connect(Sent, site(2, 5000)), DENIED);
+    wall.wait(3600);
+    wall.set(&["allow a.test", "allow b.test"]);
+    assert_eq!(wall.tcp(Sent, site(1, 5000), RST), Ok(()));
+    wall.wait(59);
+    assert_eq!([wall.connect(Sent, site(1, 5001)), wall.tcp(Sent, site(1, 5001), RST)], [Ok(()); 2]);
+    wall.wait(75);
+    assert_eq!(wall.connect(Sent, site(1, 5002)), DENIED);
+}
+
+#[test]
+fn a_flood_of_answers_is_bounded_and_spares_addresses_in_use() {
+    let mut wall = Firewall::new(&["allow *.a.test"]);
+    let used = call(5000, "203.0.113.1:80");
+    wall.resolve("x.a.test", used.peer.ip(), 5);
+    wall.connect(Sent, used).unwrap();
+    let mut evicted = 0;
+    for n in 0..2 * MAX_OPENED_ADDRESSES as u32 {
+        evicted += wall.resolve("y.a.test", IpAddr::from((0x0b00_0000 + n).to_be_bytes()), 3600);
+        wall.wait(u64::from(n % 100 == 0));
+    }
+    assert!(evicted > MAX_OPENED_ADDRESSES, "{evicted}");
+    assert_eq!(wall.connect(Sent, call(5001, "203.0.113.1:80")), Ok(()));
+}
+
+#[test]
+fn a_tls_connection_goes_by_its_own_name() {
+    let mut wall = Firewall::new(&["allow a.test", "allow b.test", "allow c.test", "allow 203.0.113.2"]);
+    let [a, b, c, none] = [1, 2, 3, 4].map(|n| call(5000 + n, "203.0.113.1:443"));
+    let unread = call(5000, "203.0.113.2:443");
+    for (name, call) in [("a.test", a), ("b.test", b), ("a.test", unread)] {
+        wall.resolve(name, call.peer.ip(), 60);
+    }
+    [a, b, c, none, unread].into_iter().for_each(|call| wall.connect(Sent, call).unwrap());
+    let names = [(a, Some("a.test")), (b, Some("b.test")), (c, Some("c.test")), (none, None)];
+    assert_eq!(names.map(|(call, name)| wall.hello(call, name)), [true, true, false, false]);
+    let [event] = &wall.table.take_denials()[..] else { panic!() };
+    assert_eq!((event.denial.cause, event.name.as_deref()), (DenialCause::ServerName, Some("c.test")));
+    let mut wall = wall.restarted(&["allow a.test"], 1);
+    assert_eq!([a, b, unread].map(|call| wall.tcp(Sent, call, ACK)), [Ok(()), DENIED, DENIED]);
+}
+
+#[test]
+fn both_ends_of_a_connection_that_is_ended_get_a_probe_and_then_a_reset() {
+    let mut wall = Firewall::new(&[]);
+    let (ended, kept) = (call(5000, "10.0.0.3:80"), call(5000, "10.0.0.4:80"));
+    [ended, kept].into_iter().for_each(|call| wall.connect(Sent, call).unwrap());
+    wall.wait(100);
+    wall.set(&["deny 10.0.0.3"]);
+    wall.wait(1);
+    assert_eq!(wall.segments(), [(Received, 0, ACK), (Sent, 0, ACK)]);
+    assert_eq!([wall.tcp(Sent, ended, ACK), wall.tcp(Sent, kept, ACK)], [DENIED, Ok(())]);
+    assert_eq!(wall.segments(), [(Sent, 100, RST), (Received, 200, RST)]);
+    assert_eq!(wall.tcp(Sent, ended, ACK), DENIED);
+    assert_eq!(wall.segments(), [(Received, 200, RST)], "nothing more reaches the peer");
+}
+
+#[test]
+fn a_reset_that_the_peer_ignores_does_not_hide_a_connection_from_new_rules() {
+    let (mut wall, running) = (Firewall::new(&["allow any"]), call(5000, "10.0.0.3:80"));
+    assert_eq!([wall.connect(Sent, running), wall.tcp(Sent, running, RST)], [Ok(()); 2]);
+    wall.set(&["deny 10.0.0.3"]);
+    assert_eq!(wall.tcp(Sent, running, ACK), DENIED);
+}
+
+#[test]
+fn a_server_cannot_keep_an_ended_stream_of_datagrams_going() {
+    let mut wall = Firewall::new(&["allow any"]);
+    let (inside, outside) = (call(5000, "10.0.0.3:80"), call(5000, "203.0.113.1:80"));
+    assert_eq!([wall.udp(Sent, inside), wall.udp(Sent, outside)], [Ok(()); 2]);
+    wall.set(&["allow 10.0.0.4"]);
+    wall.wait(10);
+    assert_eq!([wall.udp(Received, inside), wall.udp(Sent, inside)], [DENIED; 2]);
+    wall.wait(100);
+    assert_eq!([wall.udp(Received, outside), wall.udp(Sent, outside)], [DENIED; 2]);
+    wall.set(&[]);
+    assert_eq!([wall.udp(Sent, outside), wall.udp(Received, outside)], [Ok(()); 2]);
+}
+
+#[test]
+fn a_later_fragment_has_the_verdict_of_its_own_first_one() {
+    let mut wall = Firewall::new(&["allow 10.0.0.3:80"]);
+    let (allowed, other_port) = (call(5000, "10.0.0.3:80"), call(5000, "10.0.0.3:81"));
+    let mut send = |call: Call, id, offset| wall.pass(Sent, &call.fragment(id, offset));
+    assert_eq!([send(allowed, 1, 0), send(other_port, 2, 0), send(allowed, 3, 0)], [Ok(()), DENIED, Ok(())]);
+    assert_eq!([1, 2, 3, 4].map(|id| send(allowed, id, 2)), [Ok(()), DENIED, Ok(()), DENIED]);
+    assert_eq!(send(call(5000, "10.0.0.4:80"), 3, 2), DENIED);
+
+    // A first fragment whose ports stand behind a header of destination options.
+    let mut wall = Firewall::new(&["deny [fd00::3]:80"]);
+    let headers = [[60, 0, 0, 1, 0, 0, 0, 9], [UDP, 0, 1, 4, 0, 0, 0, 0], [0x13, 0x88, 0, 80, 0, 16, 0, 0]];
+    assert_eq!(wall.pass(Sent, &call(5000, "[fd00::3]:80").packet(Sent, 44, headers.as_flattened())), DENIED);
+}
+
+#[test]
+fn only_the_own_host_always_gets_in() {
+    let mut wall = Firewall::new(&["allow ingress 10.0.0.3"]);
+    let frame = call(80, "10.0.0.1:5000").datagram(Received);
+    assert_eq!([wall.pass_from(Received, &frame, true), wall.pass(Received, &frame)], [Ok(()), DENIED]);
+    let query = call(5000, "10.0.0.1:53");
+    assert_eq!([wall.udp(Sent, query), wall.pass_from(Received, &query.datagram(Received), true)], [Ok(()); 2]);
+    assert_eq!(wall.udp(Received, query), DENIED);
+}
+
+#[test]
+fn refusals_are_reported_each_and_announced_once_in_ten_seconds() {
+    for (rule, verdict) in [("deny 10.0.0.3", DENIED), ("deny 10.0.0.3 dry-run", Ok(()))] {
+        let mut wall = Firewall::new(&[rule]);
+        let mut reports = Vec::new();
+        for second in 0..12 {
+            assert_eq!(wall.udp(Sent, call(5000 + second, "10.0.0.3:80")), verdict);
+            reports.extend(wall.wait(1));
+        }
+        assert_eq!((wall.table.take_denials().len(), wall.table.has_notices()), (2, verdict.is_err()));
+        let links: Vec<_> = reports.iter().flat_map(|report| &report.links).collect();
+        assert_eq!(links.iter().map(|(_, share)| share.connections).sum::<u64>(), 12);
+        for (link, _) in links {
+            let denial = link.denial.unwrap();
+            assert!(matches!(denial.cause, DenialCause::Rule(RefusalCause::Denied(_))));
+            assert_eq!(
+                (denial.dry_run, link.outcome == ConnectionOutcome::Forwarded),
+                (verdict.is_ok(), verdict.is_ok())
+            );
+        }
+    }
+}
+
+#[test]
+fn a_full_table_refuses_new_connections_and_refused_ones_do_not_fill_it() {
+    let mut wall = Firewall::new(&["allow 10.0.0.3"]);
+    wall.table.of_host.add(MAX_RECORDS_PER_HOST);
+    (0..2000).for_each(|n| assert_eq!(wall.udp(Sent, call(n, "10.0.0.4:80")), DENIED));
+    let allowed = (0..2000).take_while(|n| wall.udp(Sent, call(*n, "10.0.0.3:80")).is_ok()).count();
+    assert_eq!(allowed, GUARANTEED_RECORDS / 2);
+    assert_eq!(wall.udp(Sent, call(3000, "10.0.0.3:80")), Err(DropReason::PolicyFull));
+    assert_eq!([wall.udp(Sent, call(0, "10.0.0.3:80")), wall.udp(Sent, call(1, "10.0.0.1:53"))], [Ok(()); 2]);
+    wall.set(&["allow 10.0.0.3 dry-run"]);
+    assert_eq!(wall.udp(Sent, call(3000, "10.0.0.3:80")), Ok(()));
+}
+
+#[test]
+fn missing_rules_hold_packets_back_and_end_nothing() {
+    let mut wall = Firewall::new(&["allow 10.0.0.3"]);
+    let running = call(5000, "10.0.0.3:80");
+    wall.connect(Sent, running).unwrap();
+    wall.plan = plan(&[]).with_port_policy(WEB, EndpointPolicy::new(Vec::new(), true).unwrap().into());
+    wall.table.replan(&wall.plan, wall.now);
+    wall.wait(60);
+    let verdicts = [wall.tcp(Sent, running, ACK), wall.tcp(Received, call(80, "10.0.0.3:5000"), SYN)];
+    assert_eq!((verdicts, wall.segments()), ([Err(DropReason::PolicyPending); 2], Vec::new()));
+    wall.set(&["allow 10.0.0.3", "deny ingress any"]);
+    assert_eq!(wall.tcp(Received, running, ACK), Ok(()));
+}
+
+#[test]
+fn the_next_daemon_knows_clients_and_addresses_and_believes_no_other_segment() {
+    let rules = ["allow a.test", "allow ingress 10.0.0.3"];
+    let mut wall = Firewall::new(&rules);
+    let (outgoing, incoming) = (call(5000, "203.0.113.1:80"), call(80, "10.0.0.3:5000"));
+    for (n, ttl) in [(1, 5), (2, 5), (3, 600)] {
+        wall.resolve("a.test", IpAddr::from([203, 0, 113, n]), ttl);
+    }
+    assert_eq!([wall.connect(Sent, outgoing), wall.connect(Received, incoming)], [Ok(()); 2]);
+    let mut next = wall.restarted(&rules, 100);
+    next.wait(1);
+    assert_eq!([next.tcp(Received, outgoing, ACK), next.tcp(Sent, incoming, ACK)], [Ok(()); 2]);
+    assert_eq!(
+        [1, 2, 3].map(|n| next.connect(Sent, call(6000, &format!("203.0.113.{n}:80")))),
+        [Ok(()), DENIED, Ok(())]
+    );
+
+    let mut killed = Firewall::new(&rules);
+    assert!(killed.tcp(Received, outgoing, ACK).is_err() && killed.tcp(Sent, incoming, ACK).is_err());
+    assert_eq!(killed.segments(), [(Sent, 200, RST), (Received, 200, RST)]);
+    let mut harmless = Firewall::new(&["deny 10.0.0.4"]);
+    assert_eq!(harmless.tcp(Sent, incoming, ACK), Ok(()), "it is allowed, whoever began it");
+
+    let saved = wall.table.save(&wall.plan, wall.now, 100, [WEB].into_iter());
+    assert!((1..saved.len()).all(|len| !SavedContainer::read_all(&saved[..len]).1));
+}
