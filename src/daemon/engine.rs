@@ -290,6 +290,7 @@ impl Control {
     pub fn note_interface(&self, id: &Id) -> Result<(), Error> {
         let Some((endpoint, attachment, _)) = self.lock().attached(id) else { return Ok(()) };
         let until = Instant::now() + ENGINE_SETUP_TIMEOUT;
+        let _intercepted = self.container_dns.intercept(*id, &attachment, until);
         let Some(namespace) = self.await_move(&attachment, until) else { return Ok(()) };
         let identity = namespace.id();
         self.change_nowait(|state| {

@@ -77,6 +77,10 @@ pub(super) enum HandoffAction {
     FdbUpdate(FdbUpdate),
     /// Record that the common shard has dropped a container's packet. There is no frame.
     Dropped(PortIdentity, ConnectionKey, DropReason),
+    /// Judge a container's TLS server name. An encoded `ServerNameCheck` stands for the frame.
+    ServerName(PortIdentity),
+    /// Whether that name is allowed, with the same bytes.
+    ServerNameVerdict(bool),
 }
 
 /// A batch's frames, in contiguous memory.

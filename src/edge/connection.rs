@@ -11,6 +11,7 @@ use super::handover_socket::ago;
 use super::keepalive::{PeerMonitor, ProbeOutcome};
 use super::relay::{RelayBuffers, RelayDirection, RelaySocket};
 use super::socket::{address, reset_at_close};
+use super::tls_gate::{HelloProgress, TlsGate, peek_hello};
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::handover::{self, ProxyStage};
 use crate::core::edge::message::EdgeFlowOrigin;
@@ -23,7 +24,7 @@ const OUTER_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Younger connections are not watched.
 const PEER_MONITOR_DELAY: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ProxyOutcome {
     /// Wait for the next event.
     Waits,
@@ -33,6 +34,8 @@ pub(super) enum ProxyOutcome {
     Reached,
     /// The server outside cannot be reached.
     Unreachable(Errno),
+    /// The daemon must judge this TLS server name.
+    Asks(Option<String>),
     /// Both sides have sent their FIN, and all data is relayed.
     Over,
     /// One side has been reset: reset the other.
@@ -52,6 +55,7 @@ pub(super) struct ProxyConnection {
     pub(super) peer: PeerMonitor,
     /// Whether the outer socket has the container's own source port.
     pub(super) preserves_port: bool,
+    pub(super) gate: TlsGate,
 }
 
 impl ProxyConnection {
@@ -71,6 +75,7 @@ impl ProxyConnection {
             since: now,
             peer: PeerMonitor::default(),
             preserves_port: false,
+            gate: TlsGate::Open,
         }
     }
 
@@ -148,7 +153,25 @@ impl ProxyConnection {
 
     /// Relays in both directions, and passes on a half-close.
     pub(super) fn run(&mut self, tools: &mut RelayBuffers) -> ProxyOutcome {
-        self.try_run(tools).unwrap_or(ProxyOutcome::Reset)
+        match self.gate {
+            TlsGate::Open => self.try_run(tools).unwrap_or(ProxyOutcome::Reset),
+            TlsGate::Reading => self.read_hello(),
+            TlsGate::Asked => ProxyOutcome::Waits,
+        }
+    }
+
+    /// Looks for the TLS server name of a held connection.
+    pub(super) fn read_hello(&mut self) -> ProxyOutcome {
+        let Some(inner) = &self.inner else { return ProxyOutcome::Waits };
+        match peek_hello(inner, &self.outer) {
+            Ok(HelloProgress::Waiting) => ProxyOutcome::Waits,
+            Ok(HelloProgress::Known(name)) => {
+                self.gate = TlsGate::Asked;
+                ProxyOutcome::Asks(name)
+            }
+            Ok(HelloProgress::Closed) => ProxyOutcome::Over,
+            Err(_) => ProxyOutcome::Reset,
+        }
     }
 
     fn try_run(&mut self, tools: &mut RelayBuffers) -> Result<ProxyOutcome> {

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::handover_socket::{HandoverSocket, invalid_handover};
 use super::state::EdgeState;
+use super::tls_gate::TlsGate;
 use crate::core::edge::handover::{HANDOVER_READY, HANDOVER_TAKEN, HandoverItem};
 
 impl EdgeState {
@@ -63,7 +64,10 @@ impl EdgeState {
                 flows.into_iter().for_each(|flow| self.datagrams.take(flow, shared));
             }
             HandoverItem::Connection(connection) => {
-                self.tcp.take_over(*connection, &mut descriptors, shared)?;
+                self.tcp.take_over(*connection, TlsGate::Open, &mut descriptors, shared)?;
+            }
+            HandoverItem::HeldConnection(connection) => {
+                self.tcp.take_over(*connection, TlsGate::Reading, &mut descriptors, shared)?;
             }
             HandoverItem::Process { .. } | HandoverItem::End => return None,
         }

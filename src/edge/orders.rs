@@ -54,6 +54,12 @@ impl EdgeState {
                 };
                 self.tcp.connect(flow, from, to, Some(bound), &mut self.shared);
             }
+            EdgeOrder::ConnectTls { flow, from, to } => {
+                self.forget(flow);
+                self.tcp.connect(flow, from, to, None, &mut self.shared);
+                self.tcp.hold(flow);
+            }
+            EdgeOrder::Release { flow } => self.tcp.release(flow, shared),
             EdgeOrder::ProbePeer { flow } => self.tcp.probe_peer(flow, shared.now),
             EdgeOrder::HostAddresses { addresses, first, last } => {
                 let gone = self.host_addresses.update(addresses, first, last);

@@ -21,6 +21,7 @@ use super::relay::{RelayBuffers, RelaySocket};
 use super::shared::{EdgeContext, EdgeEventSource};
 use super::socket;
 use super::source_ports::SourcePortAllocator;
+use super::tls_gate::TlsGate;
 use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::handover::{self, HandoverItem, ProxyStage};
 use crate::core::edge::message::{
@@ -106,6 +107,32 @@ impl TcpProxy {
                 shared.shortages.note_error(error);
                 shared.quotas.remove(FlowInitiator::of(&origin), true);
                 shared.link.report(&EdgeReport::Failed { flow, failure: of_errno(error) });
+            }
+        }
+    }
+
+    /// Makes a new connection wait for [`TcpProxy::release`].
+    pub(super) fn hold(&mut self, flow: EdgeFlowId) {
+        if let Some(connection) = self.connections.get_mut(&flow) {
+            connection.gate = TlsGate::Reading;
+        }
+    }
+
+    /// Relays a connection whose server name the daemon has allowed.
+    pub(super) fn release(&mut self, flow: EdgeFlowId, shared: &mut EdgeContext) {
+        if let Some(connection) = self.connections.get_mut(&flow).filter(|c| c.gate == TlsGate::Asked) {
+            connection.gate = TlsGate::Open;
+            connection.peer.has_data();
+            let outcome = connection.run(&mut self.tools);
+            self.follow(flow, outcome, shared);
+        }
+    }
+
+    /// Repeats the server names that have no verdict. The daemon may be a new one, or a full queue has lost them.
+    fn ask_again(&mut self, shared: &mut EdgeContext) {
+        for flow in self.flows_where(|connection| connection.gate == TlsGate::Asked) {
+            if let Some(outcome) = self.connections.get_mut(&flow).map(ProxyConnection::read_hello) {
+                self.follow(flow, outcome, shared);
             }
         }
     }
@@ -269,6 +296,9 @@ impl TcpProxy {
                 self.remove(flow, false, shared);
                 shared.link.report(&EdgeReport::Failed { flow, failure: of_errno(error) });
             }
+            // After a downgrade, the daemon could not read this report, nor the rest of its message.
+            ProxyOutcome::Asks(_) if shared.link.is_before_0_3 => {}
+            ProxyOutcome::Asks(name) => shared.link.report(&EdgeReport::ServerName { flow, name }),
             ProxyOutcome::Over => {
                 self.remove(flow, false, shared);
                 shared.link.report(&EdgeReport::Ended { flow });
@@ -311,6 +341,7 @@ impl TcpProxy {
         report_liveness(&recovered, true, shared);
         let late = self.flows_where(|connection| connection.is_late(shared.now));
         late.into_iter().for_each(|flow| self.end(flow, shared));
+        self.ask_again(shared);
     }
 
     /// Resets the connections of addresses that the host has lost.
@@ -339,7 +370,11 @@ impl TcpProxy {
     pub(super) fn give(&self, handover: &HandoverSocket, now: Instant) -> io::Result<()> {
         self.connections.iter().try_for_each(|(flow, connection)| {
             let (given, descriptors) = connection.export(*flow, now);
-            handover.send_item(&HandoverItem::Connection(Box::new(given)), &descriptors)
+            let item = match connection.gate {
+                TlsGate::Open => HandoverItem::Connection(Box::new(given)),
+                TlsGate::Reading | TlsGate::Asked => HandoverItem::HeldConnection(Box::new(given)),
+            };
+            handover.send_item(&item, &descriptors)
         })
     }
 
@@ -347,11 +382,13 @@ impl TcpProxy {
     pub(super) fn take_over(
         &mut self,
         given: handover::HandoverConnection,
+        gate: TlsGate,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
         shared: &mut EdgeContext,
     ) -> Option<()> {
         let flow = given.flow;
-        let connection = ProxyConnection::import(given, descriptors, shared.now, &mut self.tools)?;
+        let mut connection = ProxyConnection::import(given, descriptors, shared.now, &mut self.tools)?;
+        connection.gate = gate;
         shared.watch(&connection.outer.socket, EdgeEventSource::Outer(flow)).ok()?;
         if let Some(inner) = &connection.inner {
             shared.watch(&inner.socket, EdgeEventSource::Inner(flow)).ok()?;

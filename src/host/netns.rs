@@ -221,14 +221,14 @@ pub fn find(sandbox: &Sandbox, wanted: NamespaceId) -> Result<Option<Namespace>,
 
 /// Opens the namespace that an endpoint's interface is in. `None` if the namespace is gone for certain.
 pub fn of(attachment: &Attachment) -> Result<Option<Namespace>, Error> {
-    // The engine makes the sandbox after the interface, at a path that it never uses again.
-    if attachment.engine
-        && let Some(path) = path(&attachment.sandbox)?
-        && let Some(moved) = open_at(&path)?
-    {
-        return Ok(Some(moved));
-    }
-    find(&attachment.sandbox, attachment.namespace)
+    of_engine(attachment)?.map_or_else(|| find(&attachment.sandbox, attachment.namespace), |made| Ok(Some(made)))
+}
+
+/// Opens the sandbox of an engine's endpoint. The engine makes it after the interface, at a path that it never uses
+/// again.
+pub(crate) fn of_engine(attachment: &Attachment) -> Result<Option<Namespace>, Error> {
+    let path = if attachment.engine { path(&attachment.sandbox)? } else { None };
+    path.map_or(Ok(None), |path| open_at(&path))
 }
 
 /// Opens the network namespace at a path. `None` if there is none.

@@ -37,6 +37,7 @@
 //! | [`coalesce`] | GRO: coalesces the frames of a flow into a super-frame | – |
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
 //! | [`nat`] | NAT: rewrites addresses and ports, with incremental checksums | RFC 1624 |
+//! | [`tls`] | the server name in a TLS ClientHello | RFC 8446, 6066 |
 //! | [`pcapng`] | capture files | draft-ietf-opsawg-pcapng |
 //! | [`partial`] | received frames whose checksum or segmentation offload never ran | – |
 //!
@@ -60,6 +61,7 @@ pub mod sealed;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+pub mod tls;
 pub mod ufo;
 pub mod verify;
 pub mod vnet;

@@ -53,6 +53,7 @@ fn main() -> io::Result<()> {
     seed("mss", "syn", &[&[4, 0, 2], &syn().build(Sum::Complete)[..]].concat())?;
     seed("frame", "arp", &arp())?;
     names()?;
+    tls()?;
     balance()?;
     containers::switch()?;
     members::extensions()?;
@@ -316,4 +317,18 @@ fn seed(target: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
     let folder = format!("seeds/{target}");
     fs::create_dir_all(&folder)?;
     fs::write(format!("{folder}/{name}"), bytes)
+}
+
+/// A ClientHello in one record, and in several.
+fn tls() -> io::Result<()> {
+    let vector = |bytes: &[u8]| [&(bytes.len() as u16).to_be_bytes(), bytes].concat();
+    let name = vector(&[&[0], &vector(b"pypi.org")[..]].concat());
+    let extensions = [&[0, 51], &vector(&[7; 32])[..], &[0, 0], &vector(&name)].concat();
+    let body = [&[3; 34][..], &[0], &vector(&[0x13, 1]), &[1, 0], &vector(&extensions)].concat();
+    let hello = [&[1, 0], &vector(&body)[..]].concat();
+    for (name, length) in [("one-record", 1000), ("records", 20)] {
+        let records = hello.chunks(length).flat_map(|fragment| [vec![22, 3, 1], vector(fragment)].concat());
+        seed("tls", name, &[128].into_iter().chain(records).collect::<Vec<u8>>())?;
+    }
+    Ok(())
 }

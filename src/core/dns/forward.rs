@@ -279,6 +279,15 @@ impl<C: Clone + Ord> Default for DnsForwarder<C> {
 }
 
 impl<C> PendingDnsQuery<C> {
+    pub(crate) fn client(&self) -> &C {
+        &self.client
+    }
+
+    /// The query, with the client's id.
+    pub(crate) fn message(&self) -> &[u8] {
+        &self.message
+    }
+
     /// Truncates an answer to the size that the client accepts.
     pub fn fit(&self, transport: DnsTransport, answer: Vec<u8>) -> Vec<u8> {
         DnsRequest::read(&self.message).map(|r| r.truncate_to_limit(transport, answer)).unwrap_or_default()

@@ -1,6 +1,7 @@
 //! Parses DNS queries, and builds responses.
 
 use hickory_proto::op::{Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
@@ -41,6 +42,9 @@ const DNS_RECORD_OVERHEAD: usize = 10;
 /// For this many records, the name is a two-byte compression pointer. hickory-proto writes names in full after the
 /// 120th.
 const MAX_COMPRESSED_NAMES: usize = 100;
+/// The EDNS option for an Extended DNS Error, and its data: the code "Blocked" (RFC 8914), and a text that dig shows.
+const EXTENDED_DNS_ERROR_OPTION: u16 = 15;
+const BLOCKED_BY_POLICY: &[u8] = b"\x00\x0fvxmesh policy";
 
 /// A client's message, as far as it could be parsed.
 pub(super) struct DnsRequest {
@@ -147,6 +151,16 @@ impl DnsRequest {
         encode(&self.head(code))
     }
 
+    /// Builds the response for a name that the client's rules refuse. After REFUSED, musl would wait five seconds.
+    /// Without an SOA record, nobody caches it (RFC 2308), so a new rule holds at once.
+    pub(super) fn block(&self) -> Vec<u8> {
+        let mut reply = self.head(ResponseCode::NXDomain);
+        if let Some(edns) = &mut reply.edns {
+            edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_DNS_ERROR_OPTION, BLOCKED_BY_POLICY.to_vec()));
+        }
+        encode(&reply)
+    }
+
     /// Writes the query for an upstream resolver. EDNS options and signatures only concern the
     /// client and this server (RFC 6891), and are not forwarded.
     pub(super) fn forwarded(&self) -> Vec<u8> {
@@ -225,4 +239,23 @@ impl DnsRequest {
 /// an empty datagram and ask again.
 fn encode(message: &Message) -> Vec<u8> {
     message.to_vec().unwrap_or_default()
+}
+
+/// The name in lower case, as the tables have it. `None` if the name has a byte that the cluster's
+/// names never have, such as a dot inside a label.
+pub(super) fn key(name: &Name) -> Option<String> {
+    let mut key = String::with_capacity(name.len());
+    for label in name.iter() {
+        if !key.is_empty() {
+            key.push('.');
+        }
+        for byte in label {
+            match byte {
+                b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' => key.push(char::from(*byte)),
+                b'A'..=b'Z' => key.push(char::from(byte.to_ascii_lowercase())),
+                _ => return None,
+            }
+        }
+    }
+    Some(key)
 }

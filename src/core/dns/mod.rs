@@ -21,7 +21,7 @@
 //! 9. From a container that is on internal networks only: NXDOMAIN.
 //! 10. At a gateway, from an endpoint of an internal network: REFUSED, and later [`nxdomain_after_refusal`].
 //! 11. At a gateway, from a process of the host: REFUSED.
-//! 12. Anything else is forwarded.
+//! 12. Anything else is forwarded, unless the client's rules refuse the name: see `gate`.
 //!
 //! In Docker's containers, Swarm's names are left to Docker's resolver, except those with `all.` and those of the
 //! ingress network: see `ZoneRole`.
@@ -31,6 +31,7 @@
 
 mod endpoint_names;
 pub mod forward;
+pub(crate) mod gate;
 pub mod gateway;
 mod message;
 mod records;
@@ -48,8 +49,8 @@ pub use endpoint_names::ZoneEndpoint;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
-use message::DnsRequest;
 pub use message::{DNS_TTL, DnsTransport, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
+use message::{DnsRequest, key};
 use records::{DnsLookup, any, shuffle_and_take, to_name};
 use reverse::ReverseName;
 pub use summary::DnsSummary;
@@ -165,23 +166,4 @@ fn pointer(view: &DnsView, reverse: &ReverseName, kind: RecordType) -> DnsLookup
         (Some(_), RecordType::ANY) => any(),
         (Some(_), _) => DnsLookup::NoData,
     }
-}
-
-/// The name in lower case, as the tables have it. `None` if the name has a byte that the cluster's
-/// names never have, such as a dot inside a label.
-fn key(name: &Name) -> Option<String> {
-    let mut key = String::with_capacity(name.len());
-    for label in name.iter() {
-        if !key.is_empty() {
-            key.push('.');
-        }
-        for byte in label {
-            match byte {
-                b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' => key.push(char::from(*byte)),
-                b'A'..=b'Z' => key.push(char::from(byte.to_ascii_lowercase())),
-                _ => return None,
-            }
-        }
-    }
-    Some(key)
 }

@@ -257,6 +257,12 @@ impl DnsView {
         DnsView { defers_to_swarm: false, ..self }
     }
 
+    /// The view of an engine's container whose rules have taken the engine's resolver out of the path.
+    pub(crate) fn without_engine(self) -> DnsView {
+        let place = if self.place == DnsClientKind::Engine { DnsClientKind::Container } else { self.place };
+        DnsView { place, defers_to_swarm: false, ..self }
+    }
+
     /// The view of a container that is also on a bridge of Podman. All names that the bridge may have are forwarded.
     pub(crate) fn beside_bridge(self) -> DnsView {
         DnsView { place: DnsClientKind::Bridged, ..self }

@@ -56,6 +56,9 @@ pub enum HandoverItem {
     Connection(Box<HandoverConnection>),
     /// The last item.
     End,
+    /// As [`HandoverItem::Connection`], for one that waits for
+    /// [`EdgeOrder::Release`](super::message::EdgeOrder::Release). From version 0.3 on.
+    HeldConnection(Box<HandoverConnection>),
 }
 
 /// The user of a UDP socket.

@@ -166,6 +166,22 @@ pub enum EdgeOrder {
         /// The beginning of the refused datagram's payload.
         quote: Vec<u8>,
     },
+    /// As [`EdgeOrder::Connect`], but no byte is relayed before [`EdgeOrder::Release`]. The edge reports
+    /// [`EdgeReport::ServerName`]. Only sent to an edge of version 0.3 or later, so it may share its message.
+    ConnectTls {
+        /// Chosen by the daemon.
+        flow: EdgeFlowId,
+        /// The container that connects.
+        from: ContainerSocket,
+        /// The server outside.
+        to: SocketAddr,
+    },
+    /// The rules allow the server name that the edge has reported: relay the connection. A refusal is
+    /// [`EdgeOrder::End`].
+    Release {
+        /// Of [`EdgeOrder::ConnectTls`].
+        flow: EdgeFlowId,
+    },
 }
 
 /// What the NAT leaves unchanged in an ICMP echo request or reply.
@@ -335,6 +351,14 @@ pub enum EdgeReport {
         receive: u32,
         /// At a full send buffer or qdisc.
         send: u32,
+    },
+    /// A connection waits for [`EdgeOrder::Release`]. Repeated every second until then, also to the next daemon. From
+    /// version 0.3 on.
+    ServerName {
+        /// Of [`EdgeOrder::ConnectTls`].
+        flow: EdgeFlowId,
+        /// As [`ServerName::Named`](crate::wire::tls::ServerName::Named). `None` if the connection has none.
+        name: Option<String>,
     },
 }
 

@@ -15,6 +15,7 @@
 //! | [`return_paths`] | where the replies to remote clients and host processes go |
 //! | [`handshakes`] | ingress SYNs, to detect source port collisions |
 //! | `proxied_tcp` | the segments of a TCP flow that wait for its peer, or end it |
+//! | `server_name` | a TLS server name that waits for its verdict |
 //!
 //! The NAT itself is in `core::switch::nat`.
 
@@ -25,6 +26,7 @@ pub mod handshakes;
 pub mod message;
 pub(crate) mod proxied_tcp;
 pub mod return_paths;
+pub(crate) mod server_name;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

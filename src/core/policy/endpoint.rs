@@ -101,6 +101,12 @@ impl EndpointPolicy {
         self.judge_query("").refusal().is_some()
     }
 
+    /// Whether DNS decides what this endpoint can reach: names are refused or open addresses, and not in a dry run.
+    pub(crate) fn enforces_names(&self) -> bool {
+        let RuleKinds { allows, allows_internet, has_domains, .. } = self.egress;
+        self.is_pending || allows.enforced && (has_domains || !allows_internet.enforced)
+    }
+
     pub(crate) fn rules(&self) -> impl Iterator<Item = (RuleId, &Rule)> {
         self.sets.iter().flat_map(|set| set.with_ids())
     }

@@ -5,10 +5,29 @@ pub(super) mod gateway;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use super::state::{DaemonShared, locked};
-use crate::core::node::{NamespaceId, Sandbox};
-use crate::host::dns::SandboxDnsSpec;
+use crate::core::node::{Attachment, NamespaceId, Sandbox};
+use crate::core::tables::Id;
+use crate::host::dns::{DnsServer, SandboxDnsSpec};
+use crate::host::netns;
+
+const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A sandbox whose queries wait for us. If it is not served when this is dropped, its engine gets them back.
+pub(super) struct Intercepted<'a> {
+    dns: &'a DnsServer,
+    sandbox: Sandbox,
+    identity: NamespaceId,
+}
+
+impl Drop for Intercepted<'_> {
+    fn drop(&mut self) {
+        self.dns.release(&self.sandbox, self.identity);
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct ContainerDns {
@@ -57,6 +76,21 @@ impl ContainerDns {
             wanted.files.extend(attachment.resolv_conf.clone());
         }
         wanted
+    }
+
+    /// Under rules about names, waits for an engine's new sandbox, and takes its queries. The engine asks no plug-in
+    /// between the interface's move and the start of the container's process, and [`ContainerDns::serve`] would be too
+    /// late for the first query. But before the move, the engine spends some time on its own firewall rules.
+    pub(super) fn intercept(&self, endpoint: Id, attachment: &Attachment, until: Instant) -> Option<Intercepted<'_>> {
+        let DaemonShared { dns, own, .. } = &*self.shared;
+        while dns.confines(endpoint) && Instant::now() < until {
+            if let Some(namespace) = netns::of_engine(attachment).ok()?.filter(|found| found.id() != own.id()) {
+                dns.intercept(&namespace);
+                return Some(Intercepted { dns, sandbox: attachment.sandbox.clone(), identity: namespace.id() });
+            }
+            thread::sleep(SANDBOX_POLL_INTERVAL);
+        }
+        None
     }
 
     /// Why DNS setup has failed in a sandbox, if it has.

@@ -181,7 +181,10 @@ impl EdgeSupervisor {
         let pid = program.pid.unwrap_or_default();
         let no_gso = self.shared.dataplane.why_no_udp_gso().filter(|_| !program.knows_udp_gso());
         let harm = no_gso.map(|why| format!(", which may still use UDP_SEGMENT ({why})"));
-        let harm = harm.unwrap_or_default();
+        let mut harm = harm.unwrap_or_default();
+        if !program.reads_server_names() && self.shared.plan.load().has_policy() {
+            harm += ", so rules by name open no connection to port 443";
+        }
         let what = format!(
             "the edge process still runs vxmesh {program}{harm}: it is renewed when its {open} connections between \
              containers and the outside have ended; \"kill {pid}\" ends them and renews it at once"

@@ -46,6 +46,11 @@ impl EdgeBinary {
         self.knows_udp_gso()
     }
 
+    /// Whether the process knows [`EdgeOrder::ConnectTls`].
+    pub(super) fn reads_server_names(&self) -> bool {
+        self.knows_udp_gso()
+    }
+
     /// Whether the process knows [`EdgeOrder::UdpGso`].
     pub(super) fn knows_udp_gso(&self) -> bool {
         self.version.as_deref().is_some_and(|version| Release::of(version) >= Release::of("0.3"))

@@ -74,6 +74,7 @@ fn unknown(source: &TraceSource, name: &str, why: DnsLookupError) -> String {
             format!("{inside}, and internal networks have no names of the outside: {lists}")
         }
         DnsLookupError::NotInCluster => format!("{inside}: {lists}"),
+        DnsLookupError::Blocked => format!("{inside}, and no rule allows that name outside: see `vxmesh policy ls`"),
         DnsLookupError::NotUpstream => {
             format!("{inside}, and the resolvers outside give no address: {lists}")
         }

@@ -60,7 +60,7 @@ pub struct DaemonShared {
     pub(super) started: Instant,
     pub(super) store: Store,
     pub(super) writer: JournalWriter,
-    pub(super) dataplane: Dataplane,
+    pub(super) dataplane: Arc<Dataplane>,
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// DNS in the sandboxes.
     pub(super) dns: DnsServer,
@@ -173,6 +173,8 @@ impl DaemonShared {
         let (cluster, machine) = ClusterRuntime::open(&store, &options, &underlay, started.elapsed())?;
         let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).collect();
         let dns = DnsServer::open(&store, &options.dns)?;
+        let dataplane = Arc::new(dataplane);
+        dns.service.gates.connect(&dataplane);
         let mut host = NodeState::new(machine, tables, attachments);
         host.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
         let state = DaemonState {

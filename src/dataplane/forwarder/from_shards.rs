@@ -107,6 +107,8 @@ impl ShardForwarder {
                 // The next frame must get its own verdict, and not take the GRO fast path behind this one.
                 *admitted = None;
             }
+            HandoffAction::ServerName(of) => self.take_server_name(plan, now, of, frame),
+            HandoffAction::ServerNameVerdict(is_allowed) => self.take_server_name_verdict(is_allowed, frame),
             HandoffAction::FdbUpdate(update) => self.switch.learn(plan, now, update),
             HandoffAction::Dropped(from, key, reason) => {
                 if let Some(port) = from.check(plan) {

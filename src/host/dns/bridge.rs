@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
 use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::Name;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::timeout;
@@ -24,6 +25,14 @@ use crate::host::netns::Namespace;
 
 /// The search domain of Podman's bridges. No resolver outside knows it.
 const PODMAN_DOMAIN: &str = ".dns.podman.";
+
+/// Whether a query asks for a name that a bridge's resolver never forwards.
+pub(super) fn is_podman_query(query: &[u8]) -> bool {
+    let (Ok(query), Ok(domain)) = (Message::from_vec(query), Name::from_ascii(&PODMAN_DOMAIN[1..])) else {
+        return false;
+    };
+    query.queries.first().is_some_and(|query| domain.zone_of(query.name()))
+}
 
 /// The resolvers of one sandbox's bridges.
 #[derive(Debug)]

@@ -10,8 +10,9 @@ use tokio::time::{sleep, timeout};
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use super::bridge::BridgeResolvers;
+use super::client::DnsClient;
 use super::nftables::bridge::DnsRedirect;
-use super::service::{DnsClient, DnsResponder};
+use super::service::DnsResponder;
 use super::sockets::{DnsServerTask, DnsSockets};
 use crate::host::error::{Error, blocking};
 use crate::host::netlink::{AddressEvents, Netlink};

@@ -3,12 +3,16 @@
 //! Docker's resolver knows only the containers of one host. Docker DNATs 127.0.0.11:53 to the port where its resolver
 //! listens. Our DNAT rules come before Docker's, and redirect to ports of ours: we answer what the cluster knows, and
 //! forward everything else to Docker's resolver. Port 53 itself stays free for a DNS server in the container.
+//!
+//! Under rules about names, Docker's resolver is out of the path: we ask upstream ourselves.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
 use tokio::sync::Mutex;
@@ -16,14 +20,15 @@ use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::client::DnsClient;
+use super::engine_port::{self, EngineRedirect, ResolverPorts};
 use super::framing::{read_message, write_message};
-use super::iptables;
-use super::nftables::Nftables;
-use super::service::{DnsClient, DnsResponder};
+use super::service::DnsResponder;
 use super::sockets::{DNS_QUERY_BATCH, DNS_SOCKET_BACKOFF, LOOPBACK_UDP_TRANSPORT, connections};
 use crate::core::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN};
 use crate::core::node::{NamespaceId, Sandbox};
 use crate::host::error::{Error, blocking, failed};
+use crate::host::netlink::Netlink;
 use crate::host::netns;
 
 /// From [`RESOLVER_IP`], queries to this address reach the engine's resolver, whichever port it has.
@@ -39,6 +44,8 @@ const DNS_ID_BYTES: std::ops::Range<usize> = 0..2;
 const DNS_RCODE_OFFSET: usize = 3;
 /// Our RCODE for queries that the engine may know more about.
 const ENGINE_FALLBACK_RCODE: u8 = 5;
+/// How often a query looks whether the engine's port is open again. That takes about a millisecond.
+const ENGINE_PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(crate) struct EngineDnsSockets {
@@ -47,6 +54,9 @@ pub(crate) struct EngineDnsSockets {
     /// Sends queries to the engine's resolver.
     engine: std::net::UdpSocket,
     tcp: std::net::TcpListener,
+    ports: ResolverPorts,
+    /// Whether the engine's port is closed.
+    closed: bool,
 }
 
 /// A query that was forwarded to the engine. Its index in the table replaces `id` on the wire.
@@ -57,12 +67,22 @@ struct EngineQuery {
 }
 
 impl EngineDnsSockets {
-    /// Opens the sockets. Call this on a thread in the sandbox's namespace.
-    pub(crate) fn open() -> Result<EngineDnsSockets, Error> {
-        let nftables = Nftables::of_engine();
-        if nftables.is_none() {
-            iptables::check_engine()?;
-        }
+    /// Opens the sockets, and closes the engine's port if `closed`. Call this on a thread in the sandbox's namespace.
+    pub(crate) fn open(closed: bool) -> Result<EngineDnsSockets, Error> {
+        let sockets = EngineDnsSockets::bind(closed)?;
+        engine_port::install(sockets.ports, closed)?;
+        Ok(sockets)
+    }
+
+    /// As [`EngineDnsSockets::open`] with a closed port, in a namespace that the engine is still setting up.
+    pub(super) fn open_early() -> Result<EngineDnsSockets, Error> {
+        Netlink::open()?.set_up("lo")?;
+        let sockets = EngineDnsSockets::bind(true)?;
+        engine_port::install_by_nftables(sockets.ports)?;
+        Ok(sockets)
+    }
+
+    fn bind(closed: bool) -> Result<EngineDnsSockets, Error> {
         let bound = || {
             let clients = std::net::UdpSocket::bind((RESOLVER_IP, 0))?;
             let engine = std::net::UdpSocket::bind((RESOLVER_IP, 0))?;
@@ -71,32 +91,30 @@ impl EngineDnsSockets {
             clients.set_nonblocking(true)?;
             engine.set_nonblocking(true)?;
             tcp.set_nonblocking(true)?;
-            io::Result::Ok((
-                clients.local_addr()?.port(),
-                tcp.local_addr()?.port(),
-                EngineDnsSockets { clients, engine, tcp },
-            ))
+            let ports = [clients.local_addr()?.port(), tcp.local_addr()?.port()];
+            io::Result::Ok(EngineDnsSockets { clients, engine, tcp, ports, closed })
         };
-        let (udp, tcp, sockets) = bound().map_err(failed("cannot open DNS sockets in the container"))?;
-        match nftables {
-            Some(nftables) => nftables.dnat_to(udp, tcp)?,
-            None => iptables::dnat_to(udp, tcp)?,
-        }
-        Ok(sockets)
+        bound().map_err(failed("cannot open DNS sockets in the container"))
+    }
+
+    /// The firewall rules that lead to these sockets.
+    pub(super) fn redirect(&self, sandbox: Sandbox, identity: NamespaceId) -> EngineRedirect {
+        EngineRedirect::new(sandbox, identity, self.ports, self.closed)
     }
 
     /// Serves the sockets. Call this on the runtime.
-    pub(crate) async fn serve(self, service: Arc<DnsResponder>, sandbox: Sandbox, identity: NamespaceId) {
+    pub(super) async fn serve(self, service: Arc<DnsResponder>, redirect: Arc<EngineRedirect>) {
         let sockets =
             (UdpSocket::from_std(self.clients), UdpSocket::from_std(self.engine), TcpListener::from_std(self.tcp));
         let (Ok(clients), Ok(engine), Ok(tcp)) = sockets else {
             return tracing::warn!("cannot register a container's DNS sockets with epoll");
         };
-        let relay = EngineTcpRelay { service: &service, sandbox, identity, opening: Mutex::new(()) };
-        let dns_client = DnsClient::Sandbox(identity);
+        let client = DnsClient::Sandbox(redirect.identity);
+        let relay = EngineRelay { service, redirect, client, opening: Mutex::new(()) };
         tokio::join!(
-            datagrams(&service, &dns_client, &clients, &engine),
-            connections(&tcp, |query| relay.answer(query))
+            relay.datagrams(&clients, &engine),
+            connections(&tcp, |query| relay.answer_over_tcp(query)),
+            relay.follow_rules()
         );
     }
 }
@@ -106,48 +124,34 @@ fn is_final(answer: &[u8]) -> bool {
     answer.get(DNS_RCODE_OFFSET).is_some_and(|byte| byte & 0xf != ENGINE_FALLBACK_RCODE)
 }
 
-async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &UdpSocket, engine: &UdpSocket) {
-    let mut waiting: Vec<Option<EngineQuery>> = vec![None; MAX_ENGINE_QUERIES];
-    let mut next = 0;
-    let mut buffer = vec![0; MAX_ENGINE_RESPONSE_SIZE];
-    loop {
-        let ready = tokio::select! {
-            ready = clients.readable() => ready,
-            ready = engine.readable() => ready,
-        };
-        if ready.is_err() {
-            sleep(DNS_SOCKET_BACKOFF).await;
-        }
-        for _ in 0..DNS_QUERY_BATCH {
-            let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
-            let query = &mut buffer[..length];
-            match service.decide(dns_client, LOOPBACK_UDP_TRANSPORT, query) {
-                DnsVerdict::Answer(answer) if is_final(&answer) => {
-                    service.observe(dns_client, &answer);
-                    let _ = clients.try_send_to(&answer, client);
-                }
-                DnsVerdict::Drop => {}
-                _ if length > MAX_DNS_QUERY_LEN => {}
-                _ => {
-                    let id = [query[0], query[1]];
-                    waiting[next] = Some(EngineQuery { client, id });
-                    query[DNS_ID_BYTES].copy_from_slice(&(next as u16).to_be_bytes());
-                    send_to_engine(engine, query);
-                    next = (next + 1) % MAX_ENGINE_QUERIES;
-                }
+/// The queries over UDP that the engine's resolver has got.
+struct RelayedQueries<'a> {
+    clients: &'a UdpSocket,
+    engine: &'a UdpSocket,
+    waiting: Vec<Option<EngineQuery>>,
+    next: usize,
+}
+
+impl RelayedQueries<'_> {
+    fn send(&mut self, route: EngineRoute, client: SocketAddr) {
+        match route {
+            EngineRoute::Answer(answer) => drop(self.clients.try_send_to(&answer, client)),
+            EngineRoute::Engine(mut query) => {
+                self.waiting[self.next] = Some(EngineQuery { client, id: [query[0], query[1]] });
+                query[DNS_ID_BYTES].copy_from_slice(&(self.next as u16).to_be_bytes());
+                send_to_engine(self.engine, &query);
+                self.next = (self.next + 1) % MAX_ENGINE_QUERIES;
             }
+            EngineRoute::Drop => {}
         }
-        for _ in 0..DNS_QUERY_BATCH {
-            let Ok(length) = engine.try_recv(&mut buffer) else { break };
-            let answer = &mut buffer[..length];
-            let Some(id) = answer.get(DNS_ID_BYTES) else { continue };
-            let index = usize::from(u16::from_be_bytes([id[0], id[1]]));
-            let Some(asked) = waiting.get_mut(index).and_then(Option::take) else { continue };
-            answer[DNS_ID_BYTES].copy_from_slice(&asked.id);
-            service.observe(dns_client, answer);
-            let _ = clients.try_send_to(answer, asked.client);
-        }
-        yield_now().await;
+    }
+
+    /// Finds the client that waits for an answer of the engine, and restores its id.
+    fn client_of(&mut self, answer: &mut [u8]) -> Option<SocketAddr> {
+        let id = answer.get_mut(DNS_ID_BYTES)?;
+        let asked = self.waiting.get_mut(usize::from(u16::from_be_bytes([id[0], id[1]])))?.take()?;
+        id.copy_from_slice(&asked.id);
+        Some(asked.client)
     }
 }
 
@@ -166,32 +170,135 @@ fn send_to_engine(engine: &UdpSocket, query: &[u8]) {
     }
 }
 
-/// Answers a sandbox's queries over TCP.
-struct EngineTcpRelay<'a> {
-    service: &'a DnsResponder,
-    sandbox: Sandbox,
-    identity: NamespaceId,
+/// Answers a sandbox's queries.
+struct EngineRelay {
+    service: Arc<DnsResponder>,
+    redirect: Arc<EngineRedirect>,
+    client: DnsClient,
     /// A socket in the sandbox takes a thread, and one container must not occupy many.
     opening: Mutex<()>,
 }
 
-impl EngineTcpRelay<'_> {
-    async fn answer(&self, query: Vec<u8>) -> Option<Vec<u8>> {
-        let client = DnsClient::Sandbox(self.identity);
-        let answer = match self.service.decide(&client, DnsTransport::Tcp, &query) {
-            DnsVerdict::Answer(answer) if is_final(&answer) => Some(answer),
-            DnsVerdict::Drop => None,
-            _ => {
-                let socket = self.open_socket().await.ok()?;
-                timeout(ENGINE_TCP_TIMEOUT, ask_engine(socket, &query)).await.ok()?.ok()
+/// Who answers a query.
+enum EngineRoute {
+    /// We do.
+    Answer(Vec<u8>),
+    /// The engine's resolver gets this query.
+    Engine(Vec<u8>),
+    Drop,
+}
+
+impl EngineRelay {
+    /// Closes and opens the engine's port as the rules change.
+    async fn follow_rules(&self) {
+        loop {
+            self.service.gates.await_change(&self.client, self.redirect.is_closed()).await;
+            let (service, redirect, client) = (self.service.clone(), self.redirect.clone(), self.client.clone());
+            let changed = blocking(move || {
+                redirect.set_closed(|| service.gates.confines(&client));
+                Ok(())
+            });
+            if changed.await.is_err() {
+                sleep(DNS_SOCKET_BACKOFF).await;
             }
-        };
-        answer.inspect(|answer| self.service.observe(&client, answer))
+        }
+    }
+
+    /// Whether the engine's resolver is in the path.
+    fn has_engine(&self) -> bool {
+        !self.redirect.is_closed() && !self.service.gates.confines(&self.client)
+    }
+
+    /// Decides about a query while [`EngineRelay::has_engine`].
+    fn route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
+        match self.service.decide(&self.client, transport, query) {
+            DnsVerdict::Answer(answer) if is_final(&answer) => EngineRoute::Answer(answer),
+            DnsVerdict::Answer(_) | DnsVerdict::Forward(_) if query.len() <= MAX_DNS_QUERY_LEN => {
+                EngineRoute::Engine(query.to_vec())
+            }
+            _ => EngineRoute::Drop,
+        }
+    }
+
+    /// Decides about a query under rules, or while they come or go.
+    async fn route_under_rules(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
+        self.service.gates.settle(&self.client).await;
+        while !self.has_engine() {
+            if self.service.gates.confines(&self.client) {
+                let answer = self.service.resolve(&self.client, transport, query).await;
+                return answer.map_or(EngineRoute::Drop, EngineRoute::Answer);
+            }
+            sleep(ENGINE_PORT_POLL_INTERVAL).await;
+        }
+        self.route(transport, query)
+    }
+
+    /// What the client gets of an answer of the engine. Rules of a dry run learn their addresses from it. Enforced ones
+    /// have come meanwhile, and believe no other resolver: the client must ask again.
+    fn pass_on(&self, answer: Vec<u8>) -> Option<Vec<u8>> {
+        let answer = self.has_engine().then(|| self.service.gates.review(&self.client, answer));
+        answer.inspect(|answer| self.service.observe(&self.client, answer))
+    }
+
+    /// Logs an answer of ours that is about to be sent.
+    fn observed(&self, route: EngineRoute) -> EngineRoute {
+        if let EngineRoute::Answer(answer) = &route {
+            self.service.observe(&self.client, answer);
+        }
+        route
+    }
+
+    async fn datagrams(&self, clients: &UdpSocket, engine: &UdpSocket) {
+        let mut relayed = RelayedQueries { clients, engine, waiting: vec![None; MAX_ENGINE_QUERIES], next: 0 };
+        let mut under_rules = FuturesUnordered::new();
+        let mut buffer = vec![0; MAX_ENGINE_RESPONSE_SIZE];
+        loop {
+            let ready = tokio::select! {
+                Some((route, client)) = under_rules.next() => {
+                    relayed.send(self.observed(route), client);
+                    continue;
+                }
+                ready = clients.readable() => ready,
+                ready = engine.readable() => ready,
+            };
+            if ready.is_err() {
+                sleep(DNS_SOCKET_BACKOFF).await;
+            }
+            for _ in 0..DNS_QUERY_BATCH {
+                let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
+                if self.has_engine() {
+                    relayed.send(self.observed(self.route(LOOPBACK_UDP_TRANSPORT, &buffer[..length])), client);
+                } else if under_rules.len() < MAX_ENGINE_QUERIES {
+                    let query = buffer[..length].to_vec();
+                    let routed = async move { (self.route_under_rules(LOOPBACK_UDP_TRANSPORT, &query).await, client) };
+                    under_rules.push(routed);
+                }
+            }
+            for _ in 0..DNS_QUERY_BATCH {
+                let Ok(length) = engine.try_recv(&mut buffer) else { break };
+                let Some(client) = relayed.client_of(&mut buffer[..length]) else { continue };
+                if let Some(answer) = self.pass_on(buffer[..length].to_vec()) {
+                    let _ = clients.try_send_to(&answer, client);
+                }
+            }
+            yield_now().await;
+        }
+    }
+
+    async fn answer_over_tcp(&self, query: Vec<u8>) -> Option<Vec<u8>> {
+        match self.observed(self.route_under_rules(DnsTransport::Tcp, &query).await) {
+            EngineRoute::Answer(answer) => Some(answer),
+            EngineRoute::Engine(query) => {
+                let socket = self.open_socket().await.ok()?;
+                self.pass_on(timeout(ENGINE_TCP_TIMEOUT, ask_engine(socket, &query)).await.ok()?.ok()?)
+            }
+            EngineRoute::Drop => None,
+        }
     }
 
     async fn open_socket(&self) -> Result<TcpSocket, Error> {
         let _turn = self.opening.lock().await;
-        let (sandbox, identity) = (self.sandbox.clone(), self.identity);
+        let (sandbox, identity) = (self.redirect.sandbox.clone(), self.redirect.identity);
         blocking(move || {
             let gone = || Error::Failed("the container's network namespace is gone".to_owned());
             let namespace = netns::find(&sandbox, identity)?.ok_or_else(gone)?;
@@ -206,12 +313,4 @@ async fn ask_engine(socket: TcpSocket, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = socket.connect(ENGINE_RESOLVER).await?;
     write_message(&mut stream, query).await?;
     read_message(&mut stream, usize::from(u16::MAX)).await
-}
-
-/// Leaves all queries to the engine's resolver again. Call this on a thread in the sandbox's namespace.
-pub(super) fn withdraw() -> Result<(), Error> {
-    match Nftables::of_engine() {
-        Some(nftables) => nftables.withdraw(),
-        None => iptables::withdraw(),
-    }
 }

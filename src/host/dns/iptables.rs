@@ -10,8 +10,8 @@ use crate::host::error::Error;
 /// The chain of Docker's rules.
 const DOCKER_DNS_CHAIN: &str = "DOCKER_OUTPUT";
 
-/// Redirects the sandbox's queries to a UDP port and a TCP port.
-pub(super) fn dnat_to(udp: u16, tcp: u16) -> Result<(), Error> {
+/// Redirects the sandbox's queries to a UDP port and a TCP port. Returns whether an earlier daemon had rules.
+pub(super) fn dnat_to([udp, tcp]: [u16; 2]) -> Result<bool, Error> {
     let rules = [("udp", udp), ("tcp", tcp)]
         .map(|(protocol, port)| format!("! -s {RESOLVER_IP}/32 {}{port}", rule_without_port(protocol)));
     // Insert before deleting: the container may already be sending queries.
@@ -22,7 +22,19 @@ pub(super) fn dnat_to(udp: u16, tcp: u16) -> Result<(), Error> {
 
 /// Leaves the queries to the engine.
 pub(super) fn withdraw() -> Result<(), Error> {
-    delete(|_| true)
+    delete(|_| true).map(drop)
+}
+
+/// Drops all packets to 127.0.0.11 except those to this UDP port and this TCP port. `None` lets all pass again.
+pub(super) fn close_others(ports: Option<[u16; 2]>) -> Result<(), Error> {
+    let filter = |arguments: &str| crate::host::iptables::run("iptables", "filter", arguments);
+    let before = filter("-S INPUT")?;
+    let start = format!("INPUT -d {RESOLVER_IP}/32 -p");
+    for (protocol, port) in ["udp", "tcp"].into_iter().zip(ports.into_iter().flatten()) {
+        filter(&format!("-I {start} {protocol} -m {protocol} ! --dport {port} -j DROP"))?;
+    }
+    let mut old = before.lines().filter(|rule| rule.contains(&start) && rule.contains(" ! --dport "));
+    old.try_for_each(|rule| filter(&rule.replacen("-A", "-D", 1)).map(drop))
 }
 
 /// As `iptables -S` prints it. The rule of version 0.2 is this part alone.
@@ -31,12 +43,12 @@ fn rule_without_port(protocol: &str) -> String {
     format!("{matches} -j DNAT --to-destination {RESOLVER_IP}:")
 }
 
-/// Deletes the chosen ones of vxmesh's rules.
-fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<(), Error> {
+/// Deletes the chosen ones of vxmesh's rules. Returns whether there were any.
+fn delete(is_chosen: impl Fn(&str) -> bool) -> Result<bool, Error> {
     let own = ["udp", "tcp"].map(rule_without_port);
     let rules = iptables("-S OUTPUT")?;
     let mut chosen = rules.lines().filter(|rule| own.iter().any(|own| rule.contains(own)) && is_chosen(rule));
-    chosen.try_for_each(|rule| iptables(&rule.replacen("-A", "-D", 1)).map(drop))
+    chosen.try_fold(false, |_, rule| iptables(&rule.replacen("-A", "-D", 1)).map(|_| true))
 }
 
 /// Fails until the engine has its own rule, which it would put before ours.

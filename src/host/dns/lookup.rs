@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 
-use super::service::{DnsClient, DnsResponder};
+use super::client::DnsClient;
+use super::service::DnsResponder;
 use crate::core::dns::{DnsTransport, DnsVerdict};
 
 /// Why a name has no address.
@@ -17,6 +18,8 @@ pub(crate) enum DnsLookupError {
     NotUpstream,
     /// The upstream resolvers time out or fail.
     UpstreamFailed,
+    /// The container's rules refuse the name.
+    Blocked,
 }
 
 /// The IPv4 addresses of a name, or else its IPv6 addresses. An engine's own resolver asks upstream if ours answers
@@ -49,8 +52,11 @@ pub(crate) async fn look_up(
 }
 
 async fn forward(service: &DnsResponder, client: &DnsClient, query: Vec<u8>) -> Result<Vec<IpAddr>, DnsLookupError> {
-    let pending = service.begin(client.clone(), query).map_err(|_| DnsLookupError::UpstreamFailed)?;
-    read(&pending.forward(DnsTransport::Datagram(512)).await, DnsLookupError::NotUpstream)
+    let mut pending = service.begin(client.clone(), query).map_err(|_| DnsLookupError::UpstreamFailed)?;
+    if pending.blocked().is_some() {
+        return Err(DnsLookupError::Blocked);
+    }
+    read(&pending.ask(DnsTransport::Datagram(512)).await, DnsLookupError::NotUpstream)
 }
 
 /// The addresses in an answer. `none` is the error for an answer that says that there are none.

@@ -6,13 +6,16 @@
 //! | `address` | 127.0.0.11, port 53 |
 //! | `bridge`, `bridge_watch` | DNS in front of the resolvers of Podman's bridges; finds those |
 //! | `engine_resolver` | DNS in front of Docker's own resolver |
-//! | `iptables`, `nftables` | the DNAT rule for that, in the engine's kind of firewall |
+//! | `engine_port` | the DNAT rule for that, and the filter that closes Docker's resolver under rules |
+//! | `iptables`, `nftables` | those in each kind of firewall |
 //! | `etc_netns` | /etc/netns/NAME, where `ip netns exec` takes files from |
 //! | `nofollow` | symlink-safe access to a container's files |
 //! | `sockets` | opens a sandbox's sockets inside its namespace, and serves them |
 //! | `sk_lookup` | BPF sk_lookup, so that the sockets need not bind port 53 |
 //! | `service` | answers from what is published, forwards the rest |
 //! | `query_log` | the answers that were sent, for `flows --dns` |
+//! | `client` | who sends a query |
+//! | `gates` | each client's rules about names; tells the data plane what an answer opens |
 //! | `lookup` | resolves a name as a container would |
 //! | `upstream` | one exchange with a resolver |
 //! | `framing` | the length prefix of DNS over TCP |
@@ -23,9 +26,12 @@
 mod address;
 mod bridge;
 mod bridge_watch;
+mod client;
+mod engine_port;
 mod engine_resolver;
 mod etc_netns;
 mod framing;
+mod gates;
 mod iptables;
 mod lookup;
 mod nftables;
@@ -37,27 +43,30 @@ mod sk_lookup;
 mod sockets;
 mod upstream;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(crate) use address::RESOLVER_IP;
 use arc_swap::ArcSwap;
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
+pub(crate) use client::DnsClient;
+use engine_port::EngineRedirect;
+use engine_resolver::EngineDnsSockets;
 pub(crate) use lookup::{DnsLookupError, look_up};
 pub(crate) use query_log::ClientAnswers;
 use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path};
-pub(crate) use service::DnsClient;
 use service::DnsResponder;
 use sockets::DnsServerTask;
 use tokio::runtime::Handle;
 
 use super::error::Error;
 use super::netlink::AddressEvents;
-use super::netns;
+use super::netns::{self, Namespace};
 use super::store::{self, Store};
 use crate::core::dns::{DnsView, DnsZone, forward};
 use crate::core::node::{self, NamespaceId, Sandbox};
@@ -74,6 +83,8 @@ pub(crate) struct DnsServer {
     pub(crate) service: Arc<DnsResponder>,
     /// May be locked for long. Lock this before the state if both are needed.
     served: Mutex<ServedSandboxes>,
+    /// The engines' sandboxes that have our sockets, with those that no task serves yet. Lock this last.
+    early: Mutex<BTreeMap<NamespaceId, Option<EngineDnsSockets>>>,
     ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
@@ -83,7 +94,7 @@ pub(crate) struct DnsServer {
 struct ServedSandboxes {
     servers: BTreeMap<NamespaceId, DnsServerTask>,
     /// The served sandboxes of container engines, each with a DNAT rule of ours.
-    with_dnat_rule: BTreeMap<NamespaceId, Sandbox>,
+    with_dnat_rule: BTreeMap<NamespaceId, Arc<EngineRedirect>>,
     /// The files that were written, by their paths.
     files: BTreeMap<PathBuf, ResolvConfRecord>,
 }
@@ -109,6 +120,7 @@ impl DnsServer {
         let names = DnsServer {
             service: Arc::default(),
             served: Mutex::new(ServedSandboxes { servers: BTreeMap::new(), with_dnat_rule: BTreeMap::new(), files }),
+            early: Mutex::default(),
             ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
         };
@@ -183,6 +195,7 @@ impl DnsServer {
             }
         }
         self.ports.store(Arc::new(ports));
+        self.service.gates.publish(host);
         self.service.publish(views);
     }
 
@@ -221,8 +234,9 @@ impl DnsServer {
     ) -> BTreeMap<NamespaceId, String> {
         let ServedSandboxes { servers, with_dnat_rule: ruled, .. } = served;
         for (sandbox, server) in servers.extract_if(.., |id, _| !wanted.contains_key(id)) {
-            if let Some(place) = ruled.remove(&sandbox) {
-                withdraw_rule(&place, sandbox);
+            if let Some(redirect) = ruled.remove(&sandbox) {
+                redirect.withdraw();
+                self.early().remove(&sandbox);
             }
             server.close();
             let bridges = self.service.bridges().remove(&DnsClient::Sandbox(sandbox));
@@ -233,12 +247,17 @@ impl DnsServer {
             if servers.contains_key(identity) {
                 let failure = self.service.bridges().get(&DnsClient::Sandbox(*identity)).and_then(|b| b.failure());
                 unserved.extend(failure.map(|why| (*identity, why)));
+                if let Some(redirect) = ruled.get(identity) {
+                    // The sandbox's task follows its rules at once, but does not retry a failed change.
+                    redirect.set_closed(|| self.service.gates.confines(&DnsClient::Sandbox(*identity)));
+                    unserved.extend(redirect.failure().map(|why| (*identity, why)));
+                }
                 continue;
             }
             match self.open_sockets(runtime, *identity, wanted) {
-                Ok(server) => {
+                Ok((server, redirect)) => {
                     servers.insert(*identity, server);
-                    ruled.extend(wanted.engine.then(|| (*identity, wanted.sandbox.clone())));
+                    ruled.extend(redirect.map(|redirect| (*identity, redirect)));
                 }
                 Err(why) => drop(unserved.insert(*identity, why.to_string())),
             }
@@ -279,15 +298,19 @@ impl DnsServer {
         runtime: &Handle,
         identity: NamespaceId,
         wanted: &SandboxDnsSpec,
-    ) -> Result<DnsServerTask, Error> {
+    ) -> Result<(DnsServerTask, Option<Arc<EngineRedirect>>), Error> {
         let Some(namespace) = netns::find(&wanted.sandbox, identity)? else {
             return Err(Error::Failed("cannot serve DNS: the container's network namespace is not found".to_owned()));
         };
         let (service, client) = (self.service.clone(), DnsClient::Sandbox(identity));
-        Ok(if wanted.engine {
-            let sockets = namespace.run(engine_resolver::EngineDnsSockets::open)?;
-            DnsServerTask::start(runtime, sockets.serve(service, wanted.sandbox.clone(), identity))
-        } else if wanted.by_plugin {
+        if wanted.engine {
+            let (early, closed) = (self.early().insert(identity, None).flatten(), service.gates.confines(&client));
+            let sockets = early.map_or_else(|| namespace.run(|| EngineDnsSockets::open(closed)), Ok);
+            let sockets = sockets.inspect_err(|_| drop(self.early().remove(&identity)))?;
+            let redirect = Arc::new(sockets.redirect(wanted.sandbox.clone(), identity));
+            return Ok((DnsServerTask::start(runtime, sockets.serve(service, redirect.clone())), Some(redirect)));
+        }
+        let server = if wanted.by_plugin {
             let (sockets, events) =
                 namespace.run(|| Ok((sockets::DnsSockets::open()?, AddressEvents::open(runtime)?)))?;
             let bridges = Arc::new(BridgeResolvers::new(namespace));
@@ -299,7 +322,36 @@ impl DnsServer {
         } else {
             let sockets = namespace.run(sockets::DnsSockets::open)?;
             DnsServerTask::start(runtime, sockets.serve(service, client))
-        })
+        };
+        Ok((server, None))
+    }
+
+    /// Whether an endpoint's rules let no other resolver answer.
+    pub(crate) fn confines(&self, endpoint: Id) -> bool {
+        self.service.gates.confines(&DnsClient::Endpoint(endpoint))
+    }
+
+    /// Takes the queries of a sandbox that its engine is still setting up. They wait until [`DnsServer::serve`].
+    /// Without nftables, that call does the work, and the container's process may be faster.
+    pub(crate) fn intercept(&self, namespace: &Namespace) {
+        if let Entry::Vacant(vacant) = self.early().entry(namespace.id()) {
+            match namespace.run(EngineDnsSockets::open_early) {
+                Ok(sockets) => drop(vacant.insert(Some(sockets))),
+                Err(e) => tracing::warn!("a container's first queries may pass its rules, and open no address: {e}"),
+            }
+        }
+    }
+
+    /// Undoes [`DnsServer::intercept`], unless the sandbox is served by now. Blocks.
+    pub(crate) fn release(&self, sandbox: &Sandbox, identity: NamespaceId) {
+        let unserved = self.early().extract_if(identity..=identity, |_, sockets| sockets.is_some()).next();
+        if let Some((_, Some(sockets))) = unserved {
+            sockets.redirect(sandbox.clone(), identity).withdraw();
+        }
+    }
+
+    fn early(&self) -> MutexGuard<'_, BTreeMap<NamespaceId, Option<EngineDnsSockets>>> {
+        self.early.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -307,14 +359,6 @@ impl DnsServer {
 /// namespace.
 pub(crate) fn try_sockets() {
     drop(sockets::DnsSockets::open());
-}
-
-/// Gives a sandbox's queries back to its engine. The container may go on running, on other networks.
-fn withdraw_rule(sandbox: &Sandbox, identity: NamespaceId) {
-    let namespace = netns::find(sandbox, identity);
-    if let Err(e) = namespace.and_then(|found| found.map_or(Ok(()), |n| n.run(engine_resolver::withdraw))) {
-        tracing::warn!("cannot remove the DNAT rule for DNS, so DNS may fail in a detached container: {e}");
-    }
 }
 
 /// For each network that the host reaches: the names that its gateway gives to the host.

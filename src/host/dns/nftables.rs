@@ -1,5 +1,6 @@
-//! The DNAT rules for DNS in a sandbox whose engine uses nftables, as Docker 29 can. The host may lack the nft and
-//! iptables commands, so this module speaks netlink (linux/netfilter/nf_tables.h). In nft's syntax, it creates:
+//! The DNAT rules for DNS in a sandbox whose engine uses nftables, as Docker 29 can, or that has rules about names. The
+//! host may lack the nft and iptables commands, so this module speaks netlink (linux/netfilter/nf_tables.h). In nft's
+//! syntax, it creates:
 //!
 //! ```text
 //! table ip vxmesh {
@@ -7,6 +8,11 @@
 //!         type nat hook output priority -101
 //!         ip saddr != 127.0.0.11 ip daddr 127.0.0.11 udp dport 53 dnat to 127.0.0.11:UDP_PORT
 //!         ip saddr != 127.0.0.11 ip daddr 127.0.0.11 tcp dport 53 dnat to 127.0.0.11:TCP_PORT
+//!     }
+//!     chain policy {    # only under rules about names
+//!         type filter hook input priority 0
+//!         ip daddr 127.0.0.11 udp dport != UDP_PORT drop
+//!         ip daddr 127.0.0.11 tcp dport != TCP_PORT drop
 //!     }
 //! }
 //! ```
@@ -29,6 +35,7 @@ use crate::wire::frame::protocol;
 const DOCKER_NFT_TABLE: &str = "docker-dns";
 const DNS_NFT_TABLE: &str = "vxmesh";
 const DNS_NFT_CHAIN: &str = "names";
+const FILTER_NFT_CHAIN: &str = "policy";
 /// Just before Docker's chain.
 const DNS_NFT_PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
 /// The size of `struct nlmsghdr`.
@@ -38,19 +45,37 @@ const NFT_NLMSGHDR_LEN: usize = 16;
 pub(super) struct Nftables(Socket);
 
 impl Nftables {
-    /// Connects in the calling thread's namespace. `None` if the engine has no table there, or the kernel no nftables.
-    pub(super) fn of_engine() -> Option<Nftables> {
+    /// Connects in the calling thread's namespace.
+    pub(super) fn open() -> Result<Nftables, Error> {
         let netfilter = Some(Protocol::from(libc::NETLINK_NETFILTER));
         let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
-        let nftables = Nftables(socket.ok()?);
-        nftables.send(&table(libc::NFT_MSG_GETTABLE, DOCKER_NFT_TABLE)).ok()?;
-        Some(nftables)
+        socket.map(Nftables).map_err(failed("cannot open a netlink socket for nftables"))
     }
 
-    /// Redirects the sandbox's queries to two ports. Replaces the rules of an earlier daemon in the same transaction.
-    pub(super) fn dnat_to(&self, udp: u16, tcp: u16) -> Result<(), Error> {
-        let rules = [rule(protocol::UDP, udp), rule(protocol::TCP, tcp)].concat();
-        self.commit(&[deletion(), table(libc::NFT_MSG_NEWTABLE, DNS_NFT_TABLE), chain(), rules])
+    /// As [`Nftables::open`], if the engine or an earlier call has a table there.
+    pub(super) fn in_use() -> Option<Nftables> {
+        Nftables::open().ok().filter(|nftables| nftables.is_of_engine() || nftables.has_table(DNS_NFT_TABLE))
+    }
+
+    pub(super) fn is_of_engine(&self) -> bool {
+        self.has_table(DOCKER_NFT_TABLE)
+    }
+
+    fn has_table(&self, name: &str) -> bool {
+        self.send(&table(libc::NFT_MSG_GETTABLE, name)).is_ok()
+    }
+
+    /// Redirects the sandbox's queries to two ports, and closes all others if `closed`. Replaces earlier rules in the
+    /// same transaction.
+    pub(super) fn dnat_to(&self, [udp, tcp]: [u16; 2], closed: bool) -> Result<(), Error> {
+        let ports = [(protocol::UDP, udp), (protocol::TCP, tcp)];
+        let mut requests = vec![deletion(), table(libc::NFT_MSG_NEWTABLE, DNS_NFT_TABLE), chain()];
+        requests.extend(ports.map(|(protocol, port)| rule(protocol, port)));
+        if closed {
+            requests.push(filter_chain());
+            requests.extend(ports.map(|(protocol, port)| filter_rule(protocol, port)));
+        }
+        self.commit(&requests)
     }
 
     /// Leaves the queries to the engine.
@@ -108,6 +133,27 @@ fn rule(protocol: u8, port: u16) -> Vec<u8> {
         dnat(port),
     ];
     let attributes = [text(1, DNS_NFT_TABLE), text(2, DNS_NFT_CHAIN), nested(4, &expressions)];
+    request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
+}
+
+/// A filter, because NAT would leave the flows open that the container has begun before.
+fn filter_chain() -> Vec<u8> {
+    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_IN), number(2, libc::NF_IP_PRI_FILTER)]);
+    let attributes = [text(1, DNS_NFT_TABLE), text(3, FILTER_NFT_CHAIN), hook, text(7, "filter")];
+    request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
+}
+
+/// Drops what goes to another port of our address.
+fn filter_rule(protocol: u8, port: u16) -> Vec<u8> {
+    let (ip, transport) = (libc::NFT_PAYLOAD_NETWORK_HEADER, libc::NFT_PAYLOAD_TRANSPORT_HEADER);
+    let verdict = nested(2, &[nested(2, &[number(1, libc::NF_DROP)])]);
+    let expressions = [
+        compare((ip, 16), libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
+        compare((ip, 9), libc::NFT_CMP_EQ, &[protocol]),
+        compare((transport, 2), libc::NFT_CMP_NEQ, &port.to_be_bytes()),
+        expression("immediate", &[number(1, libc::NFT_REG_VERDICT), verdict]),
+    ];
+    let attributes = [text(1, DNS_NFT_TABLE), text(2, FILTER_NFT_CHAIN), nested(4, &expressions)];
     request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
 }
 

@@ -1,5 +1,6 @@
 //! Answers the DNS queries of all sandboxes from the published zones, and forwards the rest to upstream resolvers.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,30 +10,20 @@ use std::time::Instant;
 use arc_swap::ArcSwap;
 use tokio::time::timeout_at;
 
-use super::bridge::BridgeResolvers;
+use super::bridge::{BridgeResolvers, is_podman_query};
+use super::client::DnsClient;
+use super::gates::NameGates;
 use super::query_log::DnsQueryLog;
 use super::upstream;
 use crate::core::Now;
 use crate::core::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamOutcome};
 use crate::core::dns::{self, DnsTransport, DnsVerdict, DnsView};
-use crate::core::node::NamespaceId;
-use crate::core::tables::Id;
-
-/// The sender of a query.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum DnsClient {
-    /// A sandbox, by its own socket.
-    Sandbox(NamespaceId),
-    /// An endpoint, by its network's gateway.
-    Endpoint(Id),
-    /// A process on this host, by a network's gateway.
-    Programs(Id),
-}
 
 /// Answers queries. Lives as long as the daemon.
 #[derive(Debug)]
 pub(crate) struct DnsResponder {
     views: ArcSwap<BTreeMap<DnsClient, DnsView>>,
+    pub(crate) gates: NameGates,
     /// Locked only briefly.
     forwarder: Mutex<DnsForwarder<DnsClient>>,
     /// The resolvers of containers' other networks. Locked only briefly.
@@ -52,6 +43,7 @@ impl Default for DnsResponder {
     fn default() -> DnsResponder {
         DnsResponder {
             views: ArcSwap::default(),
+            gates: NameGates::default(),
             forwarder: Mutex::default(),
             bridges: Mutex::default(),
             log: DnsQueryLog::new(),
@@ -97,10 +89,10 @@ impl DnsResponder {
         let views = self.views.load();
         let Some(view) = views.get(client) else { return DnsVerdict::Drop };
         // Without random bytes, only the order of addresses is no longer random.
-        let bridged = self.bridges_of(client).map(|_| view.clone().beside_bridge());
-        let verdict = dns::answer(bridged.as_ref().unwrap_or(view), transport, message, random().unwrap_or(0));
-        let counter = match verdict {
+        let verdict = dns::answer(&self.adapt(client, view), transport, message, random().unwrap_or(0));
+        let counter = match &verdict {
             DnsVerdict::Answer(_) => &self.answered,
+            DnsVerdict::Forward(query) if self.gates.block(client, query).is_some() => &self.answered,
             DnsVerdict::Forward(_) => &self.forwarded,
             DnsVerdict::Drop => &self.dropped,
         };
@@ -113,6 +105,27 @@ impl DnsResponder {
     pub(crate) fn observe(&self, client: &DnsClient, answer: &[u8]) {
         if !matches!(client, DnsClient::Programs(_)) {
             self.log.add(client, answer);
+        }
+    }
+
+    /// A client's view, as its other resolvers change it.
+    fn adapt<'a>(&self, client: &DnsClient, view: &'a DnsView) -> Cow<'a, DnsView> {
+        match self.bridges_of(client) {
+            Some(_) => Cow::Owned(view.clone().beside_bridge()),
+            None if self.gates.confines(client) => Cow::Owned(view.clone().without_engine()),
+            None => Cow::Borrowed(view),
+        }
+    }
+
+    /// Answers a message, if need be from upstream. `None` if it gets no answer.
+    pub(super) async fn resolve(&self, client: &DnsClient, transport: DnsTransport, message: &[u8]) -> Option<Vec<u8>> {
+        match self.decide(client, transport, message) {
+            DnsVerdict::Answer(answer) => Some(answer),
+            DnsVerdict::Forward(query) => Some(match self.begin(client.clone(), query) {
+                Ok(pending) => pending.forward(transport).await,
+                Err(refusal) => refusal,
+            }),
+            DnsVerdict::Drop => None,
         }
     }
 
@@ -135,7 +148,9 @@ impl DnsResponder {
     /// The answer to a query of a container on a bridge, unless the host's resolvers are to be asked. If the bridge
     /// does not have the name, the cluster's rules apply: some names must not go upstream.
     async fn ask_bridges(&self, client: &DnsClient, transport: DnsTransport, query: &[u8]) -> Option<Vec<u8>> {
-        if let Some(bridges) = self.bridges_of(client)
+        // A bridge's resolver asks upstream for all names but its own.
+        let may_ask = || is_podman_query(query) || !self.gates.confines(client);
+        if let Some(bridges) = self.bridges_of(client).filter(|_| may_ask())
             && let Some(answer) = bridges.ask(transport, query).await
         {
             return Some(answer);
@@ -179,13 +194,38 @@ pub(crate) struct PendingUpstreamQuery<'a> {
 }
 
 impl PendingUpstreamQuery<'_> {
-    /// Asks one resolver after the other. Returns the answer for the client.
+    /// Returns the answer for the client. The data plane has been told the addresses that it opens.
     pub(crate) async fn forward(mut self, transport: DnsTransport) -> Vec<u8> {
+        let (gates, client) = (&self.service.gates, self.query.client().clone());
+        gates.settle(&client).await;
+        let answer = self.ask(transport).await;
+        // Rules for names concern the outside, and a bridge's own names never get there.
+        if gates.of(&client).is_none() || self.is_for_bridges() {
+            return answer;
+        }
+        self.query.fit(transport, gates.review(&client, answer))
+    }
+
+    /// Whether the name is one of a Podman bridge that the client is on.
+    fn is_for_bridges(&self) -> bool {
+        self.service.bridges_of(self.query.client()).is_some() && is_podman_query(self.query.message())
+    }
+
+    /// The response if the client's rules refuse the name.
+    pub(super) fn blocked(&self) -> Option<Vec<u8>> {
+        self.service.gates.block(self.query.client(), self.query.message())
+    }
+
+    /// Asks one resolver after the other, if the client's rules allow that. Opens no address.
+    pub(super) async fn ask(&mut self, transport: DnsTransport) -> Vec<u8> {
         let (service, mut is_silent) = (self.service, true);
         if let Some((client, query)) = self.for_bridges.take()
             && let Some(answer) = service.ask_bridges(&client, transport, &query).await
         {
             return self.query.fit(transport, answer);
+        }
+        if let Some(blocked) = self.blocked() {
+            return blocked;
         }
         // Without randomness, give up: a predictable query ID invites spoofed responses (RFC 5452).
         while let Some(id) = random() {

@@ -14,8 +14,9 @@ use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::client::DnsClient;
 use super::framing::{read_message, write_message};
-use super::service::{DnsClient, DnsResponder};
+use super::service::DnsResponder;
 use super::sk_lookup::SkLookupRedirect;
 use crate::core::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
 use crate::dataplane::fallback::KernelFeature;
@@ -78,8 +79,14 @@ impl DnsSockets {
         match (udp, tcp) {
             (Ok(udp), Ok(tcp)) => {
                 let clients = DnsUdpSocket { socket: udp, redirect: self.redirect };
-                let answer = |query| answer_over_tcp(&service, &client, query);
-                tokio::join!(datagrams(&service, &client, &clients), connections(&tcp, answer));
+                let (service, client) = (&*service, &client);
+                let answer = |query: Vec<u8>| async move {
+                    service
+                        .resolve(client, DnsTransport::Tcp, &query)
+                        .await
+                        .inspect(|answer| service.observe(client, answer))
+                };
+                tokio::join!(datagrams(service, client, &clients), connections(&tcp, answer));
             }
             (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot register the DNS sockets with epoll: {e}"),
         }
@@ -214,18 +221,6 @@ async fn serve_connection<F: Future<Output = Option<Vec<u8>>>>(mut stream: TcpSt
             return;
         };
     }
-}
-
-async fn answer_over_tcp(service: &DnsResponder, client: &DnsClient, query: Vec<u8>) -> Option<Vec<u8>> {
-    let answer = match service.decide(client, DnsTransport::Tcp, &query) {
-        DnsVerdict::Answer(answer) => Some(answer),
-        DnsVerdict::Forward(query) => Some(match service.begin(client.clone(), query) {
-            Ok(pending) => pending.forward(DnsTransport::Tcp).await,
-            Err(refusal) => refusal,
-        }),
-        DnsVerdict::Drop => None,
-    };
-    answer.inspect(|answer| service.observe(client, answer))
 }
 
 #[cfg(test)]

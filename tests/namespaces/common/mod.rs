@@ -5,6 +5,7 @@
 
 mod ability;
 pub(crate) mod capture;
+pub(crate) mod client_hello;
 pub(crate) mod cluster;
 pub(crate) mod dns;
 pub(crate) mod edge;
@@ -20,6 +21,7 @@ pub(crate) mod pages;
 pub(crate) mod problems;
 pub(crate) mod raw;
 pub(crate) mod transfer;
+pub(crate) mod zone_server;
 
 use std::io;
 use std::time::{Duration, Instant};

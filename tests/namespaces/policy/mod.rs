@@ -2,3 +2,8 @@
 
 mod between;
 mod lab;
+mod long;
+mod opened;
+mod resolver;
+mod server_names;
+mod sites;

@@ -38,6 +38,8 @@ pub(super) fn samples() -> Vec<Sample> {
         Vacate: Order::Vacate { ports: vec![53, 40_000] },
         Echo: Order::Echo { flow, to: v6(9), dont_fragment: true, request: echo.clone() },
         PortUnreachable: Order::PortUnreachable { flow, quote: vec![1, 2] },
+        ConnectTls: Order::ConnectTls { flow, from, to },
+        Release: Order::Release { flow },
     });
     let failure = Failure::Refused;
     all.extend(each!(Report {
@@ -60,6 +62,7 @@ pub(super) fn samples() -> Vec<Sample> {
         IcmpError: Report::IcmpError { flow, error },
         PortRoom: Report::PortRoom(EdgePortRoom { sockets: 2672, files: 4096, first_lost: Some(3) }),
         UdpDrops: Report::UdpDrops { receive: 400, send: 7 },
+        ServerName: Report::ServerName { flow, name: Some("a.org".to_owned()) },
     }));
     all.extend(each!(Shortage {
         Files: Shortage::Files,
@@ -112,8 +115,9 @@ fn handed_over(from: ContainerSocket) -> Vec<Sample> {
         Listener: Item::Listener { listener: 3, v6: true },
         Port: Item::Port { port: 5, owner: Owner::Listener(3), v6: true },
         Datagrams: Item::Datagrams(vec![datagrams]),
-        Connection: Item::Connection(Box::new(connection)),
+        Connection: Item::Connection(Box::new(connection.clone())),
         End: Item::End,
+        HeldConnection: Item::HeldConnection(Box::new(connection)),
     });
     all.extend(each!(Owner { Container: Owner::Container(from), Listener: Owner::Listener(3) }));
     all.extend(each!(Stage {

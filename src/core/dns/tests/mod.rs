@@ -1,6 +1,7 @@
 //! Which questions are answered, forwarded or dropped.
 
 mod forward;
+mod gate;
 mod service;
 mod swarm;
 

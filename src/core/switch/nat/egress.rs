@@ -178,6 +178,10 @@ impl Nat<'_> {
                 false => FrameVerdict::Drop(DropReason::NoFlow),
             };
         }
+        let needs_server_name = match self.needs_server_name(packet, frame) {
+            Ok(needs) => needs,
+            Err(verdict) => return verdict,
+        };
         let syn = completed(frame, arrival.view, arrival.offload);
         let Some(flow) = self.outside.flows.open(flow_key, NatFlowPhase::Connecting(syn)) else {
             return self.drop_egress(arrival, DropReason::EdgeFull);
@@ -187,6 +191,7 @@ impl Nat<'_> {
         }
         let is_privileged = from.at.port() < FIRST_UNPRIVILEGED_PORT && egress.rules.allow_privileged_port(to.ip());
         self.outside.orders.push(match is_privileged && !self.outside.is_edge_old {
+            _ if needs_server_name => EdgeOrder::ConnectTls { flow, from, to },
             true => EdgeOrder::ConnectPrivileged { flow, from, to },
             false => EdgeOrder::Connect { flow, from, to },
         });

@@ -15,6 +15,7 @@
 //! | a report of the edge process | `hear` | reports |
 //! | an echo reply or an ICMP error, in either direction | `echoed`, `pass_error_in`, `pass_error_out` | icmp |
 //! | a container's keepalive, or a segment that gives up a connection | `withhold`, `end_abandoned` | liveness |
+//! | a SYN to port 443, or its TLS server name | `needs_server_name`, `hear_server_name` | server_names |
 //! | a tick after the exit of the edge process | `probe_lost_flows` | lost_flows |
 //! | a reply whose return path is older than this daemon | `probe_host_process` | restart |
 
@@ -29,6 +30,7 @@ mod remote_clients;
 mod reports;
 mod restart;
 mod reverse;
+mod server_names;
 mod state;
 mod udp_sources;
 

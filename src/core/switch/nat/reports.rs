@@ -47,6 +47,7 @@ impl Nat<'_> {
             | EdgeReport::Known { flow, origin: EdgeFlowOrigin::Client { listener, client, .. } } => {
                 self.admit_client(flow, listener, client);
             }
+            EdgeReport::ServerName { flow, name } => self.hear_server_name(flow, name),
             EdgeReport::Complete => {
                 self.outside.complete = true;
                 self.inside.balancer.all_adopted();

@@ -12,6 +12,7 @@ use crate::core::edge::flows::{NatStats, NatTable};
 use crate::core::edge::handshakes::IngressHandshakes;
 use crate::core::edge::message::{EdgeOrder, EdgeQuotaReached};
 use crate::core::edge::return_paths::ReturnPaths;
+use crate::core::edge::server_name::ServerNameCheck;
 use crate::core::plan::{Egress, Plan, PortId, UdpSourcePorts};
 use crate::core::switch::overlay::OverlayState;
 use crate::wire::frame::View;
@@ -34,6 +35,8 @@ pub struct NatState {
     /// Limits of the edge process that were reached.
     pub(super) full: Vec<EdgeQuotaReached>,
     pub(super) orders: Vec<EdgeOrder>,
+    /// TLS server names that have yet to go to their containers' shards.
+    pub(super) server_names: Vec<(PortId, ServerNameCheck)>,
     /// Whether the edge process has reported all its flows. Until then, an unknown flow may be one
     /// of them.
     pub(super) complete: bool,
@@ -71,6 +74,7 @@ impl NatState {
             fragments: FragmentTracker::new(seed),
             full: Vec::new(),
             orders: Vec::new(),
+            server_names: Vec::new(),
             complete: false,
             is_edge_old: true,
             lost: Vec::new(),

@@ -2,6 +2,7 @@
 
 mod icmp_errors;
 mod liveness;
+mod server_names;
 
 use std::net::SocketAddr;
 

@@ -13,12 +13,11 @@
 use std::net::IpAddr;
 
 use libc::c_int;
-use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{DNS_NFT_CHAIN, DNS_NFT_PRIORITY, NFT_NLMSGHDR_LEN, Nftables};
 use super::{compare, expression, nested, number, request, table, text, value};
 use crate::host::dns::address::RESOLVER_PORT;
-use crate::host::error::{Error, failed};
+use crate::host::error::Error;
 use crate::wire::frame::protocol;
 
 const BRIDGE_NFT_TABLE: &str = "vxmesh-bridges";
@@ -36,9 +35,7 @@ pub(in crate::host::dns) struct DnsRedirect {
 
 /// Replaces all rules in one transaction. Call this on a thread in the sandbox's namespace.
 pub(in crate::host::dns) fn replace(redirects: &[DnsRedirect]) -> Result<(), Error> {
-    let netfilter = Some(Protocol::from(libc::NETLINK_NETFILTER));
-    let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW.nonblocking(), netfilter);
-    let nftables = Nftables(socket.map_err(failed("cannot open a netlink socket for nftables"))?);
+    let nftables = Nftables::open()?;
     let mut all = Vec::new();
     for family in [libc::NFPROTO_IPV4, libc::NFPROTO_IPV6] {
         // The kernel refuses to delete a missing table.

@@ -1,0 +1,70 @@
+//! Which names a client's rules let out, and what an answer opens.
+
+use hickory_proto::rr::rdata::CNAME;
+
+use super::*;
+use crate::core::dns::gate::{GatedPort, NameGate, as_server_failure};
+use crate::core::plan::PortId;
+use crate::core::policy::EndpointPolicy;
+
+/// The gate of a client whose interfaces have these rules, and are internal or not.
+fn gate(ports: &[(&[&str], bool)]) -> Option<NameGate> {
+    let ports = ports.iter().zip(0..).map(|((rules, internal), port)| {
+        let policy = (!rules.is_empty()).then(|| EndpointPolicy::of(rules));
+        GatedPort { port: PortId(port), internal: *internal, policy }
+    });
+    NameGate::new(ports.collect())
+}
+
+fn message(kind: MessageType, name: &str, answers: Vec<Record>) -> Vec<u8> {
+    let mut message = Message::new(7, kind, OpCode::Query);
+    message.queries.push(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    message.answers = answers;
+    message.to_vec().unwrap()
+}
+
+fn blocks(gate: &NameGate, name: &str) -> bool {
+    gate.block(&message(MessageType::Query, name, Vec::new())).is_some()
+}
+
+fn record(name: &str, ttl: u32, data: RData) -> Record {
+    Record::from_rdata(Name::from_ascii(name).unwrap(), ttl, data)
+}
+
+fn alias(name: &str, target: &str) -> Record {
+    record(name, 5, RData::CNAME(CNAME(Name::from_ascii(target).unwrap())))
+}
+
+#[test]
+fn a_name_is_asked_if_one_way_out_allows_it() {
+    let two = gate(&[(&["allow a.org"], false), (&["allow b.org"], false)]).unwrap();
+    assert_eq!(["a.org.", "B.org.", "c.org."].map(|name| blocks(&two, name)), [false, false, true]);
+    assert!(!blocks(&gate(&[(&["allow a.org"], false), (&[], false)]).unwrap(), "c.org."));
+    assert!(blocks(&gate(&[(&["allow a.org"], false), (&[], true)]).unwrap(), "c.org."));
+    assert!(gate(&[(&["allow a.org"], true), (&[], false)]).is_none());
+    assert!(gate(&[(&["deny private"], false)]).is_none());
+
+    let address = record("b.org.", 30, ip("203.0.113.5").into());
+    let reviewed = two.review(message(MessageType::Response, "b.org.", vec![address]));
+    assert_eq!((reviewed.opened_at, reviewed.refusal), (vec![PortId(1)], None));
+}
+
+#[test]
+fn a_dot_inside_a_label_matches_no_rule() {
+    let gate = gate(&[(&["allow *.x.org"], false)]).unwrap();
+    assert!(!blocks(&gate, "a.x.org.") && blocks(&gate, r"a\.x.org."));
+}
+
+#[test]
+fn the_address_at_the_end_of_a_chain_is_opened_for_its_own_ttl() {
+    let gate = gate(&[(&["allow a.org"], false)]).unwrap();
+    let review = |answers| gate.review(message(MessageType::Response, "A.org.", answers));
+    let address = record("c.net.", 300, ip("203.0.113.5").into());
+    let reviewed = review(vec![alias("a.org.", "b.net."), alias("b.net.", "c.net."), address.clone()]);
+    assert_eq!((&*reviewed.name, reviewed.addresses, reviewed.ttl.as_secs()), ("a.org", vec![ip("203.0.113.5")], 300));
+    let failure = Message::from_vec(&as_server_failure(&reviewed.answer)).unwrap();
+    assert_eq!((failure.metadata.response_code, failure.answers.len()), (ResponseCode::ServFail, 0));
+
+    assert_eq!(review(vec![alias("a.org.", "b.net."), alias("b.net.", "a.org."), address]).opened_at, []);
+    assert_eq!(gate.review(vec![0; 5]).opened_at, []);
+}

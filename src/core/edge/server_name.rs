@@ -1,0 +1,18 @@
+//! A TLS server name on its way from the edge process to the judge.
+
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::EdgeFlowId;
+
+/// A TLS server name that waits for its verdict. It travels between shards as bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServerNameCheck {
+    /// `None` if the connection has been refused already, which only remains to be reported.
+    pub(crate) flow: Option<EdgeFlowId>,
+    pub(crate) container: SocketAddr,
+    pub(crate) server: SocketAddr,
+    /// `None` if the connection has none.
+    pub(crate) name: Option<String>,
+}

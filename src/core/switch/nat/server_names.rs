@@ -1,0 +1,75 @@
+//! Connections to port 443 that only a name allows. Sites of one CDN share their addresses, so the edge process holds
+//! such a connection until the container's shard has judged its TLS server name.
+
+use super::packet::OutboundPacket;
+use super::state::{Nat, NatState};
+use crate::core::conntrack::FlowKey;
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::message::EdgeOrder;
+use crate::core::edge::server_name::ServerNameCheck;
+use crate::core::plan::{ForwardTarget, PortId};
+use crate::core::policy::{Attempt, Direction, PolicyVerdict};
+use crate::core::stats::drops::DropReason;
+use crate::core::switch::arrival::FrameVerdict;
+use crate::wire::frame::protocol;
+
+/// Other ports are not read: their servers may speak first.
+const HTTPS_PORT: u16 = 443;
+
+impl Nat<'_> {
+    /// Whether a new connection has to show its server name. The SYN has passed its container's rules: if its address
+    /// alone does not, a name has opened it. The error is the verdict for a SYN whose name nobody can read.
+    pub(super) fn needs_server_name(&mut self, packet: &OutboundPacket, syn: &[u8]) -> Result<bool, FrameVerdict> {
+        let OutboundPacket { arrival, egress, flow_key: FlowKey { inside, outside, .. }, .. } = *packet;
+        let ForwardTarget::Port(port) = arrival.from else { return Ok(false) };
+        // No name opens a published port.
+        if outside.port() != HTTPS_PORT || egress.binding(outside, protocol::TCP).is_some() {
+            return Ok(false);
+        }
+        let (direction, peer, protocol) = (Direction::Egress, outside.ip(), protocol::TCP);
+        let by_address = Attempt { direction, peer, mac: None, protocol, port: HTTPS_PORT, names: &[] };
+        match self.plan.judge(port, &by_address) {
+            PolicyVerdict::Allow(_) => Ok(false),
+            _ if !self.outside.is_edge_old => Ok(true),
+            PolicyVerdict::WouldRefuse(_) => Ok(false),
+            // The edge process has not said its version yet, and TCP tries again.
+            _ if !self.outside.complete => Err(FrameVerdict::Drop(DropReason::NoEdge)),
+            _ => {
+                let check = ServerNameCheck { flow: None, container: inside, server: outside, name: None };
+                self.outside.server_names.push((port, check));
+                Err(self.inside.replies.reset(arrival, syn, DropReason::Policy))
+            }
+        }
+    }
+
+    /// Takes the name that the edge process has read. If the container is not attached again yet, the edge repeats it.
+    pub(super) fn hear_server_name(&mut self, flow: EdgeFlowId, name: Option<String>) {
+        let Some(FlowKey { vni, inside, outside, .. }) = self.outside.flows.ends(flow) else { return };
+        let holder = self.plan.network(vni).and_then(|network| network.neighbor(inside.ip()));
+        if let Some(ForwardTarget::Port(port)) = holder.map(|holder| holder.target) {
+            let check = ServerNameCheck { flow: Some(flow), container: inside, server: outside, name };
+            self.outside.server_names.push((port, check));
+        }
+    }
+}
+
+impl NatState {
+    #[inline]
+    pub(crate) fn has_server_names(&self) -> bool {
+        !self.server_names.is_empty()
+    }
+
+    /// Takes the names for the containers' shards, each with its container's TAP.
+    pub(crate) fn take_server_names(&mut self) -> Vec<(PortId, ServerNameCheck)> {
+        std::mem::take(&mut self.server_names)
+    }
+
+    /// Lets a held connection go on, or resets both of its sides.
+    pub(crate) fn conclude(&mut self, check: &ServerNameCheck, is_allowed: bool) {
+        // Meanwhile, another connection may have got the id.
+        let is_same = |key: FlowKey| (key.inside, key.outside) == (check.container, check.server);
+        if let Some(flow) = check.flow.filter(|flow| self.flows.ends(*flow).is_some_and(is_same)) {
+            self.orders.push(if is_allowed { EdgeOrder::Release { flow } } else { EdgeOrder::End { flow } });
+        }
+    }
+}

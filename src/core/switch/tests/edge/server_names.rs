@@ -1,0 +1,50 @@
+//! Connections to port 443 that only a name allows.
+
+use super::*;
+use crate::core::policy::EndpointPolicy;
+
+/// Container A has these rules, and the edge process this version.
+fn ruled(rules: &[&str], version: &str) -> Lab {
+    let lab = lab();
+    let mut lab = Lab { plan: lab.plan.with_port_policy(A, EndpointPolicy::of(rules)), ..lab };
+    lab.hear(EdgeReport::Program { version: version.to_owned() });
+    lab
+}
+
+fn call(lab: &mut Lab, port: u16) -> FrameVerdict {
+    let mut frame = lab.sent(false, Packet { ports: (40_000, port), ..syn() }, Sum::Complete);
+    lab.port(A, &mut frame)
+}
+
+#[test]
+fn a_verdict_reaches_only_the_connection_that_has_asked() {
+    let mut lab = ruled(&["allow a.org"], "0.3.0");
+    call(&mut lab, 80);
+    call(&mut lab, 443);
+    let [EdgeOrder::Connect { flow: other, .. }, EdgeOrder::ConnectTls { flow, .. }] = lab.orders()[..] else {
+        panic!("no orders")
+    };
+    lab.hear(EdgeReport::ServerName { flow, name: Some("a.org".to_owned()) });
+    let (port, mut check) = lab.switch.outside.take_server_names().remove(0);
+    assert_eq!((port, check.server), (A, SocketAddr::new(server(false), 443)));
+    [true, false].into_iter().for_each(|is_allowed| lab.switch.outside.conclude(&check, is_allowed));
+    assert_eq!(lab.orders(), [EdgeOrder::Release { flow }, EdgeOrder::End { flow }]);
+    check.flow = Some(other);
+    lab.switch.outside.conclude(&check, true);
+    assert_eq!(lab.orders(), []);
+}
+
+#[test]
+fn an_edge_process_that_reads_no_names_gets_no_connection_that_needs_one() {
+    let mut lab = ruled(&["allow a.org"], "0.2.0");
+    assert_eq!((call(&mut lab, 443), lab.orders()), (FrameVerdict::Reply(Some(DropReason::Policy)), vec![]));
+    assert!(lab.switch.outside.has_server_names(), "the refusal is reported");
+    lab.switch.outside.forget_edge();
+    assert_eq!(call(&mut lab, 443), FrameVerdict::Drop(DropReason::NoEdge));
+
+    for rules in [&["allow a.org", "allow 198.51.100.80"][..], &["allow a.org dry-run"]] {
+        let mut lab = ruled(rules, "0.2.0");
+        call(&mut lab, 443);
+        assert!(matches!(lab.orders()[..], [EdgeOrder::Connect { .. }]), "{rules:?}");
+    }
+}

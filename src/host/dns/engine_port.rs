@@ -1,0 +1,118 @@
+//! The firewall rules in a Docker container that lead its queries to us. Under rules about names, they also close the
+//! port of Docker's own resolver: any process can find it in /proc/net/udp, and dockerd asks upstream from the host.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use arc_swap::ArcSwapOption;
+
+use super::iptables;
+use super::nftables::Nftables;
+use crate::core::node::{NamespaceId, Sandbox};
+use crate::host::error::Error;
+use crate::host::netns;
+
+/// Our ports at 127.0.0.11: for UDP, and for TCP.
+pub(super) type ResolverPorts = [u16; 2];
+
+/// The firewall rules of one sandbox.
+#[derive(Debug)]
+pub(super) struct EngineRedirect {
+    pub(super) sandbox: Sandbox,
+    pub(super) identity: NamespaceId,
+    ports: ResolverPorts,
+    /// Whether the engine's port is closed. `None` after [`EngineRedirect::withdraw`]. Locked during changes.
+    installed: Mutex<Option<bool>>,
+    /// The same after the last change, also if that has failed. For tasks, which must not wait for the lock.
+    is_closed: AtomicBool,
+    failure: ArcSwapOption<String>,
+}
+
+impl EngineRedirect {
+    /// Takes charge of the rules that [`install`] has made.
+    pub(super) fn new(sandbox: Sandbox, identity: NamespaceId, ports: ResolverPorts, closed: bool) -> EngineRedirect {
+        let (installed, is_closed) = (Mutex::new(Some(closed)), AtomicBool::new(closed));
+        EngineRedirect { sandbox, identity, ports, installed, is_closed, failure: ArcSwapOption::empty() }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+
+    pub(super) fn failure(&self) -> Option<String> {
+        self.failure.load().as_deref().cloned()
+    }
+
+    /// Closes or opens the engine's port, as `is_wanted` says once other changes are done. Blocks.
+    pub(super) fn set_closed(&self, is_wanted: impl FnOnce() -> bool) {
+        let mut installed = self.installed();
+        let (closed, ports) = (is_wanted(), self.ports);
+        let mut failure = None;
+        if *installed == Some(!closed) {
+            let change = || match Nftables::in_use() {
+                Some(nftables) => nftables.dnat_to(ports, closed),
+                None if closed && install_by_nftables(ports).is_ok() => Ok(()),
+                None => iptables::close_others(closed.then_some(ports)),
+            };
+            match self.in_sandbox(change) {
+                Ok(()) => *installed = Some(closed),
+                Err(e) if closed => failure = Some(format!("Docker's resolver leads around the rules for names: {e}")),
+                Err(e) => failure = Some(format!("Docker's resolver stays closed, so outside names fail: {e}")),
+            }
+        }
+        self.failure.store(failure.map(Into::into));
+        self.is_closed.store(closed, Ordering::Release);
+    }
+
+    /// Gives the queries back to the engine, for good. The container may go on running, on other networks. Blocks.
+    pub(super) fn withdraw(&self) {
+        let mut installed = self.installed();
+        let was_closed = installed.take() == Some(true);
+        if let Err(e) = self.in_sandbox(|| withdraw(was_closed)) {
+            tracing::warn!("cannot remove the DNAT rule for DNS, so DNS may fail in a detached container: {e}");
+        }
+    }
+
+    fn in_sandbox(&self, work: impl FnOnce() -> Result<(), Error> + Send) -> Result<(), Error> {
+        netns::find(&self.sandbox, self.identity)?.map_or(Ok(()), |namespace| namespace.run(work))
+    }
+
+    fn installed(&self) -> MutexGuard<'_, Option<bool>> {
+        self.installed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Replaces the rules of an earlier daemon. Call this on a thread in the sandbox's namespace.
+pub(super) fn install(ports: ResolverPorts, closed: bool) -> Result<(), Error> {
+    if let Some(nftables) = Nftables::in_use() {
+        return nftables.dnat_to(ports, closed);
+    }
+    if closed && install_by_nftables(ports).is_ok() {
+        return Ok(());
+    }
+    iptables::check_engine()?;
+    let had_rules = iptables::dnat_to(ports)?;
+    match closed {
+        true => iptables::close_others(Some(ports)),
+        // This fails without a filter table, in which no earlier daemon can have left anything.
+        false if had_rules => iptables::close_others(None).or(Ok(())),
+        false => Ok(()),
+    }
+}
+
+/// Redirects, and closes the engine's port. It needs no process, and works before the engine has its own rules,
+/// whichever firewall they are for. Call this on a thread in the sandbox's namespace.
+pub(super) fn install_by_nftables(ports: ResolverPorts) -> Result<(), Error> {
+    Nftables::open()?.dnat_to(ports, true)
+}
+
+fn withdraw(was_closed: bool) -> Result<(), Error> {
+    match Nftables::in_use() {
+        Some(nftables) if nftables.is_of_engine() => return nftables.withdraw(),
+        // Rules in iptables may date from before the container had rules about names.
+        Some(nftables) => nftables.withdraw()?,
+        None if was_closed => iptables::close_others(None)?,
+        None => {}
+    }
+    iptables::withdraw()
+}

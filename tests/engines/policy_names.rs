@@ -1,0 +1,69 @@
+//! Rules about names in Docker's containers, where dockerd has a resolver of its own.
+
+use std::fs::File;
+use std::net::TcpListener;
+use std::thread;
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::ability;
+use crate::lab::{self, Host, Underlay, wait_until};
+use crate::zone_server::ZoneServer;
+
+const INSIDE: &str = "nsenter --net --target $(docker inspect --format '{{.State.Pid}}' box)";
+
+fn within<T: Send>(namespace: File, work: impl FnOnce() -> T + Send) -> T {
+    let enter = || setns(namespace, CloneFlags::CLONE_NEWNET).map(|()| work()).unwrap();
+    thread::scope(|scope| scope.spawn(enter).join().unwrap())
+}
+
+#[test]
+fn dockers_resolver_leads_around_no_rule() {
+    if let Err(why) = lab::can_run().and_then(|()| ["dig", "ss"].into_iter().try_for_each(ability::tool)) {
+        return ability::skip(&why);
+    }
+    let underlay = Underlay::new();
+    underlay.run("ip route add local 203.0.113.0/24 dev lo");
+    let _site = within(underlay.namespace(), || TcpListener::bind("0.0.0.0:80").unwrap());
+    let host = Host::start(&underlay, 1);
+    // dockerd asks a resolver at a loopback address from the host's namespace, where no rule applies.
+    host.run("echo 'nameserver 127.0.0.1' >/etc/resolv.conf");
+    let zone = within(File::open(host.file("/proc/1/ns/net")).unwrap(), ZoneServer::start);
+    zone.set("a.test", &["203.0.113.5"]);
+    zone.set("open.test", &["203.0.113.6"]);
+    host.start_vxmesh();
+    host.run("vxmesh network create agents --allow a.test");
+    let succeeds = |script: &str| host.try_run(script).status.success();
+    wait_until("Docker has the network", || succeeds("docker network inspect agents"));
+
+    // The container's very first queries count.
+    let first = "nc -z -w 20 first.secret.test 80 & nc -z -w 20 a.test 80 && ! wait $! && ! nc -z 203.0.113.6 80";
+    host.run(&format!("docker run --rm --network agents busybox sh -c '{first}'"));
+
+    host.run("vxmesh policy rm agents a.test; docker run --detach --name box --network agents busybox sleep 1000");
+    let dig = |question: &str| format!("{INSIDE} dig +short +tries=1 +time=1 @127.0.0.11 {question} | grep ^203");
+    let finds = |question: &str| wait_until(question, || succeeds(&dig(question)));
+    let port_of_dockerd = |protocol| {
+        let ports = host.run(&format!("{INSIDE} ss --{protocol} -Hlnp | grep dockerd | grep -o '11:[0-9]*'"));
+        format!("-p {}", &ports[3..])
+    };
+    // The first one also keeps its conntrack entry.
+    let detours = ["-b 127.0.0.11#5353".to_owned(), port_of_dockerd("udp"), format!("+tcp {}", port_of_dockerd("tcp"))];
+    detours.iter().for_each(|how| finds(&format!("{how} open.test")));
+
+    host.run("vxmesh policy allow box a.test");
+    wait_until("dockerd's port is closed", || !succeeds(&dig(&format!("{} open.test", detours[1]))));
+    let tries = detours.iter().map(String::as_str).chain(["", "+tcp"]).map(|how| dig(&format!("{how} secret.test")));
+    host.run(&format!("{} & wait", tries.collect::<Vec<_>>().join(" & ")));
+    assert!(!succeeds("docker exec box nc -z 203.0.113.5 80"), "another container has asked for it");
+    finds("+tcp a.test");
+    host.run("docker exec box nc -z -w 20 203.0.113.5 80");
+    assert!(!succeeds("docker exec box nc -z 203.0.113.6 80"));
+    assert!(!zone.asked().iter().any(|name| name.contains("secret")), "{:?}", zone.asked());
+
+    host.kill_vxmesh();
+    host.start_vxmesh();
+    finds("a.test");
+    host.run("vxmesh policy rm box a.test");
+    ["open.test", "+tcp open.test"].into_iter().for_each(finds);
+}

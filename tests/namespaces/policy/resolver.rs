@@ -1,0 +1,110 @@
+//! DNS under rules: what is asked outside, and what an answer opens.
+
+use std::io::ErrorKind;
+use std::net::{TcpListener, UdpSocket};
+
+use hickory_proto::rr::rdata::svcb::{EchConfigList, SvcParamKey, SvcParamValue};
+use hickory_proto::rr::rdata::{CNAME, HTTPS, SVCB};
+use hickory_proto::rr::{Name, RData};
+
+use super::sites::{HOST, Sites, pass};
+use crate::common::SHORT_WAIT;
+use crate::common::dns::{can, code, data, dig};
+use crate::common::zone_server::{address_record, record};
+
+#[test]
+fn only_allowed_names_are_asked_outside() {
+    need!(can());
+    let sites = Sites::allowing("a.test *.b.test", &[]);
+    let ask = |how: &str, question: &str| sites.container.run(&format!("dig +time=20 +tries=1 {how} {question}"));
+    for name in ["a.test", "x.y.b.test", "secret.evil.test"] {
+        sites.zone.set(name, &["203.0.113.5"]);
+    }
+    // A VM asks its gateway.
+    for how in ["@127.0.0.11", "@127.0.0.11 +tcp", "@10.1.0.1", "@fd01::1"] {
+        assert_eq!(ask(how, "+short A.test x.y.b.test box"), "203.0.113.5\n203.0.113.5\n10.1.0.2\n", "{how}");
+        let refused = r"secret.evil.test secret.a.test TXT b.test secret\.b.test secretb.test -x 203.0.113.5 . NS";
+        let answers = ask(how, refused);
+        assert_eq!(answers.matches("status: NXDOMAIN").count(), 7, "{how}: {answers}");
+        assert_eq!(answers.matches("(vxmesh policy)").count(), 7, "{how}: {answers}");
+    }
+    assert_eq!(sites.zone.asked(), ["a.test", "x.y.b.test"]);
+    sites.wait_refusal("secret.evil.test");
+
+    sites.host.ok("policy allow box *.evil.test");
+    assert_eq!(data(&sites.container, "secret.evil.test"), ["203.0.113.5"]);
+}
+
+#[test]
+fn a_dry_run_resolves_what_it_would_refuse() {
+    need!(can());
+    let sites = Sites::allowing("--dry-run a.test", &[]);
+    sites.resolve("other.test", "203.0.113.5");
+    sites.wait_refusal("other.test");
+    let server = sites.listen(443);
+    let (client, accepted) = sites.pair(&server, "203.0.113.5");
+    pass(&accepted, &client, b"this is no TLS");
+}
+
+#[test]
+fn a_chain_of_aliases_counts_within_its_answer() {
+    need!(can());
+    let sites = Sites::allowing("www.a.test", &[]);
+    let _server = sites.listen(80);
+    let alias = |name, target: &str| record(name, RData::CNAME(CNAME(Name::from_ascii(target).unwrap())));
+    let chain = vec![
+        address_record("edge.cdn.test", "203.0.113.5"),
+        address_record("stray.test", "203.0.113.6"),
+        alias("a.cdn.test", "Edge.CDN.test."),
+        alias("www.a.test", "a.cdn.test."),
+    ];
+    sites.zone.set_records("www.a.test", chain);
+    sites.zone.set("edge.cdn.test", &["203.0.113.7"]);
+    assert!(!sites.reaches("203.0.113.5", 80));
+    assert_eq!(code(&sites.container, "www.a.test"), "NOERROR");
+    assert!(sites.reaches("203.0.113.5", 80));
+    assert!(!sites.reaches("203.0.113.6", 80), "an address beside the chain");
+    assert_eq!(code(&sites.container, "edge.cdn.test"), "NXDOMAIN", "an alias is no rule");
+    assert!(!sites.reaches("203.0.113.7", 80));
+}
+
+#[test]
+fn a_name_opens_no_private_address_and_none_of_the_host() {
+    need!(can());
+    // Without rules, the container could reach them all.
+    let sites = Sites::allowing("a.test", &["--allow-egress", HOST, "--allow-egress", "169.254.77.0/24"]);
+    let _servers = (sites.listen(80), sites.host.ns.bind(|| TcpListener::bind((HOST, 80))));
+    for ip in ["192.168.77.1", "169.254.77.1", HOST] {
+        sites.resolve("a.test", ip);
+        assert!(!sites.reaches(ip, 80), "{ip}");
+        sites.host.ok(&format!("policy allow box {ip}"));
+        assert!(sites.reaches(ip, 80), "{ip}");
+    }
+}
+
+#[test]
+fn a_name_opens_no_other_resolver_no_quic_and_no_encrypted_hello() {
+    need!(can());
+    let sites = Sites::allowing("a.test", &[]);
+    sites.resolve("a.test", "203.0.113.5");
+    let _servers = [53, 853, 80].map(|port| sites.listen(port));
+    assert_eq!([53, 853, 80].map(|port| sites.reaches("203.0.113.5", port)), [false, false, true]);
+    for (port, passes) in [(53, false), (853, false), (443, false), (123, true)] {
+        let server = sites.outside.bind(|| UdpSocket::bind(("0.0.0.0", port)));
+        let client = sites.container.bind(|| UdpSocket::bind("0.0.0.0:0"));
+        client.connect(("203.0.113.5", port)).unwrap();
+        client.send(b"?").unwrap();
+        let end = if passes { server } else { client };
+        end.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+        let heard = end.recv(&mut [0]).map_err(|e| e.kind());
+        assert_eq!(heard, if passes { Ok(1) } else { Err(ErrorKind::HostUnreachable) }, "{port}");
+    }
+
+    let ech = (SvcParamKey::EchConfigList, SvcParamValue::EchConfigList(EchConfigList(vec![0, 2, 7, 7])));
+    let bindings = [SVCB::new(1, Name::root(), vec![ech]), SVCB::new(2, Name::root(), Vec::new())];
+    let records = bindings.into_iter().flat_map(|binding| [RData::HTTPS(HTTPS(binding.clone())), RData::SVCB(binding)]);
+    sites.zone.set_records("a.test", records.map(|data| record("a.test", data)).collect());
+    for question in ["a.test HTTPS", "a.test SVCB", "+tcp a.test HTTPS"] {
+        assert_eq!(data(&sites.container, question), ["2 ."], "{}", dig(&sites.container, question));
+    }
+}
