@@ -38,7 +38,7 @@
 //! | PUT, DELETE /v1/networks/{network}/vteps/{ip} | – | 204 |
 //! | GET /v1/endpoints?{filter} | [`EndpointFilter`], as parameters | list of [`Endpoint`] |
 //! | POST /v1/endpoints | [`Attach`] | 201, [`Endpoint`] |
-//! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
+//! | GET /v1/endpoints/{endpoint} | – | [`EndpointDetails`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
 //! | POST /v1/endpoints/{endpoint}/capture | [`CaptureRequest`] | [`Capture`]; 403 unless the caller is root |
@@ -134,6 +134,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
+pub use crate::core::limits::bandwidth::{Bandwidth, BitRate};
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{
@@ -224,6 +225,22 @@ pub struct Endpoint {
     /// Problems that need attention, a sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// An endpoint, with what only its inspection shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct EndpointDetails {
+    /// What a list of endpoints has too.
+    #[serde(flatten)]
+    pub endpoint: Endpoint,
+    /// The labels, by which rules name the container.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// The bandwidth limits. Only for local endpoints.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub rate: Bandwidth,
 }
 
 /// The host that has an endpoint.

@@ -114,7 +114,7 @@ fn add_routes(api: &mut OpenApi) {
 
     api.add("GET /v1/endpoints", "List endpoints").query::<EndpointFilter>().returns::<Vec<Endpoint>>();
     api.add("POST /v1/endpoints", "Attach a container or a VM").takes::<Attach>().creates::<Endpoint>();
-    api.add("GET /v1/endpoints/{endpoint}", "Inspect an endpoint").returns::<Endpoint>();
+    api.add("GET /v1/endpoints/{endpoint}", "Inspect an endpoint").returns::<EndpointDetails>();
     api.add("DELETE /v1/endpoints/{endpoint}", "Detach an endpoint").query::<DetachQuery>().returns_nothing();
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")

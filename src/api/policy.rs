@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::policy::{Action, Direction, RuleSpec};
 use crate::core::tables::{NewEndpoint, NewNetwork};
 
@@ -159,6 +160,12 @@ pub struct AttachWithPolicy {
     /// They hold from the first packet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleSpec>,
+    /// The container's bandwidth limits.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub rate: Bandwidth,
+    /// Whether the container's engine has failed to tell its labels. The daemon reports that as a problem.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub labels_unknown: bool,
 }
 
 impl From<NewEndpoint> for AttachWithPolicy {

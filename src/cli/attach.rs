@@ -27,7 +27,7 @@ Examples:
   vxmesh attach web --pid \"$(docker inspect -f '{{.State.Pid}}' box1)\" --alias db
   vxmesh attach web --netns box2 --service shop --weight 2
   vxmesh attach web --netns box3 --publish 8080:80
-  vxmesh attach web --netns box5 --label team=video --allow pypi.org
+  vxmesh attach web --netns box5 --label team=video --allow pypi.org --rate 50mbit
   vxmesh attach web --netns db1 --allow-address 10.1.0.100
   vxmesh attach web --pid \"$(machinectl show --property Leader --value box4)\" --follow
   vxmesh attach web --tap vm0")]
@@ -99,6 +99,17 @@ pub(super) struct AttachArgs {
     label: Vec<(String, String)>,
     #[command(flatten)]
     rules: RuleFlags,
+    /// Limit the container's bandwidth in each direction, such as 50mbit
+    ///
+    /// The units are those of tc: kbit, mbit and gbit count bits, and kbps, mbps and gbps count bytes.
+    #[arg(long, value_name = "RATE")]
+    rate: Option<api::BitRate>,
+    /// Limit what the container sends [default: --rate]
+    #[arg(long, value_name = "RATE")]
+    rate_out: Option<api::BitRate>,
+    /// Limit what the container receives [default: --rate]
+    #[arg(long, value_name = "RATE")]
+    rate_in: Option<api::BitRate>,
     #[command(flatten)]
     output: FormatArg,
 }
@@ -148,7 +159,8 @@ impl AttachArgs {
             ..Default::default()
         };
         let (labels, rules) = (self.label.into_iter().collect(), self.rules.specs());
-        send(client, &api::AttachWithPolicy { labels, rules, ..request.into() }, &self.output)
+        let rate = api::Bandwidth::new(self.rate_out.or(self.rate), self.rate_in.or(self.rate));
+        send(client, &api::AttachWithPolicy { labels, rules, rate, ..request.into() }, &self.output)
     }
 }
 

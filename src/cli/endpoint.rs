@@ -125,7 +125,8 @@ fn place(holder: &Holder) -> String {
 }
 
 /// An endpoint on a few lines.
-fn summary(e: &api::Endpoint) -> String {
+fn summary(details: &api::EndpointDetails) -> String {
+    let api::EndpointDetails { endpoint: e, labels, rate } = details;
     let mut rows = vec![
         row(["NAME", &e.name]),
         row(["ID", &e.id]),
@@ -141,6 +142,10 @@ fn summary(e: &api::Endpoint) -> String {
     if !e.allowed.is_empty() {
         rows.push(row(["ALLOWED", &output::list(&e.allowed)]));
     }
+    if !rate.is_unlimited() {
+        rows.push(row(["RATE", &rate.to_string()]));
+    }
+    rows.extend(labels.iter().map(|(key, value)| row(["LABEL", &format!("{key}={value}")])));
     if let Some(s) = &e.service {
         rows.push(row(["SERVICE", &format!("{}, weight {}, {}", s.name, s.weight, s.state.name())]));
     }

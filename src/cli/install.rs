@@ -48,7 +48,10 @@ Examples:
     Cni {
         /// The network's name; created if there is none
         network: String,
-        /// Let pods choose this network too, by the annotation vxmesh/network; repeat for more
+        /// Let pods choose this network too, by the annotation vxmesh/network (not a policy rule); repeat for more
+        ///
+        /// This names networks, and is no rule. What pods may reach is set by `vxmesh policy allow`, or by the
+        /// annotation vxmesh/allow.
         #[arg(long, value_name = "NETWORK")]
         allow: Vec<String>,
         #[command(flatten)]

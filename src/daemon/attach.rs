@@ -12,12 +12,12 @@ use super::Control;
 use super::state::{DaemonState, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
-use crate::core::node::{Attachment, TapKind};
+use crate::core::node::{Attachment, EngineLabels, TapKind};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
-use crate::dataplane::PendingReply;
 use crate::dataplane::tap::Tap;
+use crate::dataplane::{PendingReply, PortLimits};
 use crate::host::config::OffloadMode;
 use crate::host::dns;
 use crate::host::error::{Error, failed};
@@ -48,7 +48,9 @@ impl Control {
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
         let (namespace, ifname) = self.open_sandbox(&request, caller)?;
         let resolv_conf = dns::resolv_conf_path(&request)?;
-        let attachment = self.attachment(&request, &namespace, ifname, resolv_conf);
+        let labels = if whole.labels_unknown { EngineLabels::Unreadable } else { EngineLabels::Unread };
+        let attachment =
+            Attachment { rate: whole.rate, labels, ..self.attachment(&request, &namespace, ifname, resolv_conf) };
         let endpoint = self.reserve_or_recover(&request, &namespace, &attachment)?;
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
@@ -69,7 +71,7 @@ impl Control {
         self.endpoint(&endpoint.id.to_string())
     }
 
-    fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
+    pub(super) fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
         let host = &mut self.lock().host;
         let rules = host.resolve_rules(&request.rules)?;
         Ok(host.stage_policy(id, request.labels.clone(), rules)?)
@@ -168,6 +170,8 @@ impl Control {
             engine: false,
             engine_bridge: false,
             host_gateway: false,
+            rate: Default::default(),
+            labels: Default::default(),
             origin: request.origin.clone(),
         }
     }
@@ -246,7 +250,12 @@ impl Control {
         let port = bind(&mut state, &endpoint.id, &tap);
         // Publish the plan first, so that it applies to frames that the container has already sent.
         self.publish(&mut state);
-        self.dataplane.add_port(port, ShardId::of(endpoint.mac), tap);
+        self.serve_tap(&state, port, endpoint, tap);
+    }
+
+    /// Lets a worker serve an endpoint's TAP, within the endpoint's limits.
+    pub(super) fn serve_tap(&self, state: &DaemonState, port: PortId, endpoint: &EndpointRecord, tap: Tap) {
+        self.dataplane.add_limited_port(port, ShardId::of(endpoint.mac), tap, port_limits(state, &endpoint.id));
     }
 
     /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for
@@ -322,6 +331,11 @@ impl Control {
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }
+}
+
+pub(super) fn port_limits(state: &DaemonState, id: &Id) -> PortLimits {
+    let limits = |a: &Attachment| PortLimits { rate: a.rate, paused: a.labels == EngineLabels::Awaited };
+    state.host.attachments.get(id).map(limits).unwrap_or_default()
 }
 
 /// Allocates a data plane port for an endpoint's TAP.

@@ -7,6 +7,7 @@ use super::dns::ContainerDns;
 use super::drain::Drains;
 use super::edge::EdgeSupervisor;
 use super::observer::TrafficObserver;
+use super::other_interfaces::OtherInterfaces;
 use super::reattach::Reattacher;
 use super::reply_routes::ReplyRoutes;
 use super::state::DaemonShared;
@@ -23,6 +24,7 @@ pub struct Control {
     pub(super) container_dns: ContainerDns,
     pub(super) subnet_routes: SubnetRoutes,
     pub(super) reply_routes: ReplyRoutes,
+    pub(super) other_interfaces: OtherInterfaces,
     pub(super) reattacher: Reattacher,
     pub(super) drains: Drains,
     pub(super) observer: Arc<TrafficObserver>,
@@ -41,6 +43,7 @@ impl Control {
             container_dns: ContainerDns::new(shared.clone()),
             subnet_routes: SubnetRoutes::new(shared.clone()),
             reply_routes: ReplyRoutes::new(shared.clone()),
+            other_interfaces: OtherInterfaces::new(shared.clone()),
             reattacher: Reattacher::open(shared.clone())?,
             drains: Drains::new(shared.clone()),
             observer: Arc::new(TrafficObserver::new(shared.clone())?),

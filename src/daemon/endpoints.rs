@@ -51,6 +51,16 @@ impl Control {
         }
     }
 
+    /// As [`Control::endpoint`], with the labels and the rate.
+    pub(super) fn endpoint_details(&self, reference: &str) -> Result<api::EndpointDetails, Error> {
+        let endpoint = self.endpoint(reference)?;
+        let host = &self.lock().host;
+        let id = host.tables.endpoint(&endpoint.id).ok().map(|record| record.id);
+        let labels = id.and_then(|id| host.tables.labels_of(&id)).cloned().unwrap_or_default();
+        let rate = id.and_then(|id| host.attachments.get(&id)).map(|a| a.rate).unwrap_or_default();
+        Ok(api::EndpointDetails { endpoint, labels, rate })
+    }
+
     /// The listening sockets of a local container; `None` for a VM. Blocks.
     pub(super) fn listeners(&self, id: &Id, protocol: Protocol) -> Result<Option<Vec<SocketAddr>>, Error> {
         let place = self.lock().host.attachments.get(id).cloned();

@@ -3,6 +3,7 @@
 
 mod gateway;
 mod host_access;
+mod labels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,10 +17,13 @@ use nix::net::if_::if_nametoindex;
 pub use self::gateway::HostPortRequest;
 use super::Control;
 use super::state::DaemonState;
+use crate::api;
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::release::Release;
-use crate::core::node::{Attachment, NamespaceId, Sandbox};
+use crate::core::limits::bandwidth::Bandwidth;
+use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
+use crate::core::policy::RuleSpec;
 use crate::core::tables::{
     EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership, ServiceRecord,
 };
@@ -52,6 +56,11 @@ pub struct EngineEndpoint {
     pub allowed: Vec<IpNet>,
     /// Whether the engine's own bridge gets the container's default route, for IPv4 only.
     pub engine_bridge: bool,
+    /// The endpoint's own rules.
+    pub rules: Vec<RuleSpec>,
+    pub rate: Bandwidth,
+    /// Whether the container's traffic must wait for its labels.
+    pub awaits_labels: bool,
 }
 
 /// The interface of a [`EngineEndpoint`], on the host.
@@ -118,10 +127,20 @@ impl Control {
 
     /// Creates a network whose id is derived from `seed`. Idempotent: returns the network if it exists.
     pub fn provide_network(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
+        self.provide_network_with_rules(new, seed, &[])
+    }
+
+    /// As [`Control::provide_network`]. A network that exists keeps its rules.
+    pub(crate) fn provide_network_with_rules(
+        &self,
+        new: &NewNetwork,
+        seed: [u8; 32],
+        rules: &[RuleSpec],
+    ) -> Result<NetworkRecord, Error> {
         if let Some(network) = self.known_network(&Id::of_network(seed, new.encrypted())) {
             return Ok(network);
         }
-        self.create_network_with_seed(new, seed)
+        self.create_network_with_rules(new, seed, rules)
     }
 
     /// Deletes a network for all hosts. The engine knows that nothing is on the network.
@@ -196,6 +215,8 @@ impl Control {
             origin: None,
             engine_bridge: plug.engine_bridge,
             host_gateway: false,
+            rate: plug.rate,
+            labels: if plug.awaits_labels { EngineLabels::Awaited } else { EngineLabels::Unread },
         };
         let new = NewEndpoint {
             default_name: Some(plug.id.short()),
@@ -213,7 +234,9 @@ impl Control {
             host.attach(now, &plug.network, &new, &plug.id, &attachment, created)
         })?;
         let setup = self.setup(&endpoint, &attachment);
-        let made = self.own.run(|| self.create_movable_tap(&setup));
+        let policy = api::AttachWithPolicy { rules: plug.rules.clone(), ..Default::default() };
+        let made =
+            self.stage_policy(&endpoint.id, &policy).and_then(|()| self.own.run(|| self.create_movable_tap(&setup)));
         self.commit_attach(&endpoint, None, made)?;
         self.edge.reconcile();
         let network = self.known_network(&plug.network);

@@ -77,6 +77,7 @@ mod napi;
 mod networks;
 mod node_drain;
 mod observer;
+mod other_interfaces;
 mod peer_query;
 mod policy;
 mod problems;

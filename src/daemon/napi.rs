@@ -4,7 +4,6 @@
 use super::Control;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
-use crate::core::shard::ShardId;
 use crate::core::tables::EndpointRecord;
 use crate::host::interface::{OpenedTap, reopen};
 
@@ -33,7 +32,7 @@ impl Control {
         let state = self.lock();
         // After a detach meanwhile, the port may belong to another endpoint.
         if state.host.tables.port(&endpoint.id) == Some(port) {
-            self.dataplane.add_port(port, ShardId::of(endpoint.mac), made.tap);
+            self.serve_tap(&state, port, endpoint, made.tap);
             let reason = made.reason.unwrap_or_default();
             let endpoint = &endpoint.name;
             tracing::info!(endpoint, reason, "receives slowly: switched to threaded NAPI");

@@ -39,10 +39,6 @@ impl Control {
     }
 
     /// Creates a network whose id is derived from `seed`.
-    pub(super) fn create_network_with_seed(&self, new: &NewNetwork, seed: [u8; 32]) -> Result<NetworkRecord, Error> {
-        self.create_network_with_rules(new, seed, &[])
-    }
-
     pub(super) fn create_network_with_rules(
         &self,
         new: &NewNetwork,

@@ -51,6 +51,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(super::duplicate_ids::problems(state));
     found.extend(super::reachability::problems(state, control.now()));
     found.extend(state.problems.unseen.iter().chain(&state.problems.subnet_routes).cloned());
+    found.extend(state.problems.other_interfaces.iter().cloned());
     found.extend(view::network_problems(state));
     found.extend(seal::view::warnings(&state.host.tables));
     found.extend(ActiveProblem::about("outside", control.edge.problems()));
@@ -62,6 +63,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(control.reattacher.problems());
     found.extend(ActiveProblem::about("config", state.problems.config.clone()));
     found.extend(service::view::all_warnings(control, state));
+    found.extend(view::without_labels(state));
     found.extend(view::without_names(control, state));
     found
 }

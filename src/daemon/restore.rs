@@ -11,7 +11,6 @@ use super::attach::bind;
 use super::state::{ActiveProblem, DaemonState};
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
-use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id};
 use crate::dataplane::tap::Tap;
 use crate::host::error::Error;
@@ -138,7 +137,7 @@ impl Control {
             attachment.reason = reason.or(attachment.reason.take());
         }
         let port = bind(&mut state, &endpoint.id, &tap);
-        self.dataplane.add_port(port, ShardId::of(endpoint.mac), tap);
+        self.serve_tap(&state, port, endpoint, tap);
         drop(state);
         tracing::info!(endpoint = endpoint.name, "interface restored");
     }

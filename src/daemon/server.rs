@@ -84,7 +84,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/networks/{network}/vteps", get(named(Control::vteps)))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
-        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint)).delete(detach))
+        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint_details)).delete(detach))
         .route("/v1/endpoints/{endpoint}/ping", get(named(Control::ping_endpoint)))
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/traffic", get(traffic))

@@ -24,6 +24,7 @@ impl Control {
         self.reattach_restarted();
         self.subnet_routes.refresh();
         self.reply_routes.refresh();
+        self.other_interfaces.refresh();
         self.container_dns.serve();
         self.edge.reconcile();
         self.check_unheard();

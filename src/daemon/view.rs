@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use super::state::{ActiveProblem, DaemonState};
 use super::{Control, service};
 use crate::api;
-use crate::core::node::TapKind;
+use crate::core::node::{EngineLabels, TapKind};
 use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord, Tables};
 
 /// A network in the shape of `docker network inspect`.
@@ -124,6 +124,20 @@ fn too_large(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
             ActiveProblem::of("network", name, what)
         })
     })
+}
+
+/// Endpoints whose engine has not told the plug-in their labels.
+pub(super) fn without_labels(state: &DaemonState) -> Vec<ActiveProblem> {
+    let unread = state.host.attachments.iter().filter(|(_, a)| a.labels == EngineLabels::Unreadable);
+    let problems =
+        unread.filter_map(|(id, _)| state.host.tables.get_endpoint(id)).map(|EndpointRecord { name, .. }| {
+            let what = format!(
+                "container {name} runs without its labels, and any rules among them: see why `podman generate spec \
+             {name}` fails, and restart the container"
+            );
+            ActiveProblem::of("engine", name, what)
+        });
+    ActiveProblem::few("engine", problems, "containers run without their labels")
 }
 
 /// Endpoints without DNS.

@@ -17,6 +17,7 @@ use zeroize::Zeroizing;
 use super::big_tcp::BigTcpFamilies;
 use super::capture::CaptureQueue;
 use super::edge::EdgeLink;
+use super::shaping::PortLimits;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::balance::SaveScope;
@@ -54,7 +55,9 @@ pub enum DataplaneEvent {
 /// From the daemon to a shard.
 pub(super) enum ShardCommand {
     /// Serve this TAP.
-    Add(PortId, Tap),
+    Add(PortId, Tap, PortLimits),
+    /// Change a TAP's limits.
+    Limit(PortId, PortLimits),
     /// Give the TAP back, if there is one.
     Remove(PortId, channel::Sender<Option<Tap>>),
     /// Report and reset the counters of a VM's packet socket.

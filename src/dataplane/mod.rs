@@ -24,6 +24,7 @@
 //! | read_ahead | batched reads from a TAP, by io_uring |
 //! | queue_limit, bpf | the byte limit of a TAP's queue, and its eBPF loader |
 //! | ports, gro | writes to TAPs: GRO, checksums, software fallbacks |
+//! | shaping | bandwidth limits, and the frames that wait for them |
 //! | big_tcp | probes for BIG TCP |
 //! | stalls | detects containers that receive slowly |
 //! | capture | packet capture |
@@ -66,6 +67,7 @@ mod read_ahead;
 mod reply;
 mod sender;
 mod sessions;
+mod shaping;
 mod shard;
 mod shared;
 mod source_ports;
@@ -82,6 +84,7 @@ pub use command::DataplaneEvent;
 pub use handle::{Dataplane, DataplaneConfig, OffloadStatus, WorkerState};
 pub(crate) use read_ahead::try_read_ahead;
 pub use reply::{NoWaiting, PendingReply};
+pub(crate) use shaping::PortLimits;
 pub(crate) use source_ports::reserved_ports;
 pub use udp::{gso_distrust, never_fragment};
 pub(crate) use udp::{gso_unsupported, try_underlay};

@@ -12,6 +12,7 @@ use super::capture::ShardCaptures;
 use super::counters::Counters;
 use super::gso_paths::OFFLOAD_RETRY_BACKOFF;
 use super::handoff::Handoff;
+use super::shaping::{PortLimits, ShapedDirection, ShardShapers};
 use super::stalls::{TapStalls, TapWriteTimer};
 use super::tap::{self, Tap};
 use crate::core::Now;
@@ -71,14 +72,15 @@ pub(super) struct TapPorts {
     pub(super) connections: ConnectionTable,
     pub(super) captures: ShardCaptures,
     pub(super) big_tcp: BigTcpFamilies,
+    pub(super) shapers: ShardShapers,
     counters: Arc<Counters>,
 }
 
 impl TapPorts {
     pub(super) fn new(handoff: Handoff, connections: ConnectionTable, counters: Arc<Counters>) -> TapPorts {
         let (watch, captures) = (TapWriteTimer::default(), ShardCaptures::default());
-        let big_tcp = BigTcpFamilies::default();
-        TapPorts { ports: Vec::new(), handoff, write_timer: watch, connections, captures, big_tcp, counters }
+        let (big_tcp, shapers) = (BigTcpFamilies::default(), ShardShapers::new(counters.clone()));
+        TapPorts { ports: Vec::new(), handoff, write_timer: watch, connections, captures, big_tcp, shapers, counters }
     }
 
     /// Adds a TAP under an unused number.
@@ -92,6 +94,7 @@ impl TapPorts {
     }
 
     pub(super) fn remove(&mut self, id: PortId) -> Option<Tap> {
+        self.shapers.set(id, PortLimits::default());
         self.ports.get_mut(id.0 as usize)?.take().map(|port| port.tap)
     }
 
@@ -130,20 +133,34 @@ impl TapPorts {
     }
 
     /// Whether TCP may be coalesced past 64 KiB for this TAP. Only the kernel's own stack reads such frames: a VM, the
-    /// reader of a capture and another shard would find the IP length 0. A slow container's NAPI thread gets no bigger
-    /// frames either.
+    /// reader of a capture, a shaper and another shard would find the IP length 0. A slow container's NAPI thread gets
+    /// no bigger frames either.
     pub(super) fn takes_big_tcp(&self, id: PortId, net: Net, now: Now) -> bool {
         let Some(Some(port)) = self.ports.get(id.0 as usize) else { return false };
         self.big_tcp.has(net)
             && port.tap.kind() == TapKind::Fast
             && now >= port.refused.big_tcp
+            && !self.shapers.is_limited(id)
             && !self.captures.is_capturing(&self.handoff.plan, id)
     }
 
     /// Writes a frame to a TAP, and does in software what the TAP does not offload. If it completes
     /// the checksum, it removes the checksum from `offload`.
     pub(super) fn deliver(&mut self, now: Now, id: PortId, frame: &mut [u8], view: &View, offload: &mut Offload) {
+        let is_limited = self.shapers.is_limited(id);
+        if is_limited && self.shapers.drops_received(now, id, view, offload) {
+            return;
+        }
         self.observe(now, id, &[IoSlice::new(frame)], view, payload(view, offload));
+        if is_limited && self.shapers.holds(now, id, ShapedDirection::Ingress, &[IoSlice::new(frame)], view, *offload) {
+            return;
+        }
+        self.write_frame(now, id, frame, view, offload);
+    }
+
+    /// As [`TapPorts::deliver`], for a frame that is counted and within its container's rate.
+    #[inline(always)]
+    pub(super) fn write_frame(&mut self, now: Now, id: PortId, frame: &mut [u8], view: &View, offload: &mut Offload) {
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.handoff.deliver(id, &[IoSlice::new(frame)], *offload);
@@ -178,7 +195,15 @@ impl TapPorts {
         let slice = |piece: &Range<usize>| IoSlice::new(&memory[piece.clone()]);
         let slices = &pieces.iter().map(slice).collect::<Vec<_>>();
         let end = pieces.iter().map(Range::len).sum::<usize>();
+        let is_limited = self.shapers.is_limited(id);
+        if is_limited && self.shapers.drops_received(now, id, &View { end, ..*view }, offload) {
+            return;
+        }
         self.observe(now, id, slices, view, TrafficVolume::new(slices.len(), end - view.payload));
+        if is_limited && self.shapers.holds(now, id, ShapedDirection::Ingress, slices, &View { end, ..*view }, *offload)
+        {
+            return;
+        }
         let (counters, start) = (&self.counters, Instant::now());
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
             return self.handoff.deliver(id, slices, *offload);

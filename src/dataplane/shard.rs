@@ -25,6 +25,7 @@ use super::command::{DataplaneEvent, FlowsAndTaps, ShardCommand};
 use super::edge::EdgeLink;
 use super::forwarder::{BatchEnd, ShardForwarder};
 use super::mailbox::MAILBOX_TOKEN;
+use super::shaping::PortLimits;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::Now;
@@ -129,6 +130,10 @@ impl Shard {
             self.forwarder.tick_flows(&plan, now);
             now = self.now();
         }
+        let until = now + TURN_TIME_SLICE;
+        while now < until && self.forwarder.release_shaped(&plan, now) {
+            now = self.now();
+        }
         let now = self.receive(&plan, now);
         let ended = self.read(&plan, now);
         self.forwarder.tick_sessions(ended);
@@ -220,8 +225,13 @@ impl Shard {
     fn execute(&mut self, plan: &Plan, command: ShardCommand) -> ControlFlow<()> {
         let (now, forwarder) = (self.now(), &mut self.forwarder);
         match command {
-            ShardCommand::Add(id, tap) => self.add(id, tap),
+            ShardCommand::Add(id, tap, limits) => self.add(id, tap, limits),
             ShardCommand::Remove(id, reply) => answer(&reply, self.remove(id)),
+            ShardCommand::Limit(id, limits) => {
+                forwarder.ports.shapers.set(id, limits);
+                // Frames that have come during a pause cause no further event.
+                self.mark_ready(id);
+            }
             ShardCommand::VmStats(id, reply) => answer(&reply, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
             ShardCommand::SetPeers(pending) => {
                 if let Some((seal, config)) = forwarder.seal().zip(pending.take()) {
@@ -320,13 +330,14 @@ impl Shard {
         }
     }
 
-    fn add(&mut self, id: PortId, tap: Tap) {
+    fn add(&mut self, id: PortId, tap: Tap, limits: PortLimits) {
         self.remove(id);
         let token = Token(id.0 as usize);
         let fd = tap.as_raw_fd();
         match self.poll.registry().register(&mut SourceFd(&fd), token, Interest::READABLE) {
             Ok(()) => {
                 self.forwarder.ports.insert(id, tap);
+                self.forwarder.ports.shapers.set(id, limits);
                 self.mark_ready(id);
             }
             Err(e) => {

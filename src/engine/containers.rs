@@ -6,8 +6,11 @@ use std::os::fd::AsRawFd;
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer};
 
+use super::podman_labels;
+use super::settings::EngineSettings;
 use crate::api::{self, Holder, Protocol, Sandbox};
 use crate::client::{Client, Unknown, encode, path};
+use crate::core::policy::Labels;
 use crate::host::config::destination;
 
 /// The endpoints of this host.
@@ -16,13 +19,29 @@ pub(super) fn endpoints(daemon: &Client) -> anyhow::Result<Vec<api::Endpoint>> {
 }
 
 /// Attaches a container. The daemon gets its namespace as a path and as an open descriptor.
-pub(super) fn attach(daemon: &Client, mut request: api::Attach) -> anyhow::Result<api::Endpoint> {
+pub(super) fn attach(
+    daemon: &Client,
+    mut request: api::Attach,
+    settings: EngineSettings,
+    labels: Labels,
+) -> anyhow::Result<api::Endpoint> {
     api::Published::check_count(request.published.len())?;
     let namespace = match &request.sandbox {
         Sandbox::Netns(path) => File::open(path).ok(),
         _ => None,
     };
     request.descriptor = namespace.as_ref().map(AsRawFd::as_raw_fd);
+    let EngineSettings { rules, rate } = settings;
+    let mut whole = api::AttachWithPolicy { labels, rules, rate, ..request.into() };
+    podman_labels::add(daemon, &mut whole)?;
+    if !whole.is_plain() {
+        match daemon.post(&path(&["policy", "endpoints"]), &whole) {
+            // Before 0.3, no rule can select by labels.
+            Err(e) if e.is::<Unknown>() && whole.rules.is_empty() && whole.rate.is_unlimited() => {}
+            done => return done,
+        }
+    }
+    let mut request = whole.endpoint;
     match daemon.post(&path(&["endpoints"]), &request) {
         // A 0.1 daemon refuses the unknown field `origin`.
         Err(e) if request.origin.is_some() && e.is::<Unknown>() => {

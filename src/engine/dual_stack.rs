@@ -9,11 +9,7 @@ use crate::api::{self, NetworkCreate, NetworkUpdate};
 use crate::client::{Client, path};
 
 /// Creates a network with subnets of both families, also if the user names none.
-pub(crate) fn create(daemon: &Client, request: NetworkCreate) -> anyhow::Result<api::Network> {
-    create_by(daemon, request, |request| daemon.post(&path(&["networks"]), request))
-}
-
-/// As [`create`]. `send` makes the request that creates the network.
+/// `send` makes the request that creates the network.
 pub(crate) fn create_by(
     daemon: &Client,
     mut request: NetworkCreate,

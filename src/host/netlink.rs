@@ -66,6 +66,8 @@ pub struct KernelLink {
     pub carrier: bool,
     /// Whether the interface leads nowhere, as `lo` and dummy interfaces do. Routed hosts have their address on one.
     pub dead_end: bool,
+    /// Whether the interface is a Linux bridge.
+    pub bridge: bool,
     /// IFLA_IFALIAS.
     pub alias: Option<String>,
 }
@@ -363,6 +365,7 @@ fn link(message: LinkMessage) -> KernelLink {
         operational: message.attributes.contains(&LinkAttribute::OperState(State::Up)),
         carrier: has(LinkFlags::LowerUp),
         dead_end: has(LinkFlags::Loopback),
+        bridge: false,
         alias: None,
     };
     for attribute in message.attributes {
@@ -373,6 +376,7 @@ fn link(message: LinkMessage) -> KernelLink {
             LinkAttribute::Address(bytes) if bytes.len() == 6 => link.mac = Mac::read(&bytes),
             LinkAttribute::LinkInfo(info) => {
                 link.dead_end |= info.contains(&LinkInfo::Kind(InfoKind::Dummy));
+                link.bridge = info.contains(&LinkInfo::Kind(InfoKind::Bridge));
             }
             _ => {}
         }

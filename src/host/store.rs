@@ -40,6 +40,8 @@ pub const ENDPOINT_OWNERS: StoreTable = TableDefinition::new("endpoint_owners");
 pub const RESOLV_CONFS: StoreTable = TableDefinition::new("resolv_confs");
 /// Networks of this host's container engine: our id by the engine's.
 pub const ENGINE_NETWORKS: StoreTable = TableDefinition::new("engine_networks");
+/// What else the daemon must know of this host's container engine before that answers.
+pub(crate) const ENGINE_STATE: StoreTable = TableDefinition::new("engine_state");
 /// Containers whose endpoints come back after a restart, by the last endpoint's id.
 pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
 /// This host's identity, under `self`.
@@ -103,7 +105,7 @@ impl Store {
         let store = Store { path, database: Mutex::new(Some(database)), _lock: lock };
         // Readers need the tables to exist.
         store.commit(|changes| {
-            for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, FOLLOWED, NODE] {
+            for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, ENGINE_STATE, FOLLOWED, NODE] {
                 changes.0.open_table(table).map_err(write_error)?;
             }
             changes.0.open_table(ENDPOINT_OWNERS).map_err(write_error)?;

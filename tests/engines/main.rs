@@ -14,6 +14,7 @@
 //! | [`files`] | files that vxmesh has not made stay |
 //! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
+//! | [`policy`] | rules, rates and labels that are given through Docker and Podman |
 //! | [`ports`] | published ports and names beside an engine's other networks; Swarm's services |
 //! | [`pages`] | the commands of the pages about engines and virtual machines |
 //! | [`proxy`] | the socket on which `overlay` means vxmesh |
@@ -41,6 +42,7 @@ mod page;
 mod pages;
 mod plain;
 mod podman;
+mod policy;
 mod ports;
 mod proxy;
 mod swarm;

@@ -7,6 +7,7 @@
 //! | [`peers_ovs`] | Open vSwitch's userspace datapath as the other VTEP |
 //! | [`two_hosts`] | two daemons: traffic, super-frames, fallbacks |
 //! | [`big_tcp`] | TCP super-frames above 64 KiB to containers |
+//! | [`bandwidth`] | the rates of containers |
 //! | [`integrity`] | streams over an underlay that damages, loses and reorders packets |
 //! | [`router`] | the gateway: routing, ICMP errors, path MTU |
 //! | [`separation`] | isolation, multicast |
@@ -87,6 +88,7 @@ mod allowed;
 mod api_bounds;
 mod attach;
 mod balance;
+mod bandwidth;
 mod big_tcp;
 mod captured_member;
 mod clocks;

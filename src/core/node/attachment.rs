@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::core::frames::guest_nat::GuestAddress;
+use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::tables::{EndpointRecord, Origin, Sandbox};
 use crate::wire::mac::Mac;
 
@@ -45,6 +46,26 @@ impl TapKind {
     }
 }
 
+/// The state of labels that an engine tells only after its container's start. They may have rules and rates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineLabels {
+    /// None are in force, and none are expected.
+    #[default]
+    Unread,
+    /// The container's traffic waits for them.
+    Awaited,
+    Applied,
+    /// The plug-in could not get them from the engine.
+    Unreadable,
+}
+
+impl EngineLabels {
+    fn is_unread(&self) -> bool {
+        *self == EngineLabels::Unread
+    }
+}
+
 /// The interface of an endpoint of this host. Stored beside the endpoint's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
@@ -80,4 +101,10 @@ pub struct Attachment {
     /// Whether the container may reach this host's addresses, because its user has named Docker's `host-gateway`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_gateway: bool,
+    /// The container's bandwidth limits.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub rate: Bandwidth,
+    /// How far the labels of an engine's container have come.
+    #[serde(default, skip_serializing_if = "EngineLabels::is_unread")]
+    pub labels: EngineLabels,
 }

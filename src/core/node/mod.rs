@@ -49,7 +49,7 @@ mod undo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub use self::attachment::{Attachment, NamespaceId, TapKind};
+pub use self::attachment::{Attachment, EngineLabels, NamespaceId, TapKind};
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;

@@ -92,6 +92,8 @@ fn attachment(ifname: &str) -> Attachment {
         engine: false,
         engine_bridge: false,
         host_gateway: false,
+        rate: Default::default(),
+        labels: Default::default(),
         origin: None,
     }
 }

@@ -83,6 +83,10 @@ reasons! {
     TooBig = "too-big",
     /// A frame from one member of `vxmesh-ingress` to another; that network carries published ports only.
     Isolated = "isolated",
+    /// A packet from or to a container above its bandwidth limit. TCP slows down by this.
+    RateLimit = "rate-limit",
+    /// A packet to a container of Docker whose labels, which may have rules, are not known yet or are wrong.
+    LabelsPending = "labels-pending",
     // To a virtual IP.
     /// A packet from or to port 0 at a virtual IP.
     PortZero = "port-zero",

@@ -143,6 +143,7 @@ mod tests {
             operational: true,
             carrier: true,
             dead_end: false,
+            bridge: false,
             alias: None,
         };
         let route = |to, index| KernelRoute { destination: net(to), index: Some(index), source: None, metric: 0 };

@@ -65,6 +65,8 @@ impl CounterSample<'_> {
             // Named with their service, container or network by `service::view`, `edge::quota_problems` and
             // `seal::view`.
             NoBackend | EdgeFull | ClearLeaving => return None,
+            // A limit that the user has set; a pause, which `daemon::engine` names if it lasts.
+            RateLimit | LabelsPending => return None,
             // Strangers can cause these. If a member's traffic suffers, its host counts `NoSession`.
             SealedUnknownKey | SealedExpired | HandshakeFlood | HandshakeCipher => return None,
 

@@ -56,7 +56,8 @@ impl Control {
 
     /// Where rules do not hold as they seem to.
     fn policy_warnings(&self, state: &DaemonState) -> Vec<String> {
-        view::problems(&state.host).into_iter().map(|problem| problem.what).collect()
+        let problems = view::problems(&state.host).into_iter().chain(state.problems.other_interfaces.iter().cloned());
+        problems.map(|problem| problem.what).collect()
     }
 
     /// The labels of all endpoints that have any, by the endpoint's id.

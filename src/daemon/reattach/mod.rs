@@ -48,7 +48,7 @@ impl Reattacher {
             ..whole.endpoint
         };
         let (labels, rules) = (whole.labels, whole.rules);
-        let followed = ReattachRecord { request, labels, rules, cgroup, refused: None };
+        let followed = ReattachRecord { request, labels, rules, rate: whole.rate, cgroup, refused: None };
         self.store(&endpoint.id, &followed)?;
         locked(&self.all).insert(endpoint.id, followed);
         Ok(())
@@ -135,8 +135,8 @@ impl Reattacher {
         let found = restarted::find(&followed.request.sandbox, cgroup, self.shared.own.id());
         let Some(sandbox) = found else { return Ok(None) };
         self.set_reserved(followed, false);
-        let ReattachRecord { request, labels, rules, .. } = followed.clone();
-        Ok(Some(api::AttachWithPolicy { labels, rules, ..api::Attach { sandbox, ..request }.into() }))
+        let ReattachRecord { request, labels, rules, rate, .. } = followed.clone();
+        Ok(Some(api::AttachWithPolicy { labels, rules, rate, ..api::Attach { sandbox, ..request }.into() }))
     }
 
     /// Reserves the container's addresses, or releases them.

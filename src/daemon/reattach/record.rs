@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{self, GuestAddress, Published, Sandbox};
+use crate::api::{self, Bandwidth, GuestAddress, Published, Sandbox};
 use crate::core::policy::{Labels, RuleSpec};
 use crate::wire::mac::Mac;
 
@@ -20,6 +20,7 @@ pub(in crate::daemon) struct ReattachRecord {
     pub(super) request: api::Attach,
     pub(super) labels: Labels,
     pub(super) rules: Vec<RuleSpec>,
+    pub(super) rate: Bandwidth,
     /// The container's cgroup. `None` if its namespace is found by path.
     pub(super) cgroup: Option<PathBuf>,
     /// Why the last attempt to reattach failed.
@@ -36,6 +37,8 @@ struct StoredReattach {
     labels: Labels,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     rules: Vec<RuleSpec>,
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    rate: Bandwidth,
 }
 
 /// The attach request as version 0.1 defined it. Frozen.
@@ -72,7 +75,7 @@ struct StoredAttachRequest {
 }
 
 impl From<StoredReattach> for ReattachRecord {
-    fn from(StoredReattach { request, cgroup, allowed, labels, rules }: StoredReattach) -> ReattachRecord {
+    fn from(StoredReattach { request, cgroup, allowed, labels, rules, rate }: StoredReattach) -> ReattachRecord {
         // Not stored: `descriptor` was only valid in the caller's process, and `owner` applies only to VMs.
         let request = api::Attach {
             network: request.network,
@@ -93,12 +96,12 @@ impl From<StoredReattach> for ReattachRecord {
             allowed,
             ..Default::default()
         };
-        ReattachRecord { request, labels, rules, cgroup, refused: None }
+        ReattachRecord { request, labels, rules, rate, cgroup, refused: None }
     }
 }
 
 impl From<ReattachRecord> for StoredReattach {
-    fn from(ReattachRecord { request, labels, rules, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
+    fn from(ReattachRecord { request, labels, rules, rate, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
         let api::Attach {
             network,
             sandbox,
@@ -144,6 +147,7 @@ impl From<ReattachRecord> for StoredReattach {
             allowed,
             labels,
             rules,
+            rate,
         }
     }
 }

@@ -77,6 +77,8 @@ pub(in crate::daemon) struct ProblemTracker {
     pub(in crate::daemon) unseen: Vec<ActiveProblem>,
     /// Containers in which routes to the other subnets of their networks cannot be added.
     pub(in crate::daemon) subnet_routes: Vec<ActiveProblem>,
+    /// Containers with an interface that their rules or their rate cannot cover.
+    pub(in crate::daemon) other_interfaces: Vec<ActiveProblem>,
     /// Why the last SIGHUP has kept the old settings.
     pub(in crate::daemon) config: Option<String>,
     /// Resolved faults, with the time of each, the latest last.

@@ -25,7 +25,10 @@ impl ShardForwarder {
     /// Reads and forwards one batch from a TAP.
     pub(crate) fn read(&mut self, plan: &Plan, now: Now, id: PortId) -> BatchEnd {
         let (mut frames, mut bytes, mut empty) = (0, 0, None);
-        let of_edge = plan.is_edge(id);
+        let (of_edge, is_limited) = (plan.is_edge(id), self.ports.shapers.is_limited(id));
+        if is_limited && self.ports.shapers.is_paused(id) {
+            return BatchEnd::Drained;
+        }
         self.ports.handoff.source = MailboxSource::port(id);
         self.ports.write_timer.start_turn(now);
         let end = loop {
@@ -49,6 +52,12 @@ impl ShardForwarder {
                     bytes += len;
                     if of_edge {
                         self.read_reports_if_flow_unknown(plan, now, len);
+                    }
+                    if is_limited {
+                        let (header, frame) = self.outbox.read(len);
+                        if self.ports.shapers.holds_sent(now, id, header, frame) {
+                            continue;
+                        }
                     }
                     self.check_and_forward(plan, now, id, len);
                 }
@@ -78,17 +87,23 @@ impl ShardForwarder {
         }
         self.counters.tap_reads.add(frames);
         self.counters.tap_read_bytes.add(bytes);
+        self.end_batch(plan, now, id);
+        end
+    }
+
+    /// Counts and flushes a batch of one TAP's frames.
+    pub(super) fn end_batch(&mut self, plan: &Plan, now: Now, id: PortId) {
         let sent = std::mem::take(&mut self.sent);
         if let Some((network, _)) = plan.port(id) {
             network.meter.count_sent(self.shard, sent);
         }
         self.local_gro.flush(now, &mut self.ports, &mut self.outbox.memory);
         self.flush(plan, now);
-        end
     }
 
     /// Checks and counts the frame of `len` bytes that has just been read, and forwards it.
-    fn check_and_forward(&mut self, plan: &Plan, now: Now, id: PortId, len: usize) {
+    #[inline(always)]
+    pub(super) fn check_and_forward(&mut self, plan: &Plan, now: Now, id: PortId, len: usize) {
         let (header, frame) = self.outbox.read(len);
         let view = match View::parse(frame) {
             Ok(view) => view,

@@ -7,6 +7,7 @@
 //!
 //! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`WorkerBuffers`]).
 
+mod from_shapers;
 mod from_shards;
 mod from_taps;
 mod from_underlay;
@@ -190,7 +191,7 @@ impl ShardForwarder {
 
     /// When the next timer expires.
     pub(super) fn due(&self) -> Option<Now> {
-        [self.outbox.datagrams.sessions.due(), self.flows_due()].into_iter().flatten().min()
+        [self.outbox.datagrams.sessions.due(), self.flows_due(), self.ports.shapers.due()].into_iter().flatten().min()
     }
 
     /// When [`ShardForwarder::tick_flows`] has something to do.

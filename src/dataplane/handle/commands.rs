@@ -17,6 +17,7 @@ use crate::dataplane::capture::CaptureQueue;
 use crate::dataplane::command::ShardCommand;
 use crate::dataplane::edge::EdgeLink;
 use crate::dataplane::reply::PendingReply;
+use crate::dataplane::shaping::PortLimits;
 use crate::dataplane::tap::Tap;
 use crate::wire::vxlan::Vni;
 
@@ -31,9 +32,19 @@ impl Dataplane {
     /// Hands a TAP to its worker. `shard` is the container's ([`ShardId::of`]), or the common one for other TAPs.
     /// [`DataplaneEvent::PortGone`](crate::dataplane::DataplaneEvent::PortGone) follows if the TAP cannot be polled.
     pub fn add_port(&self, id: PortId, shard: ShardId, tap: Tap) {
+        self.add_limited_port(id, shard, tap, PortLimits::default());
+    }
+
+    /// As [`Dataplane::add_port`], with limits that hold from the first frame.
+    pub(crate) fn add_limited_port(&self, id: PortId, shard: ShardId, tap: Tap, limits: PortLimits) {
         let shard = if self.shared.is_sharded() { shard } else { ShardId::COMMON };
         self.ports().insert(id, shard);
-        self.tell(shard, ShardCommand::Add(id, tap));
+        self.tell(shard, ShardCommand::Add(id, tap, limits));
+    }
+
+    pub(crate) fn limit_port(&self, id: PortId, limits: PortLimits) {
+        let Some(shard) = self.ports().get(&id).copied() else { return };
+        self.tell(shard, ShardCommand::Limit(id, limits));
     }
 
     /// Takes a TAP back from the worker. Closing the TAP of a slow container may take seconds,

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::engine::settings::SettingSource;
 use crate::engine::typos;
 
 pub(super) const ALLOWED_NETWORKS: &str = "allowedNetworks";
 const CNI_CONFIG_KEYS: [&str; 3] = [ALLOWED_NETWORKS, "network", "socket"];
 /// Pod annotations, without the prefix `vxmesh/`.
-const POD_ANNOTATIONS: [&str; 4] = ["network", "service", "aliases", "allow-address"];
+const POD_ANNOTATIONS: [&str; 5] = ["network", "service", "aliases", "allow-address", "labels"];
 
 /// Checks the keys of the plug-in's configuration.
 pub(super) fn check<'a>(keys: impl IntoIterator<Item = (&'a String, &'a Value)>) -> Result<(), String> {
@@ -32,9 +33,9 @@ pub(super) fn is_list_of_networks(key: &str, value: &Value) -> bool {
     value.is_array() && is_named && !key.contains('/')
 }
 
-/// Checks the annotations that begin with `vxmesh`.
+/// Checks the annotations that begin with `vxmesh`, except those for rules and rates.
 pub(super) fn check_annotations(annotations: &BTreeMap<String, String>) -> Result<(), String> {
-    for key in annotations.keys() {
+    for key in annotations.keys().filter(|key| SettingSource::Annotation.meant(key).is_none()) {
         let letters = typos::letters(key);
         let Some(rest) = letters.strip_prefix("vxmesh") else { continue };
         let name = key.split_once('/').map_or(rest, |(_, name)| name);

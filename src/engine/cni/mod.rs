@@ -93,7 +93,8 @@ struct CniPlugin {
 impl CniPlugin {
     fn add(&self, call: &CniEnv) -> Result<Value, CniError> {
         let request = self.config.attach(call)?;
-        let endpoint = containers::attach(&self.client, request).map_err(|e| self.failed(&e))?;
+        let (settings, labels) = (self.config.settings(call)?, self.config.labels()?);
+        let endpoint = containers::attach(&self.client, request, settings, labels).map_err(|e| self.failed(&e))?;
         Ok(result::added(&self.config, &endpoint, call))
     }
 

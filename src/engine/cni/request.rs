@@ -13,7 +13,10 @@ use serde_json::Value;
 use super::error::{self, CniError};
 use super::keys;
 use crate::api::{self, Origin, Published, Sandbox};
+use crate::core::limits::bandwidth::{Bandwidth, BitRate};
+use crate::core::policy::Labels;
 use crate::engine::containers::{self, nullable};
+use crate::engine::settings::{self, EngineSettings, SettingSource};
 use crate::wire::mac::Mac;
 
 /// The supported CNI versions, oldest first.
@@ -216,7 +219,6 @@ impl CniConfig {
         let spelling = self.check_keys().and_then(|()| keys::check_annotations(&self.runtime.annotations));
         spelling.map_err(|why| CniError::new(error::CNI_ERR_INVALID_CONFIG, why))?;
         self.check_allowed()?;
-        self.check_unlimited()?;
         let annotation = |name: &str| self.runtime.annotations.get(name);
         let aliases = annotation("vxmesh/aliases").map(|text| text.split(','));
         let aliases = aliases.into_iter().flatten().map(|alias| alias.trim().to_owned());
@@ -259,16 +261,39 @@ impl CniConfig {
         keys::check(&self.others).map_err(|why| format!("configuration {}: {why}", self.name))
     }
 
-    /// Refuses a pod that asks for a bandwidth limit, which vxmesh does not implement.
-    fn check_unlimited(&self) -> Result<(), CniError> {
-        if self.runtime.bandwidth.values().all(|limit| *limit == 0) {
-            return Ok(());
-        }
-        Err(CniError::new(
-            error::CNI_ERR_INVALID_CONFIG,
-            "vxmesh limits no pod's bandwidth: take the annotations kubernetes.io/ingress-bandwidth and \
-             kubernetes.io/egress-bandwidth off the pod",
-        ))
+    /// The rules and the rate of a new container: from the capability `bandwidth`, its annotations, and `CNI_ARGS`,
+    /// which Nomad lets a job set.
+    pub(super) fn settings(&self, call: &CniEnv) -> Result<EngineSettings, CniError> {
+        let annotated = EngineSettings::read(SettingSource::Annotation, settings::pairs(&self.runtime.annotations));
+        let given = annotated.and_then(|annotated| {
+            Ok(annotated.and(EngineSettings::read(SettingSource::Label, settings::pairs(&call.args))?))
+        });
+        let given = given.map_err(|why| CniError::new(error::CNI_ERR_INVALID_CONFIG, why))?;
+        let rate = Bandwidth::new(self.rate("egressRate")?, self.rate("ingressRate")?);
+        Ok(EngineSettings { rate: rate.or(given.rate), ..given })
+    }
+
+    /// A rate of the capability `bandwidth`, in bits a second; 0 is none. containerd capitalizes the keys. Their bursts
+    /// are ignored: Kubernetes has no annotation for them, and engines pass the largest number.
+    fn rate(&self, key: &str) -> Result<Option<BitRate>, CniError> {
+        let found = self.runtime.bandwidth.iter().find(|(own, _)| own.eq_ignore_ascii_case(key));
+        let Some((_, value)) = found.filter(|(_, value)| !value.is_null() && **value != 0) else { return Ok(None) };
+        let bits = value.as_u64().ok_or_else(|| wrong(key, &value.to_string()))?;
+        let rate = BitRate::try_from(bits).map(Some);
+        rate.map_err(|why| CniError::new(error::CNI_ERR_INVALID_CONFIG, format!("{key}: {why}")))
+    }
+
+    /// The labels of a pod's endpoint. Engines pass a pod's annotations on, but not its labels.
+    pub(super) fn labels(&self) -> Result<Labels, CniError> {
+        let text = self.runtime.annotations.get("vxmesh/labels").map_or("", String::as_str);
+        let label = |pair: &str| {
+            let (key, value) = pair.split_once('=').ok_or_else(|| {
+                let why = format!("annotation vxmesh/labels: {pair:?} is no label: write KEY=VALUE");
+                CniError::new(error::CNI_ERR_INVALID_CONFIG, why)
+            })?;
+            Ok((key.trim().to_owned(), value.trim().to_owned()))
+        };
+        text.split([',', '\n']).filter(|pair| !pair.trim().is_empty()).map(label).collect()
     }
 
     /// The addresses that the container may use besides its own.

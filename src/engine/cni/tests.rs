@@ -5,6 +5,7 @@ use serde_json::json;
 use super::error::{CNI_ERR_INCOMPATIBLE_VERSION, CNI_ERR_INVALID_CONFIG, CNI_ERR_INVALID_ENV};
 use super::*;
 use crate::api::{Bind, Protocol};
+use crate::engine::settings::EngineSettings;
 
 /// The environment of a call.
 fn variables(command: &'static str, args: &'static str) -> impl Fn(&str) -> Option<String> {
@@ -102,12 +103,30 @@ fn the_engines_choice_of_a_resolver_is_passed_on() {
     assert_eq!(dns(given), json!({ "nameservers": ["10.96.0.10"], "search": ["a.b"] }));
 }
 
+fn settings(args: &'static str, runtime: Value) -> Result<EngineSettings, CniError> {
+    attach(args, runtime.clone())?;
+    let config = json!({ "cniVersion": "1.0.0", "network": "web", "runtimeConfig": runtime });
+    CniConfig::parse(&config.to_string())?.settings(&CniEnv::of(&variables("ADD", args))?)
+}
+
 #[test]
-fn a_limit_of_bandwidth_is_refused() {
-    let limited = |rate: u64| attach("", json!({ "bandwidth": { "IngressRate": rate } }));
-    let why = format!("{:?}", limited(1_000_000).unwrap_err());
-    assert!(why.contains("vxmesh limits no pod's bandwidth"), "{why}");
-    assert!(limited(0).is_ok());
+fn bandwidth_is_read_as_containerd_and_cri_o_write_it() {
+    let rate = |bandwidth: Value| settings("", json!({ "bandwidth": bandwidth })).map(|s| s.rate.to_string());
+    let containerd = json!({ "IngressRate": 1_000_000, "IngressBurst": u32::MAX, "EgressRate": 0, "EgressBurst": 0 });
+    assert_eq!(rate(containerd).unwrap(), "unlimited out, 1mbit in");
+    assert_eq!(rate(json!({ "egressRate": 64_000 })).unwrap(), "64kbit out, unlimited in");
+    assert!(rate(json!({ "egressRate": -1 })).is_err() && rate(json!({ "egressRate": 5 })).is_err());
+}
+
+#[test]
+fn rules_come_from_annotations_and_arguments() {
+    let annotated = |key: &str| json!({ "io.kubernetes.cri.pod-annotations": { key: "pypi.org" } });
+    let rules = settings("IgnoreUnknown=1;vxmesh.deny=team=video", annotated("vxmesh/allow")).unwrap().rules;
+    assert_eq!(Vec::from_iter(rules.iter().map(|rule| &rule.target)), ["pypi.org", "team=video"]);
+    for key in ["vxmesh/alow", "vxmesh.allow", "vxmesh.io/allow"] {
+        let page = settings("", annotated(key)).unwrap_err().to_json("1.0.0");
+        assert!(page["msg"].as_str().unwrap().contains("write \"vxmesh/allow\""), "{page}");
+    }
 }
 
 #[test]

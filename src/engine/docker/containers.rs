@@ -1,18 +1,16 @@
 //! Follows dockerd's event stream, and tells the cluster the names, aliases, services and health of this host's
 //! containers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_body_util::BodyExt;
 use hyper::Method;
-use hyper::body::{Bytes, Incoming};
+use hyper::body::Bytes;
 use nix::sys::signal::Signal;
-use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::api::DockerApiError;
+use super::events::{DockerEvent, DockerEventActor, DockerEvents};
 use super::inspect::ContainerListItem;
 use super::state::DockerDriver;
 use super::{ids, paths};
@@ -22,31 +20,11 @@ use crate::host::error::blocking;
 const EVENTS_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// A container that still runs this long after a stop signal has ignored it.
 const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
-/// In bytes.
-const MAX_DOCKER_EVENT_SIZE: usize = 1 << 20;
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
 const CONTAINER_STOP_SIGNALS: [i32; 4] = [2, 3, 9, 15];
 /// Events of containers, networks and services: `{"type":["container","network","service"]}`.
 const DOCKER_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%2C%22service%22%5D%7D";
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct DockerEvent {
-    #[serde(rename = "Type")]
-    kind: String,
-    action: String,
-    actor: DockerEventActor,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct DockerEventActor {
-    #[serde(rename = "ID")]
-    id: String,
-    #[serde(default)]
-    attributes: BTreeMap<String, String>,
-}
 
 /// Follows dockerd's events until the runtime shuts down. After an interruption, dockerd's lists show the missed
 /// changes.
@@ -62,10 +40,8 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
 impl DockerDriver {
     async fn follow_events(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         // Subscribe before listing, so that a container that starts meanwhile appears in one of the two.
-        let events = self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?.into_body();
-        for ContainerListItem { id } in self.api.get::<Vec<ContainerListItem>>("/containers/json").await? {
-            self.sync_container(&id).await;
-        }
+        let mut events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
+        self.sync_containers().await?;
         self.changed.notify_one();
         let docker = self.clone();
         tokio::spawn(async move {
@@ -73,24 +49,18 @@ impl DockerDriver {
                 tracing::debug!("cannot restart the containers that dockerd failed to start: {e}");
             }
         });
-        self.each_event(events).await;
+        while let Some(event) = events.next().await {
+            self.take_event(event).await;
+        }
         Ok(())
     }
 
-    async fn each_event(self: &Arc<DockerDriver>, mut events: Incoming) {
-        let mut read = Vec::new();
-        while let Some(Ok(frame)) = events.frame().await {
-            read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
-            while let Some(end) = read.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = read.drain(..=end).collect();
-                if let Ok(event) = serde_json::from_slice::<DockerEvent>(&line) {
-                    self.take_event(event).await;
-                }
-            }
-            if read.len() > MAX_DOCKER_EVENT_SIZE {
-                return;
-            }
+    /// Describes all running containers.
+    pub(super) async fn sync_containers(&self) -> Result<(), DockerApiError> {
+        for ContainerListItem { id } in self.api.get::<Vec<ContainerListItem>>("/containers/json").await? {
+            self.sync_container(&id).await;
         }
+        Ok(())
     }
 
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
@@ -127,7 +97,7 @@ impl DockerDriver {
     }
 
     /// Tells the cluster what dockerd knows of a container.
-    async fn sync_container(&self, id: &str) {
+    pub(super) async fn sync_container(&self, id: &str) {
         let container = match self.container(id).await {
             Ok(container) => container,
             Err(e) => return tracing::debug!("cannot inspect container {id:.12}: {e}"),
@@ -138,15 +108,14 @@ impl DockerDriver {
         if let Some(pid) = container.process_with_mount(&paths::proxy(self.control.api_socket(), self.api.socket())) {
             self.known().socket_mounters.insert(pid, name.to_owned());
         }
-        for joined in container.network_settings.networks.into_values() {
-            if self.find_network(&joined.network).is_none() {
-                continue;
-            }
-            let mut aliases = joined.aliases.unwrap_or_default();
-            aliases.extend(joined.names.unwrap_or_default());
+        for joined in container.network_settings.networks.values() {
+            let Some(network) = self.find_network(&joined.network) else { continue };
+            let aliases = joined.aliases.iter().chain(&joined.names).flatten().cloned().collect();
             let told =
                 ContainerDescription { name: name.to_owned(), aliases, container: container.id.clone(), service };
             let (control, endpoint) = (self.control.clone(), ids::endpoint(&joined.endpoint));
+            // Before the names, so that nobody finds a container that is paused, or lacks its rules for ingress.
+            self.apply_labels(&container, network, endpoint).await;
             let described = blocking(move || {
                 // First: once a container is described, its packets to a closed host are rejected.
                 if names_host {

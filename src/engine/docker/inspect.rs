@@ -10,6 +10,7 @@ use super::ids;
 use super::paths::is_same_socket;
 use super::state::DockerDriver;
 use crate::core::balance::BackendHealth;
+use crate::engine::containers::nullable;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
@@ -27,6 +28,9 @@ pub(super) struct ContainerListItem {
 pub(super) struct ContainerInspect {
     pub(super) id: String,
     pub(super) name: String,
+    /// The image's id.
+    #[serde(default)]
+    pub(super) image: String,
     state: ContainerState,
     pub(super) config: ContainerConfig,
     #[serde(default)]
@@ -64,7 +68,8 @@ struct ContainerHealth {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerConfig {
-    labels: Option<BTreeMap<String, String>>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) labels: BTreeMap<String, String>,
     #[serde(default)]
     pub(super) stop_signal: String,
 }
@@ -131,7 +136,7 @@ impl ContainerInspect {
     }
 
     pub(super) fn service(&self) -> Option<crate::core::tables::Id> {
-        let label = self.config.labels.as_ref()?.get(SERVICE_ID_LABEL)?;
+        let label = self.config.labels.get(SERVICE_ID_LABEL)?;
         Some(ids::service(label))
     }
 

@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::core::tables::{AddressAllocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
 use crate::daemon::engine::HostPortRequest;
 use crate::engine::containers::{self, nullable};
+use crate::engine::settings::{EngineSettings, SettingSource};
 use crate::engine::typos;
 use crate::host::Error;
 use crate::wire::mac::Mac;
@@ -110,6 +111,9 @@ pub(super) struct DriverEndpointInterface {
     /// Addresses that the endpoint may use besides its own, from the endpoint's options.
     #[serde(skip)]
     pub(super) allowed: Vec<IpNet>,
+    /// The rules and the rate, from the same.
+    #[serde(skip)]
+    pub(super) settings: EngineSettings,
 }
 
 #[derive(Deserialize)]
@@ -172,9 +176,16 @@ impl DriverEndpointRequest {
     /// The addresses that the endpoint may use besides its own. dockerd sends endpoints' options in
     /// CreateEndpoint only.
     pub(super) fn allowed(&self) -> Result<Vec<IpNet>, String> {
-        typos::check("driver-opt", self.options.keys(), &[ALLOW_DRIVER_OPT])?;
+        let others = self.options.keys().filter(|key| SettingSource::Option.setting(key).is_none());
+        typos::check("driver-opt", others, &[ALLOW_DRIVER_OPT])?;
         let text = self.options.get(ALLOW_DRIVER_OPT).and_then(Value::as_str).unwrap_or_default();
         containers::allowed(text).map_err(|why| format!("driver-opt {ALLOW_DRIVER_OPT}: {why}"))
+    }
+
+    /// The rules and the rate among the endpoint's options.
+    pub(super) fn settings(&self) -> Result<EngineSettings, String> {
+        let texts = self.options.iter().filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)));
+        EngineSettings::read(SettingSource::Option, texts)
     }
 
     /// The endpoint's published ports.

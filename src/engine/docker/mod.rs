@@ -18,6 +18,8 @@
 //! | `ipam` | the IPAM driver, for standalone Docker |
 //! | `standalone` | reconciles networks with a standalone dockerd |
 //! | `containers` | names, aliases and services of this host's containers |
+//! | `events` | reads dockerd's event stream |
+//! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
 //! | `inspect` | what dockerd reports about one container |
 //! | `revive` | restarts containers that dockerd failed to restore |
 //! | `swarm_role` | whether this host is a Swarm manager, or the leader |
@@ -31,12 +33,15 @@
 //! therefore never calls dockerd's API. Background tasks fetch the missing details afterwards.
 
 pub mod api;
+mod container_labels;
 mod containers;
 pub(crate) mod context_socket;
+mod events;
 mod ids;
 mod inspect;
 pub mod install;
 mod ipam;
+mod labelled;
 mod messages;
 mod networks;
 mod old_overlays;
@@ -67,6 +72,7 @@ pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error>
     let docker = Arc::new(DockerDriver::new(control, &socket)?);
     sockets::serve(&docker);
     tokio::spawn(containers::run(docker.clone()));
+    tokio::spawn(labelled::run(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
     tokio::spawn(swarm::run(docker));

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use crate::core::policy::RuleSpec;
 use crate::core::tables::{Refusal, check_options};
+use crate::engine::settings::{self, SettingSource};
 use crate::wire::vxlan::Vni;
 
 /// The VNIs of Docker's overlay driver, one for each subnet.
@@ -15,21 +17,28 @@ const VXLANID_LIST: &str = "com.docker.network.driver.overlay.vxlanid_list";
 pub(super) const REFUSED_OPTION: &str = "vxmesh.refused";
 
 /// The prefix of the options of Docker's bridge driver, which Compose files that were written for one host have.
-pub(super) const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
+const BRIDGE_OPTION_PREFIX: &str = "com.docker.network.bridge.";
 
-/// Removes Docker's own options, validates the rest, and returns the VNI that the user prefers.
-pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<Option<Vni>, Refusal> {
+/// Removes Docker's own options and the rules, and validates the rest. Returns the VNI that the user prefers, and the
+/// rules.
+pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<(Option<Vni>, Vec<RuleSpec>), Refusal> {
     options.remove(REFUSED_OPTION);
     let list = options.remove(VXLANID_LIST);
     for (key, value) in options.extract_if(.., |key, _| key.starts_with(BRIDGE_OPTION_PREFIX)) {
         check_bridge_option(&key, &value)?;
     }
+    let rules = settings::take_network_rules(options).map_err(Refusal::Invalid)?;
     check_options(options)?;
-    let Some(list) = list else { return Ok(None) };
+    let Some(list) = list else { return Ok((None, rules)) };
     let first = list.split(',').next().and_then(|first| Vni::new(first.trim().parse().ok()?));
     first
-        .map(Some)
+        .map(|vni| (Some(vni), rules))
         .ok_or_else(|| Refusal::Invalid(format!("{VXLANID_LIST}={list} is no VNI: give a number up to {}", Vni::MAX)))
+}
+
+/// Whether an option is left out of the cluster's record, although Docker shows it.
+pub(super) fn is_only_in_docker(key: &str) -> bool {
+    key.starts_with(BRIDGE_OPTION_PREFIX) || SettingSource::Option.setting(key).is_some()
 }
 
 /// Accepts an option of Docker's bridge driver if it asks for what vxmesh does anyway. Others mostly close something,
@@ -75,7 +84,7 @@ mod tests {
 
     #[test]
     fn the_first_vni_counts_and_unknown_options_are_refused() {
-        let with = |key: &str, value: &str| translate(&mut [(key.into(), value.into())].into());
+        let with = |key: &str, value: &str| translate(&mut [(key.into(), value.into())].into()).map(|(vni, _)| vni);
         assert_eq!(with(VXLANID_LIST, "4097,4098"), Ok(Vni::new(4097)));
         assert_eq!(with(REFUSED_OPTION, "an earlier leader's reason"), Ok(None));
         assert!(with(VXLANID_LIST, "16777216").is_err() && with(VXLANID_LIST, "").is_err());

@@ -70,7 +70,7 @@ impl DockerDriver {
             "NetworkDriver.CreateNetwork" => self.create_network(&read(body)?),
             "NetworkDriver.DeleteNetwork" => self.delete_network(&read(body)?),
             "NetworkDriver.Leave" | "NetworkDriver.DeleteEndpoint" => self.leave(&read(body)?),
-            "NetworkDriver.ProgramExternalConnectivity" => self.open_gateway(scope, &read(body)?),
+            "NetworkDriver.ProgramExternalConnectivity" => self.open_gateway(&read(body)?),
             "NetworkDriver.RevokeExternalConnectivity" => self.close_gateway(&read(body)?),
             _ => Err(Refusal::NotFound(format!("vxmesh has no call {path:?}")).into()),
         };
@@ -127,6 +127,7 @@ impl DockerDriver {
     fn create_endpoint(&self, endpoint: &messages::DriverEndpointRequest) -> Result<Value, Error> {
         let mut interface = endpoint.interface.clone().unwrap_or_default();
         interface.allowed = endpoint.allowed().map_err(Error::invalid)?;
+        interface.settings = endpoint.settings().map_err(Error::invalid)?;
         let given = interface.chosen_mac().is_some();
         let mac = interface.mac();
         let mut known = self.known();
@@ -140,16 +141,17 @@ impl DockerDriver {
         })
     }
 
-    /// Whether Docker's own bridge provides egress and published ports. Never in a swarm: replies to a service's
+    /// Whether Docker's own bridge can provide egress and published ports. Never in a swarm: replies to a service's
     /// clients would leave through that bridge.
     fn has_bridge(&self, scope: DriverScope) -> bool {
         scope == DriverScope::Host && self.control.has_interface(DOCKER_BRIDGE)
     }
 
     /// dockerd calls this for the endpoint that gets the container's default route.
-    fn open_gateway(&self, scope: DriverScope, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
-        if !self.has_bridge(scope) {
-            self.control.open_gateway(&ids::endpoint(&endpoint.id), &endpoint.published())?;
+    fn open_gateway(&self, endpoint: &messages::DriverEndpointRequest) -> Result<(), Error> {
+        let id = ids::endpoint(&endpoint.id);
+        if !self.control.has_engine_bridge(&id) {
+            self.control.open_gateway(&id, &endpoint.published())?;
         }
         Ok(())
     }
@@ -172,7 +174,11 @@ impl DockerDriver {
             ))
             .into());
         };
-        let by_docker = self.has_bridge(scope);
+        let name = self.control.known_network(&network).map(|network| network.name).unwrap_or_default();
+        let expects_labels = self.expects_labels(&endpoint.network, &name) || self.control.has_label_rules();
+        // Neither rules nor rates cover that bridge.
+        let is_limited = expects_labels || !interface.settings.is_empty() || self.control.network_has_rules(&network);
+        let by_docker = !is_limited && self.has_bridge(scope);
         let addresses = interface.addresses();
         if scope == DriverScope::Swarm {
             addresses.iter().copied().try_for_each(options::check_family)?;
@@ -185,6 +191,9 @@ impl DockerDriver {
             addresses,
             allowed: interface.allowed.clone(),
             engine_bridge: by_docker,
+            rules: interface.settings.rules,
+            rate: interface.settings.rate,
+            awaits_labels: expects_labels,
         };
         let plugged = self.control.plug_in(&plug)?;
         self.record_interface_later(plug.id);

@@ -1,6 +1,6 @@
 //! Problems between dockerd and this daemon, for `vxmesh status` and the log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use super::api::DockerApiError;
 use super::ids::SWARM_DRIVER;
 use super::state::DockerDriver;
 use super::{context_socket, old_overlays, sockets, user_chain};
-use crate::core::tables::AddressAllocator;
+use crate::core::tables::{AddressAllocator, Id};
+use crate::engine::settings;
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -61,10 +62,12 @@ impl SwarmNode {
 
 /// Polls until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
+    let mut paused = BTreeMap::new();
     loop {
         sleep(DOCKER_CHECK_INTERVAL).await;
         let mut problems = docker.problems().await.unwrap_or_else(|e| unanswered(&e));
         problems.extend(docker.swarm_problems());
+        problems.extend(docker.retry_labels(&mut paused).await);
         problems.extend(sockets::problems(&docker));
         let driver = docker.clone();
         problems.extend(blocking(move || driver.host_problems()).await.unwrap_or_else(|e| vec![e.to_string()]));
@@ -109,6 +112,36 @@ impl DockerDriver {
             problems.extend(old_overlays::problems(&self.api).await?.into_iter().take(MAX_NAMES_PER_PROBLEM));
         }
         Ok(problems)
+    }
+
+    /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns
+    /// the problems that remain.
+    async fn retry_labels(&self, paused: &mut BTreeMap<Id, String>) -> Vec<String> {
+        for container in self.containers_with_label_problems() {
+            self.sync_container(&container).await;
+        }
+        let undescribed = || {
+            let mut all = self.control.paused_endpoints();
+            all.retain(|id, _| !self.known().label_problems.contains_key(id));
+            all
+        };
+        if undescribed().keys().any(|id| paused.contains_key(id))
+            && let Err(e) = self.sync_containers().await
+        {
+            tracing::debug!("{e}");
+        }
+        let before = std::mem::replace(paused, undescribed());
+        let late = paused.iter().filter(|(id, _)| before.contains_key(id)).map(|(_, name)| {
+            format!(
+                "endpoint {name} has no network until dockerd tells its container's labels, which may have rules: see \
+                 whether `docker ps` answers"
+            )
+        });
+        let networks = self.control.all_networks().into_iter().filter_map(|network| {
+            let why = settings::check_network_labels(network.labels.keys()).err()?;
+            Some(format!("network {}: {why}", network.name))
+        });
+        late.chain(networks).take(MAX_NAMES_PER_PROBLEM).chain(self.label_problems()).collect()
     }
 
     /// Problems that dockerd's API does not show. Blocks.

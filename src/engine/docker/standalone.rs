@@ -25,7 +25,7 @@ const NETWORK_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 const REFUSED_NETWORK_BACKOFF: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
 const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
-/// The prefix of labels that carry ignored options to other hosts: Compose refuses a network whose options differ from
+/// The prefix of labels that carry rules and ignored options to other hosts: Compose refuses a network whose options differ from
 /// its file. Hosts of earlier versions refuse a record with such options.
 const IGNORED_OPTION_LABEL: &str = "vxmesh.option.";
 
@@ -41,7 +41,7 @@ struct NetworkListItem {
 impl NetworkListItem {
     /// The labels of the cluster's record, with the options that vxmesh ignores.
     fn cluster_labels(&self) -> BTreeMap<String, String> {
-        let ignored = self.options.iter().flatten().filter(|(key, _)| key.starts_with(options::BRIDGE_OPTION_PREFIX));
+        let ignored = self.options.iter().flatten().filter(|(key, _)| options::is_only_in_docker(key));
         let ignored = ignored.map(|(key, value)| (format!("{IGNORED_OPTION_LABEL}{key}"), value.clone()));
         self.labels.clone().into_iter().flatten().chain(ignored).collect()
     }
@@ -234,7 +234,7 @@ impl DockerDriver {
         let subnets = subnets.map(|p| json!({ "Subnet": p.net, "Gateway": p.gateway, "IPRange": p.range }));
         let (mut options, mut labels) = (network.options.clone(), BTreeMap::new());
         for (key, value) in network.labels.clone() {
-            match key.strip_prefix(IGNORED_OPTION_LABEL).filter(|key| key.starts_with(options::BRIDGE_OPTION_PREFIX)) {
+            match key.strip_prefix(IGNORED_OPTION_LABEL).filter(|key| options::is_only_in_docker(key)) {
                 Some(option) => options.insert(option.to_owned(), value),
                 None => labels.insert(key, value),
             };

@@ -25,6 +25,8 @@ pub(super) struct DockerDriver {
     pub(super) changed: Notify,
     /// Wakes the task that reconciles networks with a standalone dockerd.
     pub(super) networks_changed: Notify,
+    /// Held while [`DockerDriverState::labelled`] is stored, so that an older state cannot overtake a newer one.
+    pub(super) storing_labelled: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +53,10 @@ pub(super) struct DockerDriverState {
     pub(super) offered: Option<Id>,
     /// The names of containers that mount the proxy's socket, by their process ids.
     pub(super) socket_mounters: BTreeMap<u32, String>,
+    /// The containers with settings among their labels, by id, each with its networks once they are known.
+    pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
+    /// Endpoints whose labels do not hold as they are written, each with its container's id and a sentence.
+    pub(super) label_problems: BTreeMap<Id, (String, String)>,
     /// Why sockets are missing, a sentence each.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, String>,
 }
@@ -64,8 +70,8 @@ pub(super) enum DockerSocketRole {
 
 /// Creates a Docker network in the cluster. `new` has the options as the user typed them.
 pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) -> Result<NetworkRecord, Error> {
-    let vni = options::translate(&mut new.options)?;
-    let provide = |new: &NewNetwork| control.provide_network(new, ids::network(id));
+    let (vni, rules) = options::translate(&mut new.options)?;
+    let provide = |new: &NewNetwork| control.provide_network_with_rules(new, ids::network(id), &rules);
     // Any VNI will do, and Swarm does not know which are taken here.
     let preferred = vni.and_then(|_| provide(&NewNetwork { vni, ..new.clone() }).ok());
     preferred.map_or_else(|| provide(&new), Ok)
@@ -75,11 +81,14 @@ impl DockerDriver {
     /// Loads the stored network ids. `socket` is dockerd's.
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
         let networks = control.engine_networks()?.into_iter().collect();
+        // The stored networks count as one container's, until dockerd lists its own.
+        let labelled = [(String::new(), Some(control.labelled_networks()?))].into();
         Ok(DockerDriver {
             api: DockerApi::new(socket),
-            known: Mutex::new(DockerDriverState { networks, ..DockerDriverState::default() }),
+            known: Mutex::new(DockerDriverState { networks, labelled, ..DockerDriverState::default() }),
             changed: Notify::new(),
             networks_changed: Notify::new(),
+            storing_labelled: tokio::sync::Mutex::default(),
             control,
         })
     }

@@ -20,6 +20,7 @@ use super::proxy::PUBLISH_LABEL;
 use super::state::DockerDriver;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::{EngineServiceState, Id, MAX_NETWORK_ALIASES, Mode, ServiceCreate, ServiceRecord};
+use crate::engine::settings;
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -114,6 +115,8 @@ impl DockerDriver {
                 }
                 Err(e) => vec![format!("is not balanced: Docker's description of it cannot be read: {e}")],
             };
+            let labels = json["Spec"]["Labels"].as_object().into_iter().flat_map(|labels| labels.keys());
+            let faults: Vec<String> = faults.into_iter().chain(settings::check_service_labels(labels).err()).collect();
             let name = json["Spec"]["Name"].as_str().unwrap_or_default();
             problems.extend(faults.iter().map(|fault| format!("service {name} of Docker {fault}")));
         }

@@ -1,29 +1,66 @@
 //! `podman network create`. The first host's Podman creates the network for all hosts, and the others adopt it.
 
+use std::collections::BTreeSet;
+
 use anyhow::bail;
 
 use super::request::NetavarkNetwork;
 use crate::api::{self, NetworkCreate};
 use crate::client::{Client, path};
+use crate::core::policy::parse_targets;
 use crate::engine::dual_stack;
+use crate::engine::podman_labels::network_rules;
 
 /// Docker's name for the option `mtu`.
 const DOCKER_MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// Returns the network that Podman asks for. Another host may have created it.
 pub(super) fn provide(daemon: &Client, asked: &NetavarkNetwork) -> anyhow::Result<api::Network> {
-    let request = asked.request()?;
+    let (request, rules) = (asked.request()?, asked.rules()?);
     let known = daemon.get::<Vec<api::Network>>(&path(&["networks"]))?;
     let Some(network) = known.into_iter().find(|network| network.name == asked.name) else {
+        let send = |network: &NetworkCreate| match rules.is_empty() {
+            true => daemon.post(&path(&["networks"]), network),
+            false => {
+                let request = api::NetworkWithRules { network: network.clone(), rules: rules.clone() };
+                daemon.post(&path(&["policy", "networks"]), &request)
+            }
+        };
         return match asked.ipv6_enabled {
-            true => dual_stack::create(daemon, request),
-            false => daemon.post(&path(&["networks"]), &request),
+            true => dual_stack::create_by(daemon, request, send),
+            false => send(&request),
         };
     };
     if let Some((is, option)) = difference(asked, &request, &network) {
         bail!("network {} exists already, {is}: leave {option} out, or choose another name", asked.name);
     }
+    if !rules.is_empty() {
+        check_rules(&rules, &network_rules(daemon, &network.name)?, &network.name)?;
+    }
     Ok(network)
+}
+
+/// Refuses rules that differ from those of an existing network. One more `allow` there would be more than the user
+/// means to open.
+fn check_rules(asked: &[api::RuleSpec], known: &[api::PolicyRule], network: &str) -> anyhow::Result<()> {
+    // The daemon has written the kind before a name that is a network's, or looks like a domain.
+    let bare = |target: &str| target.trim_start_matches("network:").trim_start_matches("name:").to_owned();
+    let mut wanted = BTreeSet::new();
+    for api::RuleSpec { action, direction, target, .. } in asked {
+        let targets = parse_targets(target).map_err(anyhow::Error::msg)?;
+        wanted.extend(targets.iter().map(|target| (*action, *direction, bare(&target.to_string()))));
+    }
+    let known = known.iter().filter(|rule| !rule.dry_run).map(|rule| (rule.action, rule.direction, bare(&rule.target)));
+    let known: BTreeSet<_> = known.collect();
+    let lacking = wanted.difference(&known).map(|rule| ("without", rule));
+    let further = known.difference(&wanted).filter(|(action, ..)| *action == api::Action::Allow);
+    if let Some((with, (action, _, target))) = lacking.chain(further.map(|rule| ("with", rule))).next() {
+        bail!(
+            "network {network} exists already, {with} the rule \"{action} {target}\": leave the rules out, or change \
+             them with `vxmesh policy`"
+        );
+    }
+    Ok(())
 }
 
 /// Finds a requested option that the existing network lacks. Returns the network's actual setting, and the flag.

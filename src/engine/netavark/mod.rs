@@ -78,7 +78,8 @@ fn parse<T: serde::de::DeserializeOwned>(text: &str) -> anyhow::Result<T> {
 }
 
 fn setup(daemon: &Client, netns: &str, call: &NetavarkExec) -> anyhow::Result<Value> {
-    let endpoint = containers::attach(daemon, call.attach(netns)?).context("vxmesh")?;
+    let endpoint =
+        containers::attach(daemon, call.attach(netns)?, call.settings()?, Default::default()).context("vxmesh")?;
     let subnet = |ip: &ipnet::IpNet| {
         let same = |gateway: &&std::net::IpAddr| gateway.is_ipv4() == ip.addr().is_ipv4();
         json!({ "ipnet": ip, "gateway": endpoint.gateways.iter().find(same) })

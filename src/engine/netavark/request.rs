@@ -10,11 +10,12 @@ use serde_json::{Map, Value, json};
 
 use crate::api::{self, Published, Sandbox};
 use crate::engine::containers::{self, protocol};
+use crate::engine::settings::{self, EngineSettings, SettingSource};
 use crate::engine::typos;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-/// The only option of a container on a network.
+/// An option of a container on a network, beside its rules and rates.
 const ALLOW_ADDRESS_OPTION: &str = "allow-address";
 
 /// Podman's network definition. `create` returns it with all fields that came in, and with the subnets filled in.
@@ -44,6 +45,7 @@ impl NetavarkNetwork {
     /// The request to the daemon. `--opt vni=N` and `--opt mtu=N` are fields of their own there.
     pub(super) fn request(&self) -> anyhow::Result<api::NetworkCreate> {
         let mut options = self.options.clone().unwrap_or_default();
+        settings::take_network_rules(&mut options).map_err(anyhow::Error::msg)?;
         let vni = options.remove("vni").map(|text| {
             let vni = text.parse().ok().and_then(Vni::new);
             vni.with_context(|| format!("{text:?} is no VNI: choose a number up to {}", Vni::MAX))
@@ -62,6 +64,13 @@ impl NetavarkNetwork {
             options,
             ..Default::default()
         })
+    }
+
+    /// The rules among the options.
+    pub(super) fn rules(&self) -> anyhow::Result<Vec<api::RuleSpec>> {
+        let labels = self.rest.get("labels").and_then(Value::as_object).into_iter().flat_map(Map::keys);
+        settings::check_network_labels(labels).map_err(anyhow::Error::msg)?;
+        settings::take_network_rules(&mut self.options.clone().unwrap_or_default()).map_err(anyhow::Error::msg)
     }
 
     /// Refuses options of `podman network create` that vxmesh does not have.
@@ -150,12 +159,19 @@ impl NetavarkExec {
         &self.network_options.interface_name
     }
 
+    /// The rules and the rate among the container's options.
+    pub(super) fn settings(&self) -> anyhow::Result<EngineSettings> {
+        let options = settings::pairs(self.network_options.options.iter().flatten());
+        EngineSettings::read(SettingSource::Option, options).map_err(anyhow::Error::msg)
+    }
+
     /// The request to the daemon.
     pub(super) fn attach(&self, netns: &str) -> anyhow::Result<api::Attach> {
         let options = &self.network_options;
         let ports = self.port_mappings.iter().flatten().map(NetavarkPortMapping::published);
         let ports = ports.collect::<anyhow::Result<Vec<_>>>()?;
-        let keys = options.options.iter().flat_map(BTreeMap::keys);
+        let keys =
+            options.options.iter().flat_map(BTreeMap::keys).filter(|key| SettingSource::Option.setting(key).is_none());
         typos::check("option", keys, &[ALLOW_ADDRESS_OPTION]).map_err(anyhow::Error::msg)?;
         let allowed = options.options.as_ref().and_then(|options| options.get(ALLOW_ADDRESS_OPTION));
         let allowed = allowed.map_or(Ok(Vec::new()), |text| containers::allowed(text));

@@ -51,6 +51,7 @@ pub(crate) use service::DnsClient;
 use service::DnsResponder;
 use sockets::DnsServerTask;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use super::error::Error;
 use super::netlink::AddressEvents;
@@ -74,6 +75,8 @@ pub(crate) struct DnsServer {
     ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
+    /// The sandboxes whose first queries wait for their labels: an answer from before the rules would open nothing.
+    paused: watch::Sender<BTreeSet<NamespaceId>>,
 }
 
 #[derive(Debug)]
@@ -108,6 +111,7 @@ impl DnsServer {
             served: Mutex::new(ServedSandboxes { servers: BTreeMap::new(), with_dnat_rule: BTreeMap::new(), files }),
             ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
+            paused: watch::Sender::default(),
         };
         names.set_resolvers(resolvers);
         Ok(names)
@@ -181,6 +185,12 @@ impl DnsServer {
         }
         self.ports.store(Arc::new(ports));
         self.service.publish(views);
+        self.follow_pauses(host);
+    }
+
+    pub(crate) fn follow_pauses(&self, host: &node::NodeState) {
+        let paused = host.attachments.values().filter(|a| a.labels == node::EngineLabels::Awaited);
+        self.paused.send_replace(paused.map(|attachment| attachment.namespace).collect());
     }
 
     /// Returns the DNS client behind a TAP, and its MTU.
@@ -283,7 +293,13 @@ impl DnsServer {
         let (service, client) = (self.service.clone(), DnsClient::Sandbox(identity));
         Ok(if wanted.engine {
             let sockets = namespace.run(engine_resolver::EngineDnsSockets::open)?;
-            DnsServerTask::start(runtime, sockets.serve(service, wanted.sandbox.clone(), identity))
+            let (mut paused, serving) =
+                (self.paused.subscribe(), sockets.serve(service, wanted.sandbox.clone(), identity));
+            DnsServerTask::start(runtime, async move {
+                if paused.wait_for(|paused| !paused.contains(&identity)).await.is_ok() {
+                    serving.await;
+                }
+            })
         } else if wanted.by_plugin {
             let (sockets, events) =
                 namespace.run(|| Ok((sockets::DnsSockets::open()?, AddressEvents::open(runtime)?)))?;

@@ -22,6 +22,7 @@ fn link(index: u32, name: &str, mtu: u32) -> KernelLink {
         operational: true,
         carrier: true,
         dead_end: name == "lo",
+        bridge: false,
         alias: None,
     }
 }

@@ -264,6 +264,8 @@ fn attachment(random: [u8; 32]) -> Attachment {
         engine: false,
         engine_bridge: false,
         host_gateway: false,
+        rate: Default::default(),
+        labels: Default::default(),
         origin: None,
     }
 }

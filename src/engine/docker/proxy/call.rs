@@ -76,11 +76,13 @@ pub(super) async fn answer(
         }
         ProxyRoute::CreateContainer => {
             let (head, mut container) = read(request).await?;
+            options::check_container(&container)?;
             client.mounts.redirect(&mut container);
             dockerd.ask(Request::from_parts(head, body::json(&container))).await
         }
         ProxyRoute::ChangeService => {
             let (head, mut spec) = read(request).await?;
+            options::check_service(&spec)?;
             client.mounts.redirect(&mut spec);
             stacks::mark(&mut spec);
             change_service(dockerd, head, spec).await

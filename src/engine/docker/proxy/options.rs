@@ -1,5 +1,7 @@
-//! Refuses networks that the cluster would not take. Swarm asks the driver only after its answer
-//! to the client.
+//! Refuses networks that the cluster would not take, and wrong rules and rates among labels. dockerd tells the driver
+//! of these only after its answer to the client.
+
+use std::collections::BTreeMap;
 
 use hyper::StatusCode;
 use ipnet::IpNet;
@@ -9,9 +11,11 @@ use super::error::ProxyError;
 use crate::core::tables;
 use crate::engine::docker::ids::SWARM_DRIVER;
 use crate::engine::docker::options::{check_auxiliary, check_family, translate};
+use crate::engine::settings::{self, EngineSettings, SettingSource};
 
 /// Checks a network that is about to be created.
 pub(super) fn check(network: &Value) -> Result<(), ProxyError> {
+    settings::check_network_labels(labels(network).keys()).map_err(refused)?;
     if network["Driver"] != SWARM_DRIVER {
         return Ok(());
     }
@@ -20,6 +24,24 @@ pub(super) fn check(network: &Value) -> Result<(), ProxyError> {
     translate(&mut options)
         .and_then(|_| subnets.try_for_each(check_subnet))
         .map_err(|why| ProxyError(StatusCode::BAD_REQUEST, why.to_string()))
+}
+
+/// Checks a container that is about to be created.
+pub(super) fn check_container(container: &Value) -> Result<(), ProxyError> {
+    EngineSettings::read(SettingSource::Label, settings::pairs(&labels(container))).map(drop).map_err(refused)
+}
+
+pub(super) fn check_service(spec: &Value) -> Result<(), ProxyError> {
+    settings::check_service_labels(labels(spec).keys()).map_err(|why| refused(format!("the service {why}")))?;
+    check_container(&spec["TaskTemplate"]["ContainerSpec"])
+}
+
+fn labels(object: &Value) -> BTreeMap<String, String> {
+    serde_json::from_value(object["Labels"].clone()).unwrap_or_default()
+}
+
+fn refused(why: String) -> ProxyError {
+    ProxyError(StatusCode::BAD_REQUEST, why)
 }
 
 /// With every driver, Swarm forgets auxiliary addresses, and since Docker 29 cannot allocate a subnet of IPv6.

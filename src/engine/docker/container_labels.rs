@@ -1,0 +1,95 @@
+//! Applies a container's labels to its endpoints. Docker has started the container by then, so a wrong label cannot be
+//! refused: the container stays paused, and `status` says why.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+
+use super::api::DockerApiError;
+use super::inspect::{ContainerConfig, ContainerInspect};
+use super::state::DockerDriver;
+use crate::core::limits::abridge::abridge;
+use crate::core::tables::Id;
+use crate::engine::labels;
+use crate::engine::settings::{EngineSettings, SettingSource, pairs};
+use crate::host::error::blocking;
+
+/// How many containers `status` names.
+const MAX_LABEL_PROBLEMS: usize = 5;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ImageInspect {
+    config: Option<ContainerConfig>,
+}
+
+impl DockerDriver {
+    /// Sets an endpoint's labels, rules and rate, and ends its pause.
+    pub(super) async fn apply_labels(&self, container: &ContainerInspect, network: Id, endpoint: Id) {
+        let name = container.name.trim_start_matches('/');
+        let problem = match self.try_labels(container, network, endpoint).await {
+            Ok(note) => note.map(|note| format!("container {name} {note}")),
+            Err(why) => {
+                let control = self.control.clone();
+                if let Err(e) = blocking(move || control.pause_for_labels(&endpoint)).await {
+                    tracing::warn!("cannot pause container {name}: {e}");
+                }
+                Some(format!("container {name} has no network, because its labels cannot be applied: {why}"))
+            }
+        };
+        match problem {
+            Some(problem) => self.known().label_problems.insert(endpoint, (container.id.clone(), abridge(&problem))),
+            None => self.known().label_problems.remove(&endpoint),
+        };
+    }
+
+    /// Returns what the container does not get, if anything.
+    async fn try_labels(
+        &self,
+        container: &ContainerInspect,
+        network: Id,
+        endpoint: Id,
+    ) -> Result<Option<String>, String> {
+        let (mut all, mut note) = (container.config.labels.clone(), None);
+        if all.keys().any(|key| labels::is_allow(key)) && self.control.network_has_rules(&network) {
+            let image = self.image_labels(&container.image).await.map_err(|e| e.to_string())?;
+            for key in labels::allowed_by_image(&container.config.labels, &image) {
+                all.remove(key);
+                note = Some(format!(
+                    "has the label {key} from its image, which cannot widen the network's rules: give the container \
+                     a label of its own, or take this one out of the image"
+                ));
+            }
+        }
+        let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Label, pairs(&all))?;
+        let (labels, left_out) = labels::of_endpoint(&all);
+        if let Some(key) = left_out.first().filter(|_| self.control.has_label_rules()) {
+            note = Some(format!("has too many labels, so rules do not see {key:?}: give it fewer"));
+        }
+        let control = self.control.clone();
+        blocking(move || control.apply_labels(&endpoint, labels, &rules, rate)).await.map_err(|e| e.to_string())?;
+        Ok(note)
+    }
+
+    async fn image_labels(&self, image: &str) -> Result<BTreeMap<String, String>, DockerApiError> {
+        let image: ImageInspect = self.api.get(&format!("/images/{image}/json")).await?;
+        Ok(image.config.map(|config| config.labels).unwrap_or_default())
+    }
+
+    /// The containers with a problem, whose cause may pass: a full disk, or a member of an earlier version.
+    pub(super) fn containers_with_label_problems(&self) -> BTreeSet<String> {
+        let local = self.control.engine_endpoints();
+        let problems = &mut self.known().label_problems;
+        problems.retain(|id, _| local.contains(id));
+        problems.values().map(|(container, _)| container.clone()).collect()
+    }
+
+    pub(super) fn label_problems(&self) -> Vec<String> {
+        let known = self.known();
+        // A container on two networks has the same problem twice.
+        let sentences: BTreeSet<&String> = known.label_problems.values().map(|(_, problem)| problem).collect();
+        let more = sentences.len().saturating_sub(MAX_LABEL_PROBLEMS);
+        let more = (more > 0).then(|| format!("{more} more containers have problems with their labels"));
+        sentences.into_iter().take(MAX_LABEL_PROBLEMS).cloned().chain(more).collect()
+    }
+}

@@ -1,0 +1,114 @@
+//! Foresees which containers have rules or rates among their labels.
+//!
+//! Join names no container, and dockerd describes one only when its process runs. But the event of its creation comes
+//! long before Join, and has the labels. On the networks of such containers, Join therefore pauses each new endpoint
+//! until it is described, and gives it no bridge. The events have a stream of their own, because the task of
+//! [`super::containers`] waits for containers that are starting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Method;
+use hyper::body::Bytes;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use tokio::time::sleep;
+
+use super::api::DockerApiError;
+use super::events::{DockerEventActor, DockerEvents};
+use super::state::DockerDriver;
+use crate::engine::containers::nullable;
+use crate::engine::settings::first_setting;
+use crate::host::error::blocking;
+
+/// Short, because a container that is created meanwhile is not foreseen.
+const LABELLED_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// `{"type":["container"],"event":["create","destroy"]}`.
+const CREATION_EVENTS_PATH: &str =
+    "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
+/// Unlike an inspection, a list waits for no container.
+const ALL_CONTAINERS_PATH: &str = "/containers/json?all=1";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedContainer {
+    id: String,
+    #[serde(default, deserialize_with = "nullable")]
+    labels: BTreeMap<String, String>,
+    #[serde(default, deserialize_with = "nullable")]
+    network_settings: ListedNetworks,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ListedNetworks {
+    /// By name, or by id if the user has typed that.
+    #[serde(default, deserialize_with = "nullable")]
+    networks: BTreeMap<String, IgnoredAny>,
+}
+
+impl ListedContainer {
+    fn labelled(self) -> Option<(String, Option<BTreeSet<String>>)> {
+        first_setting(self.labels.keys())?;
+        Some((self.id, Some(self.network_settings.networks.into_keys().collect())))
+    }
+}
+
+/// Follows dockerd until the runtime shuts down.
+pub(super) async fn run(docker: Arc<DockerDriver>) {
+    loop {
+        if let Err(e) = docker.follow_creations().await {
+            tracing::trace!("{e}");
+        }
+        sleep(LABELLED_RECONNECT_DELAY).await;
+    }
+}
+
+impl DockerDriver {
+    /// Whether the next container on a network may have settings among its labels. `id` is Docker's.
+    pub(super) fn expects_labels(&self, id: &str, name: &str) -> bool {
+        let is_meant = |network: &String| network == name || id.starts_with(network.as_str());
+        self.known().labelled.values().any(|networks| networks.as_ref().is_none_or(|all| all.iter().any(is_meant)))
+    }
+
+    async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
+        let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
+        let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
+        self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).collect();
+        tokio::spawn(self.clone().store_labelled());
+        while let Some(event) = events.next().await {
+            let DockerEventActor { id, attributes } = event.actor;
+            if first_setting(attributes.keys()).is_none() {
+                continue;
+            }
+            if event.action == "create" {
+                self.known().labelled.insert(id.clone(), None);
+                tokio::spawn(self.clone().find_networks(id));
+            } else {
+                self.known().labelled.remove(&id);
+                tokio::spawn(self.clone().store_labelled());
+            }
+        }
+        Ok(())
+    }
+
+    async fn find_networks(self: Arc<DockerDriver>, id: String) {
+        let path = format!("{ALL_CONTAINERS_PATH}&filters=%7B%22id%22%3A%5B%22{id}%22%5D%7D");
+        // After a failure, the container counts for all networks.
+        let Ok(listed) = self.api.get::<Vec<ListedContainer>>(&path).await else { return };
+        let Some((_, networks)) = listed.into_iter().find_map(ListedContainer::labelled) else { return };
+        self.known().labelled.entry(id).and_modify(|known| *known = networks);
+        self.store_labelled().await;
+    }
+
+    /// After a reboot, dockerd starts containers before its API answers.
+    async fn store_labelled(self: Arc<DockerDriver>) {
+        let _turn = self.storing_labelled.lock().await;
+        let networks = self.known().labelled.values().flatten().flatten().cloned().collect();
+        let control = self.control.clone();
+        if let Err(e) = blocking(move || control.keep_labelled_networks(&networks)).await {
+            tracing::warn!("cannot store which networks of Docker have containers with rules: {e}");
+        }
+    }
+}

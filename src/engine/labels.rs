@@ -1,0 +1,80 @@
+//! Which labels of a container its endpoints get. Every host stores them, so long texts and bookkeeping stay behind.
+
+use std::collections::BTreeMap;
+
+use super::settings::SettingSource;
+use crate::core::policy::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS};
+
+/// The labels of engines that say what a container belongs to.
+const WORKLOAD_LABELS: [&str; 3] =
+    ["com.docker.compose.project", "com.docker.compose.service", "com.docker.stack.namespace"];
+/// Prefixes of engines' bookkeeping, of images' descriptions, and of Traefik's routes, which can have passwords.
+const SKIPPED_LABELS: [&str; 10] = [
+    "com.docker.",
+    "desktop.docker.io/",
+    "io.buildah.",
+    "io.podman.",
+    "maintainer",
+    "org.label-schema.",
+    "org.opencontainers.",
+    "traefik.http.",
+    "traefik.tcp.",
+    "vxmesh.socket",
+];
+/// Of a key, and of a value.
+const MAX_ENGINE_LABEL_LEN: usize = 128;
+
+/// The labels for an endpoint, and the keys of those that have found no room.
+pub(super) fn of_endpoint(container: &BTreeMap<String, String>) -> (Labels, Vec<&str>) {
+    let is_workload = |key: &str| WORKLOAD_LABELS.contains(&key);
+    let is_plain = |text: &str| text.len() <= MAX_ENGINE_LABEL_LEN && !text.contains(char::is_control);
+    let is_key = |key: &str| is_plain(key) && !key.is_empty() && !key.contains('=');
+    let is_wanted = |(key, value): &(&String, &String)| {
+        let is_skipped = SKIPPED_LABELS.iter().any(|prefix| key.starts_with(prefix));
+        let is_setting = SettingSource::Label.setting(key).is_some();
+        (is_workload(key) || !is_skipped && !is_setting) && is_key(key) && is_plain(value)
+    };
+    let mut wanted: Vec<_> = container.iter().filter(is_wanted).collect();
+    // Labels that select containers are short.
+    wanted.sort_by_key(|(key, value)| (!is_workload(key), key.len() + value.len()));
+    let (mut labels, mut bytes, mut left_out) = (Labels::new(), 0, Vec::new());
+    for (key, value) in wanted {
+        bytes += key.len() + value.len();
+        match labels.len() < MAX_ENDPOINT_LABELS && bytes <= MAX_ENDPOINT_LABEL_BYTES {
+            true => _ = labels.insert(key.clone(), value.clone()),
+            false => left_out.push(key.as_str()),
+        }
+    }
+    (labels, left_out)
+}
+
+/// The first label that allows something and that the container has from its image. Beside a network's rules, an image
+/// must not widen them.
+pub(super) fn allowed_by_image<'a>(
+    container: &'a BTreeMap<String, String>,
+    image: &'a BTreeMap<String, String>,
+) -> impl Iterator<Item = &'a String> {
+    container.keys().filter(|key| is_allow(key) && container.get(*key) == image.get(*key))
+}
+
+pub(super) fn is_allow(key: &str) -> bool {
+    SettingSource::Label.setting(key).is_some_and(|setting| setting.starts_with("allow"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn composes_labels_and_short_ones_fit_whatever_else_there_is() {
+        let mut all: BTreeMap<String, String> = (0..500).map(|n| (format!("a{n:03}"), "x".repeat(100))).collect();
+        for key in ["com.docker.compose.project", "com.docker.compose.config-hash", "team", "vxmesh.allow"] {
+            all.insert(key.to_owned(), "shop".to_owned());
+        }
+        all.insert("text".to_owned(), "\x1b[2J".to_owned());
+        let (labels, left_out) = of_endpoint(&all);
+        let named: Vec<&String> = labels.keys().filter(|key| !key.starts_with('a')).collect();
+        assert_eq!(named, ["com.docker.compose.project", "team"]);
+        assert!(labels.len() <= MAX_ENDPOINT_LABELS && labels.len() + left_out.len() == 502);
+    }
+}

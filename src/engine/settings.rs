@@ -1,0 +1,215 @@
+//! The rules and rates that users give through an engine: as labels, annotations or options.
+
+use std::collections::BTreeMap;
+
+use crate::core::limits::bandwidth::{Bandwidth, BitRate};
+use crate::core::policy::{Action, Direction, Rule, RuleSpec};
+use crate::engine::typos;
+
+const RULE_KEYS: [(&str, Action, Direction); 4] = [
+    ("allow", Action::Allow, Direction::Egress),
+    ("deny", Action::Deny, Direction::Egress),
+    ("allow-ingress", Action::Allow, Direction::Ingress),
+    ("deny-ingress", Action::Deny, Direction::Ingress),
+];
+/// A key that begins with another one stands before it, so that the nearest is proposed for a typo.
+const SETTING_KEYS: [&str; 7] = ["allow-ingress", "deny-ingress", "rate-out", "rate-in", "allow", "deny", "rate"];
+/// Words that people try instead.
+const SETTING_SYNONYMS: [(&str, &str); 5] =
+    [("bandwidth", "rate"), ("limit", "rate"), ("block", "deny"), ("egress", "allow"), ("policy", "allow")];
+
+/// Where settings stand, among the keys of others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SettingSource {
+    Label,
+    Annotation,
+    Option,
+}
+
+impl SettingSource {
+    /// The engine's word for a key, and the prefix of ours.
+    fn words(self) -> (&'static str, &'static str) {
+        match self {
+            SettingSource::Label => ("label", "vxmesh."),
+            SettingSource::Annotation => ("annotation", "vxmesh/"),
+            SettingSource::Option => ("option", ""),
+        }
+    }
+
+    /// The setting that a key is.
+    pub(super) fn setting(self, key: &str) -> Option<&'static str> {
+        let name = key.strip_prefix(self.words().1)?;
+        SETTING_KEYS.into_iter().find(|known| *known == name)
+    }
+
+    /// The setting that a key is, or was probably meant to be.
+    pub(super) fn meant(self, key: &str) -> Option<&'static str> {
+        let name = after_vxmesh(key).or((self == SettingSource::Option).then_some(key))?;
+        let letters = typos::letters(name);
+        // Another setting, which its engine's module reads.
+        if letters.starts_with("allow") && letters.contains("addr") {
+            return None;
+        }
+        let is_spelt = |known: &&str| letters == typos::letters(known);
+        let begins = |word: &str| letters.starts_with(&typos::letters(word));
+        (SETTING_KEYS.into_iter().find(is_spelt))
+            .or_else(|| typos::meant(name, &SETTING_KEYS))
+            .or_else(|| SETTING_KEYS.into_iter().find(|known| begins(known)))
+            .or_else(|| SETTING_SYNONYMS.into_iter().find(|(word, _)| begins(word)).map(|(_, known)| known))
+    }
+}
+
+/// `allow` of `vxmesh.allow`, `vxmsh-allow`, `io.vxmesh.allow` and `vxmesh.io/allow`.
+fn after_vxmesh(key: &str) -> Option<&str> {
+    let mut rest = key;
+    // Further back, the word is the name of something else, such as a router of Traefik.
+    for _ in 0..2 {
+        let (word, after) = rest.split_once(|c: char| !c.is_alphanumeric())?;
+        // One letter may be wrong, but `vmesh` and `xmesh` can be the names of others.
+        let word = word.to_lowercase();
+        if strsim::osa_distance(&word, "vxmesh") <= 1 && word.contains('v') && word.contains('x') {
+            return after.rsplit('/').next();
+        }
+        rest = after;
+    }
+    None
+}
+
+/// What a user asks for a container or a network.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct EngineSettings {
+    pub(super) rules: Vec<RuleSpec>,
+    pub(super) rate: Bandwidth,
+}
+
+impl EngineSettings {
+    /// Skips the keys of others, but refuses one that looks like ours: a typo must not leave a container open.
+    pub(super) fn read<'a>(
+        source: SettingSource,
+        pairs: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<EngineSettings, String> {
+        let (what, prefix) = source.words();
+        let (mut settings, mut both) = (EngineSettings::default(), None);
+        for (key, value) in pairs {
+            let Some(name) = source.setting(key) else {
+                match source.meant(key) {
+                    Some(meant) => return Err(typos::sentence(what, key, &format!("{prefix}{meant}"))),
+                    None => continue,
+                }
+            };
+            let wrong = |why: String| format!("{what} {key}: {why}");
+            let rate = || value.parse::<BitRate>().map(Some).map_err(wrong);
+            match RULE_KEYS.into_iter().find(|(known, ..)| *known == name) {
+                Some((_, action, direction)) => settings.rules.push(rule(action, direction, value).map_err(wrong)?),
+                None if name == "rate-out" => settings.rate.egress = rate()?,
+                None if name == "rate-in" => settings.rate.ingress = rate()?,
+                None => both = rate()?,
+            }
+        }
+        settings.rate = settings.rate.or(Bandwidth::new(both, both));
+        Ok(settings)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        *self == EngineSettings::default()
+    }
+
+    /// The rules of both. Of two rates, this one counts.
+    pub(super) fn and(mut self, other: EngineSettings) -> EngineSettings {
+        self.rules.extend(other.rules);
+        EngineSettings { rate: self.rate.or(other.rate), ..self }
+    }
+}
+
+fn rule(action: Action, direction: Direction, targets: &str) -> Result<RuleSpec, String> {
+    // An unset variable in a script or a Compose file gives an empty list, which would close nothing.
+    if targets.chars().all(|c| c == ',' || c.is_whitespace()) {
+        return Err("the list is empty: name a target, such as pypi.org; to close everything, deny \"any\"".to_owned());
+    }
+    Rule::parse_list(action, direction, targets)?;
+    Ok(RuleSpec::new(action, direction, targets))
+}
+
+/// The pairs of a map, as [`EngineSettings::read`] takes them.
+pub(super) fn pairs<'a>(
+    map: impl IntoIterator<Item = (&'a String, &'a String)>,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    map.into_iter().map(|(key, value)| (key.as_str(), value.as_str()))
+}
+
+/// Takes the rules out of a network's options.
+pub(super) fn take_network_rules(options: &mut BTreeMap<String, String>) -> Result<Vec<RuleSpec>, String> {
+    let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Option, pairs(&*options))?;
+    if !rate.is_unlimited() {
+        return Err("a network has no rate: give each container the label vxmesh.rate".to_owned());
+    }
+    options.retain(|key, _| SettingSource::Option.setting(key).is_none());
+    Ok(rules)
+}
+
+/// The first of these labels that is or resembles a setting.
+pub(super) fn first_setting<'a>(labels: impl IntoIterator<Item = &'a String>) -> Option<&'a String> {
+    labels.into_iter().find(|key| SettingSource::Label.meant(key).is_some())
+}
+
+/// Refuses settings among the labels of a network, where they would do nothing.
+pub(super) fn check_network_labels<'a>(labels: impl IntoIterator<Item = &'a String>) -> Result<(), String> {
+    match first_setting(labels) {
+        Some(key) => Err(format!(
+            "the label {key:?} does nothing on a network: give it to containers, or rules as in --opt allow=pypi.org"
+        )),
+        None => Ok(()),
+    }
+}
+
+/// The same for a service of Swarm. The error goes on after the service's name.
+pub(super) fn check_service_labels<'a>(labels: impl IntoIterator<Item = &'a String>) -> Result<(), String> {
+    match first_setting(labels) {
+        Some(key) => Err(format!(
+            "has the label {key:?}, which its containers do not get: give it with --container-label, or in a stack \
+             under labels, not under deploy"
+        )),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_and_rates_are_read_among_other_labels() {
+        let labels = [
+            ("vxmesh.rate-in", "1mbit"),
+            ("vxmesh.rate", "50mbit"),
+            ("vxmesh.allow", "pypi.org, db:5432"),
+            ("vxmesh.deny-ingress", "team=video"),
+            ("vxmesh.socket", "/run/docker.sock"),
+            ("vxmesh.team", "a"),
+            ("xmesh.allow", "?"),
+            ("traefik.http.middlewares.vxmesh.ratelimit.burst", "5"),
+            ("allow", "?"),
+        ];
+        let settings = EngineSettings::read(SettingSource::Label, labels).unwrap();
+        assert_eq!(settings.rate.to_string(), "50mbit out, 1mbit in");
+        let allow = RuleSpec::new(Action::Allow, Direction::Egress, "pypi.org, db:5432");
+        assert_eq!(settings.rules, [allow, RuleSpec::new(Action::Deny, Direction::Ingress, "team=video")]);
+    }
+
+    #[test]
+    fn a_typo_is_refused_by_name() {
+        let refusal = |source, key, value| EngineSettings::read(source, [(key, value)]).unwrap_err();
+        let allow = "vxmesh.alow vxmsh.allow vxmesh/allow VXMESH_ALLOW io.vxmesh.allow vxmesh.allowlist vxmesh.egress";
+        let others =
+            [("vxmesh.deny_ingress", "deny-ingress"), ("vxmesh.bandwidth", "rate"), ("vxmesh.rate.in", "rate-in")];
+        for (key, meant) in allow.split(' ').map(|key| (key, "allow")).chain(others) {
+            let why = refusal(SettingSource::Label, key, "a.org");
+            assert!(why.contains(&format!("{key:?}: write \"vxmesh.{meant}\"")), "{why}");
+        }
+        assert!(refusal(SettingSource::Option, "vxmesh.allow", "a.org").contains("write \"allow\""));
+        assert!(refusal(SettingSource::Annotation, "vxmesh.deny", "any").contains("write \"vxmesh/deny\""));
+        for (key, value) in [("allow", " "), ("allow", "db:99999"), ("deny", "pypi.org"), ("rate", "fast")] {
+            assert!(refusal(SettingSource::Option, key, value).starts_with(&format!("option {key}: ")), "{value}");
+        }
+    }
+}

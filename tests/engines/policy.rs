@@ -1,0 +1,182 @@
+//! Rules, rates and labels that users give through Docker and Podman.
+
+use serde_json::{Value, json};
+
+use crate::lab::{self, Host, Underlay};
+use crate::swarm::{Swarm, eventually};
+use crate::{ability, podman};
+
+/// A container's first action: prints the ports of the server outside that answer.
+const CALLS: &str = "busybox sh -c 'for port in 82 81; do get 192.0.2.9 $port 2>/dev/null | \
+                     grep -q host-9 && echo $port; done; true'";
+
+/// A host outside the cluster, with web servers at the ports 81 and 82.
+fn server(underlay: &Underlay) -> Host {
+    let host = Host::without_engine(underlay, 9);
+    host.run("for port in 81 82; do busybox httpd -p 0.0.0.0:$port -h /run/image/www; done");
+    host
+}
+
+fn inspect(host: &Host, endpoint: &str) -> Value {
+    serde_json::from_str::<Value>(&host.run(&format!("vxmesh endpoint inspect {endpoint}"))).unwrap()[0].take()
+}
+
+fn plain_docker(number: u8) {
+    let underlay = Underlay::new();
+    let (_server, host) = (server(&underlay), Host::start(&underlay, number));
+    host.start_vxmesh();
+    let create = "docker network create -d vxmesh --ipam-driver vxmesh";
+    host.refuses(&format!("{create} -o alow=192.0.2.9 typo"), "\"alow\": write \"allow\"");
+    host.run(&format!("{create} -o allow=192.0.2.9:81 agents; {create} open; {create} bridged"));
+
+    // These take seconds to appear in `status`.
+    host.run("docker run -d --name typo --network open --label vxmesh.alow=192.0.2.9:81 busybox web");
+    host.run("docker run -d --name old --network bridged busybox web");
+    eventually(&host, "vxmesh policy deny old 192.0.2.9");
+
+    let labels = "--label vxmesh.rate=50mbit --label team=video --label com.docker.compose.project=shop";
+    host.run(&format!("docker run -d --name web --network agents -p 8080:80 {labels} busybox web"));
+    assert_eq!(host.run("docker exec web ls /sys/class/net | grep eth"), "eth0", "no interface on Docker's bridge");
+    eventually(&host, "vxmesh endpoint inspect web");
+    let web = inspect(&host, "web");
+    assert_eq!(web["labels"], json!({ "com.docker.compose.project": "shop", "team": "video" }));
+    assert_eq!(web["rate"], json!({ "out": 50_000_000, "in": 50_000_000 }));
+    assert!(underlay.run(&format!("curl -s --max-time 20 {}:8080/cgi-bin/page", host.address())).ends_with(".254"));
+
+    assert_eq!(host.run(&format!("docker run --rm --network agents {CALLS}")), "81");
+    // Only the container itself has a label on this network.
+    host.run(&format!("{create} fresh"));
+    assert_eq!(host.run(&format!("docker run --rm --network fresh -l vxmesh.allow=192.0.2.9:81 {CALLS}")), "81");
+
+    eventually(&host, "vxmesh status | tr -s '\\n ' ' ' | grep 'container typo has no network.*vxmesh.alow'");
+    assert!(!host.try_run("docker exec typo ping -c 1 -w 1 192.0.2.9").status.success());
+    for verb in ["status", "policy ls"] {
+        eventually(&host, &format!("vxmesh {verb} 2>&1 | grep 'container old has another interface'"));
+    }
+    let proxy = "docker -H unix:///run/vxmesh/docker.sock";
+    host.refuses(&format!("{proxy} create --label vxmesh.rate=fast busybox"), "\"fast\" is no rate");
+}
+
+#[test]
+fn dockers_options_and_labels_hold_from_the_first_packet() {
+    if let Err(why) = lab::can_run() {
+        return ability::skip(&why);
+    }
+    plain_docker(1);
+}
+
+/// `network` has the rule `allow 192.0.2.9:81`, and `web` has none.
+fn podmans_labels(host: &Host, network: &str) {
+    let run = "podman run --cgroup-parent /$CGROUP";
+    assert_eq!(host.run(&format!("{run} --rm --network {network} {CALLS}")), "81");
+    assert_eq!(host.run(&format!("{run} --rm --network web --label vxmesh.allow=192.0.2.9:81 {CALLS}")), "81");
+    host.refuses(&format!("{run} --rm --network web -l vxmesh.alow=a.org busybox true"), "vxmesh.alow");
+    host.run(&format!("{run} -d --name db --network web -l vxmesh.rate-in=1mbit -l team=video busybox web"));
+    let db = inspect(host, "db");
+    assert_eq!((&db["labels"], &db["rate"]), (&json!({ "team": "video" }), &json!({ "in": 1_000_000 })));
+}
+
+#[test]
+fn podmans_options_and_labels_hold_from_the_first_packet() {
+    if let Err(why) = podman::can_run_newer() {
+        return ability::skip(&why);
+    }
+    let underlay = Underlay::new();
+    let (_server, host) = (server(&underlay), Host::without_engine(&underlay, 1));
+    host.start_daemon("");
+    podman::prepare_newer(&host);
+    host.run("vxmesh install podman web; podman network create -d vxmesh --opt allow=192.0.2.9:81 agents");
+    // As the next host would find the network.
+    host.run("podman network rm agents");
+    host.refuses("podman network create -d vxmesh --opt deny=private agents", "without the rule");
+    host.run("podman network create -d vxmesh --opt allow=192.0.2.9:81 agents");
+    podmans_labels(&host, "agents");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_later_docker_keeps_rules_too() {
+        if let Err(why) = lab::can_run() {
+            return ability::skip(&why);
+        }
+        plain_docker(2);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn podman_4_gives_its_labels_by_cni_and_no_image_widens_a_network() {
+        if let Err(why) = podman::can_run() {
+            return ability::skip(&why);
+        }
+        let underlay = Underlay::new();
+        let (_server, host) = (server(&underlay), Host::without_engine(&underlay, 1));
+        host.start_daemon("");
+        podman::prepare(&host);
+        host.run("vxmesh network create agents --allow 192.0.2.9:81");
+        host.run("vxmesh install podman web; vxmesh install podman agents");
+        podmans_labels(&host, "agents");
+        host.run("tar -c -C /run/image . | podman import --quiet --change 'LABEL vxmesh.allow=any' - greedy");
+        host.refuses("podman run --cgroup-parent /$CGROUP --rm --network agents greedy true", "from its image");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn labels_hold_by_driver_options_and_label_rules_and_after_a_reboot() {
+        if let Err(why) = lab::can_run() {
+            return ability::skip(&why);
+        }
+        let underlay = Underlay::new();
+        let (_server, mut host) = (server(&underlay), Host::start(&underlay, 1));
+        host.start_vxmesh();
+        let create = "docker network create -d vxmesh --ipam-driver vxmesh";
+        host.run(&format!("{create} -o allow=192.0.2.9:81 agents; {create} open"));
+        let option = "--network name=open,driver-opt=allow=192.0.2.9:81";
+        assert_eq!(host.run(&format!("docker run --rm {option} {CALLS}")), "81");
+        host.run("docker create --name base busybox; docker commit --change 'LABEL vxmesh.allow=any' base greedy");
+        assert_eq!(
+            host.run(&format!("docker run --rm --network agents {}", CALLS.replacen("busybox", "greedy", 1))),
+            "81"
+        );
+        host.run("vxmesh policy deny team=video 192.0.2.9:82");
+        assert_eq!(host.run(&format!("docker run --rm --network open -l team=video {CALLS}")), "81");
+        host.run("vxmesh policy rm team=video 192.0.2.9:82");
+
+        let lasting = CALLS.replace("true'", "exec sleep 1000'");
+        host.run(&format!(
+            "docker run -d --name job --restart always --network open -l vxmesh.deny=192.0.2.9:82 {lasting}"
+        ));
+        eventually(&host, "docker logs job | grep 81; sync");
+        host.reboot();
+        host.start_vxmesh();
+        host.start_docker();
+        eventually(&host, "test $(docker logs job | grep -c 81) = 2");
+        assert_eq!(host.run("docker logs job"), "81\n81");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn swarms_networks_and_tasks_have_rules() {
+        if let Err(why) = lab::can_run() {
+            return ability::skip(&why);
+        }
+        let Swarm { underlay, a, b } = Swarm::start();
+        let _server = server(&underlay);
+        let proxy = "docker -H unix:///run/vxmesh/docker.sock";
+        a.refuses(&format!("{proxy} network create -d overlay -o deny=pypi.org typo"), "option deny");
+        a.run(&format!("{proxy} network create -d overlay --attachable -o allow=192.0.2.9:81 agents"));
+        a.run("docker network create -d vxmesh:swarm --attachable open");
+        assert_eq!(b.run(&format!("docker run --rm --network agents {CALLS}")), "81");
+        let lasting = CALLS.replace("true'", "exec sleep 1000'");
+        let service = "service create -d --network open --constraint node.role==worker";
+        a.run(&format!("docker {service} --name job --container-label vxmesh.deny=192.0.2.9:82 {lasting}"));
+        let logs = "docker logs $(docker ps --quiet --filter name=job)";
+        eventually(&b, &format!("{logs} | grep 81"));
+        assert_eq!(b.run(logs), "81");
+        a.refuses(&format!("{proxy} {service} --label vxmesh.deny=any busybox web"), "--container-label");
+        a.run(&format!("docker {service} --name misplaced --label vxmesh.deny=any busybox web"));
+        eventually(&a, "vxmesh status | grep 'service misplaced of Docker has the label'");
+    }
+}
