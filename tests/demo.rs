@@ -57,6 +57,7 @@ fn passes_and_leaves_nothing() {
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
     assert!(text.contains(" checks passed, 0 failed"), "{text}");
+    assert!(text.contains("✓ web-2 is refused at db-2"), "{text}");
     assert!(!text.contains('\x1b'), "colours in a pipe");
     no_process_is_left(directory.path());
     assert!(is_empty(&directory));

@@ -8,10 +8,12 @@
 //! | `network` | the step that creates a network; it runs once for each |
 //! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
+//! | `policy` | the step in which a rule refuses a connection |
 //! | `report` | the output |
 
 mod network;
 mod outside;
+mod policy;
 mod report;
 mod service;
 mod sockets;

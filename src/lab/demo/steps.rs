@@ -41,6 +41,7 @@ pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> 
     encryption(world, report)?;
     service::play(world, report)?;
     outside::play(world, report)?;
+    super::policy::play(world, report)?;
     crash(world, report)?;
     if !keep {
         teardown(world, report)?;
