@@ -127,10 +127,7 @@ fn sentence(sandbox: &LimitedSandbox, foreign: Option<&String>) -> Option<String
     };
     let what = if sandbox.has_rules { "rules" } else { "rate" };
     let remedy = match attachment.engine_bridge {
-        true => {
-            "it is probably Docker's bridge, which a container on a network with rules does not get; give the \
-                 network a rule, and restart the container"
-        }
+        true => "restart the container, which then gets no interface on Docker's bridge",
         false => "take the container off that network, or remove the interface",
     };
     Some(format!("container {name} has another interface, {ifname:?}, which its {what} cannot cover: {remedy}"))

@@ -53,6 +53,9 @@ fn plain_docker(number: u8) {
     for verb in ["status", "policy ls"] {
         eventually(&host, &format!("vxmesh {verb} 2>&1 | grep 'container old has another interface'"));
     }
+    // As the problem advises.
+    host.run("docker restart -t 0 old");
+    assert!(!host.try_run("docker exec old ping -c 1 -w 1 192.0.2.9").status.success());
     let proxy = "docker -H unix:///run/vxmesh/docker.sock";
     host.refuses(&format!("{proxy} create --label vxmesh.rate=fast busybox"), "\"fast\" is no rate");
 }
