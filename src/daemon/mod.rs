@@ -80,6 +80,7 @@ mod observer;
 mod other_interfaces;
 mod peer_query;
 mod policy;
+mod policy_events;
 mod problems;
 mod reachability;
 mod reattach;
