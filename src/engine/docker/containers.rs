@@ -114,17 +114,22 @@ impl DockerDriver {
             let told =
                 ContainerDescription { name: name.to_owned(), aliases, container: container.id.clone(), service };
             let (control, endpoint) = (self.control.clone(), ids::endpoint(&joined.endpoint));
-            // Before the names, so that nobody finds a container that is paused, or lacks its rules for ingress.
-            self.apply_labels(&container, network, endpoint).await;
             let described = blocking(move || {
                 // First: once a container is described, its packets to a closed host are rejected.
                 if names_host {
                     control.open_host_to(&endpoint)?;
                 }
+                control.restore_rules(&endpoint, &told.container)?;
                 control.describe(&endpoint, &told)
             });
-            if let Err(e) = described.await {
-                tracing::warn!("cannot update the DNS names of container {name}: {e}");
+            match described.await {
+                // Last, because it ends the container's pause: its service and its earlier life may have rules too.
+                Ok(()) => self.apply_labels(&container, network, endpoint).await,
+                Err(e) => {
+                    tracing::warn!("cannot update the DNS names and rules of container {name}: {e}");
+                    let problem = format!("container {name} lacks its names, labels and rules: {e}");
+                    self.known().label_problems.insert(endpoint, (container.id.clone(), problem));
+                }
             }
         }
     }

@@ -175,7 +175,9 @@ impl DockerDriver {
             .into());
         };
         let name = self.control.known_network(&network).map(|network| network.name).unwrap_or_default();
-        let expects_labels = self.expects_labels(&endpoint.network, &name) || self.control.has_label_rules();
+        let expects_labels = self.expects_labels(&endpoint.network, &name)
+            || self.control.has_label_rules()
+            || self.control.awaits_description(&network);
         // Neither rules nor rates cover that bridge.
         let is_limited = expects_labels || !interface.settings.is_empty() || self.control.network_has_rules(&network);
         let by_docker = !is_limited && self.has_bridge(scope);
