@@ -48,7 +48,7 @@ impl Tables {
         match labels.is_empty() {
             true => self.policy.labels.remove(&id),
             false => self.policy.labels.insert(id, labels),
-        };
+        }
         endpoint.into_iter().for_each(|e| self.policy.change_tags(seed, LookupChange::Add, e));
         endpoint.into_iter().for_each(|e| self.cache.touch_network(&e.network));
         self.policy.stale.extend(self.ports.contains_key(&id).then_some(id));

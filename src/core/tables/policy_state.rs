@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use super::index::rank;
+use super::labels::EndpointLabels;
 use super::lookups::LookupChange;
 use super::{EndpointRecord, Id};
 use crate::core::collections::ranked_map::RankedMap;
@@ -16,7 +17,7 @@ pub(super) struct PolicyState {
     /// Only subjects that have rules. The subject itself may be unknown.
     pub(super) sets: BTreeMap<Subject, Arc<RuleSet>>,
     /// Only endpoints that have labels.
-    pub(super) labels: BTreeMap<Id, Labels>,
+    pub(super) labels: EndpointLabels,
     /// The local endpoints that have a TAP and rules.
     pub(super) compiled: BTreeMap<Id, Arc<EndpointPolicy>>,
     /// Local endpoints whose rules may differ from `compiled`.

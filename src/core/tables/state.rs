@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::cache::{NetworkRuntime, PlanCache};
 use super::index::{EndpointIndex, EndpointsByAddress};
+use super::labels::EndpointLabels;
 use super::policy_state::PolicyState;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
 use crate::core::collections::cow_map::CowMap;
@@ -80,7 +81,7 @@ impl Tables {
             services: BTreeMap::new(),
             vips: BTreeMap::new(),
             egress: None,
-            policy: PolicyState::default(),
+            policy: PolicyState { labels: EndpointLabels::new(seed), ..PolicyState::default() },
         }
     }
 
@@ -132,6 +133,10 @@ impl Tables {
     /// A network's endpoints, also those of silent hosts. `None` if there are none.
     pub(crate) fn endpoints_by_address(&self, network: &Id) -> Option<&EndpointsByAddress> {
         self.endpoints.by_address(network)
+    }
+
+    pub(crate) fn endpoint_labels(&self) -> &EndpointLabels {
+        &self.policy.labels
     }
 
     /// The VTEPs of the other hosts with endpoints of a network, without silent hosts.

@@ -18,7 +18,7 @@ use crate::core::Now;
 use crate::core::cluster::release::Release;
 use crate::core::connections::LocalEndpointKey;
 use crate::core::node::{NamespaceId, NodeState, Sandbox};
-use crate::core::tables::{EndpointLocation, EndpointRecord, EndpointsByAddress, Id, NetworkRecord};
+use crate::core::tables::{EndpointLabels, EndpointLocation, EndpointRecord, EndpointsByAddress, Id, NetworkRecord};
 use crate::host::dns::DnsClient;
 use crate::wire::vxlan::Vni;
 
@@ -58,6 +58,7 @@ pub(super) struct NameSnapshot {
     /// The name of the node at each VTEP, and whether it reports connections.
     nodes: HashMap<IpAddr, (String, bool)>,
     services: HashMap<Id, String>,
+    labels: EndpointLabels,
     subnets: Vec<(IpNet, Vni)>,
     /// This host's containers, the oldest first.
     local: Vec<Arc<NamedParty>>,
@@ -67,8 +68,13 @@ impl NameSnapshot {
     /// `here` is this host's name, and `namespace` the daemon's.
     pub(super) fn take(host: &NodeState, here: &str, namespace: NamespaceId) -> NameSnapshot {
         let services = host.tables.services().map(|service| (service.id, service.name.clone())).collect();
-        let mut census =
-            NameSnapshot { here: here.to_owned(), own_namespace: Some(namespace), services, ..NameSnapshot::default() };
+        let mut census = NameSnapshot {
+            here: here.to_owned(),
+            own_namespace: Some(namespace),
+            labels: host.tables.endpoint_labels().clone(),
+            services,
+            ..NameSnapshot::default()
+        };
         host.tables.networks().for_each(|network| census.add_network(host, network));
         for id in host.machine.replica().members().filter(|id| host.machine.has_its_address(id)) {
             let Some(node) = host.machine.replica().node(&id) else { continue };
@@ -139,7 +145,7 @@ impl NameSnapshot {
             node_name: Some(node_name),
             service: endpoint.service.as_ref().and_then(|backing| self.services.get(&backing.service).cloned()),
         };
-        NamedParty::of(party, is_watched).with_record(endpoint)
+        NamedParty::of(party, is_watched).with_record(endpoint, self.labels.shared(&endpoint.id))
     }
 
     /// The parties that have left their keys in the snapshot `next`.

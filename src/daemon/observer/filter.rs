@@ -77,9 +77,9 @@ impl FlowEnd<'_> {
             Selector::Network(name) => self.named.is_some_and(|named| {
                 named.party.network.iter().chain(&named.other_networks).any(|it| it.eq_ignore_ascii_case(name))
             }),
-            Selector::Labels(labels) => self.named.is_some_and(|named| {
+            Selector::Labels(labels) => self.named.and_then(|named| named.labels.as_ref()).is_some_and(|own| {
                 let has = |(key, wanted): &(String, Option<String>)| {
-                    named.labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
+                    own.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|wanted| wanted == value))
                 };
                 labels.iter().all(has)
             }),

@@ -1,12 +1,13 @@
 //! A container, service, gateway or host, with all that a filter can ask for.
 
-use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
+use crate::core::policy::Labels;
 use crate::core::tables::EndpointRecord;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub(super) struct NamedParty {
     pub(super) workload: Option<String>,
     pub(super) aliases: Vec<String>,
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) labels: BTreeMap<String, String>,
+    pub(super) labels: Option<Arc<Labels>>,
     /// For a local endpoint, the id of its container's oldest one.
     pub(super) container_id: Option<String>,
     /// For the sender of DNS queries, which is a whole container: its networks besides that of `party`.
@@ -41,9 +42,15 @@ impl NamedParty {
     }
 
     /// Adds what an endpoint's record says.
-    pub(super) fn with_record(self, endpoint: &EndpointRecord) -> NamedParty {
+    pub(super) fn with_record(self, endpoint: &EndpointRecord, labels: Option<Arc<Labels>>) -> NamedParty {
         let workload = self.workload.or_else(|| compose_service(&endpoint.name, &endpoint.aliases).map(str::to_owned));
-        NamedParty { workload, aliases: endpoint.aliases.clone(), addresses: endpoint.addresses.clone(), ..self }
+        NamedParty {
+            workload,
+            aliases: endpoint.aliases.clone(),
+            addresses: endpoint.addresses.clone(),
+            labels,
+            ..self
+        }
     }
 
     /// Adds the names of another endpoint of the same container.
@@ -51,7 +58,9 @@ impl NamedParty {
         let names = [&other.party.name].into_iter().chain(&other.party.id).chain(&other.workload).chain(&other.aliases);
         self.aliases.extend(names.cloned());
         self.addresses.extend(&other.addresses);
-        self.labels.extend(other.labels.clone());
+        if let Some(more) = &other.labels {
+            Arc::make_mut(self.labels.get_or_insert_default()).extend(Labels::clone(more));
+        }
         self.other_networks.extend(other.party.network.clone());
     }
 }

@@ -58,7 +58,9 @@ fn a_capture_of_an_encrypted_network_has_names_verdicts_and_readable_payload() {
 
     let shown = ["frame.interface_name", "ip.src_host", "ip.dst_host", "frame.comment", "tcp.payload"];
     let payload = data_encoding::HEXLOWER.encode(client.to_string().as_bytes());
-    let segments = fields(&file, "tcp.len > 0", &shown).replace('\n', "");
+    // On a loaded machine, TCP's tail loss probe sends a segment again.
+    let once = "tcp.len > 0 && !tcp.analysis.retransmission && !tcp.analysis.out_of_order";
+    let segments = fields(&file, once, &shown).replace('\n', "");
     assert_eq!(segments.split("host-a/web/eth0|db|web|db > web: forwarded|").collect::<String>(), payload);
     assert_eq!(
         fields(&file, "tcp.dstport == 22 && !icmp", &["frame.packet_flags_direction", "frame.comment"]),

@@ -34,13 +34,13 @@ fn a_filter_is_understood_or_refused_and_servers_outside_have_the_names_that_wer
     let _upstream = Upstream::start(&host.ns, Ipv4Addr::new(127, 0, 0, 53), Manner::Honest);
     host.ok("network create red --subnet 10.1.0.0/24");
     host.ok("network create blue --subnet 10.2.0.0/24");
-    let [web, db] = [("shop-web-1", "--alias web"), ("db", "--alias postgres")]
+    let [web, db] = [("shop-web-1", "--alias web"), ("db", "--alias postgres --label team=data")]
         .map(|(name, more)| named(&hosts, 0, "red", name, more));
     let _mirror = AddressMirror::start(&db);
     see(&web, at(host, "db", PORT)).unwrap();
     see_udp(&web, at(host, "db", PORT)).unwrap();
     assert_eq!(dns::data(&web, "Api.Example.ORG"), [ELSEWHERE]);
-    assert_eq!(dns::code(&web, "+tcp nobody.red"), "NXDOMAIN");
+    assert_eq!(dns::code(&web, "+tcp nobody.vxmesh.internal"), "NXDOMAIN");
     // From a low port to a high one, as a server would answer.
     send(&web, 53, [SocketAddr::new(ELSEWHERE.parse().unwrap(), 50_000)], 1);
 
@@ -55,6 +55,8 @@ fn a_filter_is_understood_or_refused_and_servers_outside_have_the_names_that_wer
         ("--to *.example.org", 1),
         ("--to api.example.org:50000", 1),
         ("--endpoint db", 2),
+        ("--label team=data --label team", 2),
+        ("--label team=video", 0),
         ("--port 49000-51000 --protocol udp --port 1 --to outside", 1),
         ("--network red --since 1h", 3),
         ("--network blue", 0),
@@ -84,7 +86,7 @@ fn a_filter_is_understood_or_refused_and_servers_outside_have_the_names_that_wer
         json_lines(host, &format!("flows --dns {filter}")).iter().map(|it| shown(it).replace('"', "")).collect()
     };
     assert_eq!(queries("--from web --to *.org"), [format!("shop-web-1 api.example.org NOERROR [{ELSEWHERE}]")]);
-    assert_eq!(queries("--refused"), ["shop-web-1 nobody.red NXDOMAIN []"]);
+    assert_eq!(queries("--refused"), ["shop-web-1 nobody.vxmesh.internal NXDOMAIN []"]);
     assert!(queries("--from db").is_empty());
     assert!(host.ok("flows --dns").contains(&format!("api.example.org  A      {ELSEWHERE}\n")));
 }
