@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::state::{DaemonShared, locked};
-use crate::core::node::{Attachment, NamespaceId, Sandbox};
+use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use crate::core::tables::Id;
 use crate::host::dns::{DnsServer, SandboxDnsSpec};
 use crate::host::netns;
@@ -83,7 +83,8 @@ impl ContainerDns {
     /// late for the first query. But before the move, the engine spends some time on its own firewall rules.
     pub(super) fn intercept(&self, endpoint: Id, attachment: &Attachment, until: Instant) -> Option<Intercepted<'_>> {
         let DaemonShared { dns, own, .. } = &*self.shared;
-        while dns.confines(endpoint) && Instant::now() < until {
+        // Labels that are still unknown may have such rules.
+        while (dns.confines(endpoint) || attachment.labels == EngineLabels::Awaited) && Instant::now() < until {
             if let Some(namespace) = netns::of_engine(attachment).ok()?.filter(|found| found.id() != own.id()) {
                 dns.intercept(&namespace);
                 return Some(Intercepted { dns, sandbox: attachment.sandbox.clone(), identity: namespace.id() });

@@ -63,6 +63,7 @@ pub(crate) use resolv::{host_resolvers, resolv_conf_path};
 use service::DnsResponder;
 use sockets::DnsServerTask;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use super::error::Error;
 use super::netlink::AddressEvents;
@@ -88,6 +89,8 @@ pub(crate) struct DnsServer {
     ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
+    /// The sandboxes whose first queries wait for their labels: an answer from before the rules would open nothing.
+    paused: watch::Sender<BTreeSet<NamespaceId>>,
 }
 
 #[derive(Debug)]
@@ -123,6 +126,7 @@ impl DnsServer {
             early: Mutex::default(),
             ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
+            paused: watch::Sender::default(),
         };
         names.set_resolvers(resolvers);
         Ok(names)
@@ -197,6 +201,12 @@ impl DnsServer {
         self.ports.store(Arc::new(ports));
         self.service.gates.publish(host);
         self.service.publish(views);
+        self.follow_pauses(host);
+    }
+
+    pub(crate) fn follow_pauses(&self, host: &node::NodeState) {
+        let paused = host.attachments.values().filter(|a| a.labels == node::EngineLabels::Awaited);
+        self.paused.send_replace(paused.map(|attachment| attachment.namespace).collect());
     }
 
     /// Returns the DNS client behind a TAP, and its MTU.
@@ -308,7 +318,13 @@ impl DnsServer {
             let sockets = early.map_or_else(|| namespace.run(|| EngineDnsSockets::open(closed)), Ok);
             let sockets = sockets.inspect_err(|_| drop(self.early().remove(&identity)))?;
             let redirect = Arc::new(sockets.redirect(wanted.sandbox.clone(), identity));
-            return Ok((DnsServerTask::start(runtime, sockets.serve(service, redirect.clone())), Some(redirect)));
+            let (mut paused, serving) = (self.paused.subscribe(), sockets.serve(service, redirect.clone()));
+            let server = DnsServerTask::start(runtime, async move {
+                if paused.wait_for(|paused| !paused.contains(&identity)).await.is_ok() {
+                    serving.await;
+                }
+            });
+            return Ok((server, Some(redirect)));
         }
         let server = if wanted.by_plugin {
             let (sockets, events) =
