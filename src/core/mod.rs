@@ -12,6 +12,7 @@
 //! | [`conntrack`] | the flow key, the TCP state machine and the timeouts of all flow tables |
 //! | [`edge`] | the NAT tables for egress and ingress, and the protocol with the edge process |
 //! | [`connections`] | accounting: what each connection of a container has carried, and its outcome |
+//! | [`policy`] | rules: which connections a container may begin and accept |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
 //! | [`pmtu`] | path MTU discovery |
 //! | `probe` | what a TAP has seen of the connections of `vxmesh explain` |
@@ -28,6 +29,7 @@
 //! [`limits`], [`stats`], [`frames`] and [`collections`] serve both.
 
 pub mod balance;
+pub(crate) mod capture_filter;
 pub mod cluster;
 pub mod collections;
 pub mod connections;
@@ -41,6 +43,7 @@ mod named;
 pub mod node;
 pub mod plan;
 pub mod pmtu;
+pub mod policy;
 pub(crate) mod probe;
 pub mod seal;
 pub mod shard;

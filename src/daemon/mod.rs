@@ -26,6 +26,7 @@
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
 //! | [`attach`], `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | `policy` | rules: list, change, check, suggest |
 //! | `node_drain` | drains all backends of a node |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
@@ -76,7 +77,10 @@ mod napi;
 mod networks;
 mod node_drain;
 mod observer;
+mod other_interfaces;
 mod peer_query;
+mod policy;
+mod policy_events;
 mod problems;
 mod reachability;
 mod reattach;

@@ -84,17 +84,23 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/networks/{network}/vteps", get(named(Control::vteps)))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
-        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint)).delete(detach))
+        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint_details)).delete(detach))
         .route("/v1/endpoints/{endpoint}/ping", get(named(Control::ping_endpoint)))
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
+        .route("/v1/dns/queries", get(dns_queries))
         .route("/v1/explain", post(explain))
         .route("/v1/explain/ingress", post(explain_ingress))
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
         .route("/v1/services/{service}", delete(removal(Control::remove_service)))
         .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
+        .route("/v1/policy", get(policy).post(change_policy))
+        .route("/v1/policy/check", post(check_policy))
+        .route("/v1/policy/labels", get(whole(|c| Ok(c.endpoint_labels()))))
+        .route("/v1/policy/networks", post(create_network_with_rules))
+        .route("/v1/policy/endpoints", post(attach_with_policy))
         .route("/v1/cluster", get(whole(|c| Ok(c.cluster()))))
         .route("/v1/cluster/init", post(cluster_init))
         .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
@@ -219,7 +225,7 @@ async fn capture(
     State(control): ControlState,
     ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Path(endpoint): Path<String>,
-    Json(request): Json<api::CaptureRequest>,
+    Json(request): Json<api::CapturePoll>,
 ) -> ApiResult {
     if !caller.is_root {
         let message = "only root may capture packets, which show all that a container says: use sudo";
@@ -228,12 +234,16 @@ async fn capture(
     Ok(Json(control.capture(&endpoint, request).await?).into_response())
 }
 
-async fn traffic(State(control): ControlState) -> ApiResult {
-    Ok(Json(control.traffic().await?).into_response())
+async fn traffic(State(control): ControlState, Params(query): Params<api::TrafficQuery>) -> ApiResult {
+    Ok(Json(control.traffic(query).await?).into_response())
 }
 
-async fn flows(State(control): ControlState, Params(filter): Params<api::FlowFilter>) -> ApiResult {
+async fn flows(State(control): ControlState, Params(filter): Params<api::FlowQuery>) -> ApiResult {
     Ok(Json(control.flows(filter).await?).into_response())
+}
+
+async fn dns_queries(State(control): ControlState, Params(filter): Params<api::FlowQuery>) -> ApiResult {
+    Ok(Json(control.dns_queries(filter).await?).into_response())
 }
 
 async fn explain(State(control): ControlState, Json(request): Json<api::Explain>) -> ApiResult {
@@ -246,6 +256,30 @@ async fn explain_ingress(State(control): ControlState, Json(request): Json<api::
 
 async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
+}
+
+async fn policy(State(control): ControlState, Params(filter): Params<api::PolicyFilter>) -> ApiResult {
+    answer(StatusCode::OK, move || control.policy(&filter)).await
+}
+
+async fn change_policy(State(control): ControlState, Json(request): Json<api::PolicyChange>) -> ApiResult {
+    answer(StatusCode::OK, move || control.change_policy(&request)).await
+}
+
+async fn check_policy(State(control): ControlState, Json(request): Json<api::PolicyCheck>) -> ApiResult {
+    answer(StatusCode::OK, move || control.check_policy(&request)).await
+}
+
+async fn create_network_with_rules(State(control): ControlState, Json(new): Json<api::NetworkWithRules>) -> ApiResult {
+    answer(StatusCode::CREATED, move || control.create_ruled_network(&new)).await
+}
+
+async fn attach_with_policy(
+    State(control): ControlState,
+    ConnectInfo(caller): ConnectInfo<UnixPeer>,
+    Json(request): Json<api::AttachWithPolicy>,
+) -> ApiResult {
+    answer(StatusCode::CREATED, move || control.attach_with_policy(request, caller.pid)).await
 }
 
 async fn cluster_init(State(control): ControlState, Json(request): Json<api::ClusterInit>) -> ApiResult {

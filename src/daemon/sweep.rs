@@ -24,6 +24,7 @@ impl Control {
         self.reattach_restarted();
         self.subnet_routes.refresh();
         self.reply_routes.refresh();
+        self.other_interfaces.refresh();
         self.container_dns.serve();
         self.edge.reconcile();
         self.check_unheard();
@@ -47,7 +48,7 @@ impl Control {
     fn reattach_restarted(&self) {
         for (id, container) in self.reattacher.away() {
             let attached = self.reattacher.find(&id, &container).and_then(|request| match request {
-                Some(request) => self.attach(request, None).and_then(|_| self.reattacher.forget(&id)),
+                Some(request) => self.attach_with_policy(request, None).and_then(|_| self.reattacher.forget(&id)),
                 None => Ok(()),
             });
             self.reattacher.set_refused(&id, attached.err());

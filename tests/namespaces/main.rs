@@ -7,6 +7,7 @@
 //! | [`peers_ovs`] | Open vSwitch's userspace datapath as the other VTEP |
 //! | [`two_hosts`] | two daemons: traffic, super-frames, fallbacks |
 //! | [`big_tcp`] | TCP super-frames above 64 KiB to containers |
+//! | [`bandwidth`] | the rates of containers |
 //! | [`integrity`] | streams over an underlay that damages, loses and reorders packets |
 //! | [`router`] | the gateway: routing, ICMP errors, path MTU |
 //! | [`separation`] | isolation, multicast |
@@ -67,6 +68,7 @@
 //! | [`edge_process`] | connections between containers and the outside |
 //! | [`edge_tcp`] | dead peers, lost addresses and source ports of those connections |
 //! | [`edge_udp`] | UDP with the outside: source ports, marks, DF, bursts; descriptors of ports |
+//! | [`policy`] | rules about who may talk to whom, and the ways around them |
 //! | [`hostile_wire`] | bad datagrams from the underlay |
 //! | [`hostile_member`] | members that send as others |
 //! | [`hostile_container`] | bad frames from a container |
@@ -87,6 +89,7 @@ mod allowed;
 mod api_bounds;
 mod attach;
 mod balance;
+mod bandwidth;
 mod big_tcp;
 mod captured_member;
 mod clocks;
@@ -139,6 +142,8 @@ mod operator;
 mod pauses;
 mod peers_kernel;
 mod peers_ovs;
+mod policy;
+mod policy_commands;
 mod ports;
 mod problems;
 mod publish;

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::denial::Denial;
 use crate::core::Now;
 use crate::core::plan::{Plan, PortId};
 use crate::core::stats::drops::DropReason;
@@ -36,7 +37,7 @@ pub enum ConnectionOutcome {
     Refused,
     /// A router or a firewall has sent ICMP destination unreachable.
     Unreachable,
-    /// The SYN has no answer.
+    /// The SYN or the ping has no answer.
     Unanswered,
 }
 
@@ -63,7 +64,11 @@ pub struct ConnectionSnapshot {
     /// Whether the container is the client.
     pub outgoing: bool,
     pub outcome: ConnectionOutcome,
+    /// Why the container's policy refuses the connection, or would.
+    pub(crate) denial: Option<Denial>,
     pub stage: ConnectionStage,
+    /// Whether a RST has ended the connection.
+    pub(crate) is_reset: bool,
     /// Packets, and their bytes without headers.
     pub traffic: TrafficTotals,
     /// The time of the first packet.
@@ -75,10 +80,10 @@ pub struct ConnectionSnapshot {
 impl ConnectionSnapshot {
     /// The link that the connection belongs to.
     pub fn link(&self) -> TrafficLink {
-        let ConnectionSnapshot { protocol, backend, outgoing, outcome, .. } = *self;
+        let ConnectionSnapshot { protocol, backend, outgoing, outcome, denial, .. } = *self;
         let server = if outgoing { self.peer } else { self.own };
         let port = Protocol::numbered(protocol).map_or(0, |_| server.port());
-        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome }
+        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome, denial }
     }
 }
 
@@ -91,17 +96,24 @@ pub struct TrafficLink {
     pub backend: Option<IpAddr>,
     /// Whether the container is the client.
     pub outgoing: bool,
-    /// The IP protocol number.
+    /// The IP protocol number, or 0 if the link stands for all protocols and ports.
     pub protocol: u8,
     /// The server's port, or 0.
     pub port: u16,
     pub outcome: ConnectionOutcome,
+    /// As [`ConnectionSnapshot::denial`].
+    pub(crate) denial: Option<Denial>,
 }
 
 impl TrafficLink {
     /// The common link for all remaining traffic.
     pub fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
-        TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome }
+        TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome, denial: None }
+    }
+
+    /// The common link for all protocols and ports of this peer.
+    pub(crate) fn without_port(self) -> TrafficLink {
+        TrafficLink { protocol: 0, port: 0, ..self }
     }
 }
 
@@ -114,7 +126,7 @@ pub struct LinkTraffic {
     pub connections: u64,
 }
 
-/// With this many links in a container's report, further small ones count as [`TrafficLink::of_others`].
+/// With this many links in a container's report, further small ones lose their ports.
 const MAX_SMALL_LINKS: usize = 256;
 const MAX_HEAVY_LINKS: usize = 1024;
 /// A share with this many bytes is not small.
@@ -152,6 +164,6 @@ pub struct ConnectionReport {
     pub left_out: u64,
     /// Packets that have got no record, because the table was full.
     pub unrecorded: u64,
-    /// The number of records.
+    /// The number of open connections.
     pub open: usize,
 }

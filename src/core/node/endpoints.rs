@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use super::{Attachment, IpamResult, NodeState, records};
 use crate::core::Now;
+use crate::core::policy::Subject;
 use crate::core::tables::{
     EndpointBody, EndpointRecord, Id, NewEndpoint, Published, Refusal, ServiceMembership, check_list_lengths,
 };
@@ -115,6 +116,8 @@ impl NodeState {
             let why = "the endpoint was released while it was attached";
             return Err(Refusal::Conflict(why.to_owned()));
         }
+        container.iter().try_for_each(|container| self.unpark_rules(now, &endpoint.id, container))?;
+        self.write_staged_policy(now, endpoint.network, endpoint.id)?;
         self.change_attachment(&endpoint.id, made);
         let default_route = self.gets_default_route(endpoint);
         self.publish_endpoint(now, &EndpointRecord { default_route, container, ..endpoint.clone() });
@@ -126,6 +129,8 @@ impl NodeState {
         self.release_addresses(endpoint);
         self.stale |= self.tables.remove_endpoint(&endpoint.id);
         self.attachments.remove(&endpoint.id);
+        self.rules.staged.remove(&endpoint.id);
+        self.rules.doubt(&Subject::Endpoint(endpoint.id));
     }
 
     /// Writes the cluster's entry for a new or changed local endpoint.
@@ -150,6 +155,7 @@ impl NodeState {
         if let Some(heir) = &heir {
             self.publish_endpoint(now, &EndpointRecord { default_route: true, ..heir.clone() });
         }
+        self.park_rules(now, endpoint);
         records::write_endpoint(&mut self.machine, now, endpoint.network, endpoint.id, None);
         self.release_addresses(endpoint);
         self.forget_attachment(&endpoint.id);

@@ -14,7 +14,9 @@
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes |
 //! | `departure` | leaving the cluster |
-//! | `networks`, `endpoints`, `services` | the commands |
+//! | `networks`, `endpoints`, `services`, `rules` | the commands |
+//! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
+//! | `parked_rules` | the rules of an engine's stopped containers |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
 //! | `attachment` | the namespace and interface of a local endpoint |
@@ -31,10 +33,15 @@ pub mod health;
 mod network_edits;
 mod network_seed;
 mod networks;
+mod parked_rules;
 mod range_request;
 mod reachability;
 mod reconcile;
 mod records;
+mod rule_entries;
+mod rule_follower;
+mod rule_subjects;
+mod rules;
 mod service_edits;
 mod services;
 #[cfg(test)]
@@ -44,12 +51,13 @@ mod undo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub use self::attachment::{Attachment, NamespaceId, TapKind};
+pub use self::attachment::{Attachment, EngineLabels, NamespaceId, TapKind};
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
+use self::rule_follower::RuleFollower;
 pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};
 use super::Now;
 pub use super::cluster::allocate::{IpamError, IpamResult};
@@ -82,6 +90,7 @@ pub struct NodeState {
     shown: BTreeMap<NodeId, Option<NodePresence>>,
     /// Networks, services and ranges of this node that have changed, and may need further writes.
     unsettled: BTreeSet<EntryKey>,
+    rules: RuleFollower,
     /// The undo log of the current change.
     before: UndoLog,
     /// Records that have changed, without the cluster's entries.
@@ -133,6 +142,7 @@ impl NodeState {
             no_session_since: BTreeMap::new(),
             shown: BTreeMap::new(),
             unsettled: BTreeSet::new(),
+            rules: RuleFollower::default(),
             before: UndoLog::default(),
             changes: DirtyRecords::default(),
         }

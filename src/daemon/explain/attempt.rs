@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
-use super::backends;
 use super::route::{NextHop, RouteLookup, TraceTarget};
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
 use super::survey::{CallPath, PlannedCall, SurveyPlan};
+use super::{backends, policy};
 use crate::api::probe::{InterfaceState, MAX_PROBE_TARGETS, MAX_PROBES};
 use crate::core::tables::Id;
 use crate::daemon::Control;
@@ -70,7 +70,10 @@ impl AttemptPlanner<'_> {
             let target = &self.plan.targets[at];
             let is_own = self.source.interfaces.iter().any(|(own, _)| own.id == target.id);
             let path = if is_own { CallPath::Loopback } else { CallPath::Tap };
-            calls.push(match is_direct {
+            // Rules may open the virtual IP, and not the backend's own address.
+            let verdict =
+                || policy::at_sender(&self.state.host.tables, self.source, (target.at, self.plan.protocol), None);
+            calls.push(match is_direct && verdict().refusal().is_none() {
                 true => {
                     PlannedCall { to: target.at, path, targets: at..at + 1, is_doubted: false, has_more_targets: false }
                 }

@@ -219,8 +219,8 @@ enum UdpDelivery {
     Overflow,
 }
 
-/// What has become of a datagram behind a container's interface. `None` if it may have been read: the counters are those
-/// of all the container's sockets.
+/// What has become of a datagram behind a container's interface. `None` if it may have been read: the counters are
+/// those of all the container's sockets.
 fn udp_delivery(observed: &ObservedTarget) -> Option<UdpDelivery> {
     let at = observed.target.at;
     let read = |state: &ContainerState| {

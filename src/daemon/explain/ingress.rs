@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::calls::CallJudge;
+use super::policy::PolicyJudge;
 use super::publishers::{self, PortBackends};
 use super::servers;
 use super::steps::StepLog;
@@ -219,7 +220,12 @@ impl IngressTrace<'_> {
         let judge = CallJudge { survey: &survey, client: &client, here, faulty: &faulty };
         for calls in survey.calls.chunk_by(|a, b| a.plan.to == b.plan.to && a.plan.path == b.plan.path) {
             let (answered, others): (Vec<_>, Vec<_>) = calls.iter().partition(|call| survey.is_answered(call));
-            others.iter().for_each(|call| judge.explain(&mut steps, call));
+            let refused = {
+                let tables = &self.control.lock().host.tables;
+                PolicyJudge { tables, survey: &survey, source: None, name: None }.judge(&mut steps, calls)
+            };
+            let unexplained = others.iter().filter(|call| !refused.contains(&call.index));
+            unexplained.for_each(|call| judge.explain(&mut steps, call));
             report_answered(&mut steps, &survey, &answered);
         }
         let is_unreached = |name: &String| {

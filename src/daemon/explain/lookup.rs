@@ -104,7 +104,10 @@ fn report_answer(steps: &mut StepLog, container: &str, mut text: String, found: 
         steps.note("name", StepResult::Untried, "the name has more addresses than an answer over UDP holds");
     }
     let problem = found.silent.first().map(|server| {
-        format!("the resolver {server} in resolv.conf of {container} leaves queries unanswered, so lookups take seconds: remove or mend it")
+        format!(
+            "the resolver {server} in resolv.conf of {container} leaves queries unanswered, so lookups take seconds: \
+             remove or mend it"
+        )
     });
     let result = if problem.is_some() { StepResult::Impaired } else { StepResult::Ok };
     steps.add("name", &steps.here.clone(), result, text, problem);

@@ -8,7 +8,7 @@
 //! | `source`, `lookup`, `name` | the container; its lookup of the name; why a name has no address |
 //! | `attempt`, `route`, `backends`, `publishers` | what to call, and which containers may get it |
 //! | `survey`, `hosts`, `paths` | make the calls; each host's part; ping the hosts |
-//! | `servers`, `interface`, `listener`, `calls` | judge the observations, without I/O |
+//! | `servers`, `interface`, `listener`, `policy`, `calls` | judge the observations, without I/O |
 //! | `steps` | collects the results |
 
 mod attempt;
@@ -21,6 +21,7 @@ mod listener;
 mod lookup;
 mod name;
 mod paths;
+mod policy;
 mod publishers;
 mod route;
 mod servers;

@@ -55,6 +55,12 @@ pub(super) fn diagnose(
         Some(network) => {
             steps.fail("name", format!("{name} is on network {}", network.name), other_network(source, name, network))
         }
+        // A name without a dot is more likely a misspelt container.
+        None if why == DnsLookupError::Blocked && bare.contains('.') => {
+            let container = &source.name;
+            let found = format!("{container} -> {name} is refused: no egress rule of {container} allows the name");
+            steps.fail("policy", &found, format!("{found}; `vxmesh policy allow {container} {name}` opens it"))
+        }
         None => steps.fail("name", format!("{name} has no address"), unknown(source, name, why)),
     })
 }
@@ -77,6 +83,7 @@ fn unknown(source: &TraceSource, name: &str, why: DnsLookupError) -> String {
             format!("{inside}, and internal networks have no names of the outside: {lists}")
         }
         DnsLookupError::NotInCluster => format!("{inside}: {lists}"),
+        DnsLookupError::Blocked => format!("{inside}, and no rule allows that name outside: see `vxmesh policy ls`"),
         DnsLookupError::NotUpstream => {
             format!("{inside}, and the resolvers outside give no address: {lists}")
         }

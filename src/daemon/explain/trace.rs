@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::attempt::{AddressAttempt, AttemptPlanner};
 use super::calls::{self, CallJudge};
 use super::name::UnresolvedTarget;
+use super::policy::PolicyJudge;
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
 use super::survey::{Survey, SurveyPlan};
@@ -83,7 +84,7 @@ impl PathTrace<'_> {
             has_carried &= self.judge(attempt, &survey, &interfaces);
         }
         allow_fallback(&mut attempts, &survey);
-        if paths.is_empty() && attempts.iter().any(|it| !it.targets.is_empty() && it.exit != RouteExit::Loopback) {
+        if paths.is_empty() && attempts.iter().any(|it| !it.targets.is_empty() && !it.to.ip().is_loopback()) {
             self.steps.ok("path", "within this host");
         }
         for path in paths {
@@ -155,10 +156,16 @@ impl PathTrace<'_> {
         }
         let steps = &mut attempt.steps;
         let faulty = servers::judge(steps, survey, attempt.targets.clone());
+        let refused = {
+            let tables = &self.control.lock().host.tables;
+            let name = self.to.host.parse::<IpAddr>().is_err().then_some(self.to.host.as_str());
+            PolicyJudge { tables, survey, source: Some(&self.source), name }.judge(steps, calls)
+        };
         let here = steps.here.clone();
         let judge = CallJudge { survey, client: &self.source.name, here: &here, faulty: &faulty };
         let unanswered: Vec<_> = calls.iter().filter(|call| !survey.is_answered(call)).collect();
-        unanswered.iter().filter(|call| !call.plan.is_doubted).for_each(|call| judge.explain(steps, call));
+        let unexplained = unanswered.iter().filter(|call| !call.plan.is_doubted && !refused.contains(&call.index));
+        unexplained.for_each(|call| judge.explain(steps, call));
         if let Some(call) = first {
             let mut found = calls::answered(call, survey.protocol);
             let silent = attempt.targets.clone().filter(|at| !survey.has_answered(*at));
@@ -190,8 +197,8 @@ impl PathTrace<'_> {
     }
 }
 
-/// A TCP client that is refused at once goes on to the name's other address family. Many servers listen at 0.0.0.0 only,
-/// and many hosts have no IPv6.
+/// A TCP client that is refused at once goes on to the name's other address family. Many servers listen at 0.0.0.0
+/// only, and many hosts have no IPv6.
 fn allow_fallback(attempts: &mut [AddressAttempt], survey: &Survey) {
     for (is_v6, family) in [(true, "IPv4"), (false, "IPv6")] {
         let works = |it: &AddressAttempt| {

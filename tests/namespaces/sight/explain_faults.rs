@@ -161,3 +161,27 @@ fn each_backend_and_each_host_of_a_published_port_is_called() {
         assert_eq!(rows(&told, "connect"), [("host-b", StepResult::Ok), ("host-a", StepResult::Failed)]);
     });
 }
+
+#[test]
+fn the_rule_of_a_refusal_is_named_at_the_sender_and_at_the_receiver() {
+    need!(root());
+    let lab = Lab::new("");
+    let _other = listen(&lab.db, 5433);
+    let refused = |line: &str, host: &str, cause: &str| {
+        let is_named = |told: &Explanation| told.problem.as_ref().is_some_and(|problem| problem.contains(cause));
+        wait_until(cause, || is_named(&lab.explain(line)));
+        let told = lab.explain(line);
+        check(&told, "policy", cause);
+        assert_eq!(told.steps.last().unwrap().node_name, host);
+        told.problem.unwrap()
+    };
+    lab.hosts[0].ok("policy deny web db:5433");
+    let problem = refused("web db:5433", "host-a", "(web: deny db:5433)");
+    assert!(problem.starts_with("web -> db (10.1.0.") && problem.contains(":5433) is refused by rule "), "{problem}");
+    lab.hosts[0].ok("policy allow web db:5432");
+    refused("web 10.99.0.99:80", "host-a", "web -> 10.99.0.99:80 is refused: no egress rule of web allows it");
+    refused("web example.com:443", "host-a", "web -> example.com is refused: no egress rule of web allows the name");
+    lab.passes("web db:5432", "source name route path policy listener connect");
+    lab.hosts[1].ok("policy allow --ingress db other:5432");
+    refused("web db:5432", "host-b", ":5432) is refused: no ingress rule of db allows it");
+}
