@@ -8,7 +8,9 @@ use serde::de::DeserializeOwned;
 
 use super::Control;
 use super::fan_out::fan_out;
-use super::observer::{HostList, LinkFolding, OlderHosts, TrafficObserver, explain_unknown};
+use super::observer::{
+    HostList, LinkFolding, OlderHosts, TrafficObserver, explain_unknown, join_refused_flows, join_refused_links,
+};
 use super::peer_query::PeerQuery;
 use crate::api;
 use crate::api::conditions::FlowConditions;
@@ -80,7 +82,8 @@ impl Control {
                 older.complete_flows(&conditions, answer);
             }
         }
-        let (flows, coverage) = self.merge_lists(conditions, cursors, told, missing, |it| &it.flow.time).await?;
+        let (mut flows, coverage) = self.merge_lists(conditions, cursors, told, missing, |it| &it.flow.time).await?;
+        join_refused_flows(&mut flows);
         Ok(api::FlowList { flows, coverage })
     }
 
@@ -204,6 +207,7 @@ fn merge_traffic(
         all.folded_links = all.folded_links.saturating_add(answer.folded_links);
     }
     all.containers.sort_unstable_by(|a, b| a.traffic.order().cmp(&b.traffic.order()));
+    join_refused_links(&mut all.links);
     let focus = query.focus.as_deref().unwrap_or_default();
     let folded = LinkFolding { max_links: MAX_CLUSTER_LINKS, focus, host: None }.apply(&mut all.links);
     api::TrafficReport { folded_links: all.folded_links.saturating_add(folded), ..all }

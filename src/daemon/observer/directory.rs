@@ -13,6 +13,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::named::{NamedParty, bare};
+use super::refusals::RuleTexts;
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
 use crate::core::cluster::release::Release;
@@ -91,8 +92,12 @@ impl NameSnapshot {
     /// Adds a local endpoint, after the older ones.
     fn add_local(&mut self, host: &NodeState, endpoint: &EndpointRecord) {
         let Some(network) = host.tables.network_of(endpoint) else { return };
-        let mut named =
-            NamedParty { container_id: Some(endpoint.id.to_string()), ..self.container(endpoint, &network.name) };
+        let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
+        let mut named = NamedParty {
+            container_id: Some(endpoint.id.to_string()),
+            tap: Some(owner),
+            ..self.container(endpoint, &network.name)
+        };
         // The TAPs of all VMs are in the host's namespace, as are Docker's until it moves them.
         let attachment = host.attachments.get(&endpoint.id).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
         if let Some(sandbox) = attachment.map(|it| it.namespace).filter(|it| Some(*it) != self.own_namespace) {
@@ -101,7 +106,6 @@ impl NameSnapshot {
             named.container_id = container.or_insert_with(|| Arc::new(named.clone())).container_id.clone();
         }
         let named = Arc::new(named);
-        let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
         self.places
             .extend([PartyKey::Container(owner), PartyKey::Endpoint(endpoint.id)].map(|key| (key, named.clone())));
         self.local.push(named);
@@ -176,6 +180,7 @@ pub(in crate::daemon) struct NameDirectory {
     departures: VecDeque<(PartyKey, Now)>,
     /// This host's containers, the oldest first.
     pub(super) local: Vec<Arc<NamedParty>>,
+    pub(super) rules: RuleTexts,
 }
 
 impl NameDirectory {

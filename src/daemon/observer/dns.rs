@@ -10,6 +10,7 @@ use super::named::{NamedParty, timestamp};
 use crate::api::conditions::DNS_PROTOCOL;
 use crate::api::{self, PartyKind};
 use crate::core::Now;
+use crate::core::connections::Denial;
 use crate::core::dns::{CLUSTER_DOMAIN, DnsSummary};
 
 /// The most addresses with names, for each container. Beyond it, the half that was used least recently goes.
@@ -70,6 +71,8 @@ pub(super) struct NamedQuery {
     pub(super) answer: DnsSummary,
     /// Whether the name is not one of the cluster.
     pub(super) is_outside: bool,
+    pub(super) denial: Option<Denial>,
+    /// The text of `denial`.
     pub(super) refusal: Option<Arc<api::RefusingRule>>,
 }
 

@@ -164,6 +164,15 @@ impl ContainerHistory {
         }
     }
 
+    /// Whether a refused query belongs to the same call as the one before: programs ask for A and AAAA together.
+    fn is_repeated(&self, query: &NamedQuery) -> bool {
+        self.queries.back().is_some_and(|Retained { item: last, .. }| {
+            (last.denial, &last.answer.name) == (query.denial, &query.answer.name)
+                && last.answer.record_type == "A"
+                && query.answer.record_type == "AAAA"
+        })
+    }
+
     fn all_links(&self) -> impl Iterator<Item = (&FlowParties, &TrafficLink, LinkTraffic)> {
         self.links.iter().chain(&self.folded).map(|((parties, link), minute)| (parties, link, minute.sum()))
     }
@@ -243,21 +252,35 @@ impl TrafficHistory {
         }
     }
 
-    /// Adds a container's DNS queries. `are_more` says that further ones were left out.
-    pub(super) fn take_queries(&mut self, client: &NamedParty, queries: Vec<NamedQuery>, are_more: bool, now: Now) {
-        let past = self.containers.entry(client.container_id.clone()).or_default();
+    /// Adds a container's DNS queries. `are_more` says that further ones were left out. Returns the flows that stand
+    /// for refused names.
+    pub(super) fn take_queries(
+        &mut self,
+        client: &Arc<NamedParty>,
+        queries: Vec<NamedQuery>,
+        are_more: bool,
+        now: Now,
+    ) -> Vec<NamedFlow> {
+        let (past, mut refused) = (self.containers.entry(client.container_id.clone()).or_default(), Vec::new());
+        past.own.get_or_insert_with(|| client.clone());
         past.hasty = if are_more { Some(now) } else { past.hasty };
         for mut query in queries {
             let (name, addresses) = (&query.answer.name, &query.answer.addresses);
-            query.is_outside = match addresses.first() {
-                Some(ip) => !self.directory.is_inside(ip),
-                None => name.contains('.') && !name.ends_with(CLUSTER_DOMAIN),
-            };
+            let is_domain = name.contains('.') && !name.ends_with(CLUSTER_DOMAIN);
+            query.is_outside = addresses.first().map_or(is_domain, |ip| !self.directory.is_inside(ip));
             if query.is_outside {
                 past.asked.learn(&query.answer, query.at);
             }
+            query.refusal = query.denial.map(|denial| self.directory.rules.of(denial));
+            if let Some(flow) = NamedFlow::of_refused(&query).filter(|_| !past.is_repeated(&query)) {
+                let share = LinkTraffic { connections: 1, ..LinkTraffic::default() };
+                past.add(flow.parties.clone(), flow.connection.link(), share, now);
+                retain(&mut past.flows, MAX_HISTORY_PER_CONTAINER, &mut self.number, now, flow.clone());
+                refused.push(flow);
+            }
             retain(&mut past.queries, MAX_QUERIES_PER_CONTAINER, &mut self.number, now, query.abridged());
         }
+        refused
     }
 
     fn naming<'a>(&'a self, own: &'a Arc<NamedParty>, owner: LocalEndpointKey) -> PeerNaming<'a> {

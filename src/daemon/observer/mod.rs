@@ -11,6 +11,7 @@
 //! | `parties` | connections and links with named ends |
 //! | `history` | totals, links, recent connections and queries of each container |
 //! | `filter`, `search` | tests against the conditions of `flows`; the latest matches, and names that nothing has |
+//! | `refusals` | the texts of rules, and refusals that two hosts have seen |
 //! | `fold` | merges links that are too many |
 //! | `older_hosts` | does for hosts of version 0.2 what they cannot |
 //! | `log` | the file of `--flow-log` |
@@ -26,6 +27,7 @@ mod log;
 mod named;
 mod older_hosts;
 mod parties;
+mod refusals;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -47,16 +49,21 @@ use self::log::FlowLog;
 use self::named::NamedParty;
 pub(super) use self::older_hosts::OlderHosts;
 use self::parties::NamedFlow;
+pub(super) use self::refusals::{join_refused_flows, join_refused_links};
 use self::search::FlowSearch;
 pub(super) use self::search::{HostList, explain_unknown};
+use super::policy_events::rule_text;
 use super::state::{ActiveProblem, DaemonShared, generation, locked};
 use crate::api;
 use crate::api::conditions::FlowConditions;
-use crate::core::connections::{ConnectionReport, ConnectionStage, MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
+use crate::core::connections::{
+    ConnectionReport, ConnectionStage, Denial, DenialCause, MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST,
+};
 use crate::core::dns::DnsSummary;
 use crate::core::plan::Plan;
+use crate::core::policy::Direction;
 use crate::core::tables::listed;
-use crate::host::dns::{ClientAnswers, DnsClient};
+use crate::host::dns::{ClientAnswers, DnsClient, LoggedAnswer};
 use crate::host::error::Error;
 
 /// A name snapshot holds the state lock, so the next one waits this many times as long as the last one took.
@@ -167,21 +174,40 @@ impl TrafficObserver {
                 unnamed.extend((first.elapsed() < UNNAMED_ANSWER_TIMEOUT).then_some((client, logged)));
                 continue;
             };
-            let read = logged.answers.iter().filter_map(|it| Some((time_of(it.at), DnsSummary::read(&it.message)?)));
-            let queries = read.map(|(at, answer)| NamedQuery {
-                client: client.clone(),
-                at,
-                answer,
-                is_outside: false,
-                refusal: None,
-            });
-            let queries: Vec<_> = queries.collect();
-            locked(&self.history).take_queries(&client, queries, logged.left_out > 0, now);
+            let read = |logged: &LoggedAnswer| {
+                let denial = logged.refusal.map(|(cause, dry_run)| Denial {
+                    cause: DenialCause::Rule(cause),
+                    direction: Direction::Egress,
+                    dry_run,
+                });
+                let (client, at, answer) = (client.clone(), time_of(logged.at), DnsSummary::read(&logged.message)?);
+                Some(NamedQuery { client, at, answer, is_outside: false, denial, refusal: None })
+            };
+            let queries: Vec<_> = logged.answers.iter().filter_map(read).collect();
+            self.learn_rules(queries.iter().filter_map(|query| query.denial));
+            let refused = locked(&self.history).take_queries(&client, queries, logged.left_out > 0, now);
+            if let Some(log) = self.log.as_ref().filter(|_| !refused.is_empty()) {
+                log.add(refused, 0, self.epoch());
+            }
+        }
+    }
+
+    /// Looks up the texts of rules that have not refused anything before.
+    fn learn_rules(&self, denials: impl Iterator<Item = Denial>) {
+        let needed = denials.collect();
+        let lacking = locked(&self.history).directory.rules.lacking(needed);
+        for denial in lacking {
+            let text = rule_text(&self.shared.lock().host.tables, denial);
+            locked(&self.history).directory.rules.learn(denial, text);
         }
     }
 
     fn take(&self, reports: Vec<ConnectionReport>) {
         self.catch_up();
+        let of_links = reports.iter().flat_map(|report| &report.links).filter_map(|(link, _)| link.denial);
+        self.learn_rules(
+            of_links.chain(reports.iter().flat_map(|report| &report.connections).filter_map(|it| it.denial)),
+        );
         let (now, mut ended) = (self.shared.dataplane.now(), Vec::new());
         let left_out = reports.iter().map(|report| report.left_out).sum();
         let mut keep = |flow: &NamedFlow| ended.extend(self.log.as_ref().map(|_| flow.clone()));
@@ -288,6 +314,7 @@ impl TrafficObserver {
     /// Calls `take` for each connection in the shards' tables that no other node reports.
     fn each_present(&self, take: &mut dyn FnMut(NamedFlow)) {
         self.shared.dataplane.connections(&mut |connections| {
+            self.learn_rules(connections.iter().filter_map(|connection| connection.denial));
             let history = locked(&self.history);
             connections.into_iter().filter_map(|connection| history.name(connection)).for_each(&mut *take);
         });

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
+use crate::core::connections::LocalEndpointKey;
 use crate::core::policy::Labels;
 use crate::core::tables::EndpointRecord;
 
@@ -22,6 +23,8 @@ pub(super) struct NamedParty {
     pub(super) labels: Option<Arc<Labels>>,
     /// For a local endpoint, the id of its container's oldest one.
     pub(super) container_id: Option<String>,
+    /// For a local endpoint.
+    pub(super) tap: Option<LocalEndpointKey>,
     /// For the sender of DNS queries, which is a whole container: its networks besides that of `party`.
     pub(super) other_networks: Vec<String>,
 }
@@ -38,7 +41,17 @@ impl NamedParty {
     pub(super) fn of(party: Party, is_watched: bool) -> NamedParty {
         let workload = if party.kind == PartyKind::Service { Some(party.name.clone()) } else { party.service.clone() };
         let (aliases, addresses, labels, other_networks) = Default::default();
-        NamedParty { party, is_watched, workload, aliases, addresses, labels, container_id: None, other_networks }
+        NamedParty {
+            party,
+            is_watched,
+            workload,
+            aliases,
+            addresses,
+            labels,
+            container_id: None,
+            tap: None,
+            other_networks,
+        }
     }
 
     /// Adds what an endpoint's record says.

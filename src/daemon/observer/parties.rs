@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::directory::NameDirectory;
-use super::dns::AskedNames;
+use super::dns::{AskedNames, NamedQuery};
 use super::filter::{FlowEnd, FlowView};
 use super::fold::{OTHERS, OUTSIDE, group};
 use super::named::{NamedParty, bare, timestamp};
@@ -16,6 +16,7 @@ use crate::core::connections::{
     ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, NEIGHBOR_PROTOCOL, TrafficLink,
 };
 use crate::core::stats::drops::DropReason;
+use crate::host::dns::RESOLVER_IP;
 use crate::wire::frame::protocol;
 use crate::wire::protocol::Protocol;
 use crate::wire::vxlan::Vni;
@@ -56,7 +57,8 @@ impl PeerNaming<'_> {
             }
         };
         let (peer, backend) = (link.peer.map_or(RemoteParty::Many(OTHERS), other), link.backend.map(other));
-        FlowParties { own: self.own.clone(), peer, backend, outgoing: link.outgoing, refusal: None }
+        let refusal = link.denial.map(|denial| self.directory.rules.of(denial));
+        FlowParties { own: self.own.clone(), peer, backend, outgoing: link.outgoing, refusal }
     }
 
     /// `None` if another host reports the connection.
@@ -205,10 +207,33 @@ impl RemoteParty {
 #[derive(Clone, Debug)]
 pub(super) struct NamedFlow {
     pub(super) connection: ConnectionSnapshot,
-    parties: FlowParties,
+    pub(super) parties: FlowParties,
 }
 
 impl NamedFlow {
+    /// A refused DNS query as a connection to its name. Without it, a container that cannot resolve a name would seem
+    /// to call nobody. `None` if the client has no address, or no rule has refused the query.
+    pub(super) fn of_refused(query: &NamedQuery) -> Option<NamedFlow> {
+        let own = query.client.clone();
+        let connection = ConnectionSnapshot {
+            owner: own.tap?,
+            protocol: DNS_PROTOCOL,
+            own: SocketAddr::new(*own.addresses.first()?, 0),
+            peer: SocketAddr::new(RESOLVER_IP.into(), 0),
+            backend: None,
+            outgoing: true,
+            outcome: ConnectionOutcome::Dropped(DropReason::Policy),
+            denial: Some(query.denial.filter(|denial| !denial.dry_run)?),
+            stage: ConnectionStage::Ended,
+            is_reset: false,
+            traffic: Default::default(),
+            began: query.at,
+            last: query.at,
+        };
+        let (peer, refusal) = (RemoteParty::Domain(query.answer.name.as_str().into()), query.refusal.clone());
+        Some(NamedFlow { connection, parties: FlowParties { own, peer, backend: None, outgoing: true, refusal } })
+    }
+
     fn port(&self, end: SocketAddr) -> Option<u16> {
         Protocol::numbered(self.connection.protocol).map(|_| end.port())
     }
@@ -306,6 +331,7 @@ fn cause(reason: DropReason) -> &'static str {
             "no container has this address"
         }
         DropReason::NoBackend => "the service has no backend that takes connections",
+        DropReason::Policy => "the rules do not allow it",
         DropReason::BackendGone => "the backend is gone",
         _ => reason.explain().trim(),
     }

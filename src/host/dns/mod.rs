@@ -47,7 +47,7 @@ use arc_swap::ArcSwap;
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use lookup::{DnsLookupError, look_up};
-pub(crate) use query_log::ClientAnswers;
+pub(crate) use query_log::{ClientAnswers, LoggedAnswer};
 use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path};
 pub(crate) use service::DnsClient;

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use crate::core::policy::RefusalCause;
+
 /// The most bytes that wait for one client, and for all together.
 const MAX_LOGGED_BYTES_PER_CLIENT: usize = 512 << 10;
 const MAX_LOGGED_BYTES: usize = 8 << 20;
@@ -15,6 +17,8 @@ const GUARANTEED_LOGGED_BYTES: usize = 8 << 10;
 pub(crate) struct LoggedAnswer {
     pub(crate) at: Instant,
     pub(crate) message: Vec<u8>,
+    /// Why the rules refuse the name, and whether that is a dry run.
+    pub(crate) refusal: Option<(RefusalCause, bool)>,
 }
 
 /// One client's answers, the oldest first.
@@ -35,7 +39,7 @@ impl<C: Clone + Ord> DnsQueryLog<C> {
         DnsQueryLog(Mutex::default())
     }
 
-    pub(super) fn add(&self, client: &C, answer: &[u8]) {
+    pub(super) fn add(&self, client: &C, answer: &[u8], refusal: Option<(RefusalCause, bool)>) {
         let (clients, total) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let logged = clients.entry(client.clone()).or_default();
         let limit = if *total < MAX_LOGGED_BYTES { MAX_LOGGED_BYTES_PER_CLIENT } else { GUARANTEED_LOGGED_BYTES };
@@ -45,7 +49,7 @@ impl<C: Clone + Ord> DnsQueryLog<C> {
         }
         let bytes = answer.len() + size_of::<LoggedAnswer>();
         (logged.bytes, *total) = (logged.bytes + bytes, *total + bytes);
-        logged.answers.push(LoggedAnswer { at: Instant::now(), message: answer.to_vec() });
+        logged.answers.push(LoggedAnswer { at: Instant::now(), message: answer.to_vec(), refusal });
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -64,8 +68,8 @@ mod tests {
     #[test]
     fn floods_are_counted_and_leave_room_for_others() {
         let log = DnsQueryLog::new();
-        (0..20_000).for_each(|n| log.add(&(n / 1000), &[0; 1000]));
-        log.add(&99, &[0; 100]);
+        (0..20_000).for_each(|n| log.add(&(n / 1000), &[0; 1000], None));
+        log.add(&99, &[0; 100], None);
         let taken = log.take();
         assert!(taken.values().map(|client| client.bytes).sum::<usize>() < MAX_LOGGED_BYTES + (64 << 10));
         assert_eq!(taken[&0].answers.len() as u64 + taken[&0].left_out, 1000);

@@ -7,6 +7,7 @@ mod counts;
 mod crowd;
 mod explain;
 mod page;
+mod refusals;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
