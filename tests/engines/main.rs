@@ -15,6 +15,7 @@
 //! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
 //! | [`policy`] | rules, rates and labels that are given through Docker and Podman |
+//! | [`policy_names`] | rules about names beside Docker's resolver |
 //! | [`ports`] | published ports and names beside an engine's other networks; Swarm's services |
 //! | [`pages`] | the commands of the pages about engines and virtual machines |
 //! | [`proxy`] | the socket on which `overlay` means vxmesh |
@@ -43,6 +44,9 @@ mod pages;
 mod plain;
 mod podman;
 mod policy;
+mod policy_names;
 mod ports;
 mod proxy;
 mod swarm;
+#[path = "../namespaces/common/zone_server.rs"]
+mod zone_server;
