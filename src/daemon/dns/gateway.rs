@@ -50,7 +50,6 @@ pub(in crate::daemon) async fn run(shared: Arc<DaemonShared>, mut queries: Recei
         let message = gateway::message(&frame, &view);
         match service.decide(&client, transport, message) {
             DnsVerdict::Answer(answer) => {
-                service.observe(&client, &answer);
                 reply(&shared, port, &view, &answer);
                 if matches!(client, DnsClient::Endpoint(_))
                     && delayed.len() < MAX_DELAYED_NXDOMAINS
@@ -63,11 +62,10 @@ pub(in crate::daemon) async fn run(shared: Arc<DaemonShared>, mut queries: Recei
                 }
             }
             DnsVerdict::Forward(query) => waiting.push(async move {
-                let answer = match service.begin(client.clone(), query) {
+                let answer = match service.begin(client, query) {
                     Ok(pending) => pending.forward(transport).await,
                     Err(refusal) => refusal,
                 };
-                service.observe(&client, &answer);
                 (port, view, answer)
             }),
             DnsVerdict::Drop => {}

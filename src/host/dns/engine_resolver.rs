@@ -211,8 +211,11 @@ impl EngineRelay {
 
     /// Decides about a query while [`EngineRelay::has_engine`].
     fn route(&self, transport: DnsTransport, query: &[u8]) -> EngineRoute {
-        match self.service.decide(&self.client, transport, query) {
-            DnsVerdict::Answer(answer) if is_final(&answer) => EngineRoute::Answer(answer),
+        match self.service.propose(&self.client, transport, query) {
+            DnsVerdict::Answer(answer) if is_final(&answer) => {
+                self.service.observe(&self.client, &answer, None);
+                EngineRoute::Answer(answer)
+            }
             DnsVerdict::Answer(_) | DnsVerdict::Forward(_) if query.len() <= MAX_DNS_QUERY_LEN => {
                 EngineRoute::Engine(query.to_vec())
             }
@@ -236,16 +239,7 @@ impl EngineRelay {
     /// What the client gets of an answer of the engine. Rules of a dry run learn their addresses from it. Enforced ones
     /// have come meanwhile, and believe no other resolver: the client must ask again.
     fn pass_on(&self, answer: Vec<u8>) -> Option<Vec<u8>> {
-        let answer = self.has_engine().then(|| self.service.gates.review(&self.client, answer));
-        answer.inspect(|answer| self.service.observe(&self.client, answer))
-    }
-
-    /// Logs an answer of ours that is about to be sent.
-    fn observed(&self, route: EngineRoute) -> EngineRoute {
-        if let EngineRoute::Answer(answer) = &route {
-            self.service.observe(&self.client, answer);
-        }
-        route
+        self.has_engine().then(|| self.service.review(&self.client, answer))
     }
 
     async fn datagrams(&self, clients: &UdpSocket, engine: &UdpSocket) {
@@ -255,7 +249,7 @@ impl EngineRelay {
         loop {
             let ready = tokio::select! {
                 Some((route, client)) = under_rules.next() => {
-                    relayed.send(self.observed(route), client);
+                    relayed.send(route, client);
                     continue;
                 }
                 ready = clients.readable() => ready,
@@ -267,7 +261,7 @@ impl EngineRelay {
             for _ in 0..DNS_QUERY_BATCH {
                 let Ok((length, client)) = clients.try_recv_from(&mut buffer) else { break };
                 if self.has_engine() {
-                    relayed.send(self.observed(self.route(LOOPBACK_UDP_TRANSPORT, &buffer[..length])), client);
+                    relayed.send(self.route(LOOPBACK_UDP_TRANSPORT, &buffer[..length]), client);
                 } else if under_rules.len() < MAX_ENGINE_QUERIES {
                     let query = buffer[..length].to_vec();
                     let routed = async move { (self.route_under_rules(LOOPBACK_UDP_TRANSPORT, &query).await, client) };
@@ -286,7 +280,7 @@ impl EngineRelay {
     }
 
     async fn answer_over_tcp(&self, query: Vec<u8>) -> Option<Vec<u8>> {
-        match self.observed(self.route_under_rules(DnsTransport::Tcp, &query).await) {
+        match self.route_under_rules(DnsTransport::Tcp, &query).await {
             EngineRoute::Answer(answer) => Some(answer),
             EngineRoute::Engine(query) => {
                 let socket = self.open_socket().await.ok()?;

@@ -80,18 +80,18 @@ impl NameGates {
     }
 
     /// Opens the addresses in a response about an outside name, or reports that the name is refused. Returns what the
-    /// client gets.
-    pub(super) fn review(&self, client: &DnsClient, answer: Vec<u8>) -> Vec<u8> {
-        let Some(gate) = self.of(client) else { return answer };
+    /// client gets, and the refusal.
+    pub(super) fn review(&self, client: &DnsClient, answer: Vec<u8>) -> (Vec<u8>, Option<NameRefusal>) {
+        let Some(gate) = self.of(client) else { return (answer, None) };
         let ReviewedAnswer { answer, name, opened_at, addresses, ttl, refusal } = gate.review(answer);
-        let Some(dataplane) = self.dataplane.get().and_then(Weak::upgrade) else { return answer };
+        let Some(dataplane) = self.dataplane.get().and_then(Weak::upgrade) else { return (answer, refusal) };
         if let Some(NameRefusal { port, cause, dry_run }) = refusal {
             dataplane.refuse_name(port, name.clone(), cause, dry_run);
         }
         let is_told =
             opened_at.iter().all(|port| dataplane.open_addresses(*port, name.clone(), addresses.clone(), ttl));
         // The client would keep addresses that it cannot reach.
-        if is_told || !gate.is_enforced() { answer } else { as_server_failure(&answer) }
+        (if is_told || !gate.is_enforced() { answer } else { as_server_failure(&answer) }, refusal)
     }
 }
 

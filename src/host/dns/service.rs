@@ -17,6 +17,7 @@ use super::query_log::DnsQueryLog;
 use super::upstream;
 use crate::core::Now;
 use crate::core::dns::forward::{DnsForwarder, PendingDnsQuery, UpstreamOutcome};
+use crate::core::dns::gate::NameRefusal;
 use crate::core::dns::{self, DnsTransport, DnsVerdict, DnsView};
 
 /// Answers queries. Lives as long as the daemon.
@@ -86,6 +87,15 @@ impl DnsResponder {
 
     /// Decides what to do with a message from a sandbox.
     pub(crate) fn decide(&self, client: &DnsClient, transport: DnsTransport, message: &[u8]) -> DnsVerdict {
+        let verdict = self.propose(client, transport, message);
+        if let DnsVerdict::Answer(answer) = &verdict {
+            self.observe(client, answer, None);
+        }
+        verdict
+    }
+
+    /// As [`DnsResponder::decide`], if another resolver may have the last word. The answer is not logged.
+    pub(super) fn propose(&self, client: &DnsClient, transport: DnsTransport, message: &[u8]) -> DnsVerdict {
         let views = self.views.load();
         let Some(view) = views.get(client) else { return DnsVerdict::Drop };
         // Without random bytes, only the order of addresses is no longer random.
@@ -102,10 +112,17 @@ impl DnsResponder {
 
     /// Keeps a client's final answer for `flows`. Call this before it is sent, so that the connection that follows
     /// finds its name.
-    pub(crate) fn observe(&self, client: &DnsClient, answer: &[u8]) {
+    pub(super) fn observe(&self, client: &DnsClient, answer: &[u8], refusal: Option<NameRefusal>) {
         if !matches!(client, DnsClient::Programs(_)) {
-            self.log.add(client, answer);
+            self.log.add(client, answer, refusal.map(|refusal| (refusal.cause, refusal.dry_run)));
         }
+    }
+
+    /// Applies the client's rules to an answer about an outside name, and logs what the client gets.
+    pub(super) fn review(&self, client: &DnsClient, answer: Vec<u8>) -> Vec<u8> {
+        let (answer, refusal) = self.gates.review(client, answer);
+        self.observe(client, &answer, refusal);
+        answer
     }
 
     /// A client's view, as its other resolvers change it.
@@ -166,8 +183,9 @@ impl DnsResponder {
     pub(crate) fn begin(&self, client: DnsClient, query: Vec<u8>) -> Result<PendingUpstreamQuery<'_>, Vec<u8>> {
         // Also if the last bridge has gone since `decide`.
         let for_bridges = self.bridges().contains_key(&client).then(|| (client.clone(), query.clone()));
-        let begun = self.forwarder().begin(self.now(), client, query);
+        let begun = self.forwarder().begin(self.now(), client.clone(), query);
         if let Err(refusal) = &begun {
+            self.observe(&client, refusal, None);
             // A query that cannot be read gets no answer at all.
             self.over_limit.fetch_add(u64::from(!refusal.is_empty()), Ordering::Relaxed);
             self.unanswered.fetch_add(1, Ordering::Relaxed);
@@ -201,9 +219,10 @@ impl PendingUpstreamQuery<'_> {
         let answer = self.ask(transport).await;
         // Rules for names concern the outside, and a bridge's own names never get there.
         if gates.of(&client).is_none() || self.is_for_bridges() {
+            self.service.observe(&client, &answer, None);
             return answer;
         }
-        self.query.fit(transport, gates.review(&client, answer))
+        self.query.fit(transport, self.service.review(&client, answer))
     }
 
     /// Whether the name is one of a Podman bridge that the client is on.

@@ -80,12 +80,7 @@ impl DnsSockets {
             (Ok(udp), Ok(tcp)) => {
                 let clients = DnsUdpSocket { socket: udp, redirect: self.redirect };
                 let (service, client) = (&*service, &client);
-                let answer = |query: Vec<u8>| async move {
-                    service
-                        .resolve(client, DnsTransport::Tcp, &query)
-                        .await
-                        .inspect(|answer| service.observe(client, answer))
-                };
+                let answer = |query: Vec<u8>| async move { service.resolve(client, DnsTransport::Tcp, &query).await };
                 tokio::join!(datagrams(service, client, &clients), connections(&tcp, answer));
             }
             (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot register the DNS sockets with epoll: {e}"),
@@ -161,15 +156,11 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Dns
     let mut buffer = vec![0; MAX_DNS_QUERY_LEN + 1];
     // The forwarder limits the number of waiting queries.
     let mut waiting = FuturesUnordered::new();
-    let send = |answer: &[u8], client| {
-        service.observe(dns_client, answer);
-        clients.send(answer, client);
-    };
     loop {
         tokio::select! {
             Some(answered) = waiting.next() => {
                 let (answer, client): (Vec<u8>, SocketAddr) = answered;
-                send(&answer, client);
+                clients.send(&answer, client);
             }
             ready = clients.socket.readable() => {
                 if ready.is_err() {
@@ -178,12 +169,12 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Dns
                 for _ in 0..DNS_QUERY_BATCH {
                     let Ok((len, client)) = clients.socket.try_recv_from(&mut buffer) else { break };
                     match service.decide(dns_client, LOOPBACK_UDP_TRANSPORT, &buffer[..len]) {
-                        DnsVerdict::Answer(answer) => send(&answer, client),
+                        DnsVerdict::Answer(answer) => clients.send(&answer, client),
                         DnsVerdict::Forward(query) => match service.begin(dns_client.clone(), query) {
                             Ok(pending) => waiting.push(async move {
                                 (pending.forward(LOOPBACK_UDP_TRANSPORT).await, client)
                             }),
-                            Err(refusal) => send(&refusal, client),
+                            Err(refusal) => clients.send(&refusal, client),
                         },
                         DnsVerdict::Drop => {}
                     }
