@@ -51,6 +51,7 @@ if [ -d /run/systemd/system ]; then systemctl daemon-reload; fi
 /usr/lib/systemd/system/vxmesh.service
 /usr/share/bash-completion/completions/vxmesh
 /usr/share/fish/vendor_completions.d/vxmesh.fish
+/usr/share/vxmesh
 /usr/share/zsh/site-functions/_vxmesh
 %doc /usr/share/man/man1/vxmesh*
 %license /usr/share/doc/vxmesh

@@ -50,6 +50,10 @@
 //! | GET /v1/services/{service} | – | [`Service`] |
 //! | POST /v1/services/{service}/update | [`ServiceUpdate`] | [`Service`] |
 //! | DELETE /v1/services/{service} | – | 204 |
+//! | GET /v1/manifest | – | [`ManifestExport`] |
+//! | POST /v1/manifest/check | [`ManifestRequest`] | [`ManifestOutcome`]; changes nothing |
+//! | POST /v1/manifest/apply | [`ManifestRequest`] | [`ManifestOutcome`] |
+//! | GET /v1/config | – | the configuration in effect, by the keys of vxmesh.toml |
 //! | GET /v1/cluster | – | [`Cluster`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
@@ -123,6 +127,9 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
+pub use crate::core::manifest::{
+    Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
+};
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::tables::{
     Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe, Protocol, PublishMode,

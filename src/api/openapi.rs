@@ -130,6 +130,12 @@ fn add_routes(api: &mut OpenApi) {
     api.add("DELETE /v1/services/{service}", "Remove a service").returns_nothing();
     api.add("POST /v1/services/{service}/update", "Change a service").takes::<ServiceUpdate>().returns::<Service>();
 
+    api.add("GET /v1/manifest", "Export networks, services and rules").returns::<ManifestExport>();
+    api.add("POST /v1/manifest/check", "What a manifest would change, and what is wrong with it")
+        .takes::<ManifestRequest>().returns::<ManifestOutcome>();
+    api.add("POST /v1/manifest/apply", "Apply a manifest").takes::<ManifestRequest>().returns::<ManifestOutcome>();
+    api.add("GET /v1/config", "The configuration in effect").returns::<std::collections::BTreeMap<String, Value>>();
+
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();
     api.add("GET /v1/cluster/token", "The join token").returns::<Token>();

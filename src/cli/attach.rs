@@ -37,7 +37,7 @@ pub(super) struct AttachArgs {
     /// The endpoint's name [default: made from the namespace's, process's or TAP's]
     #[arg(long)]
     name: Option<String>,
-    /// The interface's name inside the container [default: eth0]
+    /// The interface's name inside the container [default: the first free one of eth0, eth1, …]
     #[arg(long)]
     ifname: Option<String>,
     /// An address, at most one for each subnet [default: the lowest free one of each family]

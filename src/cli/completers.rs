@@ -28,26 +28,59 @@ pub(super) fn answer_shell(command: fn() -> Command) {
     CompleteEnv::with_factory(|| with_names(command())).var(COMPLETION_ENV_VAR).complete();
 }
 
-/// Finds arguments by the names of their values, which the help shows too.
 fn with_names(command: Command) -> Command {
-    command.mut_args(complete).mut_subcommands(with_names)
+    let verb = command.get_name().to_owned();
+    command.mut_args(|arg| complete(&verb, arg)).mut_subcommands(with_names)
 }
 
-fn complete(arg: Arg) -> Arg {
-    let value = arg.get_value_names().and_then(|names| names.first());
-    let names: fn() -> BTreeSet<String> = match value.map(|name| name.as_str()) {
-        Some("NETWORK") => || known("networks"),
-        Some("ENDPOINT") => || known("endpoints"),
-        Some("SERVICE") => || known("services"),
-        Some("NODE") => || known("nodes"),
-        Some("NAME|PATH") => namespaces,
-        _ => return arg,
+/// What an argument can name. Mostly the name of its value says so, which the help shows too.
+fn kinds_of(verb: &str, arg: &Arg) -> Vec<NameSource> {
+    use NameSource::{Daemon, Namespaces, Word};
+    let value = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
+    let of_word = |word| match word {
+        "NETWORK" => Some(Daemon("networks")),
+        "ENDPOINT" => Some(Daemon("endpoints")),
+        "SERVICE" => Some(Daemon("services")),
+        "NODE" => Some(Daemon("nodes")),
+        _ => None,
     };
+    match (verb, arg.get_id().as_str()) {
+        ("explain", "to") => vec![Daemon("endpoints"), Daemon("services")],
+        ("flows", "from" | "to") => vec![Daemon("endpoints"), Daemon("services"), Daemon("nodes"), Word("outside")],
+        _ if value == "NAME|PATH" => vec![Namespaces],
+        _ => value.split('|').filter_map(of_word).collect(),
+    }
+}
+
+fn complete(verb: &str, arg: Arg) -> Arg {
+    let sources = kinds_of(verb, &arg);
+    if sources.is_empty() {
+        return arg;
+    }
     arg.add(ArgValueCompleter::new(move |begun: &OsStr| {
         let begun = begun.to_string_lossy();
-        let fitting = names().into_iter().filter(|name| name.starts_with(&*begun));
+        let names: BTreeSet<String> = sources.iter().flat_map(NameSource::names).collect();
+        let fitting = names.into_iter().filter(|name| name.starts_with(&*begun));
         fitting.map(CompletionCandidate::new).collect::<Vec<_>>()
     }))
+}
+
+/// Where candidates come from.
+enum NameSource {
+    /// The daemon's objects, by the last segment of their route.
+    Daemon(&'static str),
+    Namespaces,
+    Word(&'static str),
+}
+
+impl NameSource {
+    fn names(&self) -> BTreeSet<String> {
+        match self {
+            NameSource::Daemon(kind) => known(kind),
+            NameSource::Namespaces => namespaces(),
+            NameSource::Word(word) => [(*word).to_owned()].into(),
+        }
+    }
 }
 
 /// The name in any object of the API.
@@ -59,7 +92,9 @@ struct NamedApiObject {
 
 /// The names of the daemon's objects of a kind; none if the daemon does not answer soon.
 fn known(kind: &str) -> BTreeSet<String> {
-    let socket = env::var_os("VXMESH_SOCKET").map_or(api::DEFAULT_SOCKET.into(), PathBuf::from);
+    // The arguments are the words of the line that is being completed.
+    let typed = env::args_os().skip_while(|word| word != "--socket").nth(1);
+    let socket = typed.or_else(|| env::var_os("VXMESH_SOCKET")).map_or(api::DEFAULT_SOCKET.into(), PathBuf::from);
     let client = Client::new(socket).ok();
     let found = client.and_then(|c| c.get_soon::<Vec<NamedApiObject>>(&path(&[kind]), COMPLETION_TIMEOUT));
     found.into_iter().flatten().map(|named| named.name).collect()

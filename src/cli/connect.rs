@@ -9,6 +9,7 @@ use super::output::FormatArg;
 use super::{attach, detach, endpoint, parse};
 use crate::api::{self, EndpointFilter, Holder, Sandbox};
 use crate::client::Client;
+use crate::core::node::interface_exists;
 
 /// Connect a network namespace to a network
 ///
@@ -31,7 +32,7 @@ pub(super) struct NetworkConnectArgs {
     /// An additional DNS name; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
-    /// The interface's name inside [default: the first ethN that no other endpoint there has]
+    /// The interface's name inside [default: the first free one of eth0, eth1, …]
     #[arg(long)]
     ifname: Option<String>,
     #[command(flatten)]
@@ -67,6 +68,8 @@ struct NetworkAndNetns {
 impl NetworkConnectArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
+        let is_chosen = self.ifname.is_none();
+        // Daemons before version 0.3 take eth0 unless they are told a name.
         let ifname = match self.ifname {
             Some(ifname) => Some(ifname),
             None => free_ifname(&local_endpoints(client, None, &netns)?),
@@ -79,7 +82,14 @@ impl NetworkConnectArgs {
             aliases: self.alias,
             ..Default::default()
         };
-        attach::send(client, &request, &self.output)
+        let taken = request.ifname.as_deref().map(|ifname| interface_exists(ifname).to_string());
+        match attach::send(client, &request, &self.output) {
+            // Only the daemon sees the interfaces that others have made there.
+            Err(e) if is_chosen && Some(e.to_string()) == taken => {
+                attach::send(client, &api::Attach { ifname: None, ..request }, &self.output)
+            }
+            result => result,
+        }
     }
 }
 

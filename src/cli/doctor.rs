@@ -1,5 +1,8 @@
 //! `vxmesh doctor`: preflight checks for missing kernel features, what fails without them, and port conflicts.
 
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,8 +28,8 @@ const DOCTOR_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Show whether vxmesh works here, what this kernel lacks, and who has the daemon's ports
 ///
 /// Probes each kernel feature that container networks use, and lists features of vxmesh and of the installed Docker,
-/// Podman or Kubernetes that fail, and the slower fallbacks that vxmesh uses on this kernel. Needs root, and no daemon.
-/// The kernel may load modules; nothing else changes.
+/// Podman or Kubernetes that fail, and the slower fallbacks that vxmesh uses on this kernel. Needs no daemon.
+/// Without root, most answers stay open. The kernel may load modules; nothing else changes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -65,8 +68,22 @@ impl DoctorArgs {
             None => configured(&self.config, engines.contains(&Engine::Docker)),
         };
         let fallbacks = fallbacks::examine(daemon.as_ref().map_or(&[], |daemon| &daemon.offload));
-        let ports = ports::examine(wanted, daemon.map(|daemon| daemon.pid));
-        let obstacles = config.into_iter().chain(obstacles(&kernel, &ports)).collect();
+        let mut ports = ports::examine(wanted, daemon.as_ref().map(|daemon| daemon.pid));
+        let is_hidden = daemon.is_none() && is_forbidden(UnixStream::connect(client.socket()));
+        let mut certain = Vec::new();
+        for port in ports.iter_mut().filter(|port| !port.free && !port.ours) {
+            // Only root sees the sockets of another user's process.
+            if port.names_holder() {
+                certain.push(port.clone());
+            } else if daemon.is_some() {
+                port.ours = true;
+            } else if is_hidden || port.needs_privilege() {
+                port.why = Some("only root can find out".to_owned());
+            } else {
+                certain.push(port.clone());
+            }
+        }
+        let obstacles = config.into_iter().chain(obstacles(&kernel, &certain)).collect();
         let firewall = if engines.contains(&Engine::Docker) { user_chain::notes() } else { Vec::new() };
         let report = DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports, firewall };
         let report = DoctorReport { works: works(&report), ..report };
@@ -76,13 +93,18 @@ impl DoctorArgs {
 
 /// The ports of the configuration, and what is wrong with the file.
 fn configured(file: &Path, with_docker: bool) -> ((u16, u16), Option<String>) {
-    if !file.exists() {
+    if !file.exists() || is_forbidden(File::open(file)) {
         return (default_ports(with_docker), None);
     }
     match DaemonSettings::load(file).and_then(DaemonSettings::resolve) {
         Ok(options) => ((options.data_port, options.gossip_port), None),
         Err(e) => (default_ports(with_docker), Some(format!("the daemon cannot start: {e}"))),
     }
+}
+
+/// Whether this user lacks a permission that the daemon has.
+fn is_forbidden<T>(attempt: io::Result<T>) -> bool {
+    attempt.is_err_and(|e| e.kind() == ErrorKind::PermissionDenied)
 }
 
 /// The reasons why vxmesh cannot work on this host.
@@ -102,7 +124,9 @@ fn obstacles(kernel: &[KernelFinding], ports: &[PortFinding]) -> Vec<String> {
 
 fn works(report: &DoctorReport) -> Option<bool> {
     let unknown = |f: &KernelFinding| REQUIRED_KERNEL_PARTS.contains(&f.part) && f.works.is_none();
-    match (report.obstacles.is_empty(), report.kernel.iter().any(unknown)) {
+    // A port that is taken, and no obstacle, has a holder that this user cannot see.
+    let is_open = report.kernel.iter().any(unknown) || report.ports.iter().any(|port| !port.free && !port.ours);
+    match (report.obstacles.is_empty(), is_open) {
         (false, _) => Some(false),
         (true, true) => None,
         (true, false) => Some(true),

@@ -6,6 +6,7 @@
 //! | `completers` | dynamic shell completion |
 //! | `sighup`, `log` | SIGHUP in helper processes; logging |
 //! | `filter`, `template` | `--filter` and `--format '{{.Name}}'`, as Docker has them |
+//! | `manifest` | the TOML file of `apply` and `export` |
 //! | `objects` | the common steps of `ls`, `inspect` and `rm` |
 //! | `output` | tables and JSON on stdout, failures on stderr |
 //! | `parse` | parsers for option values |
@@ -18,6 +19,7 @@
 //! Exit status: 0 for success, 1 for a failure (a sentence on stderr says what), 2 for a usage error, 78 if the daemon
 //! cannot start until somebody changes its configuration or its state.
 
+mod apply;
 mod attach;
 mod bench;
 mod capture;
@@ -34,12 +36,14 @@ mod edge;
 mod endpoint;
 mod events;
 mod explain;
+mod export;
 mod filter;
 mod flows;
 mod hold;
 mod install;
 mod log;
 mod man;
+mod manifest;
 mod network;
 mod node;
 mod node_drain;
@@ -48,6 +52,7 @@ mod output;
 mod parse;
 mod ping;
 mod ports;
+mod report;
 mod seal;
 mod service;
 mod service_text;
@@ -124,6 +129,8 @@ enum CliCommand {
     Service(service::ServiceCommand),
     #[command(subcommand)]
     Vtep(vtep::VtepCommand),
+    Apply(apply::ApplyArgs),
+    Export(export::ExportArgs),
     TapSocket(tap_socket::TapSocketArgs),
     Ping(ping::PingArgs),
     #[command(visible_alias = "info")]
@@ -136,6 +143,7 @@ enum CliCommand {
     Capture(capture::CaptureArgs),
     Ui(ui::UiArgs),
     Doctor(doctor::DoctorArgs),
+    Report(report::ReportArgs),
     #[command(subcommand)]
     Install(install::InstallCommand),
     #[command(subcommand)]
@@ -213,6 +221,8 @@ impl Cli {
             CliCommand::Endpoint(verb) => verb.run(&client()?),
             CliCommand::Service(verb) => verb.run(&client()?),
             CliCommand::Vtep(verb) => verb.run(&client()?),
+            CliCommand::Apply(verb) => verb.run(&client()?),
+            CliCommand::Export(verb) => verb.run(&client()?),
             CliCommand::Ping(verb) => verb.run(&client()?),
             CliCommand::Status(verb) => verb.run(&client()?),
             CliCommand::Version(verb) => verb.run(&client()?),
@@ -223,6 +233,7 @@ impl Cli {
             CliCommand::Capture(verb) => verb.run(&client()?),
             CliCommand::Ui(verb) => verb.run(&client()?),
             CliCommand::Doctor(verb) => verb.run(&client()?),
+            CliCommand::Report(verb) => verb.run(&client()?),
             CliCommand::Install(verb) => verb.run(&client()?),
             CliCommand::Uninstall(verb) => verb.run(&client()?),
             CliCommand::TapSocket(verb) => verb.run(),

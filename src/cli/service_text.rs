@@ -56,7 +56,11 @@ pub(super) fn affinity(text: &str) -> Result<u32, String> {
 
 /// `tcp:80` or `http:80/path`, and `interval=5s`, `timeout=2s`, `retries=3` behind commas.
 pub(super) fn health(text: &str) -> Result<api::Health, String> {
-    let mut parts = text.split(',');
+    health_of_parts(text.split(','))
+}
+
+/// The probe, then the options.
+pub(super) fn health_of_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Result<api::Health, String> {
     let probe = parts
         .next()
         .and_then(probe)

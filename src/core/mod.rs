@@ -22,6 +22,7 @@
 //! | [`cluster`] | membership, failure detection, replicated entries, quorum, range ownership |
 //! | [`node`] | a node's commands, health checks, and the tables that follow from the cluster's entries |
 //! | [`tables`] | networks, endpoints and services: their validation, and the plan |
+//! | `manifest` | `apply` and `export`: the commands that make the records as a file says |
 //! | [`ipam`] | the arithmetic of address pools |
 //!
 //! [`limits`], [`stats`], [`frames`] and [`collections`] serve both.
@@ -36,6 +37,7 @@ pub mod edge;
 pub mod frames;
 pub mod ipam;
 pub mod limits;
+pub(crate) mod manifest;
 mod named;
 pub mod node;
 pub mod plan;

@@ -12,7 +12,7 @@ use super::Control;
 use super::state::{DaemonState, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
-use crate::core::node::{Attachment, TapKind};
+use crate::core::node::{Attachment, TapKind, interface_exists};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
@@ -36,10 +36,19 @@ impl Control {
         request.origin.iter().try_for_each(check_origin)?;
         check_vm_options(&request)?;
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
-        let (namespace, ifname) = self.open_sandbox(&request, caller)?;
+        let (namespace, given) = self.open_sandbox(&request, caller)?;
         let resolv_conf = dns::resolv_conf_path(&request)?;
-        let attachment = self.attachment(&request, &namespace, ifname, resolv_conf);
-        let endpoint = self.reserve_or_recover(&request, &namespace, &attachment)?;
+        let (attachment, endpoint) = loop {
+            let ifname = given.clone().map_or_else(|| self.free_ifname(&namespace, &request.network), Ok)?;
+            let attachment = self.attachment(&request, &namespace, ifname, resolv_conf.clone());
+            match self.reserve_or_recover(&request, &namespace, &attachment) {
+                // A concurrent attach of the same container has chosen the same name.
+                Err(Error::Refused(why)) if given.is_none() && why == interface_exists(&attachment.ifname) => {}
+                reserved => break (attachment, reserved?),
+            }
+        };
+        // A followed container gets the same name again, in any order of its attaches.
+        let request = api::Attach { ifname: Some(attachment.ifname.clone()), ..request };
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
         let made = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
@@ -58,16 +67,16 @@ impl Control {
         self.endpoint(&endpoint.id.to_string())
     }
 
-    /// Opens the sandbox's network namespace, and chooses the interface's name.
-    fn open_sandbox(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, String), Error> {
+    /// Opens the sandbox's network namespace, and checks the interface's name, if the request has one.
+    fn open_sandbox(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, Option<String>), Error> {
         let ifname = match (&request.sandbox, &request.ifname) {
-            (Sandbox::Tap(name), None) => name.clone(),
+            (Sandbox::Tap(name), None) => Some(name.clone()),
             (Sandbox::Tap(name), Some(ifname)) if name != ifname => {
                 return Err(Error::invalid(format!("the TAP is named twice, {name} and {ifname}: leave --ifname out")));
             }
-            (_, ifname) => ifname.clone().unwrap_or_else(|| "eth0".to_owned()),
+            (_, ifname) => ifname.clone(),
         };
-        check_ifname(&ifname)?;
+        ifname.as_deref().map_or(Ok(()), check_ifname)?;
         let Some(path) = netns::path(&request.sandbox)? else {
             return Ok((Namespace::own()?, ifname));
         };

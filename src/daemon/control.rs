@@ -31,6 +31,8 @@ pub struct Control {
     pub(super) ability: CipherRanking,
     /// Held while `network verify` runs, because two runs would receive each other's frames.
     pub(super) verifying: Mutex<()>,
+    /// Held while `apply` runs, because two runs would both create what is missing.
+    pub(super) applying: Mutex<()>,
 }
 
 impl Control {
@@ -48,6 +50,7 @@ impl Control {
             shared,
             ability,
             verifying: Mutex::default(),
+            applying: Mutex::default(),
         };
         control.change(|state| {
             state.journal.write_anew();

@@ -25,7 +25,8 @@
 //! | [`lifecycle`], [`reload`], [`systemd`] | startup and shutdown, SIGHUP, sd_notify |
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
-//! | [`attach`], `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | `manifest` | `apply` and `export` |
+//! | [`attach`], `ifname`, `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
 //! | `node_drain` | drains all backends of a node |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
@@ -42,7 +43,7 @@
 //!
 //! | locks, in the order of acquisition | held |
 //! | --- | --- |
-//! | those that serialize disk writes, edge updates, DNS setup, routes, name snapshots, `verify` | while that blocks |
+//! | those that serialize disk writes, edge updates, DNS setup, routes, name snapshots, `verify`, `apply` | while that blocks |
 //! | the state | briefly: never across the disk, the network, a namespace, or a wait for another thread |
 //! | a component's own records | briefly |
 //!
@@ -69,8 +70,10 @@ mod explain;
 mod extract;
 mod fan_out;
 mod health;
+mod ifname;
 pub mod lifecycle;
 mod losses;
+mod manifest;
 mod metrics;
 mod napi;
 mod networks;

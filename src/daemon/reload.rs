@@ -1,7 +1,9 @@
 //! Configuration reload on SIGHUP: applies the settings that can change at run time, and reopens the flow log.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use serde_json::Value;
 use tokio::signal::unix::Signal;
 
 use super::Control;
@@ -19,6 +21,19 @@ pub(super) async fn run(control: Arc<Control>, mut hangup: Signal, load: LoadOpt
             return; // the daemon ends
         }
     }
+}
+
+/// The configuration in effect, by the keys of the file: that of the start, with what reloads have changed.
+pub(super) fn in_effect(control: &Control) -> Result<BTreeMap<String, Value>, Error> {
+    let state = control.lock();
+    let options = DaemonOptions {
+        allow_egress: state.allow_egress.clone(),
+        allow_privileged_ports: state.allow_privileged_ports.clone(),
+        dns: control.dns.resolvers(),
+        log_level: state.log_level,
+        ..control.options.clone()
+    };
+    Ok(options.by_key())
 }
 
 fn reload(control: &Control, load: &LoadOptions) {
@@ -41,6 +56,7 @@ fn reload(control: &Control, load: &LoadOptions) {
         let mut state = control.lock();
         (state.allow_egress, state.problems.config) = (new.allow_egress, None);
         state.allow_privileged_ports = new.allow_privileged_ports;
+        state.log_level = new.log_level;
     }
     control.edge.reconcile();
     if !fixed.is_empty() {

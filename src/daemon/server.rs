@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 use super::extract::{ErrorResponse, Json, MAX_API_BODY, Params, Path};
-use super::{Control, metrics};
+use super::{Control, metrics, reload};
 use crate::api;
 use crate::host::error::{Error, blocking, blocking_reserved, failed};
 use crate::host::socket_file::{self, SocketFile};
@@ -94,6 +94,10 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/services/{service}", get(named(Control::service)))
         .route("/v1/services/{service}", delete(removal(Control::remove_service)))
         .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
+        .route("/v1/manifest", get(whole(|c| Ok(c.export_manifest()))))
+        .route("/v1/manifest/check", post(check_manifest))
+        .route("/v1/manifest/apply", post(apply_manifest))
+        .route("/v1/config", get(whole(reload::in_effect)))
         .route("/v1/cluster", get(whole(|c| Ok(c.cluster()))))
         .route("/v1/cluster/init", post(cluster_init))
         .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
@@ -241,6 +245,14 @@ async fn explain(State(control): ControlState, Json(request): Json<api::Explain>
 
 async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
+}
+
+async fn check_manifest(State(control): ControlState, Json(request): Json<api::ManifestRequest>) -> ApiResult {
+    answer(StatusCode::OK, move || control.check_manifest(&request)).await
+}
+
+async fn apply_manifest(State(control): ControlState, Json(request): Json<api::ManifestRequest>) -> ApiResult {
+    answer(StatusCode::OK, move || control.apply_manifest(&request)).await
 }
 
 async fn cluster_init(State(control): ControlState, Json(request): Json<api::ClusterInit>) -> ApiResult {

@@ -11,6 +11,7 @@
 //! ```
 
 mod diagnostics;
+mod effective;
 mod load;
 mod settings;
 mod workers;
@@ -24,6 +25,7 @@ use ipnet::IpNet;
 use super::error::{Error, failed};
 use crate::api::DEFAULT_SOCKET;
 use crate::wire::vxlan;
+pub(crate) use diagnostics::{invisible_character, most_similar};
 pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMode, RemoteCapture};
 pub(crate) use settings::{address, destination, host};
 pub use workers::WorkerCount;

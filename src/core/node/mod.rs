@@ -13,6 +13,7 @@
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes |
+//! | `scratch` | a copy of the records, on which commands are tried |
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services` | the commands |
 //! | `default_route` | which of a container's networks has the default route |
@@ -35,6 +36,7 @@ mod range_request;
 mod reachability;
 mod reconcile;
 mod records;
+mod scratch;
 mod service_edits;
 mod services;
 #[cfg(test)]
@@ -50,6 +52,8 @@ pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
+pub(crate) use self::scratch::RecordsCopy;
+pub(in crate::core) use self::services::given;
 pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};
 use super::Now;
 pub use super::cluster::allocate::{IpamError, IpamResult};

@@ -198,6 +198,7 @@ impl Published {
 
 /// Consecutive published ports that are forwarded to consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PortRange {
     /// The first port.
     pub first: Published,

@@ -41,7 +41,7 @@ use crate::core::node::{Attachment, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
-use crate::host::config::DaemonOptions;
+use crate::host::config::{DaemonOptions, LogLevel};
 use crate::host::dns::DnsServer;
 use crate::host::error::Error;
 use crate::host::netns::Namespace;
@@ -109,6 +109,8 @@ pub(super) struct DaemonState {
     pub(super) allow_egress: Vec<IpNet>,
     /// The same for `allow-privileged-ports`.
     pub(super) allow_privileged_ports: Vec<IpNet>,
+    /// The same for `log-level`.
+    pub(super) log_level: LogLevel,
     /// Changes that are not on the disk yet.
     pub(super) journal: Journal,
 }
@@ -188,6 +190,7 @@ impl DaemonShared {
             released: 0,
             allow_egress: options.allow_egress.clone(),
             allow_privileged_ports: options.allow_privileged_ports.clone(),
+            log_level: options.log_level,
             cut_off: Vec::new(),
             journal: Journal::default(),
         };

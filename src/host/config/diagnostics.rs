@@ -18,9 +18,8 @@ pub(super) fn explain(text: &str, error: &toml::de::Error) -> String {
 }
 
 fn sentence(line: &str, lines: &[&str], message: &str) -> String {
-    if let Some(strange) = line.chars().find(|c| is_invisible(*c)) {
-        let code = u32::from(strange);
-        return format!("{line:?} has an invisible character (U+{code:04X}): type the line again");
+    if let Some(sentence) = invisible_character(line) {
+        return sentence;
     }
     if line.starts_with('[') && line.ends_with(']') && !line.contains(['"', ',']) {
         return format!("there are no sections here: remove {line}, and write its keys without it");
@@ -30,7 +29,7 @@ fn sentence(line: &str, lines: &[&str], message: &str) -> String {
     let setting = lines[first..].join(" ");
     let Some((key, value)) = split(&setting) else { return message.to_owned() };
     let Some(example) = example(key) else {
-        return match similar(key) {
+        return match most_similar(key, &keys()) {
             Some(known) => format!("there is no key {key:?}: did you mean `{known}`?"),
             None => format!("there is no key {key:?}: the keys are {}", keys().join(", ")),
         };
@@ -43,6 +42,12 @@ fn sentence(line: &str, lines: &[&str], message: &str) -> String {
         true => format!("{key}: {message}"),
         false => format!("{key}: {message}: write {form}"),
     }
+}
+
+/// A sentence, if the line has a character that editors and web pages slip in.
+pub(crate) fn invisible_character(line: &str) -> Option<String> {
+    let code = u32::from(line.chars().find(|c| is_invisible(*c))?);
+    Some(format!("{line:?} has an invisible character (U+{code:04X}): type the line again"))
 }
 
 /// Whether a character looks like a space, or like nothing, but is no whitespace in TOML.
@@ -94,10 +99,11 @@ fn keys() -> Vec<&'static str> {
     examples().map(|(key, _)| key).collect()
 }
 
-fn similar(key: &str) -> Option<&'static str> {
+/// The key that was probably meant.
+pub(crate) fn most_similar(key: &str, keys: &[&'static str]) -> Option<&'static str> {
     let key = key.to_lowercase().replace(['_', '.', '‐', '‑', '–'], "-");
     let likeness = |known: &&str| strsim::jaro(&key, known);
-    let best = keys().into_iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
+    let best = keys.iter().copied().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
     best.filter(|known| likeness(known) > MIN_KEY_SIMILARITY)
 }
 

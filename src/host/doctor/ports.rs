@@ -2,12 +2,15 @@
 
 use std::net::Ipv4Addr;
 
+use nix::unistd::geteuid;
 use serde::Serialize;
 
 use crate::core::tables::{ListenSocket, Protocol};
 use crate::host::bindings;
 
 released_names!(host_doctor_ports);
+
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// A port that the daemon needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -22,6 +25,18 @@ pub struct PortFinding {
     pub why: Option<String>,
     /// Whether the daemon of this host has it.
     pub ours: bool,
+}
+
+impl PortFinding {
+    /// Whether the process that has the port is known.
+    pub(crate) fn names_holder(&self) -> bool {
+        self.why.as_ref().is_some_and(|why| why.contains("(process "))
+    }
+
+    /// Whether the bind may have failed only because this user cannot bind low ports.
+    pub(crate) fn needs_privilege(&self) -> bool {
+        self.port < FIRST_UNPRIVILEGED_PORT && !geteuid().is_root()
+    }
 }
 
 /// Tries the VXLAN and gossip ports. `daemon` is the PID of this host's daemon.

@@ -1,0 +1,80 @@
+//! `vxmesh apply`: makes networks, services and rules as a file says.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use clap::Args;
+
+use super::manifest::diff::ManifestDiff;
+use super::manifest::read::ManifestFiles;
+use super::output::{self, FormatArg};
+use crate::api::{Manifest, ManifestOutcome, ManifestRequest};
+use crate::client::{Client, path};
+
+/// Each object is a write to the disk, and may ask other hosts for ranges and routes.
+const APPLY_TIME_PER_OBJECT: Duration = Duration::from_secs(5);
+/// After so many, further mistakes mostly have one cause.
+const MAX_SHOWN_MISTAKES: usize = 20;
+
+/// Create and change networks, services and rules as a TOML file says
+///
+/// Checks the whole file first, and changes nothing if it has a mistake. A second run changes nothing either. What the
+/// file does not mention stays, unless --prune is given; a list that it has replaces the old list. Prints the
+/// difference. `vxmesh export` writes such a file.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh apply -f cluster.toml --dry-run
+  vxmesh apply -f networks.toml -f services.toml
+  printf '[networks.web]\\n[services.shop]\\nnetworks = [\"web\"]\\n' | vxmesh apply -f -")]
+pub(super) struct ApplyArgs {
+    /// The file, or - for stdin; repeat for more
+    #[arg(short, long, value_name = "FILE", required = true)]
+    file: Vec<PathBuf>,
+    /// Check the file and show the difference, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Also remove what `vxmesh export` has and the file has not
+    #[arg(long)]
+    prune: bool,
+    #[command(flatten)]
+    output: FormatArg,
+}
+
+impl ApplyArgs {
+    pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
+        let mut files = ManifestFiles::default();
+        self.file.iter().for_each(|file| files.load(file));
+        refuse(&files.mistakes)?;
+        if files.manifest == Manifest::default() {
+            // That is what a pipe from a command that has failed looks like.
+            ensure!(!self.prune, "the file is empty, so --prune would remove everything: check the file");
+            anstream::eprintln!("warning: the file has no networks, services or rules");
+        }
+        let request = ManifestRequest { manifest: files.manifest.clone(), prune: self.prune };
+        let mut outcome: ManifestOutcome = client.post(&path(&["manifest", "check"]), &request)?;
+        refuse(&outcome.refusals.iter().map(|refusal| files.locate(refusal)).collect::<Vec<_>>())?;
+        if !self.dry_run {
+            let count = [&outcome.before, &outcome.after].map(|all| all.networks.len() + all.services.len());
+            let patience = APPLY_TIME_PER_OBJECT * (count[0] + count[1]) as u32;
+            let apply = || client.post_in_time(&path(&["manifest", "apply"]), &request, patience);
+            outcome = output::with_progress("Applying", apply)?;
+        }
+        for warning in &outcome.warnings {
+            anstream::eprintln!("warning: {}", output::escape_control(warning));
+        }
+        let diff = ManifestDiff::new(&request, &outcome, self.dry_run);
+        self.output.show(&diff, &diff.text())
+    }
+}
+
+/// Prints the mistakes, and fails if there are any.
+fn refuse(mistakes: &[String]) -> anyhow::Result<()> {
+    mistakes.iter().take(MAX_SHOWN_MISTAKES).for_each(|mistake| output::print_error(&output::escape_control(mistake)));
+    match mistakes.len() {
+        0 => Ok(()),
+        1..=MAX_SHOWN_MISTAKES => bail!("nothing was changed"),
+        all => bail!("nothing was changed; {} more mistakes are not shown", all - MAX_SHOWN_MISTAKES),
+    }
+}

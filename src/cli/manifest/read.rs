@@ -1,0 +1,229 @@
+//! Reads files into a manifest, and collects all their mistakes.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use toml::de::{DeTable, DeValue};
+
+use super::value::{self, TomlValue, boolean, choice, list, one, text, unknown_key};
+use crate::api::{Manifest, ManifestRefusal, NetworkSpec, PortRange, ServiceSpec};
+use crate::cli::parse;
+use crate::cli::ports::{PublishSpec, ports};
+use crate::cli::service_text::{affinity, health, health_of_parts, or_none};
+use crate::host::text::decode;
+
+/// The largest file, in bytes: that of a request to the daemon.
+const MAX_MANIFEST_SIZE: u64 = 4 << 20;
+
+const SECTIONS: &[&str] = &["networks", "services", "rules"];
+const NETWORK_KEYS: &[&str] =
+    &["subnets", "gateways", "ip-range", "vni", "mtu", "internal", "encrypted", "multicast", "labels"];
+const SERVICE_KEYS: &[&str] =
+    &["networks", "endpoint-mode", "scheduler", "affinity", "health", "drain", "aliases", "publish"];
+
+/// The content of one or more files.
+#[derive(Debug, Default)]
+pub(in crate::cli) struct ManifestFiles {
+    pub(in crate::cli) manifest: Manifest,
+    /// A sentence each, with file and line.
+    pub(in crate::cli) mistakes: Vec<String>,
+    /// The file and line of each object, by its name in [`ManifestRefusal::object`], in lower case.
+    places: BTreeMap<String, String>,
+}
+
+impl ManifestFiles {
+    /// Adds a file, or stdin for `-`.
+    pub(in crate::cli) fn load(&mut self, path: &Path) {
+        let mut bytes = Vec::new();
+        // Limit the read itself: stat(2) gives no size for a pipe.
+        let mut read = |file: &mut dyn Read| file.take(MAX_MANIFEST_SIZE + 1).read_to_end(&mut bytes);
+        let (name, size) = match path == Path::new("-") {
+            true => ("stdin".to_owned(), read(&mut io::stdin())),
+            false => (path.display().to_string(), File::open(path).and_then(|mut file| read(&mut file))),
+        };
+        match size {
+            Ok(size) if size as u64 <= MAX_MANIFEST_SIZE => self.add(&name, &bytes),
+            Ok(_) => {
+                let max = MAX_MANIFEST_SIZE >> 20;
+                self.mistakes.push(format!("{name} is larger than {max} MiB: see whether it is the right file"));
+            }
+            Err(e) => self.mistakes.push(format!("cannot read {name}: {e}")),
+        }
+    }
+
+    pub(super) fn add(&mut self, name: &str, bytes: &[u8]) {
+        let text = match decode(bytes) {
+            // TOML takes CRLF, but not CR alone, nor the CR CR LF of a file that was converted twice.
+            Ok(text) => text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n"),
+            Err(why) => return self.mistakes.push(format!("{name}, {why}")),
+        };
+        let line_ends = text.match_indices('\n').map(|(at, _)| at).collect();
+        let mut file = FileReader { name, line_ends, all: self, mistakes: Vec::new() };
+        match DeTable::parse(&text) {
+            Ok(root) => file.sections(root.get_ref()),
+            Err(error) => {
+                let at = error.span().map_or(0, |span| span.start);
+                let line = text.split('\n').nth(file.line(at) - 1).unwrap_or_default();
+                file.mistake(at, value::syntax_error(line, error.message().trim_end()));
+            }
+        }
+        let mut mistakes = file.mistakes;
+        mistakes.sort();
+        self.mistakes.extend(mistakes.into_iter().map(|(_, sentence)| sentence));
+    }
+
+    /// The daemon's refusal, with the place of its object.
+    pub(in crate::cli) fn locate(&self, ManifestRefusal { object, message }: &ManifestRefusal) -> String {
+        match self.places.get(&object.to_lowercase()) {
+            Some(place) => format!("{place}: {object}: {message}"),
+            None => format!("--prune: {object}: {message}"),
+        }
+    }
+}
+
+/// Reads one file.
+struct FileReader<'a> {
+    name: &'a str,
+    /// The offset of each newline.
+    line_ends: Vec<usize>,
+    all: &'a mut ManifestFiles,
+    /// Each with its offset, since tables are read in the order of their keys.
+    mistakes: Vec<(usize, String)>,
+}
+
+/// Sets the field for a key. Returns whether there is such a key.
+type FieldSetter<T> = fn(&mut T, &str, &TomlValue<'_>) -> Result<bool, String>;
+
+impl FileReader<'_> {
+    fn line(&self, at: usize) -> usize {
+        1 + self.line_ends.partition_point(|end| *end < at)
+    }
+
+    fn place(&self, at: usize) -> String {
+        format!("{}, line {}", self.name, self.line(at))
+    }
+
+    fn mistake(&mut self, at: usize, sentence: String) {
+        self.mistakes.push((at, format!("{}: {sentence}", self.place(at))));
+    }
+
+    fn sections(&mut self, root: &DeTable<'_>) {
+        for (key, value) in root {
+            match &**key.get_ref() {
+                "networks" => {
+                    let networks = self.objects("network", value, NETWORK_KEYS, set_network);
+                    self.all.manifest.networks.extend(networks);
+                }
+                "services" => {
+                    let services = self.objects("service", value, SERVICE_KEYS, set_service);
+                    self.all.manifest.services.extend(services);
+                }
+                other => self.mistake(key.span().start, unknown_key(other, SECTIONS)),
+            }
+        }
+    }
+
+    /// The tables `[KINDs.NAME]`.
+    fn objects<T: Default>(
+        &mut self,
+        kind: &str,
+        section: &TomlValue<'_>,
+        keys: &[&'static str],
+        set: FieldSetter<T>,
+    ) -> Vec<(String, T)> {
+        let form = format!("write a line [{kind}s.NAME] for each {kind}, with its keys below it");
+        let Some(objects) = section.get_ref().as_table() else {
+            self.mistake(section.span().start, format!("{kind}s are not a list: {form}"));
+            return Vec::new();
+        };
+        let mut all = Vec::new();
+        for (name, fields) in objects {
+            let (at, name) = (name.span().start, name.get_ref().to_string());
+            let Some(fields) = fields.get_ref().as_table() else {
+                self.mistake(at, format!("{name:?} belongs to no {kind}: {form}"));
+                continue;
+            };
+            let object = format!("{kind} {name}");
+            let place = self.place(at);
+            if let Some(first) = self.all.places.insert(object.to_lowercase(), place) {
+                self.mistake(at, format!("{object} is also in {first}: remove one"));
+            }
+            all.push((name, self.fields(&object, fields, keys, set)));
+        }
+        all
+    }
+
+    fn fields<T: Default>(
+        &mut self,
+        object: &str,
+        table: &DeTable<'_>,
+        keys: &[&'static str],
+        set: FieldSetter<T>,
+    ) -> T {
+        let mut spec = T::default();
+        for (key, value) in table {
+            let (at, key) = (key.span().start, &**key.get_ref());
+            let sentence = match set(&mut spec, key, value) {
+                Ok(true) => continue,
+                Ok(false) if matches!(key, "allow" | "deny") => "write rules below a line [[rules]]".to_owned(),
+                Ok(false) if value.get_ref().is_table() && key != "label" => {
+                    format!("{} (a name with a dot needs quotes: [networks.\"a.b\"])", unknown_key(key, keys))
+                }
+                Ok(false) => unknown_key(key, keys),
+                Err(why) => format!("{key}: {why}"),
+            };
+            self.mistake(at, format!("{object}: {sentence}"));
+        }
+        spec
+    }
+}
+
+fn set_network(spec: &mut NetworkSpec, key: &str, value: &TomlValue<'_>) -> Result<bool, String> {
+    let mtu = |text: &str| text.parse().map_err(|_| "not an MTU: write a number of bytes, such as 1400".to_owned());
+    match key {
+        "subnets" => spec.subnets = list(value, parse::subnet)?,
+        "gateways" => spec.gateways = list(value, parse::address)?,
+        "ip-range" => spec.ip_range = Some(one(value, parse::subnet)?),
+        "vni" => spec.vni = Some(one(value, parse::vni)?),
+        "mtu" => spec.mtu = Some(one(value, mtu)?),
+        "internal" => spec.internal = Some(one(value, boolean)?),
+        "encrypted" => spec.encrypted = Some(one(value, boolean)?),
+        "multicast" => spec.multicast = Some(one(value, boolean)?),
+        "labels" => spec.labels = Some(value::labels(value)?),
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+fn set_service(spec: &mut ServiceSpec, key: &str, value: &TomlValue<'_>) -> Result<bool, String> {
+    match key {
+        "networks" => spec.networks = list(value, text)?,
+        "endpoint-mode" => spec.mode = Some(one(value, choice)?),
+        "scheduler" => spec.scheduler = Some(one(value, choice)?),
+        "affinity" => spec.affinity = Some(one(value, or_none(affinity))?.0),
+        // The list is for a path with a comma.
+        "health" if matches!(value.get_ref(), DeValue::Array(_)) => {
+            spec.health = Some(Some(health_of_parts(list(value, text)?.iter().map(String::as_str))?));
+        }
+        "health" => spec.health = Some(one(value, or_none(health))?.0),
+        "drain" => spec.drain = Some(one(value, seconds)?),
+        "aliases" => spec.aliases = Some(list(value, text)?),
+        "publish" => {
+            let ports = PublishSpec::all(list(value, ports)?).map_err(|e| e.to_string())?;
+            spec.published = Some(PortRange::join(ports));
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// `30` or `"30s"`.
+fn seconds(text: &str) -> Result<u32, String> {
+    let with_unit = || {
+        let time = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0)?;
+        u32::try_from(time.as_secs()).ok()
+    };
+    text.parse().ok().or_else(with_unit).ok_or_else(|| "not a time: write whole seconds, such as 30".to_owned())
+}

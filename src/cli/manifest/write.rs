@@ -1,0 +1,111 @@
+//! Writes a manifest as the file that `read` takes.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::IpAddr;
+
+use crate::api::{Bind, Health, Manifest, NetworkSpec, PortRange, Probe, Protocol, PublishMode, ServiceSpec};
+use crate::cli::output::escape_control;
+use crate::cli::service_text::{health_check, scheduler};
+
+/// A longer list gets a line for each item, so that a diff of two files shows the item.
+const MAX_LIST_COLUMNS: usize = 80;
+
+/// The keys of an object with their values in TOML, in the file's order.
+pub(super) type TomlFields = Vec<(&'static str, String)>;
+
+pub(in crate::cli) fn file(manifest: &Manifest) -> String {
+    let mut text = "# The networks, services and rules of a cluster, for `vxmesh apply -f`.\n".to_owned();
+    let networks = manifest.networks.iter().map(|(name, spec)| (format!("[networks.{}]", key(name)), network(spec)));
+    let services = manifest.services.iter().map(|(name, spec)| (format!("[services.{}]", key(name)), service(spec)));
+    for (header, fields) in networks.chain(services) {
+        text += &format!("\n{header}\n");
+        text.extend(fields.iter().map(|(key, value)| format!("{key} = {value}\n")));
+    }
+    text
+}
+
+pub(super) fn network(spec: &NetworkSpec) -> TomlFields {
+    let NetworkSpec { subnets, gateways, ip_range, vni, mtu, internal, encrypted, multicast, labels } = spec;
+    given([
+        ("subnets", (!subnets.is_empty()).then(|| list(subnets))),
+        ("gateways", (!gateways.is_empty()).then(|| list(gateways))),
+        ("ip-range", ip_range.map(quoted)),
+        ("vni", vni.map(|vni| vni.get().to_string())),
+        ("mtu", mtu.map(|mtu| mtu.to_string())),
+        ("internal", internal.map(|yes| yes.to_string())),
+        ("encrypted", encrypted.map(|yes| yes.to_string())),
+        ("multicast", multicast.map(|yes| yes.to_string())),
+        ("labels", labels.as_ref().map(table)),
+    ])
+}
+
+pub(super) fn service(spec: &ServiceSpec) -> TomlFields {
+    let ServiceSpec { networks, mode, scheduler: algorithm, affinity, health, drain, aliases, published } = spec;
+    let none = || quoted("none");
+    given([
+        ("networks", Some(list(networks))),
+        ("endpoint-mode", mode.map(|mode| quoted(mode.name()))),
+        ("scheduler", algorithm.map(scheduler).map(quoted)),
+        ("affinity", affinity.map(|time| time.map_or_else(none, |seconds| quoted(format!("client-ip:{seconds}"))))),
+        ("health", health.as_ref().map(|health| health.as_ref().map_or_else(none, health_value))),
+        ("drain", drain.map(|seconds| seconds.to_string())),
+        ("aliases", aliases.as_ref().map(list)),
+        ("publish", published.as_ref().map(|ranges| list(ranges.iter().map(publish)))),
+    ])
+}
+
+fn given<const N: usize>(fields: [(&'static str, Option<String>); N]) -> TomlFields {
+    fields.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
+}
+
+fn health_value(health: &Health) -> String {
+    let text = health_check(health);
+    match &health.probe {
+        // Only the API takes such a path. The three options stand behind it.
+        Probe::Http { path, .. } if path.contains(',') => list(text.rsplitn(4, ',').collect::<Vec<_>>().iter().rev()),
+        _ => quoted(text),
+    }
+}
+
+/// As `--publish` takes it.
+fn publish(PortRange { first, count }: &PortRange) -> String {
+    let numbers = |from: u16| match count {
+        0 | 1 => from.to_string(),
+        _ => format!("{from}-{}", u32::from(from) + u32::from(*count) - 1),
+    };
+    let (published, target, protocol) = (first.published.map(numbers), numbers(first.target), first.protocol);
+    if first.mode == PublishMode::Host {
+        let published = published.map(|ports| format!(",published={ports}")).unwrap_or_default();
+        let bind = first.bind.as_ref().map(|bind| format!(",bind={bind}")).unwrap_or_default();
+        return format!("mode=host{published},target={target},protocol={protocol}{bind}");
+    }
+    let outside = match (&first.bind, published) {
+        (None, None) => String::new(),
+        (None, Some(ports)) => format!("{ports}:"),
+        (Some(Bind::Address(IpAddr::V6(ip))), ports) => format!("[{ip}]:{}:", ports.unwrap_or_default()),
+        (Some(bind), ports) => format!("{bind}:{}:", ports.unwrap_or_default()),
+    };
+    if protocol == Protocol::Tcp { format!("{outside}{target}") } else { format!("{outside}{target}/{protocol}") }
+}
+
+/// A basic string. TOML has all escapes of JSON, and needs one for DEL too.
+fn quoted(text: impl Display) -> String {
+    escape_control(&serde_json::Value::String(text.to_string()).to_string())
+}
+
+fn key(name: &str) -> String {
+    let is_bare = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-".contains(&b));
+    if is_bare { name.to_owned() } else { quoted(name) }
+}
+
+fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    let items: Vec<String> = items.into_iter().map(quoted).collect();
+    let line = format!("[{}]", items.join(", "));
+    if line.len() <= MAX_LIST_COLUMNS { line } else { format!("[\n  {},\n]", items.join(",\n  ")) }
+}
+
+fn table(pairs: &BTreeMap<String, String>) -> String {
+    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{} = {}", key(name), quoted(value))).collect();
+    format!("{{ {} }}", pairs.join(", "))
+}

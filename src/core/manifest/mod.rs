@@ -1,0 +1,27 @@
+//! Declarative configuration: networks, services and rules by name, for `vxmesh apply` and `vxmesh export`.
+//!
+//! A manifest becomes a list of ordinary commands. They are first rehearsed on a scratch node, which has a copy of the
+//! records and no peers. So the checks are those of the commands themselves, each sees the effect of those before it,
+//! and a mistake at the end of a file is found before its beginning is carried out.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `spec` | the manifest, and the requests and answers that carry it |
+//! | `export` | the manifest of the records |
+//! | `step` | a command, and its rehearsal |
+//! | `networks`, `services`, `rules` | the command that makes a record as the manifest says |
+//! | `plan` | all commands, in an order that works |
+
+mod export;
+mod networks;
+mod plan;
+mod services;
+mod spec;
+mod step;
+
+pub(crate) use self::export::export;
+pub(crate) use self::plan::ManifestPlan;
+pub use self::spec::{
+    Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
+};
+pub(crate) use self::step::ManifestStep;

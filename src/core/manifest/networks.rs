@@ -1,0 +1,89 @@
+//! The command that makes a network as a manifest says.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::spec::NetworkSpec;
+use super::step::ManifestStep;
+use crate::core::node::NetworkUpdate;
+use crate::core::tables::{NetworkRecord, NewNetwork, Refusal, Tables};
+
+/// The network with this name. Unlike on the command line, a name such as `db` never stands for the prefix of an id.
+pub(super) fn named<'a>(tables: &'a Tables, name: &str) -> Option<&'a NetworkRecord> {
+    tables.network(name).ok().filter(|network| network.name.eq_ignore_ascii_case(name))
+}
+
+/// `None` if the network is as it should be.
+pub(super) fn step(
+    tables: &Tables,
+    name: &str,
+    spec: &NetworkSpec,
+    prune: bool,
+) -> Result<Option<ManifestStep>, Refusal> {
+    let Some(old) = named(tables, name) else { return Ok(Some(ManifestStep::CreateNetwork(request(name, spec)))) };
+    if old.name != name {
+        return Err(Refusal::Conflict(format!("it exists as {}: write the name as it is there", old.name)));
+    }
+    check_immutable(tables, old, spec)?;
+    let labels = spec.labels.clone().unwrap_or_else(|| if prune { Default::default() } else { old.labels.clone() });
+    let update = NetworkUpdate {
+        subnets_add: spec.subnets.iter().filter(|net| !has_subnet(old, net)).copied().collect(),
+        gateways: spec.gateways.iter().filter(|ip| old.pool_of(**ip).is_none()).copied().collect(),
+        labels_rm: old.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect(),
+        labels_add: labels.into_iter().filter(|(key, value)| old.labels.get(key) != Some(value)).collect(),
+    };
+    Ok((update != NetworkUpdate::default()).then_some(ManifestStep::UpdateNetwork(old.id, update)))
+}
+
+fn request(name: &str, spec: &NetworkSpec) -> NewNetwork {
+    let options = [("encrypted", spec.encrypted), ("multicast", spec.multicast)];
+    let options = options.into_iter().filter(|(_, is_on)| *is_on == Some(true));
+    NewNetwork {
+        name: name.to_owned(),
+        subnets: spec.subnets.clone(),
+        gateways: spec.gateways.clone(),
+        ip_range: spec.ip_range,
+        vni: spec.vni,
+        mtu: spec.mtu,
+        internal: spec.internal.unwrap_or_default(),
+        options: options.map(|(option, _)| (option.to_owned(), "true".to_owned())).collect(),
+        labels: spec.labels.clone().unwrap_or_default(),
+        ..NewNetwork::default()
+    }
+}
+
+fn has_subnet(network: &NetworkRecord, net: &IpNet) -> bool {
+    network.pools.iter().any(|pool| pool.net == *net)
+}
+
+/// Refuses differences in what only the creation of a network can set.
+fn check_immutable(tables: &Tables, old: &NetworkRecord, spec: &NetworkSpec) -> Result<(), Refusal> {
+    let range = old.pools.iter().find_map(|pool| pool.range).map_or("none".to_owned(), |range| range.to_string());
+    let fields = [
+        change("vni", old.vni, spec.vni),
+        change("mtu", old.mtu.unwrap_or_else(|| tables.mtu(old)), spec.mtu),
+        change("internal", old.internal, spec.internal),
+        change("encrypted", old.encrypted(), spec.encrypted),
+        change("multicast", old.multicast(), spec.multicast),
+        change("ip-range", range, spec.ip_range.map(|range| range.to_string())),
+    ];
+    let moved = |ip: &IpAddr| change("gateway", old.pool_of(*ip)?.gateway, Some(*ip));
+    let lost = old.pools.iter().filter(|pool| !spec.subnets.is_empty() && !spec.subnets.contains(&pool.net));
+    let lost = lost.map(|pool| format!("the removal of subnet {}", pool.net));
+    let all: Vec<String> =
+        fields.into_iter().flatten().chain(spec.gateways.iter().filter_map(moved)).chain(lost).collect();
+    if all.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::Conflict(format!(
+        "this cannot be changed in place: {}; keep what the network has, or remove it first with `vxmesh network rm {}`",
+        all.join(", "),
+        old.name
+    )))
+}
+
+fn change<T: PartialEq + Display>(key: &str, old: T, new: Option<T>) -> Option<String> {
+    new.filter(|new| *new != old).map(|new| format!("{key} from {old} to {new}"))
+}

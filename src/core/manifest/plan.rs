@@ -1,0 +1,214 @@
+//! All commands of a manifest, in an order that works.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+
+use super::export::{export, is_of_swarm};
+use super::networks;
+use super::services::{FreePorts, ServiceChange};
+use super::spec::{Manifest, ManifestOutcome, ManifestRefusal, ManifestRequest};
+use super::step::{ManifestStep, Rehearsal};
+use crate::core::Now;
+use crate::core::node::{NodeState, RecordsCopy};
+use crate::core::tables::{
+    AddressAllocator, FIRST_VNI, Id, NetworkRecord, PORTS_PER_ENTRY, Refusal, Tables, check_list_lengths,
+};
+use crate::wire::vxlan::Vni;
+
+/// The rehearsed commands of a manifest.
+#[derive(Debug)]
+pub(crate) struct ManifestPlan {
+    /// Each with its object, as in [`ManifestRefusal::object`]. Carry them out only if there is no refusal.
+    pub(crate) steps: Vec<(String, ManifestStep)>,
+    pub(crate) outcome: ManifestOutcome,
+}
+
+impl ManifestPlan {
+    /// Copies the records that [`ManifestPlan::rehearse`] needs, which takes too long for the daemon's lock.
+    pub(crate) fn prepare(host: &NodeState, request: &ManifestRequest) -> Result<RecordsCopy, Refusal> {
+        let Manifest { networks, services, .. } = &request.manifest;
+        check_list_lengths([("networks", networks.len()), ("services", services.len())])?;
+        host.check_belongs()?;
+        let of_services = services.values().flat_map(|service| &service.networks);
+        let of_services: BTreeSet<String> = of_services.map(|name| name.to_ascii_lowercase()).collect();
+        Ok(host.copy_records(|network| {
+            of_services.contains(&network.name.to_ascii_lowercase()) || is_pruned(request, network)
+        }))
+    }
+
+    /// `routes` are the destinations of the host's own routes.
+    pub(crate) fn rehearse(
+        now: Now,
+        records: RecordsCopy,
+        request: &ManifestRequest,
+        routes: &[IpNet],
+    ) -> ManifestPlan {
+        let rehearsal = Rehearsal::new(records.into_scratch_node(now), now, routes);
+        let before = export(&rehearsal.host.tables).manifest;
+        let mut planner = Planner { rehearsal, request, steps: Vec::new(), refusals: Vec::new() };
+        planner.prune_services();
+        // A renamed network may need the subnet of the old one.
+        planner.prune_networks(|tables, network| tables.check_unused(network).is_ok());
+        planner.networks();
+        planner.services();
+        // A service that could not leave a network would be blamed twice.
+        let is_sound = planner.refusals.is_empty();
+        planner.prune_networks(|_, _| is_sound);
+        let mut after = export(&planner.rehearsal.host.tables).manifest;
+        for (name, wanted) in request.manifest.networks.iter().filter(|(name, _)| !before.networks.contains_key(*name))
+        {
+            // The real host chooses from its own ranges, and avoids the routes of other hosts.
+            if let Some(made) = after.networks.get_mut(name) {
+                (made.vni, made.subnets) = (wanted.vni, wanted.subnets.clone());
+            }
+        }
+        let outcome = ManifestOutcome { before, after, refusals: planner.refusals, warnings: Vec::new() };
+        ManifestPlan { steps: planner.steps, outcome }
+    }
+
+    /// Adds the refusals that a scratch node cannot know: those because of other members.
+    pub(crate) fn check_members(&mut self, host: &NodeState, now: Now) {
+        for (object, step) in &self.steps {
+            let ports = |name: &str| {
+                let ranges = self.outcome.after.services.get(name).and_then(|service| service.published.as_ref());
+                let count: usize = ranges.into_iter().flatten().map(|range| usize::from(range.count)).sum();
+                let what = format!("publishing more than {PORTS_PER_ENTRY} ports");
+                if count > PORTS_PER_ENTRY { host.machine.check_additions(&what).err() } else { None }
+            };
+            let message = match step {
+                ManifestStep::CreateService(new) => ports(&new.name),
+                ManifestStep::UpdateService(id, _) => host.tables.get_service(id).and_then(|old| ports(&old.name)),
+                ManifestStep::RemoveNetwork(id) => host.machine.hidden_endpoints(now, id).next().map(|(node, e)| {
+                    let node = host.machine.name_of(&node);
+                    format!("it is in use by {} on host {node}, which does not answer: keep it for now", e.name)
+                }),
+                ManifestStep::CreateNetwork(_) | ManifestStep::UpdateNetwork(..) | ManifestStep::RemoveService(_) => {
+                    None
+                }
+            };
+            self.outcome.refusals.extend(message.map(|message| ManifestRefusal { object: object.clone(), message }));
+        }
+    }
+}
+
+fn is_pruned(request: &ManifestRequest, network: &NetworkRecord) -> bool {
+    let is_own = network.allocator == AddressAllocator::Vxmesh;
+    request.prune && is_own && !is_among(request.manifest.networks.keys(), &network.name)
+}
+
+/// Ignores case: a slip in a name is refused, and must not remove the object.
+fn is_among<'a>(mut names: impl Iterator<Item = &'a String>, name: &str) -> bool {
+    names.any(|other| other.eq_ignore_ascii_case(name))
+}
+
+struct Planner<'a> {
+    rehearsal: Rehearsal<'a>,
+    request: &'a ManifestRequest,
+    steps: Vec<(String, ManifestStep)>,
+    refusals: Vec<ManifestRefusal>,
+}
+
+impl Planner<'_> {
+    fn tables(&self) -> &Tables {
+        &self.rehearsal.host.tables
+    }
+
+    /// Adds a step, if there is one and it works.
+    fn attempt(&mut self, object: &str, step: Option<ManifestStep>) -> Result<(), Refusal> {
+        if let Some(step) = step {
+            self.rehearsal.attempt(&step)?;
+            self.steps.push((object.to_owned(), step));
+        }
+        Ok(())
+    }
+
+    /// Adds a step, or its refusal.
+    fn require(&mut self, object: String, step: Result<Option<ManifestStep>, Refusal>) {
+        if let Err(refusal) = step.and_then(|step| self.attempt(&object, step)) {
+            self.refusals.push(ManifestRefusal { object, message: refusal.to_string() });
+        }
+    }
+
+    /// Whether an object's own refusal explains why others cannot use it.
+    fn is_refused(&self, object: &str) -> bool {
+        self.refusals.iter().any(|refusal| refusal.object.eq_ignore_ascii_case(object))
+    }
+
+    fn prune_services(&mut self) {
+        let (tables, request) = (self.tables(), self.request);
+        let own = tables.services().filter(|service| request.prune && !is_of_swarm(tables, service));
+        let gone = own.filter(|service| !is_among(request.manifest.services.keys(), &service.name));
+        for (id, name) in gone.map(|service| (service.id, service.name.clone())).collect::<Vec<(Id, String)>>() {
+            self.require(format!("service {name}"), Ok(Some(ManifestStep::RemoveService(id))));
+        }
+    }
+
+    fn prune_networks(&mut self, is_due: impl Fn(&Tables, &NetworkRecord) -> bool) {
+        let (tables, request) = (self.tables(), self.request);
+        let gone = tables.networks().filter(|network| is_pruned(request, network) && is_due(tables, network));
+        for (id, name) in gone.map(|network| (network.id, network.name.clone())).collect::<Vec<(Id, String)>>() {
+            self.require(format!("network {name}"), Ok(Some(ManifestStep::RemoveNetwork(id))));
+        }
+    }
+
+    /// What the daemon chooses for one network must not be what a later one names. So named subnets go first, and
+    /// networks that come before a named VNI get theirs here.
+    fn networks(&mut self) {
+        let request = self.request;
+        let mut all: Vec<_> = request.manifest.networks.iter().collect();
+        all.sort_by_key(|(_, spec)| (spec.subnets.is_empty(), spec.vni.is_none()));
+        let named: BTreeSet<u32> = all.iter().filter_map(|(_, spec)| spec.vni).map(Vni::get).collect();
+        let last_named = all.iter().rposition(|(_, spec)| spec.vni.is_some()).unwrap_or_default();
+        let mut free = (FIRST_VNI..=Vni::MAX).filter(|vni| !named.contains(vni)).filter_map(Vni::new);
+        for (index, (name, spec)) in all.into_iter().enumerate() {
+            let mut step = networks::step(self.tables(), name, spec, request.prune);
+            if let Ok(Some(ManifestStep::CreateNetwork(new))) = &mut step
+                && new.vni.is_none()
+                && index < last_named
+            {
+                new.vni = free.find(|vni| self.tables().networks().all(|network| network.vni != *vni));
+            }
+            self.require(format!("network {name}"), step);
+        }
+    }
+
+    /// A port or an alias may move between services. Those that find theirs taken try again, after all of them have
+    /// given up what they lose.
+    fn services(&mut self) {
+        let request = self.request;
+        let mut numbers = FreePorts::new(self.tables(), &request.manifest);
+        let mut blocked = Vec::new();
+        for (name, spec) in &request.manifest.services {
+            let object = format!("service {name}");
+            let is_missing = |name: &String| networks::named(self.tables(), name).is_none();
+            if spec.networks.iter().any(|name| is_missing(name) && self.is_refused(&format!("network {name}"))) {
+                continue;
+            }
+            if let Some(name) = spec.networks.iter().find(|name| !is_among(request.manifest.networks.keys(), name))
+                && request.prune
+            {
+                let why = format!("its network {name:?} is not among the networks, and would be pruned: add it");
+                self.require(object, Err(Refusal::Invalid(why)));
+                continue;
+            }
+            match ServiceChange::new(self.tables(), (name, spec), request.prune, &mut numbers) {
+                Ok(change) => {
+                    let step = change.step(self.tables());
+                    if self.attempt(&object, step).is_err() {
+                        blocked.push((object, change));
+                    }
+                }
+                Err(refusal) => self.require(object, Err(refusal)),
+            }
+        }
+        for (object, change) in &mut blocked {
+            let step = change.release(self.tables());
+            self.require(object.clone(), Ok(step));
+        }
+        for (object, change) in blocked {
+            let step = change.step(self.tables());
+            self.require(object, Ok(step));
+        }
+    }
+}

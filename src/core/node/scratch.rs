@@ -1,0 +1,77 @@
+//! A scratch node: a cluster of one with a copy of this node's records, on which commands can be tried.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::{NodeState, records};
+use crate::core::Now;
+use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeBody};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use crate::core::tables::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, Tables};
+
+/// The seed of a scratch node's keys. Nothing that it signs leaves it.
+const SCRATCH_NODE_SEED: [u8; 32] = [0; 32];
+
+/// The records of a node. Copying them is quick, and signing them anew is not.
+#[derive(Debug)]
+pub(crate) struct RecordsCopy {
+    node: NodeBody,
+    underlay: LocalUnderlay,
+    pools: Option<DefaultPools>,
+    networks: Vec<NetworkRecord>,
+    services: Vec<ServiceRecord>,
+    /// By network and service.
+    vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
+    endpoints: Vec<EndpointRecord>,
+}
+
+impl NodeState {
+    /// Of the endpoints, which are many, the copy has those on `needed` networks and those with published ports.
+    pub(crate) fn copy_records(&self, needed: impl Fn(&NetworkRecord) -> bool) -> RecordsCopy {
+        let tables = &self.tables;
+        let needed: BTreeSet<Id> = tables.networks().filter(|network| needed(network)).map(|n| n.id).collect();
+        let endpoints = tables.endpoints().filter(|e| needed.contains(&e.network) || !e.published.is_empty());
+        let mut vips: BTreeMap<_, BTreeSet<IpAddr>> = BTreeMap::new();
+        for (_, network, service, ips) in self.machine.replica().vips() {
+            vips.entry((network, service)).or_default().extend(ips);
+        }
+        RecordsCopy {
+            node: self.machine.own().clone(),
+            underlay: tables.underlay(),
+            pools: self.machine.pools().cloned(),
+            networks: tables.networks().cloned().collect(),
+            services: tables.services().cloned().collect(),
+            vips,
+            endpoints: endpoints.cloned().collect(),
+        }
+    }
+}
+
+impl RecordsCopy {
+    /// A node that owns all ranges, so that no command needs a peer.
+    pub(crate) fn into_scratch_node(self, now: Now) -> NodeState {
+        let start = ClusterStart {
+            identity: NodeIdentity::from_seed(&SCRATCH_NODE_SEED),
+            origin: IdentityOrigin::Made,
+            node: NodeBody { leaving: false, vote: None, vouches: Default::default(), ..self.node },
+            generation: 1,
+            entries: Vec::new(),
+        };
+        let mut machine = ClusterState::new(now, start, SCRATCH_NODE_SEED, [0; 16]);
+        machine.write(now, EntryKey::Pools, self.pools.map(EntryBody::Pools));
+        self.networks.iter().for_each(|network| records::write_network(&mut machine, now, network));
+        self.services.iter().for_each(|service| records::write_service(&mut machine, now, service.id, Some(service)));
+        for ((network, service), vips) in self.vips {
+            machine.publish_vips(now, &network, &service, vips);
+        }
+        let mut host = NodeState::new(machine, Tables::new(0, self.underlay), BTreeMap::new());
+        host.follow_all(now);
+        host.follow(now);
+        for endpoint in self.endpoints {
+            endpoint.addresses.iter().for_each(|ip| host.machine.reserve(endpoint.network, *ip, Now::MAX));
+            host.tables.put_endpoint(endpoint);
+        }
+        host
+    }
+}

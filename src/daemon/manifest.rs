@@ -1,0 +1,64 @@
+//! `apply` and `export`: carries out the commands that [`crate::core::manifest`] has rehearsed.
+
+use super::Control;
+use super::cluster::bootstrap::check_settled;
+use super::state::locked;
+use crate::api::{ManifestExport, ManifestOutcome, ManifestRequest};
+use crate::core::manifest::{ManifestPlan, ManifestStep, export};
+use crate::host::error::Error;
+
+impl Control {
+    /// Compares tables with other hosts first: the command before may have been given there.
+    pub(super) fn export_manifest(&self) -> ManifestExport {
+        export(&self.lock_knowing(|_| false).host.tables)
+    }
+
+    pub(super) fn check_manifest(&self, request: &ManifestRequest) -> Result<ManifestOutcome, Error> {
+        Ok(self.plan_manifest(request)?.outcome)
+    }
+
+    /// Changes nothing if the rehearsal finds a fault.
+    pub(super) fn apply_manifest(&self, request: &ManifestRequest) -> Result<ManifestOutcome, Error> {
+        let _turn = locked(&self.applying);
+        let ManifestPlan { steps, mut outcome } = self.plan_manifest(request)?;
+        if let Some(first) = outcome.refusals.first() {
+            return Err(Error::conflict(format!("nothing was changed: {}: {}", first.object, first.message)));
+        }
+        let count = steps.len();
+        for (done, (object, step)) in steps.into_iter().enumerate() {
+            // A full disk, a peer that does not give its range, or another user's command in between.
+            let warnings = self.run_step(step).map_err(|e| {
+                let sentence = format!("{object}: {e}; {done} of {count} changes are made: apply the file again");
+                if matches!(e, Error::Refused(_)) { Error::conflict(sentence) } else { Error::Failed(sentence) }
+            })?;
+            outcome.warnings.extend(warnings.into_iter().map(|warning| format!("{object}: {warning}")));
+        }
+        outcome.after = export(&self.lock().host.tables).manifest;
+        Ok(outcome)
+    }
+
+    fn plan_manifest(&self, request: &ManifestRequest) -> Result<ManifestPlan, Error> {
+        let routes = self.host_routes()?;
+        let records = {
+            let state = self.lock_knowing(|_| false);
+            check_settled(&state)?;
+            ManifestPlan::prepare(&state.host, request)?
+        };
+        let mut plan = ManifestPlan::rehearse(self.now(), records, request, &routes);
+        plan.check_members(&self.lock().host, self.now());
+        Ok(plan)
+    }
+
+    /// Returns warnings.
+    fn run_step(&self, step: ManifestStep) -> Result<Vec<String>, Error> {
+        match step {
+            ManifestStep::CreateNetwork(new) => return Ok(self.create_network(new)?.warnings),
+            ManifestStep::UpdateNetwork(id, update) => drop(self.update_network(&id.to_string(), &update)?),
+            ManifestStep::RemoveNetwork(id) => self.remove_network(&id.to_string())?,
+            ManifestStep::CreateService(new) => drop(self.create_service(&new)?),
+            ManifestStep::UpdateService(id, update) => drop(self.update_service(&id.to_string(), &update)?),
+            ManifestStep::RemoveService(id) => self.remove_service(&id.to_string())?,
+        }
+        Ok(Vec::new())
+    }
+}

@@ -1,0 +1,88 @@
+//! The options of a daemon, under the keys of its configuration file.
+
+use std::collections::BTreeMap;
+
+use clap::ValueEnum;
+use serde_json::{Value, json};
+
+use super::DaemonOptions;
+
+impl DaemonOptions {
+    /// Each key with its value. `null` stands for a feature that is off. The token is not an option; only its file is.
+    pub(crate) fn by_key(&self) -> BTreeMap<String, Value> {
+        // Name each field, so that a new one cannot be forgotten here.
+        let DaemonOptions {
+            data_dir,
+            socket,
+            name,
+            advertise,
+            data_port,
+            gossip_port,
+            offload,
+            udp_gso,
+            big_tcp,
+            workers,
+            dns,
+            cipher,
+            allow_egress,
+            allow_privileged_ports,
+            docker,
+            log_format,
+            log_level,
+            metrics,
+            container_metrics,
+            flow_log,
+            remote_capture,
+            fleet,
+            forget_after,
+        } = self;
+        let settings = [
+            ("data-dir", json!(data_dir.to_string_lossy())),
+            ("socket", json!(socket.to_string_lossy())),
+            ("name", json!(name)),
+            ("advertise", json!(advertise)),
+            ("data-port", json!(data_port)),
+            ("gossip-port", json!(gossip_port)),
+            ("offload", word(offload)),
+            ("udp-gso", word(udp_gso)),
+            ("big-tcp", word(big_tcp)),
+            ("workers", json!(workers)),
+            ("dns", json!(dns)),
+            ("cipher", word(cipher)),
+            ("allow-egress", json!(allow_egress)),
+            ("allow-privileged-ports", json!(allow_privileged_ports)),
+            ("docker", json!(docker.as_ref().map(|socket| format!("unix://{}", socket.display())))),
+            ("log-format", word(log_format)),
+            ("log-level", word(log_level)),
+            ("metrics", json!(metrics)),
+            ("container-metrics", json!(container_metrics)),
+            ("flow-log", json!(flow_log.as_ref().map(|file| file.to_string_lossy()))),
+            ("remote-capture", word(remote_capture)),
+            ("join", json!(fleet.as_ref().map(|fleet| &fleet.join))),
+            ("token-file", json!(fleet.as_ref().map(|fleet| fleet.token_file.to_string_lossy()))),
+            ("forget-after", json!(forget_after.map(|time| humantime::format_duration(time).to_string()))),
+        ];
+        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    }
+}
+
+fn word(value: &impl ValueEnum) -> Value {
+    json!(value.to_possible_value().map(|value| value.get_name().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::host::config::DaemonSettings;
+
+    #[test]
+    fn the_options_read_back_as_a_configuration_file() {
+        let options = |text: &str| toml::from_str::<DaemonSettings>(text).unwrap().resolve().unwrap();
+        let given = options(
+            "advertise = 'eth1'\ncipher = 'aegis-256x2'\ndocker = 'unix:///d'\nmetrics = '[fd00::1]:9105'\n\
+             flow-log = '/f'\njoin = ['a']\ntoken-file = '/t'\nforget-after = '36h'\nallow-egress = ['192.0.2.1']\n\
+             dns = ['192.0.2.53']\nbig-tcp = 'off'\nlog-level = 'debug'\nremote-capture = 'all'",
+        );
+        let written: String = given.by_key().iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
+        assert_eq!(options(&written), given);
+    }
+}
