@@ -45,6 +45,26 @@ fn names_that_the_daemon_knows_are_offered() {
 }
 
 #[test]
+fn arguments_that_name_several_kinds_offer_all_of_them() {
+    for (line, kinds) in [
+        ("ping o", &["nodes", "endpoints"][..]),
+        ("explain o", &["endpoints"]),
+        ("explain web o", &["endpoints", "services"]),
+        ("flows --from o", &["endpoints", "services", "nodes"]),
+        ("flows --to o", &["endpoints", "services", "nodes"]),
+    ] {
+        let daemon = FakeDaemon::start(kinds.iter().map(|kind| (200, json!([{ "name": format!("one-of-{kind}") }]))));
+        let mut expected: Vec<String> = kinds.iter().map(|kind| format!("one-of-{kind}")).collect();
+        expected.extend(line.starts_with("flows").then(|| "outside".to_owned()));
+        expected.sort();
+        let line = format!("vxmesh --socket {} {line}", daemon.socket().display());
+        assert_eq!(offered(Path::new("/nonexistent/socket"), &line), expected, "{line}");
+        let asked: Vec<String> = daemon.requests().into_iter().map(|request| request.line).collect();
+        assert_eq!(asked, kinds.iter().map(|kind| format!("GET /v1/{kind}")).collect::<Vec<_>>());
+    }
+}
+
+#[test]
 fn verbs_and_options_are_offered_without_a_daemon() {
     let nowhere = Path::new("/nonexistent/socket");
     assert_eq!(offered(nowhere, "vxmesh det"), ["detach"]);

@@ -45,7 +45,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/install.md", 4),
     // Firecracker needs KVM.
     ("docs/machines.md", 1),
-    ("docs/metrics.md", 3),
+    ("docs/metrics.md", 2),
     ("docs/nas.md", 1),
     ("docs/simulation.md", 2),
     ("docs/traffic.md", 1),

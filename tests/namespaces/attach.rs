@@ -187,7 +187,7 @@ fn an_attach_that_fails_leaves_nothing() {
     let before = (host.endpoints(), host.ns.interfaces());
     let name = fresh.name();
     for (line, says) in [
-        (format!("attach red --netns {}", container.name()), "eth0"),
+        (format!("attach red --netns {} --ifname eth0", container.name()), "eth0"),
         (format!("attach red --netns {}", taken.name()), "eth0"),
         ("attach red --netns vx-no-such-namespace".to_owned(), "vx-no-such-namespace"),
         ("attach red --netns /etc/hostname".to_owned(), "/etc/hostname"),

@@ -34,8 +34,8 @@ fn an_attach_takes_over_what_a_lost_daemon_has_left() {
     assert!(!resolver.contains("127.0.0.11"), "{resolver}");
 
     other.ip("tuntap add eth0 mode tap");
-    let refused = host.try_attach("red", &other, "other");
-    assert_eq!(refused.status, 409, "this interface is somebody else's: {refused:?}");
+    let refused = host.try_line(&format!("attach red --netns {} --ifname eth0", other.name()));
+    assert!(refused.err.contains("has an interface eth0 already"), "this interface is somebody else's: {refused:?}");
     assert!(other.has_interface("eth0"));
 }
 

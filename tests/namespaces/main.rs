@@ -83,8 +83,10 @@ mod common;
 
 mod absence;
 mod advertise;
+mod alerts;
 mod allowed;
 mod api_bounds;
+mod apply;
 mod attach;
 mod balance;
 mod big_tcp;
@@ -145,6 +147,7 @@ mod publish;
 mod reachability;
 mod refusals;
 mod reload;
+mod report;
 mod resolv_conf;
 mod restarts;
 mod rolling;

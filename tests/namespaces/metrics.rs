@@ -175,14 +175,10 @@ fn documented(page: &str) -> BTreeSet<&str> {
 #[test]
 fn the_documented_configuration_of_prometheus_is_valid() {
     need!(tool("promtool"));
-    let blocks: Vec<&str> = DOCS.split("```yaml\n").skip(1).collect();
-    let blocks = blocks.iter().map(|block| block.split("```").next().unwrap());
-    let directory = tempfile::tempdir().unwrap();
-    for (what, block) in ["config", "rules"].into_iter().zip(blocks) {
-        let file = directory.path().join(what);
-        std::fs::write(&file, block).unwrap();
-        promtool(&["check", what, file.to_str().unwrap()], "");
-    }
+    let block = DOCS.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, block.replace("/usr/share/vxmesh", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))).unwrap();
+    promtool(&["check", "config", file.path().to_str().unwrap()], "");
 }
 
 #[test]

@@ -1,10 +1,19 @@
 //! What commands tell an operator about running daemons.
 
-use serde_json::Value;
+use std::fs::{self, Permissions};
+use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, UNDERLAY, underlay};
-use crate::common::netns::Netns;
+use serde_json::Value;
+use vxmesh::api::Holder;
+
+use crate::common::host::{Host, VXMESH};
+use crate::common::lab::{Family, Pair, UNDERLAY, one_host, underlay};
+use crate::common::netns::{Netns, Output};
 use crate::common::{root, wait_until};
 
 fn json(host: &Host, line: &str) -> Value {
@@ -71,4 +80,77 @@ fn a_routed_host_takes_one_of_several_default_ways() {
         return crate::common::skip("the kernel has no routes with several ways");
     }
     assert_eq!(Host::start(ns, [10, 97, 0, 1], &[]).status().underlay.mtu, 1400);
+}
+
+#[test]
+fn the_doctor_without_root_does_not_blame_the_daemon_for_its_ports() {
+    need!(root());
+    let mut host = one_host();
+    // The build directory may be closed to other users.
+    let dir = tempfile::tempdir().unwrap();
+    let (program, config) = (dir.path().join("vxmesh"), dir.path().join("vxmesh.toml"));
+    assert!(Output::of(Command::new("cp").arg(VXMESH).arg(&program)).ok());
+    fs::write(&config, "").unwrap();
+    let chmod = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    for (path, mode) in [(dir.path(), 0o755), (&config, 0o600), (host.socket().parent().unwrap(), 0o755)] {
+        chmod(path, mode);
+    }
+    let doctor = |host: &Host, group: u32| {
+        let mut command = Command::new(&program);
+        command.arg("--socket").arg(host.socket()).arg("doctor").arg("--config").arg(&config).uid(65534).gid(group);
+        host.ns.enter(|| Output::of(&mut command)).out
+    };
+    let stranger = doctor(&host, 65534);
+    assert!(stranger.starts_with("vxmesh may work here: run the command as root"), "{stranger}");
+    wait_until("a member of the socket's group learns who has the ports", || {
+        let member = doctor(&host, 0);
+        member.starts_with("vxmesh may work here") && member.matches("the daemon has it").count() == 3
+    });
+
+    host.terminate();
+    // Without a daemon, a taken port is an obstacle for sure.
+    let _other = host.ns.bind(|| UdpSocket::bind(("0.0.0.0", 4789)));
+    chmod(&config, 0o644);
+    let without_daemon = doctor(&host, 0);
+    assert!(without_daemon.starts_with("vxmesh does not work here"), "{without_daemon}");
+}
+
+#[test]
+fn further_attaches_take_the_next_free_interface() {
+    need!(root());
+    let mut host = one_host();
+    let networks = ["a", "b", "c", "d"];
+    let create = |host: &Host| {
+        for (n, network) in networks.iter().enumerate() {
+            host.ok(&format!("network create {network} --subnet 10.{n}.0.0/24"));
+        }
+    };
+    create(&host);
+    let container = Netns::new("box");
+    let attach = |host: &Host, network: &str| {
+        host.ok(&format!("attach {network} --netns {} --name on-{network}", container.name()));
+        let Holder::Local { ifname, .. } = host.endpoint(&format!("on-{network}")).holder else { panic!() };
+        ifname
+    };
+    assert_eq!([attach(&host, "a"), attach(&host, "b")], ["eth0", "eth1"]);
+    let again = host.try_line(&format!("attach b --netns {}", container.name()));
+    assert!(again.err.contains("has an interface eth1 on network b already"), "{again:?}");
+
+    // An interface of somebody else, and two attaches at once.
+    container.ip("tuntap add eth2 mode tap");
+    let (running, attach) = (&host, &attach);
+    let mut names =
+        thread::scope(|scope| ["c", "d"].map(|n| scope.spawn(move || attach(running, n))).map(|t| t.join().unwrap()));
+    names.sort();
+    assert_eq!(names, ["eth3", "eth4"]);
+    host.ok("detach on-c");
+    host.ok(&format!("network connect c {}", container.name()));
+    (0..4).for_each(|n| container.ping([10, n, 0, 1]));
+
+    // After a loss of the state, a network finds its interface in any order.
+    host.terminate();
+    fs::remove_dir_all(host.data_dir()).unwrap();
+    host.restart();
+    create(&host);
+    assert_eq!([attach(&host, "b"), attach(&host, "a")], ["eth1", "eth0"]);
 }

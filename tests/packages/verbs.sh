@@ -1,6 +1,8 @@
 # shellcheck shell=bash
 # The daemon, started by its unit, does everything that needs privileges.
 install -D -t /etc/vxmesh /usr/local/share/doc/vxmesh/vxmesh.toml
+test -s /usr/local/share/vxmesh/prometheus-alerts.yml
+test -s /usr/local/share/vxmesh/grafana-dashboard.json
 echo 'flow-log = "/var/log/vxmesh/flows.json"' >>/etc/vxmesh/vxmesh.toml
 systemctl daemon-reload
 systemctl enable --now vxmesh

@@ -163,6 +163,9 @@ impl Talk {
         assert_eq!(self.json("status", "")["networks"], 3);
         self.run("status", "--all");
         self.run_newer("version", "");
+        self.run_newer("export", "");
+        self.run_newer("apply", "-f /dev/null");
+        self.run_newer("report", "--output /dev/null");
         self.run_newer("node drain", "--drain 0");
         self.run_newer("node update", "--availability active");
         assert!(self.run("events", "").contains("two"), "an event of the other host");

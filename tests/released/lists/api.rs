@@ -104,6 +104,9 @@ fn create(hosts: &[Host; 2], sandboxes: &[Netns; 2], lines: &mut BTreeSet<String
         "labels_add": { "tier": "1" }, "labels_rm": ["old"],
     });
     call(&hosts[0], "POST /v1/networks/{network}/update", &["plain"], &update, lines);
+    let manifest = json!({ "manifest": { "networks": { "plain": { "labels": { "tier": "1" } } } }, "prune": false });
+    call(&hosts[0], "POST /v1/manifest/check", &[], &manifest, lines);
+    call(&hosts[0], "POST /v1/manifest/apply", &[], &manifest, lines);
     let vtep = ["plain", "10.99.0.77"];
     call(&hosts[0], "PUT /v1/networks/{network}/vteps/{ip}", &vtep, &Value::Null, lines);
 }
@@ -150,6 +153,8 @@ fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
         "services",
         "cluster",
         "cluster/token",
+        "config",
+        "manifest",
         "nodes",
         "traffic",
         "flows",
