@@ -48,8 +48,7 @@ impl ApplyArgs {
         self.file.iter().for_each(|file| files.load(file));
         refuse(&files.mistakes)?;
         if files.manifest == Manifest::default() {
-            // That is what a pipe from a command that has failed looks like.
-            ensure!(!self.prune, "the file is empty, so --prune would remove everything: check the file");
+            ensure!(!self.prune, "the file has only comments, so --prune would remove everything: check the file");
             anstream::eprintln!("warning: the file has no networks, services or rules");
         }
         let request = ManifestRequest { manifest: files.manifest.clone(), prune: self.prune };
@@ -69,12 +68,13 @@ impl ApplyArgs {
     }
 }
 
-/// Prints the mistakes, and fails if there are any.
+/// Fails if there are mistakes, with a line for each.
 fn refuse(mistakes: &[String]) -> anyhow::Result<()> {
-    mistakes.iter().take(MAX_SHOWN_MISTAKES).for_each(|mistake| output::print_error(&output::escape_control(mistake)));
-    match mistakes.len() {
-        0 => Ok(()),
-        1..=MAX_SHOWN_MISTAKES => bail!("nothing was changed"),
-        all => bail!("nothing was changed; {} more mistakes are not shown", all - MAX_SHOWN_MISTAKES),
+    let shown: Vec<String> = mistakes.iter().take(MAX_SHOWN_MISTAKES).map(|it| output::escape_control(it)).collect();
+    let Some((last, others)) = shown.split_last() else { return Ok(()) };
+    others.iter().for_each(|mistake| output::print_error(mistake));
+    match mistakes.len() - shown.len() {
+        0 => bail!("{last} (nothing was changed)"),
+        more => bail!("{last} (nothing was changed, and there are {more} more mistakes)"),
     }
 }

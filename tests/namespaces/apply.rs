@@ -111,10 +111,12 @@ Not in the file, and kept without --prune: `drain` of service two, network b, ne
     let container = Netns::new("box");
     host.attach("c", &container, "");
     refused(&host, third, "--prune", &["--prune: network c: ", container.name()]);
-    refused(&host, "", "--prune", &["empty"]);
+    refused(&host, "", "", &["stdin is empty"]);
+    refused(&host, "# nothing", "--prune", &["would remove everything"]);
     host.ok("detach --all");
     let done: Value = serde_json::from_str(&apply(&host, third, "--prune --format json")).unwrap();
     assert_eq!(done["changes"].as_array().unwrap().iter().filter(|change| change["action"] == "remove").count(), 4);
+    assert_eq!(done["changes"][3]["after"]["subnets"][0], "10.0.0.0/24", "{done}");
     let export = host.ok("export");
     assert!(export.ends_with("\n\n[services.two]\nnetworks = [\"new\"]\n") && host.networks().len() == 1, "{export}");
 }

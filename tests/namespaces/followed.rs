@@ -127,6 +127,7 @@ fn a_container_without_a_name_is_found_by_its_cgroup() {
     wait_until("the endpoint goes with the container", || host.endpoints().is_empty());
     let pid = container.start().to_string();
     wait_until("the endpoint is back", || address(&host).as_deref() == Some("10.1.0.7/24"));
-    let inside = Output::of(Command::new("nsenter").args(["-t", &pid, "-n", "ip", "addr"]));
-    assert!(inside.out.contains("10.1.0.7/24"), "{inside:?}");
+    // The endpoint is listed as soon as its address is reserved, which is before its interface is made.
+    let inside = || Output::of(Command::new("nsenter").args(["-t", &pid, "-n", "ip", "addr"])).out;
+    wait_until("the container has its address", || inside().contains("10.1.0.7/24"));
 }

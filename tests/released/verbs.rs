@@ -164,7 +164,9 @@ impl Talk {
         self.run("status", "--all");
         self.run_newer("version", "");
         self.run_newer("export", "");
-        self.run_newer("apply", "-f /dev/null");
+        let manifest = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&manifest, "[networks.plain]").unwrap();
+        self.run_newer("apply", &format!("-f {}", manifest.path().display()));
         self.run_newer("report", "--output /dev/null");
         self.run_newer("node drain", "--drain 0");
         self.run_newer("node update", "--availability active");

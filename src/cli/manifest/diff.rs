@@ -30,15 +30,17 @@ struct ObjectChange {
     kind: &'static str,
     name: String,
     action: ChangeAction,
-    /// The values that differ, by key, in TOML.
+    /// The values that differ, by key.
     #[serde(serialize_with = "as_map")]
     before: TomlFields,
     #[serde(serialize_with = "as_map")]
     after: TomlFields,
 }
 
+/// Gives scripts lists and numbers, and not their text.
 fn as_map<S: serde::Serializer>(fields: &TomlFields, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_map(fields.iter().map(|(key, value)| (key, value)))
+    let lines: String = fields.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
+    toml::from_str::<serde_json::Value>(&lines).map_err(serde::ser::Error::custom)?.serialize(to)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -55,6 +55,12 @@ impl ManifestFiles {
 
     pub(super) fn add(&mut self, name: &str, bytes: &[u8]) {
         let text = match decode(bytes) {
+            // An export has at least its comment, so this is what one that has failed leaves.
+            Ok(text) if text.trim().is_empty() => {
+                return self
+                    .mistakes
+                    .push(format!("{name} is empty: see whether the command that wrote it has failed"));
+            }
             // TOML takes CRLF, but not CR alone, nor the CR CR LF of a file that was converted twice.
             Ok(text) => text.replace("\r\r\n", "\n").replace("\r\n", "\n").replace('\r', "\n"),
             Err(why) => return self.mistakes.push(format!("{name}, {why}")),
