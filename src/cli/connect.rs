@@ -83,10 +83,10 @@ impl NetworkConnectArgs {
             ..Default::default()
         };
         let taken = request.ifname.as_deref().map(|ifname| interface_exists(ifname).to_string());
-        match attach::send(client, &request, &self.output) {
+        match attach::send(client, &request.clone().into(), &self.output) {
             // Only the daemon sees the interfaces that others have made there.
             Err(e) if is_chosen && Some(e.to_string()) == taken => {
-                attach::send(client, &api::Attach { ifname: None, ..request }, &self.output)
+                attach::send(client, &api::Attach { ifname: None, ..request }.into(), &self.output)
             }
             result => result,
         }

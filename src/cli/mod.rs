@@ -51,6 +51,7 @@ mod objects;
 mod output;
 mod parse;
 mod ping;
+mod policy;
 mod ports;
 mod report;
 mod seal;
@@ -127,6 +128,8 @@ enum CliCommand {
     Endpoint(endpoint::EndpointCommand),
     #[command(subcommand)]
     Service(service::ServiceCommand),
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     #[command(subcommand)]
     Vtep(vtep::VtepCommand),
     Apply(apply::ApplyArgs),
@@ -220,6 +223,7 @@ impl Cli {
             CliCommand::Detach(verb) => verb.run(&client()?),
             CliCommand::Endpoint(verb) => verb.run(&client()?),
             CliCommand::Service(verb) => verb.run(&client()?),
+            CliCommand::Policy(verb) => verb.run(&client()?),
             CliCommand::Vtep(verb) => verb.run(&client()?),
             CliCommand::Apply(verb) => verb.run(&client()?),
             CliCommand::Export(verb) => verb.run(&client()?),

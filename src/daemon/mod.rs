@@ -25,8 +25,9 @@
 //! | [`lifecycle`], [`reload`], [`systemd`] | startup and shutdown, SIGHUP, sd_notify |
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
-//! | `manifest` | `apply` and `export` |
 //! | [`attach`], `ifname`, `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | `policy` | rules: list, change, check, suggest |
+//! | `manifest` | `apply` and `export` |
 //! | `node_drain` | drains all backends of a node |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
@@ -80,6 +81,7 @@ mod networks;
 mod node_drain;
 mod observer;
 mod peer_query;
+mod policy;
 mod problems;
 mod reachability;
 mod reattach;
