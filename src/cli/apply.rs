@@ -55,7 +55,8 @@ impl ApplyArgs {
         let mut outcome: ManifestOutcome = client.post(&path(&["manifest", "check"]), &request)?;
         refuse(&outcome.refusals.iter().map(|refusal| files.locate(refusal)).collect::<Vec<_>>())?;
         if !self.dry_run {
-            let count = [&outcome.before, &outcome.after].map(|all| all.networks.len() + all.services.len());
+            let count =
+                [&outcome.before, &outcome.after].map(|all| all.networks.len() + all.services.len() + all.rules.len());
             let patience = APPLY_TIME_PER_OBJECT * (count[0] + count[1]) as u32;
             let apply = || client.post_in_time(&path(&["manifest", "apply"]), &request, patience);
             outcome = output::with_progress("Applying", apply)?;

@@ -47,6 +47,10 @@ fn kinds_of(verb: &str, arg: &Arg) -> Vec<NameSource> {
     match (verb, arg.get_id().as_str()) {
         ("explain", "to") => vec![Daemon("endpoints"), Daemon("services")],
         ("flows", "from" | "to") => vec![Daemon("endpoints"), Daemon("services"), Daemon("nodes"), Word("outside")],
+        (_, "subject") => vec![Daemon("endpoints"), Daemon("services"), Daemon("networks")],
+        _ if matches!(value, "TARGET" | "TARGET|ID") => {
+            vec![Daemon("endpoints"), Daemon("services"), Word("any"), Word("internet"), Word("private")]
+        }
         _ if value == "NAME|PATH" => vec![Namespaces],
         _ => value.split('|').filter_map(of_word).collect(),
     }

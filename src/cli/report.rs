@@ -1,8 +1,8 @@
 //! `vxmesh report`: one archive for a bug report.
 //!
 //! Each part is the output of a command, so the archive shows what the user sees, and a part that fails or hangs does
-//! not take the others with it. No part reads the state or the token's file, and none prints labels, which users fill
-//! with passwords.
+//! not take the others with it. No part reads the state or the token's file, and none lists the labels of networks
+//! and containers, in which users keep passwords.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,6 +31,7 @@ const OWN_COMMANDS: &[(&str, &str)] = &[
     ("events.txt", "events"),
     ("networks.txt", "network ls"),
     ("services.txt", "service ls"),
+    ("rules.txt", "policy ls"),
     ("endpoints.txt", "endpoint ls --all"),
 ];
 
@@ -52,8 +53,8 @@ const MIN_TOKEN_SECRET_LEN: usize = 20;
 /// Write one archive for a bug report, without keys or tokens
 ///
 /// The archive has the output of `version`, `status`, `doctor`, `events` and the `ls` commands, the configuration in
-/// effect, the end of the journal, and the host's kernel, addresses and routes. It has names and addresses, but no keys,
-/// tokens, labels or packets. If the daemon is down, the archive has what can be known without it. Prints the archive's
+/// effect, the end of the journal, and the host's kernel, addresses and routes. It has names and addresses, but no
+/// keys, tokens or packets. If the daemon is down, the archive has what can be known without it. Prints the archive's
 /// path.
 #[derive(Debug, Args)]
 #[command(after_help = "\

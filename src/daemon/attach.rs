@@ -38,7 +38,7 @@ impl Control {
     /// As [`Control::attach`], with labels and rules that hold from the first packet.
     pub(super) fn attach_with_policy(
         &self,
-        whole: api::AttachWithPolicy,
+        mut whole: api::AttachWithPolicy,
         caller: Option<i32>,
     ) -> Result<api::Endpoint, Error> {
         let request = whole.endpoint.clone();
@@ -58,7 +58,7 @@ impl Control {
             }
         };
         // A followed container gets the same name again, in any order of its attaches.
-        let request = api::Attach { ifname: Some(attachment.ifname.clone()), ..request };
+        whole.endpoint.ifname = Some(attachment.ifname.clone());
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
         let staged = self.stage_policy(&endpoint.id, &whole);

@@ -3,8 +3,8 @@
 use super::Control;
 use super::cluster::bootstrap::check_settled;
 use super::state::locked;
-use crate::api::{ManifestExport, ManifestOutcome, ManifestRequest};
-use crate::core::manifest::{ManifestPlan, ManifestStep, export};
+use crate::api::{ManifestExport, ManifestOutcome, ManifestRequest, NetworkWithRules};
+use crate::core::manifest::{ManifestPlan, ManifestStep, export, find_subject};
 use crate::host::error::Error;
 
 impl Control {
@@ -52,12 +52,18 @@ impl Control {
     /// Returns warnings.
     fn run_step(&self, step: ManifestStep) -> Result<Vec<String>, Error> {
         match step {
-            ManifestStep::CreateNetwork(new) => return Ok(self.create_network(new)?.warnings),
+            ManifestStep::CreateNetwork(network, rules) => {
+                return Ok(self.create_ruled_network(&NetworkWithRules { network, rules })?.warnings);
+            }
             ManifestStep::UpdateNetwork(id, update) => drop(self.update_network(&id.to_string(), &update)?),
             ManifestStep::RemoveNetwork(id) => self.remove_network(&id.to_string())?,
             ManifestStep::CreateService(new) => drop(self.create_service(&new)?),
             ManifestStep::UpdateService(id, update) => drop(self.update_service(&id.to_string(), &update)?),
             ManifestStep::RemoveService(id) => self.remove_service(&id.to_string())?,
+            ManifestStep::ChangeRules { subject, add, remove } => self.change(|state| {
+                let subject = find_subject(&state.host.tables, &subject)?;
+                Ok(state.host.change_rules(self.now(), &subject, &add, &remove)?)
+            })?,
         }
         Ok(Vec::new())
     }

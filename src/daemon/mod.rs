@@ -44,7 +44,8 @@
 //!
 //! | locks, in the order of acquisition | held |
 //! | --- | --- |
-//! | those that serialize disk writes, edge updates, DNS setup, routes, name snapshots, `verify`, `apply` | while that blocks |
+//! | that of `apply` | while its commands run |
+//! | those that serialize disk writes, edge updates, DNS setup, routes, name snapshots, `verify` | while that blocks |
 //! | the state | briefly: never across the disk, the network, a namespace, or a wait for another thread |
 //! | a component's own records | briefly |
 //!

@@ -48,6 +48,8 @@ fn names_that_the_daemon_knows_are_offered() {
 fn arguments_that_name_several_kinds_offer_all_of_them() {
     for (line, kinds) in [
         ("ping o", &["nodes", "endpoints"][..]),
+        ("policy allow o", &["endpoints", "services", "networks"]),
+        ("policy allow web o", &["endpoints", "services"]),
         ("explain o", &["endpoints"]),
         ("explain web o", &["endpoints", "services"]),
         ("flows --from o", &["endpoints", "services", "nodes"]),

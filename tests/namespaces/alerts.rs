@@ -102,8 +102,9 @@ fn alerts_fire_on_faults_only_and_each_query_of_the_dashboard_has_a_result() {
     let (of_faults, of_traffic): (Vec<_>, Vec<_>) = queries.iter().partition(|q| q.contains("on (kind)"));
     firing.extend(of_faults.iter().map(|query| has_result(query, true)));
     let shown: Vec<Value> = of_traffic.iter().map(|query| has_result(query, true)).collect();
+    let silent = [has_result("ALERTS", false)];
     let tests = json!({ "rule_files": [RULES], "tests": [
-        { "interval": "1m", "input_series": series(&healthy, 1, steady), "promql_expr_test": [has_result("ALERTS", false)] },
+        { "interval": "1m", "input_series": series(&healthy, 1, steady), "promql_expr_test": silent },
         { "interval": "1m", "input_series": series(&healthy, 1, rising), "promql_expr_test": shown },
         { "interval": "1m", "input_series": series(&faulty, 0, rising), "promql_expr_test": firing },
     ]});

@@ -39,7 +39,7 @@ fn refused(host: &Host, text: &str, options: &str, says: &[&str]) {
 #[test]
 fn an_export_gives_the_same_export_in_an_empty_cluster() {
     need!(root());
-    let old = one_host();
+    let (old, container) = (one_host(), Netns::new("box"));
     for line in [
         "network create plain",
         "network create a.b --internal --ipv6",
@@ -50,6 +50,13 @@ fn an_export_gives_the_same_export_in_an_empty_cluster() {
          --health http:80/ready,interval=1s --publish 80 --publish 20000-20099:100-199/udp",
         "service update shop --network-add plain --publish-add mode=host,published=81,target=81,bind=10.99.0.1",
         "service create peers --network a.b --endpoint-mode dnsrr",
+        &format!("attach red --netns {} --name box --alias plain --allow example.org", container.name()),
+        "policy allow network:red pypi.org *.github.com:443 shop:80 network:a.b [2001:db8::/32]:53/udp",
+        "policy deny network:red private",
+        // The container, which the new cluster lacks, and not the network.
+        "policy deny service:shop plain",
+        "policy allow --ingress --dry-run service:shop team=video:80",
+        "policy deny team=video any",
     ] {
         old.ok(line);
     }
@@ -57,6 +64,8 @@ fn an_export_gives_the_same_export_in_an_empty_cluster() {
     for line in ["mtu = 1300", "encrypted = true", "\"30000:80\"", "\"20000-20099:100-199/udp\"", "\"10.0.9.9\""] {
         assert!(export.contains(line), "{line}: {export}");
     }
+    assert!(export.contains("deny = [\"name:plain\"]") && export.matches("[[rules]]").count() == 4, "{export}");
+    assert!(old.try_line("export").err.contains("left out: the rules of container:box"));
     assert!(apply(&old, &export, "--prune").starts_with("0 created, 0 changed, 0 removed"));
 
     // As PowerShell saves it. The second host must ask the first for each VNI and subnet.
@@ -110,7 +119,7 @@ Not in the file, and kept without --prune: `drain` of service two, network b, ne
     let third = "[networks.new]\nsubnets = '10.0.0.0/24'\n[services.two]\nnetworks = 'new'";
     let container = Netns::new("box");
     host.attach("c", &container, "");
-    refused(&host, third, "--prune", &["--prune: network c: ", container.name()]);
+    refused(&host, third, "--prune", &["network c: ", container.name()]);
     refused(&host, "", "", &["stdin is empty"]);
     refused(&host, "# nothing", "--prune", &["would remove everything"]);
     host.ok("detach --all");
@@ -119,6 +128,31 @@ Not in the file, and kept without --prune: `drain` of service two, network b, ne
     assert_eq!(done["changes"][3]["after"]["subnets"][0], "10.0.0.0/24", "{done}");
     let export = host.ok("export");
     assert!(export.ends_with("\n\n[services.two]\nnetworks = [\"new\"]\n") && host.networks().len() == 1, "{export}");
+}
+
+#[test]
+fn the_rules_of_a_file_are_added_and_others_go_only_on_request() {
+    need!(root());
+    let host = one_host();
+    // `web` is a network before it is a service too.
+    let file = "[networks.web]\n[services.web]\nnetworks = 'web'\n\
+                [[rules]]\nsubject = 'network:web'\nallow = ['https://PyPI.org/simple', 'web:80,443']";
+    let rules = "+ rule network:web allow name:web:443\n+ rule network:web allow name:web:80\n\
+                 + rule network:web allow pypi.org:443/tcp\n";
+    for options in ["--dry-run", ""] {
+        let difference = apply(&host, file, options);
+        assert!(difference.contains(rules), "{difference}");
+    }
+    host.ok("policy deny network:web private");
+    host.ok("policy deny team=video any");
+    let kept = "Not in the file, and kept without --prune: rule network:web deny private, rule team=video deny any\n";
+    assert_eq!(apply(&host, file, ""), format!("{kept}0 created, 0 changed, 0 removed, 5 unchanged\n"));
+    assert!(host.ok("policy ls").contains("private"));
+    assert!(apply(&host, file, "--prune").ends_with("0 created, 0 changed, 2 removed, 5 unchanged\n"));
+    let listed = host.ok("policy ls");
+    assert!(listed.contains("pypi.org") && !listed.contains("deny"), "{listed}");
+    apply(&host, &format!("{file}\ndry-run = true"), "");
+    assert!(host.ok("export").contains("dry-run = true\nallow = [\"pypi.org:443/tcp\", "));
 }
 
 #[test]
@@ -139,6 +173,7 @@ fn a_mistake_anywhere_in_a_file_changes_nothing() {
             &["in place: vni from 7000 to 7001, encrypted from false to true, the removal of subnet 10.1.0.0/24"],
         ),
         ("[services.a]\nnetworks = 'rde'\n[services.db]\nnetworks = 'red'", &["no network \"rde\"", "endpoint db"]),
+        ("[[rules]]\nsubject = 'db'\ndeny = 'any'", &["line 3: rules of db: ", "a label"]),
         ("[services.a]\nnetworks = 'good'\npublish = '8080:80'", &["port 8080/tcp is published by"]),
         (
             "[networks.z]\nsubnets = '10.3.0.0/30'\n[services.a]\nnetworks = 'z'\n[services.b]\nnetworks = 'z'",

@@ -56,14 +56,18 @@ fn a_stopped_container_is_detached_from_all_its_networks() {
     need!(root());
     let host = one_host();
     let container = Netns::new("box");
+    container.ip("tuntap add eth0 mode tap");
     for network in ["red", "blue"] {
         host.ok(&format!("network create {network}"));
-        host.ok(&format!("attach {network} --netns {} --ifname {network} --follow", container.name()));
+        host.ok(&format!("attach {network} --netns {} --follow", container.name()));
     }
     end(&container);
     wait_until("the endpoints go with the container", || host.endpoints().is_empty());
     start(&container);
     wait_until("both endpoints are back", || host.endpoints().len() == 2);
+    wait_until("they have their names, though eth0 is free", || {
+        ["eth1", "eth2"].iter().all(|name| container.has_interface(name))
+    });
     end(&container);
     wait_until("the endpoints go again", || host.endpoints().is_empty());
     host.ok(&format!("detach {}", container.name()));

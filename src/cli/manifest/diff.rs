@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::write::{self, TomlFields};
 use crate::api::{Manifest, ManifestOutcome, ManifestRequest};
 use crate::cli::output::escape_control;
+use crate::core::policy::{Direction, RuleSpec};
 use crate::core::tables::listed;
 
 /// The keys that `--prune` resets, if the file lacks them.
@@ -57,12 +58,17 @@ type ObjectsOf = fn(&Manifest) -> BTreeMap<String, TomlFields>;
 impl ManifestDiff {
     pub(in crate::cli) fn new(request: &ManifestRequest, outcome: &ManifestOutcome, dry_run: bool) -> ManifestDiff {
         let mut diff = ManifestDiff { dry_run, changes: Vec::new(), unchanged: 0, kept: Vec::new() };
-        let kinds: [(&str, ObjectsOf); 2] = [
+        let kinds: [(&str, ObjectsOf); 3] = [
             ("network", |all| all.networks.iter().map(|(name, spec)| (name.clone(), write::network(spec))).collect()),
             ("service", |all| all.services.iter().map(|(name, spec)| (name.clone(), write::service(spec))).collect()),
+            ("rule", |all| {
+                let of_subject = all.rules.iter().map(|(subject, specs)| specs.iter().map(|spec| rule(subject, spec)));
+                of_subject.flatten().map(|name| (name, TomlFields::new())).collect()
+            }),
         ];
+        let wanted = Manifest { rules: outcome.rules.clone(), ..request.manifest.clone() };
         for (kind, objects_of) in kinds {
-            let [wanted, before, after] = [&request.manifest, &outcome.before, &outcome.after].map(objects_of);
+            let [wanted, before, after] = [&wanted, &outcome.before, &outcome.after].map(objects_of);
             for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
                 diff.add(kind, name, wanted.get(name), before.get(name), after.get(name));
             }
@@ -126,6 +132,12 @@ impl ManifestDiff {
             false => format!("{created} created, {changed} changed, {removed} removed, {unchanged} unchanged\n"),
         }
     }
+}
+
+/// Such as `service:db allow ingress shop:5432`.
+fn rule(subject: &str, RuleSpec { action, direction, target, dry_run }: &RuleSpec) -> String {
+    let direction = if *direction == Direction::Ingress { " ingress" } else { "" };
+    format!("{subject} {action}{direction} {target}{}", if *dry_run { " dry-run" } else { "" })
 }
 
 fn signed(sign: char, line: &str) -> String {

@@ -12,6 +12,7 @@ use crate::api::{Manifest, ManifestRefusal, NetworkSpec, PortRange, ServiceSpec}
 use crate::cli::parse;
 use crate::cli::ports::{PublishSpec, ports};
 use crate::cli::service_text::{affinity, health, health_of_parts, or_none};
+use crate::core::policy::{Action, Direction, Rule, RuleSpec};
 use crate::host::text::decode;
 
 /// The largest file, in bytes: that of a request to the daemon.
@@ -22,6 +23,8 @@ const NETWORK_KEYS: &[&str] =
     &["subnets", "gateways", "ip-range", "vni", "mtu", "internal", "encrypted", "multicast", "labels"];
 const SERVICE_KEYS: &[&str] =
     &["networks", "endpoint-mode", "scheduler", "affinity", "health", "drain", "aliases", "publish"];
+
+const RULE_KEYS: &[&str] = &["subject", "allow", "deny", "ingress", "dry-run"];
 
 /// The content of one or more files.
 #[derive(Debug, Default)]
@@ -84,7 +87,7 @@ impl ManifestFiles {
     pub(in crate::cli) fn locate(&self, ManifestRefusal { object, message }: &ManifestRefusal) -> String {
         match self.places.get(&object.to_lowercase()) {
             Some(place) => format!("{place}: {object}: {message}"),
-            None => format!("--prune: {object}: {message}"),
+            None => format!("{object}: {message}"),
         }
     }
 }
@@ -126,8 +129,31 @@ impl FileReader<'_> {
                     let services = self.objects("service", value, SERVICE_KEYS, set_service);
                     self.all.manifest.services.extend(services);
                 }
+                "rules" => match value.get_ref() {
+                    DeValue::Array(tables) => tables.iter().for_each(|table| self.rules(table)),
+                    _ => self.rules(value),
+                },
                 other => self.mistake(key.span().start, unknown_key(other, SECTIONS)),
             }
+        }
+    }
+
+    /// One table `[[rules]]`.
+    fn rules(&mut self, table: &TomlValue<'_>) {
+        let (at, before) = (table.span().start, self.mistakes.len());
+        let Some(fields) = table.get_ref().as_table().filter(|fields| !fields.values().any(|v| v.get_ref().is_table()))
+        else {
+            return self.mistake(at, "write a line [[rules]], and below it a subject, and allow or deny".to_owned());
+        };
+        let rules: RulesTable = self.fields("rules", fields, RULE_KEYS, set_rules);
+        match rules.specs() {
+            _ if self.mistakes.len() > before => {}
+            Ok(specs) => {
+                let place = self.place(at);
+                self.all.places.entry(format!("rules of {}", rules.subject).to_lowercase()).or_insert(place);
+                self.all.manifest.rules.entry(rules.subject).or_default().extend(specs);
+            }
+            Err(why) => self.mistake(at, format!("rules: {why}")),
         }
     }
 
@@ -220,6 +246,49 @@ fn set_service(spec: &mut ServiceSpec, key: &str, value: &TomlValue<'_>) -> Resu
             let ports = PublishSpec::all(list(value, ports)?).map_err(|e| e.to_string())?;
             spec.published = Some(PortRange::join(ports));
         }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}
+
+/// The keys of one `[[rules]]`.
+#[derive(Default)]
+struct RulesTable {
+    subject: String,
+    allow: Vec<String>,
+    deny: Vec<String>,
+    ingress: bool,
+    dry_run: bool,
+}
+
+impl RulesTable {
+    fn specs(&self) -> Result<Vec<RuleSpec>, String> {
+        if self.subject.is_empty() {
+            return Err(
+                "the subject is missing: write subject = \"service:NAME\", \"network:NAME\" or \"KEY=VALUE\"".into()
+            );
+        }
+        // An empty `allow` looks as if it closed everything.
+        if self.allow.is_empty() && self.deny.is_empty() {
+            return Err("there is nothing in allow or deny: to close everything, write deny = [\"any\"]".into());
+        }
+        let direction = if self.ingress { Direction::Ingress } else { Direction::Egress };
+        let allow = self.allow.iter().map(|target| (Action::Allow, target));
+        let spec = |(action, target): (Action, &String)| {
+            Rule::parse_list(action, direction, target)?;
+            Ok(RuleSpec { dry_run: self.dry_run, ..RuleSpec::new(action, direction, target) })
+        };
+        allow.chain(self.deny.iter().map(|target| (Action::Deny, target))).map(spec).collect()
+    }
+}
+
+fn set_rules(rules: &mut RulesTable, key: &str, value: &TomlValue<'_>) -> Result<bool, String> {
+    match key {
+        "subject" => rules.subject = one(value, text)?,
+        "allow" => rules.allow = list(value, text)?,
+        "deny" => rules.deny = list(value, text)?,
+        "ingress" => rules.ingress = one(value, boolean)?,
+        "dry-run" => rules.dry_run = one(value, boolean)?,
         _ => return Ok(false),
     }
     Ok(true)

@@ -40,6 +40,17 @@ publish = [
   "eth1:8081:80/sctp",
   "mode=host,published=9000-9001,target=90-91,protocol=tcp,bind=::1",
 ]
+
+[[rules]]
+subject = "service:shop"
+allow = ["pypi.org", "db:5432"]
+deny = ["private"]
+
+[[rules]]
+subject = "service:shop"
+ingress = true
+dry-run = true
+allow = ["team=video"]
 "#;
 
 fn files(bytes: &[u8]) -> ManifestFiles {
@@ -106,6 +117,10 @@ fn a_mistake_is_named_with_its_line() {
         ("[networks.web]", "twice"),
         ("[networks.web.prod]", "needs quotes"),
         ("[network.db]", "did you mean `networks`?"),
+        ("[[rules]]\nallow = 'db'", "the subject is missing"),
+        ("[[rules]]\nsubject = 'a=b'\nallow = []", "to close everything"),
+        ("[[rules]]\nsubject = 'a=b'\ndeny = 'pypi.org'", "cannot be denied by name"),
+        ("[[rules]]\nsubject = 'a=b'\nallow = 'db:0'", "\"db:0\" is no target"),
         ("[[services]]", "write a line [services.NAME]"),
     ] {
         let mistakes = files(format!("[networks.web]\r\n\r\n{line}\r\n").as_bytes()).mistakes;

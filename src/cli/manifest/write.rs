@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use crate::api::{Bind, Health, Manifest, NetworkSpec, PortRange, Probe, Protocol, PublishMode, ServiceSpec};
 use crate::cli::output::escape_control;
 use crate::cli::service_text::{health_check, scheduler};
+use crate::core::policy::{Action, Direction, RuleSpec};
 
 /// A longer list gets a line for each item, so that a diff of two files shows the item.
 const MAX_LIST_COLUMNS: usize = 80;
@@ -18,7 +19,8 @@ pub(in crate::cli) fn file(manifest: &Manifest) -> String {
     let mut text = "# The networks, services and rules of a cluster, for `vxmesh apply -f`.\n".to_owned();
     let networks = manifest.networks.iter().map(|(name, spec)| (format!("[networks.{}]", key(name)), network(spec)));
     let services = manifest.services.iter().map(|(name, spec)| (format!("[services.{}]", key(name)), service(spec)));
-    for (header, fields) in networks.chain(services) {
+    let rules = manifest.rules.iter().flat_map(|(subject, specs)| rules(subject, specs));
+    for (header, fields) in networks.chain(services).chain(rules.map(|fields| ("[[rules]]".to_owned(), fields))) {
         text += &format!("\n{header}\n");
         text.extend(fields.iter().map(|(key, value)| format!("{key} = {value}\n")));
     }
@@ -53,6 +55,26 @@ pub(super) fn service(spec: &ServiceSpec) -> TomlFields {
         ("aliases", aliases.as_ref().map(list)),
         ("publish", published.as_ref().map(|ranges| list(ranges.iter().map(publish)))),
     ])
+}
+
+/// A table for each direction, and apart from those the rules in a dry run.
+fn rules(subject: &str, specs: &[RuleSpec]) -> Vec<TomlFields> {
+    let mut groups: BTreeMap<(Direction, bool), Vec<&RuleSpec>> = BTreeMap::new();
+    specs.iter().for_each(|spec| groups.entry((spec.direction, spec.dry_run)).or_default().push(spec));
+    let table = |((direction, dry_run), specs): ((Direction, bool), Vec<&RuleSpec>)| {
+        let targets = |action: Action| {
+            let targets: Vec<&String> = specs.iter().filter(|s| s.action == action).map(|s| &s.target).collect();
+            (!targets.is_empty()).then(|| list(targets))
+        };
+        given([
+            ("subject", Some(quoted(subject))),
+            ("ingress", (direction == Direction::Ingress).then(|| "true".to_owned())),
+            ("dry-run", dry_run.then(|| "true".to_owned())),
+            ("allow", targets(Action::Allow)),
+            ("deny", targets(Action::Deny)),
+        ])
+    };
+    groups.into_iter().map(table).collect()
 }
 
 fn given<const N: usize>(fields: [(&'static str, Option<String>); N]) -> TomlFields {

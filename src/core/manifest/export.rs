@@ -1,10 +1,11 @@
 //! The manifest of the records.
 
+use super::rules;
+use super::services::{default_service, is_of_swarm, network_names};
 use super::spec::{Manifest, ManifestExport, NetworkSpec, ServiceSpec};
 use crate::core::ipam::default_gateway;
-use crate::core::tables::{
-    AddressAllocator, Id, NetworkRecord, PortRange, ServiceCreate, ServiceRecord, Tables, listed,
-};
+use crate::core::policy::Subject;
+use crate::core::tables::{AddressAllocator, NetworkRecord, PortRange, ServiceRecord, Tables, listed};
 
 /// All that `apply` can create again. Equal records give equal manifests, in whatever order they were made.
 pub(crate) fn export(tables: &Tables) -> ManifestExport {
@@ -28,17 +29,26 @@ pub(crate) fn export(tables: &Tables) -> ManifestExport {
             manifest.services.insert(service.name.clone(), service_spec(tables, service));
         }
     }
-    let left_out =
-        [(of_swarm, "Docker's Swarm creates them"), (namesakes, "others have the same names; remove one of each")];
+    let (mut of_containers, mut pending) = (Vec::new(), Vec::new());
+    for (subject, set) in tables.rule_sets() {
+        let name = tables.subject_name(subject);
+        pending.extend(set.is_pending().then(|| format!("some rules of {name}")));
+        if matches!(subject, Subject::Endpoint(_)) {
+            of_containers.push(format!("the rules of {name}"));
+        } else if rules::is_exported(tables, subject) && !set.rules().is_empty() {
+            let specs = set.rules().iter().map(|rule| rules::spec(tables, rule));
+            manifest.rules.entry(name).or_default().extend(specs);
+        }
+    }
+    let left_out = [
+        (of_swarm, "Docker's Swarm creates them"),
+        (namesakes, "others have the same names; remove one of each"),
+        (of_containers, "they go with their container; rules for a label stay"),
+        (pending, "they have not reached this host; export again"),
+    ];
     let left_out = left_out.into_iter().filter(|(objects, _)| !objects.is_empty());
     let warnings = left_out.map(|(objects, why)| format!("left out: {}: {why}", listed(objects))).collect();
     ManifestExport { manifest, warnings }
-}
-
-/// Whether Swarm's leader writes the service. It would undo a change, and create the service again after a removal.
-pub(super) fn is_of_swarm(tables: &Tables, service: &ServiceRecord) -> bool {
-    let mut networks = service.networks.iter().filter_map(|id| tables.get_network(id));
-    service.networks.is_empty() || networks.any(|network| network.allocator == AddressAllocator::Engine)
 }
 
 fn network_spec(network: &NetworkRecord) -> NetworkSpec {
@@ -72,16 +82,6 @@ fn service_spec(tables: &Tables, service: &ServiceRecord) -> ServiceSpec {
         aliases: unless(aliases, Vec::new()),
         published: unless(PortRange::join(ports), Vec::new()),
     }
-}
-
-/// A service without name and networks.
-pub(super) fn default_service() -> ServiceRecord {
-    ServiceCreate::default().record(Id([0; 32]), String::new(), Vec::new())
-}
-
-/// Skips a network that was removed while another host added it to the service.
-pub(super) fn network_names<'a>(tables: &Tables, ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
-    ids.into_iter().filter_map(|id| tables.get_network(id)).map(|network| network.name.clone()).collect()
 }
 
 fn unless<T: PartialEq>(value: T, default: T) -> Option<T> {

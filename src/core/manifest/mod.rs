@@ -8,19 +8,23 @@
 //! | --- | --- |
 //! | `spec` | the manifest, and the requests and answers that carry it |
 //! | `export` | the manifest of the records |
-//! | `step` | a command, and its rehearsal |
+//! | `step` | a command |
 //! | `networks`, `services`, `rules` | the command that makes a record as the manifest says |
+//! | `rehearsal` | tries commands on the scratch node |
 //! | `plan` | all commands, in an order that works |
 
 mod export;
 mod networks;
 mod plan;
+mod rehearsal;
+mod rules;
 mod services;
 mod spec;
 mod step;
 
 pub(crate) use self::export::export;
 pub(crate) use self::plan::ManifestPlan;
+pub(crate) use self::rules::find_subject;
 pub use self::spec::{
     Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
 };

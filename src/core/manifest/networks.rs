@@ -22,7 +22,9 @@ pub(super) fn step(
     spec: &NetworkSpec,
     prune: bool,
 ) -> Result<Option<ManifestStep>, Refusal> {
-    let Some(old) = named(tables, name) else { return Ok(Some(ManifestStep::CreateNetwork(request(name, spec)))) };
+    let Some(old) = named(tables, name) else {
+        return Ok(Some(ManifestStep::CreateNetwork(request(name, spec), Vec::new())));
+    };
     if old.name != name {
         return Err(Refusal::Conflict(format!("it exists as {}: write the name as it is there", old.name)));
     }
@@ -78,7 +80,7 @@ fn check_immutable(tables: &Tables, old: &NetworkRecord, spec: &NetworkSpec) -> 
         return Ok(());
     }
     Err(Refusal::Conflict(format!(
-        "this cannot be changed in place: {}; keep what the network has, or remove it first with `vxmesh network rm {}`",
+        "this cannot be changed in place: {}; keep what it has, or remove it first with `vxmesh network rm {}`",
         all.join(", "),
         old.name
     )))

@@ -1,16 +1,19 @@
 //! All commands of a manifest, in an order that works.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
-use super::export::{export, is_of_swarm};
+use super::export::export;
 use super::networks;
-use super::services::{FreePorts, ServiceChange};
+use super::rehearsal::Rehearsal;
+use super::rules::{self, WantedRules, find_subject};
+use super::services::{FreePorts, ServiceChange, is_of_swarm};
 use super::spec::{Manifest, ManifestOutcome, ManifestRefusal, ManifestRequest};
-use super::step::{ManifestStep, Rehearsal};
+use super::step::ManifestStep;
 use crate::core::Now;
 use crate::core::node::{NodeState, RecordsCopy};
+use crate::core::policy::{RuleSpec, Subject};
 use crate::core::tables::{
     AddressAllocator, FIRST_VNI, Id, NetworkRecord, PORTS_PER_ENTRY, Refusal, Tables, check_list_lengths,
 };
@@ -27,13 +30,14 @@ pub(crate) struct ManifestPlan {
 impl ManifestPlan {
     /// Copies the records that [`ManifestPlan::rehearse`] needs, which takes too long for the daemon's lock.
     pub(crate) fn prepare(host: &NodeState, request: &ManifestRequest) -> Result<RecordsCopy, Refusal> {
-        let Manifest { networks, services, .. } = &request.manifest;
-        check_list_lengths([("networks", networks.len()), ("services", services.len())])?;
+        let Manifest { networks, services, rules } = &request.manifest;
+        check_list_lengths([("networks", networks.len()), ("services", services.len()), ("subjects", rules.len())])?;
         host.check_belongs()?;
         let of_services = services.values().flat_map(|service| &service.networks);
         let of_services: BTreeSet<String> = of_services.map(|name| name.to_ascii_lowercase()).collect();
         Ok(host.copy_records(|network| {
-            of_services.contains(&network.name.to_ascii_lowercase()) || is_pruned(request, network)
+            // A rule can name any container.
+            !rules.is_empty() || of_services.contains(&network.name.to_ascii_lowercase()) || is_pruned(request, network)
         }))
     }
 
@@ -52,6 +56,7 @@ impl ManifestPlan {
         planner.prune_networks(|tables, network| tables.check_unused(network).is_ok());
         planner.networks();
         planner.services();
+        let rules = planner.rules();
         // A service that could not leave a network would be blamed twice.
         let is_sound = planner.refusals.is_empty();
         planner.prune_networks(|_, _| is_sound);
@@ -63,12 +68,18 @@ impl ManifestPlan {
                 (made.vni, made.subnets) = (wanted.vni, wanted.subnets.clone());
             }
         }
-        let outcome = ManifestOutcome { before, after, refusals: planner.refusals, warnings: Vec::new() };
+        // Rules go first where they can: a port that the same file publishes must not be open without them.
+        planner.steps.sort_by_key(|(_, step)| match step {
+            ManifestStep::ChangeRules { subject, .. } => is_new(subject, &before),
+            _ => true,
+        });
+        let outcome = ManifestOutcome { before, after, rules, refusals: planner.refusals, warnings: Vec::new() };
         ManifestPlan { steps: planner.steps, outcome }
     }
 
     /// Adds the refusals that a scratch node cannot know: those because of other members.
     pub(crate) fn check_members(&mut self, host: &NodeState, now: Now) {
+        let level = || host.check_can_have_rules().err().map(|refusal| refusal.to_string());
         for (object, step) in &self.steps {
             let ports = |name: &str| {
                 let ranges = self.outcome.after.services.get(name).and_then(|service| service.published.as_ref());
@@ -77,18 +88,32 @@ impl ManifestPlan {
                 if count > PORTS_PER_ENTRY { host.machine.check_additions(&what).err() } else { None }
             };
             let message = match step {
+                ManifestStep::ChangeRules { subject, .. }
+                    if find_subject(&host.tables, subject).is_ok_and(|subject| host.tables.awaits_rules(&subject)) =>
+                {
+                    Some("some of them have not reached this host: try again".to_owned())
+                }
+                ManifestStep::ChangeRules { add, .. } if !add.is_empty() => level(),
+                ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => level(),
                 ManifestStep::CreateService(new) => ports(&new.name),
                 ManifestStep::UpdateService(id, _) => host.tables.get_service(id).and_then(|old| ports(&old.name)),
                 ManifestStep::RemoveNetwork(id) => host.machine.hidden_endpoints(now, id).next().map(|(node, e)| {
                     let node = host.machine.name_of(&node);
                     format!("it is in use by {} on host {node}, which does not answer: keep it for now", e.name)
                 }),
-                ManifestStep::CreateNetwork(_) | ManifestStep::UpdateNetwork(..) | ManifestStep::RemoveService(_) => {
-                    None
-                }
+                _ => None,
             };
             self.outcome.refusals.extend(message.map(|message| ManifestRefusal { object: object.clone(), message }));
         }
+    }
+}
+
+/// Whether the subject of rules is yet to be created.
+fn is_new(subject: &str, before: &Manifest) -> bool {
+    match subject.split_once(':').filter(|_| !subject.contains('=')) {
+        Some(("service", name)) => !before.services.contains_key(name),
+        Some((_, name)) => !before.networks.contains_key(name),
+        None => false,
     }
 }
 
@@ -163,7 +188,7 @@ impl Planner<'_> {
         let mut free = (FIRST_VNI..=Vni::MAX).filter(|vni| !named.contains(vni)).filter_map(Vni::new);
         for (index, (name, spec)) in all.into_iter().enumerate() {
             let mut step = networks::step(self.tables(), name, spec, request.prune);
-            if let Ok(Some(ManifestStep::CreateNetwork(new))) = &mut step
+            if let Ok(Some(ManifestStep::CreateNetwork(new, _))) = &mut step
                 && new.vni.is_none()
                 && index < last_named
             {
@@ -209,6 +234,66 @@ impl Planner<'_> {
         for (object, change) in blocked {
             let step = change.step(self.tables());
             self.require(object, Ok(step));
+        }
+    }
+
+    /// Comes last, since a word in a rule means what has that name by then. Returns the rules as an export spells them.
+    fn rules(&mut self) -> BTreeMap<String, Vec<RuleSpec>> {
+        let (request, names) = (self.request, self.tables().peer_names());
+        let is_doomed = |tables: &Tables, subject: &Subject| match subject {
+            Subject::Network(id) => tables.get_network(id).is_some_and(|network| is_pruned(request, network)),
+            _ => false,
+        };
+        let mut wanted: BTreeMap<Subject, WantedRules> = BTreeMap::new();
+        for (text, specs) in &request.manifest.rules {
+            let tables = self.tables();
+            let read = find_subject(tables, text).and_then(|subject| {
+                if is_doomed(tables, &subject) {
+                    return Err(Refusal::Invalid(
+                        "it is not among the networks, and would be pruned: add it".to_owned(),
+                    ));
+                }
+                let (old, rules) = (tables.rules_of(&subject), wanted.entry(subject.clone()).or_default());
+                specs.iter().try_for_each(|spec| rules.add(spec, old, &names))
+            });
+            if !self.is_refused(&text.replacen(':', " ", 1)) {
+                self.require(format!("rules of {text}"), read.map(|()| None));
+            }
+        }
+        let tables = self.tables();
+        for (subject, _) in tables.rule_sets().filter(|_| request.prune) {
+            if rules::is_exported(tables, subject) && !is_doomed(tables, subject) {
+                wanted.entry(subject.clone()).or_default();
+            }
+        }
+        let mut spelt = BTreeMap::new();
+        for (subject, rules) in wanted {
+            let (name, step) =
+                (self.tables().subject_name(&subject), rules.step(self.tables(), &subject, request.prune));
+            self.require(format!("rules of {name}"), Ok(step));
+            self.move_rules_into_creation();
+            spelt.insert(name, rules.rules().map(|rule| rules::spec(self.tables(), rule)).collect());
+        }
+        spelt
+    }
+
+    /// If the last step gives rules to a new network, the step that creates the network does so instead.
+    fn move_rules_into_creation(&mut self) {
+        let Some(((_, ManifestStep::ChangeRules { subject, add, .. }), earlier)) = self.steps.split_last_mut() else {
+            return;
+        };
+        let tables = &self.rehearsal.host.tables;
+        // That step reads its rules before the services exist, and would take such a name for the network.
+        if add.iter().any(|rule| rules::is_ambiguous(tables, rule)) {
+            return;
+        }
+        let creation = earlier.iter_mut().find_map(|(_, step)| match step {
+            ManifestStep::CreateNetwork(new, specs) if *subject == format!("network:{}", new.name) => Some(specs),
+            _ => None,
+        });
+        if let Some(specs) = creation {
+            *specs = add.iter().map(|rule| rules::spec(tables, rule)).collect();
+            self.steps.pop();
         }
     }
 }

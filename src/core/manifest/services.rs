@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::export::{default_service, is_of_swarm, network_names};
 use super::networks;
 use super::spec::{Manifest, ServiceSpec};
 use super::step::ManifestStep;
@@ -22,6 +21,22 @@ pub(super) struct ServiceChange {
 pub(super) fn named<'a>(tables: &'a Tables, name: &str) -> Result<Option<&'a ServiceRecord>, Refusal> {
     let exists = tables.services().any(|service| service.name.eq_ignore_ascii_case(name));
     exists.then(|| tables.service(name)).transpose()
+}
+
+/// Whether Swarm's leader writes the service. It would undo a change, and create the service again after a removal.
+pub(super) fn is_of_swarm(tables: &Tables, service: &ServiceRecord) -> bool {
+    let mut networks = service.networks.iter().filter_map(|id| tables.get_network(id));
+    service.networks.is_empty() || networks.any(|network| network.allocator == AddressAllocator::Engine)
+}
+
+/// A service without name and networks.
+pub(super) fn default_service() -> ServiceRecord {
+    ServiceCreate::default().record(Id([0; 32]), String::new(), Vec::new())
+}
+
+/// Skips a network that was removed while another host added it to the service.
+pub(super) fn network_names<'a>(tables: &Tables, ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
+    ids.into_iter().filter_map(|id| tables.get_network(id)).map(|network| network.name.clone()).collect()
 }
 
 impl ServiceChange {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::balance::Scheduler;
 use crate::core::node::given;
+use crate::core::policy::RuleSpec;
 use crate::core::tables::{Health, Mode, PortRange};
 use crate::wire::vxlan::Vni;
 
@@ -21,6 +22,8 @@ pub struct Manifest {
     pub networks: BTreeMap<String, NetworkSpec>,
     /// The services, by name.
     pub services: BTreeMap<String, ServiceSpec>,
+    /// The rules, by subject: `service:NAME`, `network:NAME` or a label, `KEY=VALUE`.
+    pub rules: BTreeMap<String, Vec<RuleSpec>>,
 }
 
 /// A network as it should be. A field that is left out gets its default in a new network, and otherwise stays.
@@ -125,6 +128,9 @@ pub struct ManifestOutcome {
     pub before: Manifest,
     /// The export afterwards. After a check, it lacks the subnets and VNIs that are yet to be chosen.
     pub after: Manifest,
+    /// The manifest's rules, spelt as in an export.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rules: BTreeMap<String, Vec<RuleSpec>>,
     /// Only after a check: why the manifest cannot be applied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<ManifestRefusal>,

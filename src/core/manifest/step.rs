@@ -1,78 +1,22 @@
-//! One command of a manifest, and its rehearsal.
+//! One command of a manifest.
 
-use std::time::SystemTime;
-
-use ipnet::IpNet;
-
-use crate::core::Now;
-use crate::core::node::{IpamError, IpamResult, NetworkUpdate, NodeState, ServiceNetworkChange, ServiceUpdate};
-use crate::core::tables::{Id, NewNetwork, Refusal, ServiceCreate, Tables};
+use crate::core::node::{NetworkUpdate, ServiceUpdate};
+use crate::core::policy::{Rule, RuleSpec};
+use crate::core::tables::{Id, NewNetwork, ServiceCreate};
 
 /// An ordinary command. Only objects that exist already are named by their ids: a rehearsal makes other ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ManifestStep {
-    CreateNetwork(NewNetwork),
+    /// With its rules, so that no container starts there before them.
+    CreateNetwork(NewNetwork, Vec<RuleSpec>),
     UpdateNetwork(Id, NetworkUpdate),
     RemoveNetwork(Id),
     CreateService(ServiceCreate),
     UpdateService(Id, ServiceUpdate),
     RemoveService(Id),
-}
-
-/// A scratch node on which commands are tried.
-pub(super) struct Rehearsal<'a> {
-    pub(super) host: NodeState,
-    now: Now,
-    /// The destinations of the real host's routes.
-    routes: &'a [IpNet],
-    ids_made: u64,
-}
-
-impl<'a> Rehearsal<'a> {
-    pub(super) fn new(host: NodeState, now: Now, routes: &'a [IpNet]) -> Rehearsal<'a> {
-        Rehearsal { host, now, routes, ids_made: 0 }
-    }
-
-    /// Carries out a step as the daemon would. A step that is refused changes nothing.
-    pub(super) fn attempt(&mut self, step: &ManifestStep) -> Result<(), Refusal> {
-        self.host.begin();
-        let done = self.run(step).map_err(|error| match error {
-            IpamError::Refused(refusal) => refusal,
-            IpamError::Share(_) => Refusal::Conflict("no address range is left for it".to_owned()),
-        });
-        let undo = self.host.end();
-        let done = done.and_then(|()| self.host.check_written(&undo));
-        if done.is_err() {
-            self.host.put_back(self.now, undo);
-        }
-        self.host.follow(self.now);
-        done
-    }
-
-    fn run(&mut self, step: &ManifestStep) -> IpamResult<()> {
-        self.ids_made += 1;
-        let mut seed = [0xee; 32];
-        seed[..8].copy_from_slice(&self.ids_made.to_le_bytes());
-        let (host, now, routes, created) = (&mut self.host, self.now, self.routes, SystemTime::UNIX_EPOCH);
-        match step {
-            ManifestStep::CreateNetwork(new) => host.create_network(now, new, seed, created, routes).map(drop),
-            ManifestStep::UpdateNetwork(id, update) => host.update_network(now, id, update, routes).map(drop),
-            ManifestStep::RemoveNetwork(id) => Ok(host.remove_network(now, id).map(drop)?),
-            ManifestStep::CreateService(new) => {
-                let networks = network_ids(&host.tables, &new.networks)?;
-                let created = humantime::format_rfc3339_seconds(created).to_string();
-                host.create_service(now, &new.clone().record(Id(seed), created, networks)).map(drop)
-            }
-            ManifestStep::UpdateService(id, update) => {
-                let add = network_ids(&host.tables, &update.networks_add)?;
-                let rm = network_ids(&host.tables, &update.networks_rm)?;
-                host.update_service(now, id, &ServiceNetworkChange { add, rm }, update).map(drop)
-            }
-            ManifestStep::RemoveService(id) => Ok(host.remove_service(now, id)?),
-        }
-    }
-}
-
-fn network_ids(tables: &Tables, references: &[String]) -> Result<Vec<Id>, Refusal> {
-    references.iter().map(|reference| Ok(tables.network(reference)?.id)).collect()
+    ChangeRules {
+        subject: String,
+        add: Vec<Rule>,
+        remove: Vec<Rule>,
+    },
 }

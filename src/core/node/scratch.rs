@@ -8,6 +8,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeBody};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use crate::core::policy::{Rule, Subject};
 use crate::core::tables::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, Tables};
 
 /// The seed of a scratch node's keys. Nothing that it signs leaves it.
@@ -24,6 +25,8 @@ pub(crate) struct RecordsCopy {
     /// By network and service.
     vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     endpoints: Vec<EndpointRecord>,
+    /// Without those of single endpoints.
+    rules: Vec<(Subject, Vec<Rule>)>,
 }
 
 impl NodeState {
@@ -36,6 +39,7 @@ impl NodeState {
         for (_, network, service, ips) in self.machine.replica().vips() {
             vips.entry((network, service)).or_default().extend(ips);
         }
+        let sets = tables.rule_sets().filter(|(subject, _)| !matches!(subject, Subject::Endpoint(_)));
         RecordsCopy {
             node: self.machine.own().clone(),
             underlay: tables.underlay(),
@@ -44,6 +48,7 @@ impl NodeState {
             services: tables.services().cloned().collect(),
             vips,
             endpoints: endpoints.cloned().collect(),
+            rules: sets.map(|(subject, set)| (subject.clone(), set.rules().to_vec())).collect(),
         }
     }
 }
@@ -67,6 +72,10 @@ impl RecordsCopy {
         }
         let mut host = NodeState::new(machine, Tables::new(0, self.underlay), BTreeMap::new());
         host.follow_all(now);
+        for (subject, rules) in self.rules {
+            // Concurrent changes can add up to more rules than one node may write. The subject then has none here.
+            let _ = host.set_rules(now, &subject, &rules);
+        }
         host.follow(now);
         for endpoint in self.endpoints {
             endpoint.addresses.iter().for_each(|ip| host.machine.reserve(endpoint.network, *ip, Now::MAX));

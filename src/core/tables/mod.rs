@@ -80,6 +80,7 @@ pub(crate) use limits::check_list_lengths;
 pub use name::{check_ifname, check_name};
 pub use network::{AddressAllocator, NetworkRecord, NewNetwork, check_options};
 pub(in crate::core) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
+pub(crate) use peer_names::PeerNames;
 pub use port::{AUTO_PORT_RANGE, Bind, MAX_PUBLISHED_PORTS, PORTS_PER_ENTRY, PortRange, PublishMode, Published};
 pub use published::{InterfaceAddress, ListenSocket, LocalPorts, PortClosedReason, PublishedPortState};
 pub use refusal::{Refusal, listed};

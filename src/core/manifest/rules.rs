@@ -1,0 +1,103 @@
+//! The rules of a manifest, and the commands that add and remove them.
+
+use std::collections::BTreeMap;
+
+use super::step::ManifestStep;
+use super::{networks, services};
+use crate::core::policy::{Peer, Ports, Rule, RuleSpec, Subject, Target};
+use crate::core::tables::{AddressAllocator, PeerNames, Refusal, Tables};
+
+/// The subject for `service:NAME`, `network:NAME`, `KEY=VALUE`, or a name that only one of both kinds has.
+pub(crate) fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refusal> {
+    if text.contains('=') {
+        return match text.parse().map_err(Refusal::Invalid)? {
+            Target { peer: Peer::Label(key, value), ports: Ports::ALL } => Ok(Subject::Label(key, value)),
+            _ => Err(Refusal::Invalid("a subject has no port: write it behind the targets".to_owned())),
+        };
+    }
+    let (kind, name) = text.split_once(':').unwrap_or(("", text));
+    let service = if matches!(kind, "" | "service") { services::named(tables, name)? } else { None };
+    let network = networks::named(tables, name).filter(|_| matches!(kind, "" | "network"));
+    let subject = match (service, network) {
+        (Some(service), None) => Subject::Service(service.id),
+        (None, Some(network)) => Subject::Network(network.id),
+        (Some(_), Some(_)) => {
+            let why = format!("a service and a network have this name: write service:{name} or network:{name}");
+            return Err(Refusal::Conflict(why));
+        }
+        (None, None) if matches!(kind, "service" | "network") => {
+            return Err(Refusal::NotFound(format!("there is no {kind} {name:?}: add it, or name another")));
+        }
+        (None, None) => {
+            return Err(Refusal::NotFound(format!(
+                "{text:?} is no service or network: write service:NAME, network:NAME, or for containers a label, \
+                 KEY=VALUE"
+            )));
+        }
+    };
+    match is_exported(tables, &subject) {
+        true => Ok(subject),
+        false => Err(Refusal::Conflict("it belongs to Docker's Swarm: name a label of its containers".to_owned())),
+    }
+}
+
+/// Whether `apply` can create the subject. A container's own rules go with the container.
+pub(super) fn is_exported(tables: &Tables, subject: &Subject) -> bool {
+    match subject {
+        Subject::Endpoint(_) => false,
+        Subject::Service(id) => tables.get_service(id).is_some_and(|service| !services::is_of_swarm(tables, service)),
+        Subject::Network(id) => tables.get_network(id).is_some_and(|n| n.allocator == AddressAllocator::Vxmesh),
+        Subject::Label(..) => true,
+    }
+}
+
+/// Whether a rule names a container or a service that is called as a network is.
+pub(super) fn is_ambiguous(tables: &Tables, rule: &Rule) -> bool {
+    matches!(&rule.target.peer, Peer::Name(name) if networks::named(tables, name).is_some())
+}
+
+/// A rule as an export has it.
+pub(super) fn spec(tables: &Tables, rule: &Rule) -> RuleSpec {
+    let mut target = rule.target.to_string();
+    // Where the container is missing, the bare name would mean the network.
+    if is_ambiguous(tables, rule) && !target.starts_with("name:") {
+        target.insert_str(0, "name:");
+    }
+    RuleSpec { dry_run: rule.dry_run, ..RuleSpec::new(rule.action, rule.direction, target) }
+}
+
+/// The rules that one subject should have.
+#[derive(Default)]
+pub(super) struct WantedRules(BTreeMap<Rule, Rule>);
+
+impl WantedRules {
+    /// `old` are the subject's rules, sorted.
+    pub(super) fn add(&mut self, spec: &RuleSpec, old: &[Rule], names: &PeerNames) -> Result<(), Refusal> {
+        let is_exact = ["name:", "container:", "service:"].iter().any(|kind| spec.target.starts_with(kind));
+        for mut rule in Rule::parse_list(spec.action, spec.direction, &spec.target).map_err(Refusal::Invalid)? {
+            // What a word means depends on the containers of the moment, and a second run must not change it.
+            let is_known =
+                [false, true].iter().any(|&dry_run| old.binary_search(&Rule { dry_run, ..rule.clone() }).is_ok());
+            if !is_exact && !is_known {
+                rule.target.peer = names.resolve(rule.target.peer);
+            }
+            // Of both forms of one rule, the enforced one counts.
+            let wanted = self.0.entry(rule.clone()).or_insert(Rule { dry_run: true, ..rule });
+            wanted.dry_run &= spec.dry_run;
+        }
+        Ok(())
+    }
+
+    pub(super) fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.0.values()
+    }
+
+    /// One change, so that no host ever has the removals without the additions. `None` if there is nothing to do.
+    pub(super) fn step(&self, tables: &Tables, subject: &Subject, prune: bool) -> Option<ManifestStep> {
+        let old = tables.rules_of(subject);
+        let add: Vec<Rule> = self.rules().filter(|rule| old.binary_search(rule).is_err()).cloned().collect();
+        let remove: Vec<Rule> = old.iter().filter(|r| prune && !self.0.contains_key(&r.enforced())).cloned().collect();
+        let subject = tables.subject_name(subject);
+        (!add.is_empty() || !remove.is_empty()).then_some(ManifestStep::ChangeRules { subject, add, remove })
+    }
+}
