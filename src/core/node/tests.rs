@@ -3,6 +3,7 @@
 mod additions;
 mod block_mtu;
 mod endpoint_owners;
+mod manifest;
 mod rules;
 mod updates;
 
