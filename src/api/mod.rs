@@ -38,12 +38,13 @@
 //! | PUT, DELETE /v1/networks/{network}/vteps/{ip} | – | 204 |
 //! | GET /v1/endpoints?{filter} | [`EndpointFilter`], as parameters | list of [`Endpoint`] |
 //! | POST /v1/endpoints | [`Attach`] | 201, [`Endpoint`] |
-//! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
+//! | GET /v1/endpoints/{endpoint} | – | [`EndpointDetails`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
-//! | POST /v1/endpoints/{endpoint}/capture | [`CaptureRequest`] | [`Capture`]; 403 unless the caller is root |
-//! | GET /v1/traffic | – | [`Traffic`] |
-//! | GET /v1/flows?{filter} | [`FlowFilter`], as parameters | [`Flows`] |
+//! | POST /v1/endpoints/{endpoint}/capture | [`CapturePoll`] | [`CaptureBatch`]; 403 unless the caller is root |
+//! | GET /v1/traffic?{detail} | [`TrafficQuery`], as parameters | [`TrafficReport`] |
+//! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
+//! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
@@ -92,8 +93,10 @@
 
 mod capture;
 mod cluster;
+pub(crate) mod conditions;
 mod encrypted;
 mod explain;
+mod flow_reports;
 mod known;
 mod network;
 #[cfg(test)]
@@ -110,13 +113,18 @@ mod verify;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-pub use capture::{Capture, CaptureRequest, CapturedFrame};
+pub use capture::{Capture, CaptureBatch, CaptureOptions, CapturePoll, CaptureRequest, CapturedFrame, CapturedPacket};
 pub use cluster::{
     Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node, NodeDrain,
     NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use explain::{Destination, Explain, Explanation, Step, StepResult};
+pub(crate) use flow_reports::{Call, CallTarget, Calls};
+pub use flow_reports::{
+    ContainerReport, DnsQuery, DnsQueryList, FlowList, FlowQuery, FlowReport, FlowState, LinkReport, ListCoverage,
+    RefusingRule, TrafficQuery, TrafficReport, Workloads,
+};
 pub use known::{Known, as_it_came};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};
@@ -138,6 +146,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
+pub use crate::core::limits::bandwidth::{Bandwidth, BitRate};
 pub use crate::core::manifest::{
     Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
 };
@@ -231,6 +240,22 @@ pub struct Endpoint {
     /// Problems that need attention, a sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// An endpoint, with what only its inspection shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct EndpointDetails {
+    /// What a list of endpoints has too.
+    #[serde(flatten)]
+    pub endpoint: Endpoint,
+    /// The labels, by which rules name the container.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// The bandwidth limits. Only for local endpoints.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub rate: Bandwidth,
 }
 
 /// The host that has an endpoint.

@@ -46,7 +46,10 @@ fn kinds_of(verb: &str, arg: &Arg) -> Vec<NameSource> {
     };
     match (verb, arg.get_id().as_str()) {
         ("explain", "to") => vec![Daemon("endpoints"), Daemon("services")],
-        ("flows", "from" | "to") => vec![Daemon("endpoints"), Daemon("services"), Daemon("nodes"), Word("outside")],
+        ("flows", "from" | "to" | "endpoint") => {
+            vec![Daemon("endpoints"), Daemon("services"), Daemon("nodes"), Word("outside")]
+        }
+        _ if value == "PROTOCOL" => vec![Word("tcp"), Word("udp"), Word("icmp")],
         (_, "subject") => vec![Daemon("endpoints"), Daemon("services"), Daemon("networks")],
         _ if matches!(value, "TARGET" | "TARGET|ID") => {
             vec![Daemon("endpoints"), Daemon("services"), Word("any"), Word("internet"), Word("private")]

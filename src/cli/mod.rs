@@ -38,6 +38,7 @@ mod events;
 mod explain;
 mod export;
 mod filter;
+mod flow_table;
 mod flows;
 mod hold;
 mod install;

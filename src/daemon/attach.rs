@@ -12,12 +12,12 @@ use super::Control;
 use super::state::{DaemonState, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
-use crate::core::node::{Attachment, TapKind, interface_exists};
+use crate::core::node::{Attachment, EngineLabels, TapKind, interface_exists};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
-use crate::dataplane::PendingReply;
 use crate::dataplane::tap::Tap;
+use crate::dataplane::{PendingReply, PortLimits};
 use crate::host::config::OffloadMode;
 use crate::host::dns;
 use crate::host::error::{Error, failed};
@@ -48,9 +48,11 @@ impl Control {
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
         let (namespace, given) = self.open_sandbox(&request, caller)?;
         let resolv_conf = dns::resolv_conf_path(&request)?;
+        let labels = if whole.labels_unknown { EngineLabels::Unreadable } else { EngineLabels::Unread };
         let (attachment, endpoint) = loop {
             let ifname = given.clone().map_or_else(|| self.free_ifname(&namespace, &request.network), Ok)?;
             let attachment = self.attachment(&request, &namespace, ifname, resolv_conf.clone());
+            let attachment = Attachment { rate: whole.rate, labels, ..attachment };
             match self.reserve_or_recover(&request, &namespace, &attachment) {
                 // A concurrent attach of the same container has chosen the same name.
                 Err(Error::Refused(why)) if given.is_none() && why == interface_exists(&attachment.ifname) => {}
@@ -78,7 +80,7 @@ impl Control {
         self.endpoint(&endpoint.id.to_string())
     }
 
-    fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
+    pub(super) fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
         let host = &mut self.lock().host;
         let rules = host.resolve_rules(&request.rules)?;
         Ok(host.stage_policy(id, request.labels.clone(), rules)?)
@@ -177,6 +179,8 @@ impl Control {
             engine: false,
             engine_bridge: false,
             host_gateway: false,
+            rate: Default::default(),
+            labels: Default::default(),
             origin: request.origin.clone(),
         }
     }
@@ -255,7 +259,12 @@ impl Control {
         let port = bind(&mut state, &endpoint.id, &tap);
         // Publish the plan first, so that it applies to frames that the container has already sent.
         self.publish(&mut state);
-        self.dataplane.add_port(port, ShardId::of(endpoint.mac), tap);
+        self.serve_tap(&state, port, endpoint, tap);
+    }
+
+    /// Lets a worker serve an endpoint's TAP, within the endpoint's limits.
+    pub(super) fn serve_tap(&self, state: &DaemonState, port: PortId, endpoint: &EndpointRecord, tap: Tap) {
+        self.dataplane.add_limited_port(port, ShardId::of(endpoint.mac), tap, port_limits(state, &endpoint.id));
     }
 
     /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for
@@ -331,6 +340,11 @@ impl Control {
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }
+}
+
+pub(super) fn port_limits(state: &DaemonState, id: &Id) -> PortLimits {
+    let limits = |a: &Attachment| PortLimits { rate: a.rate, paused: a.labels == EngineLabels::Awaited };
+    state.host.attachments.get(id).map(limits).unwrap_or_default()
 }
 
 /// Allocates a data plane port for an endpoint's TAP.

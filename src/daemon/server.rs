@@ -84,11 +84,12 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/networks/{network}/vteps", get(named(Control::vteps)))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
-        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint)).delete(detach))
+        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint_details)).delete(detach))
         .route("/v1/endpoints/{endpoint}/ping", get(named(Control::ping_endpoint)))
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
+        .route("/v1/dns/queries", get(dns_queries))
         .route("/v1/explain", post(explain))
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
@@ -227,7 +228,7 @@ async fn capture(
     State(control): ControlState,
     ConnectInfo(caller): ConnectInfo<UnixPeer>,
     Path(endpoint): Path<String>,
-    Json(request): Json<api::CaptureRequest>,
+    Json(request): Json<api::CapturePoll>,
 ) -> ApiResult {
     if !caller.is_root {
         let message = "only root may capture packets, which show all that a container says: use sudo";
@@ -236,12 +237,16 @@ async fn capture(
     Ok(Json(control.capture(&endpoint, request).await?).into_response())
 }
 
-async fn traffic(State(control): ControlState) -> ApiResult {
-    Ok(Json(control.traffic().await?).into_response())
+async fn traffic(State(control): ControlState, Params(query): Params<api::TrafficQuery>) -> ApiResult {
+    Ok(Json(control.traffic(query).await?).into_response())
 }
 
-async fn flows(State(control): ControlState, Params(filter): Params<api::FlowFilter>) -> ApiResult {
+async fn flows(State(control): ControlState, Params(filter): Params<api::FlowQuery>) -> ApiResult {
     Ok(Json(control.flows(filter).await?).into_response())
+}
+
+async fn dns_queries(State(control): ControlState, Params(filter): Params<api::FlowQuery>) -> ApiResult {
+    Ok(Json(control.dns_queries(filter).await?).into_response())
 }
 
 async fn explain(State(control): ControlState, Json(request): Json<api::Explain>) -> ApiResult {

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
+use super::judgement::{Judgement, NO_RULES_EPOCH};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::report::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey};
 use crate::core::Now;
@@ -13,8 +14,6 @@ use crate::wire::frame::protocol;
 
 /// After this time, a connection counts as long-lived, a SYN as unanswered, and an idle failed connection as over.
 const LONG_LIVED_AGE: Duration = Duration::from_secs(2);
-/// The start of Linux's default `ip_local_port_range`.
-const FIRST_CLIENT_PORT: u16 = 32768;
 
 /// The container is the client.
 const MARK_OUTGOING: u8 = 1;
@@ -24,6 +23,8 @@ const MARK_COUNTED: u8 = 2;
 const MARK_ANNOUNCED: u8 = 4;
 /// A packet has passed since that report.
 const MARK_ACTIVE_SINCE_ANNOUNCED: u8 = 8;
+/// A RST has ended the connection.
+const MARK_RESET: u8 = 16;
 
 /// A time in eight bytes: seconds, and 30 bits of nanoseconds.
 #[derive(Clone, Copy)]
@@ -56,11 +57,12 @@ pub(super) struct ConnectionRecord {
     fault: ConnectionOutcome,
     /// The number of the client's packets at that time.
     fault_at: u32,
-    state: TcpState,
+    pub(super) state: TcpState,
     marks: u8,
+    pub(super) judgement: Judgement,
 }
 
-const _: () = assert!(size_of::<ConnectionRecord>() <= 136);
+const _: () = assert!(size_of::<ConnectionRecord>() <= 152);
 
 impl ConnectionRecord {
     /// The record for a connection's first packet, which [`ConnectionRecord::see`] must count.
@@ -72,14 +74,15 @@ impl ConnectionRecord {
     ) -> ConnectionRecord {
         let (own, peer) = key.ends();
         let (from, to) = if direction == TapDirection::Sent { (own, peer) } else { (peer, own) };
-        // After a restart or a long pause, the first packet may be the server's.
+        // As in conntrack, the first datagram is the client's: a guess from the ports would let a program pose as a
+        // server. Only in the middle of a TCP connection, after a restart, the ports are all there is.
         let of_client = match sign {
-            ConnectionEvent::Syn => true,
+            ConnectionEvent::Syn | ConnectionEvent::Datagram => true,
             ConnectionEvent::Accept => false,
-            ConnectionEvent::Datagram => !(from.port() < FIRST_CLIENT_PORT && to.port() >= FIRST_CLIENT_PORT),
             _ => from.port() >= to.port(),
         };
         let outgoing = if of_client == (direction == TapDirection::Sent) { MARK_OUTGOING } else { 0 };
+        let is_ping = sign == ConnectionEvent::Datagram && matches!(key.protocol(), protocol::ICMP | protocol::ICMPV6);
         ConnectionRecord {
             key,
             fresh_bytes: [0; 2],
@@ -90,8 +93,9 @@ impl ConnectionRecord {
             backend: Ipv6Addr::UNSPECIFIED,
             fault: ConnectionOutcome::Forwarded,
             fault_at: 0,
-            state: if sign == ConnectionEvent::Syn { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
+            state: if sign == ConnectionEvent::Syn || is_ping { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
             marks: outgoing,
+            judgement: Judgement::new(direction, sign),
         }
     }
 
@@ -122,7 +126,10 @@ impl ConnectionRecord {
                 self.note_fault(ConnectionOutcome::Refused);
                 self.state.close();
             }
-            ConnectionEvent::Reset => self.state.close(),
+            ConnectionEvent::Reset => {
+                self.marks |= if self.is_closed() { 0 } else { MARK_RESET };
+                self.state.close();
+            }
             _ => {}
         }
     }
@@ -161,7 +168,7 @@ impl ConnectionRecord {
         self.state.is_closed()
     }
 
-    fn way_of_client(&self) -> TapDirection {
+    pub(super) fn way_of_client(&self) -> TapDirection {
         if self.has(MARK_OUTGOING) { TapDirection::Sent } else { TapDirection::Received }
     }
 
@@ -179,11 +186,19 @@ impl ConnectionRecord {
 
     /// `None` while a handshake may still succeed.
     fn outcome(&self, now: Now) -> Option<ConnectionOutcome> {
+        if let Some(denial) = self.judgement.enforced_denial() {
+            return Some(ConnectionOutcome::Dropped(denial.drop_reason()));
+        }
         let is_late = self.is_closed() || now >= self.began.time() + LONG_LIVED_AGE;
         match self.state.is_answered() {
             true => self.present_fault().or(Some(ConnectionOutcome::Forwarded)),
             false => self.present_fault().or(is_late.then_some(ConnectionOutcome::Unanswered)),
         }
+    }
+
+    /// Whether packets pass in a connection that has not ended.
+    pub(super) fn is_open(&self, now: Now) -> bool {
+        !self.is_closed() && self.outcome(now) == Some(ConnectionOutcome::Forwarded)
     }
 
     /// No more packets will come, so a handshake cannot succeed.
@@ -193,10 +208,26 @@ impl ConnectionRecord {
 
     pub(super) fn is_over(&self, now: Now) -> bool {
         let timeout = match self.present_fault() {
+            _ if self.judgement.epoch != NO_RULES_EPOCH => self.timeout_under_rules(),
             Some(_) if !self.is_closed() => LONG_LIVED_AGE,
             _ => ConntrackTimeouts::ACCOUNTING.of(self.is_tcp(), self.state),
         };
         now >= self.last.time() + timeout
+    }
+
+    /// Under rules, a connection that loses its record may be refused, so a drop must not end it.
+    fn timeout_under_rules(&self) -> Duration {
+        let (judgement, is_tcp) = (&self.judgement, self.is_tcp());
+        let is_stream = self.last.time() >= self.began.time() + LONG_LIVED_AGE;
+        let has_failed = self.present_fault().is_some() && !self.is_closed() && !(is_tcp && self.state.is_answered());
+        match judgement.is_refused() {
+            // The server's next datagram would otherwise begin a connection, which the client could answer.
+            true if !is_tcp && judgement.has_passed() => ConntrackTimeouts::ACCOUNTING.of(false, self.state),
+            true => LONG_LIVED_AGE,
+            false if has_failed && !is_stream => LONG_LIVED_AGE,
+            false if is_tcp || is_stream => ConntrackTimeouts::POLICY.of(is_tcp, self.state),
+            false => ConntrackTimeouts::ACCOUNTING.of(false, self.state),
+        }
     }
 
     /// Whether the record has something for a link.
@@ -255,7 +286,9 @@ impl ConnectionRecord {
             backend: (!self.backend.is_unspecified()).then(|| self.backend.to_canonical()),
             outgoing: self.has(MARK_OUTGOING),
             outcome: self.outcome(now).unwrap_or(ConnectionOutcome::Forwarded),
+            denial: self.judgement.denial(),
             stage,
+            is_reset: self.has(MARK_RESET),
             traffic,
             began: self.began.time(),
             last: self.last.time(),
