@@ -58,6 +58,10 @@
 //! | GET /v1/policy/labels | – | the labels of endpoints, by their ids |
 //! | POST /v1/policy/networks | [`NetworkWithRules`] | 201, [`Network`] |
 //! | POST /v1/policy/endpoints | [`AttachWithPolicy`] | 201, [`Endpoint`] |
+//! | GET /v1/manifest | – | [`ManifestExport`] |
+//! | POST /v1/manifest/check | [`ManifestRequest`] | [`ManifestOutcome`]; changes nothing |
+//! | POST /v1/manifest/apply | [`ManifestRequest`] | [`ManifestOutcome`] |
+//! | GET /v1/config | – | the configuration in effect, by the keys of vxmesh.toml |
 //! | GET /v1/cluster | – | [`Cluster`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
@@ -145,6 +149,9 @@ use serde::{Deserialize, Serialize};
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
 pub use crate::core::limits::bandwidth::{Bandwidth, BitRate};
+pub use crate::core::manifest::{
+    Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
+};
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{

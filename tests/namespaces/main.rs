@@ -85,8 +85,10 @@ mod common;
 
 mod absence;
 mod advertise;
+mod alerts;
 mod allowed;
 mod api_bounds;
+mod apply;
 mod attach;
 mod balance;
 mod bandwidth;
@@ -150,6 +152,7 @@ mod publish;
 mod reachability;
 mod refusals;
 mod reload;
+mod report;
 mod resolv_conf;
 mod restarts;
 mod rolling;

@@ -61,7 +61,7 @@ pub(crate) use container_files::ResolverFiles;
 use engine_port::EngineRedirect;
 use engine_resolver::EngineDnsSockets;
 pub(crate) use lookup::{DnsLookupError, look_up};
-pub(crate) use query_log::ClientAnswers;
+pub(crate) use query_log::{ClientAnswers, LoggedAnswer};
 use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path};
 use service::DnsResponder;

@@ -8,6 +8,7 @@ mod crowd;
 mod explain;
 mod explain_faults;
 mod page;
+mod refusals;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
