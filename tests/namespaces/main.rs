@@ -7,6 +7,7 @@
 //! | [`peers_ovs`] | Open vSwitch's userspace datapath as the other VTEP |
 //! | [`two_hosts`] | two daemons: traffic, super-frames, fallbacks |
 //! | [`big_tcp`] | TCP super-frames above 64 KiB to containers |
+//! | [`bandwidth`] | the rates of containers |
 //! | [`integrity`] | streams over an underlay that damages, loses and reorders packets |
 //! | [`router`] | the gateway: routing, ICMP errors, path MTU |
 //! | [`separation`] | isolation, multicast |
@@ -67,6 +68,7 @@
 //! | [`edge_process`] | connections between containers and the outside |
 //! | [`edge_tcp`] | dead peers, lost addresses and source ports of those connections |
 //! | [`edge_udp`] | UDP with the outside: source ports, marks, DF, bursts; descriptors of ports |
+//! | [`policy`] | rules about who may talk to whom, and the ways around them |
 //! | [`hostile_wire`] | bad datagrams from the underlay |
 //! | [`hostile_member`] | members that send as others |
 //! | [`hostile_container`] | bad frames from a container |
@@ -83,10 +85,13 @@ mod common;
 
 mod absence;
 mod advertise;
+mod alerts;
 mod allowed;
 mod api_bounds;
+mod apply;
 mod attach;
 mod balance;
+mod bandwidth;
 mod big_tcp;
 mod captured_member;
 mod clocks;
@@ -139,6 +144,7 @@ mod operator;
 mod pauses;
 mod peers_kernel;
 mod peers_ovs;
+mod policy;
 mod policy_commands;
 mod ports;
 mod problems;
@@ -146,6 +152,7 @@ mod publish;
 mod reachability;
 mod refusals;
 mod reload;
+mod report;
 mod resolv_conf;
 mod restarts;
 mod rolling;

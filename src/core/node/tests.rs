@@ -3,6 +3,7 @@
 mod additions;
 mod block_mtu;
 mod endpoint_owners;
+mod manifest;
 mod rules;
 mod updates;
 
@@ -93,6 +94,8 @@ fn attachment(ifname: &str) -> Attachment {
         engine: false,
         engine_bridge: false,
         host_gateway: false,
+        rate: Default::default(),
+        labels: Default::default(),
         origin: None,
     }
 }

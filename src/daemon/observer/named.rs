@@ -1,12 +1,14 @@
 //! A container, service, gateway or host, with all that a filter can ask for.
 
-use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
+use crate::core::connections::LocalEndpointKey;
+use crate::core::policy::Labels;
 use crate::core::tables::EndpointRecord;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,9 +20,11 @@ pub(super) struct NamedParty {
     pub(super) workload: Option<String>,
     pub(super) aliases: Vec<String>,
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) labels: BTreeMap<String, String>,
+    pub(super) labels: Option<Arc<Labels>>,
     /// For a local endpoint, the id of its container's oldest one.
     pub(super) container_id: Option<String>,
+    /// For a local endpoint.
+    pub(super) tap: Option<LocalEndpointKey>,
     /// For the sender of DNS queries, which is a whole container: its networks besides that of `party`.
     pub(super) other_networks: Vec<String>,
 }
@@ -37,13 +41,29 @@ impl NamedParty {
     pub(super) fn of(party: Party, is_watched: bool) -> NamedParty {
         let workload = if party.kind == PartyKind::Service { Some(party.name.clone()) } else { party.service.clone() };
         let (aliases, addresses, labels, other_networks) = Default::default();
-        NamedParty { party, is_watched, workload, aliases, addresses, labels, container_id: None, other_networks }
+        NamedParty {
+            party,
+            is_watched,
+            workload,
+            aliases,
+            addresses,
+            labels,
+            container_id: None,
+            tap: None,
+            other_networks,
+        }
     }
 
     /// Adds what an endpoint's record says.
-    pub(super) fn with_record(self, endpoint: &EndpointRecord) -> NamedParty {
+    pub(super) fn with_record(self, endpoint: &EndpointRecord, labels: Option<Arc<Labels>>) -> NamedParty {
         let workload = self.workload.or_else(|| compose_service(&endpoint.name, &endpoint.aliases).map(str::to_owned));
-        NamedParty { workload, aliases: endpoint.aliases.clone(), addresses: endpoint.addresses.clone(), ..self }
+        NamedParty {
+            workload,
+            aliases: endpoint.aliases.clone(),
+            addresses: endpoint.addresses.clone(),
+            labels,
+            ..self
+        }
     }
 
     /// Adds the names of another endpoint of the same container.
@@ -51,7 +71,9 @@ impl NamedParty {
         let names = [&other.party.name].into_iter().chain(&other.party.id).chain(&other.workload).chain(&other.aliases);
         self.aliases.extend(names.cloned());
         self.addresses.extend(&other.addresses);
-        self.labels.extend(other.labels.clone());
+        if let Some(more) = &other.labels {
+            Arc::make_mut(self.labels.get_or_insert_default()).extend(Labels::clone(more));
+        }
         self.other_networks.extend(other.party.network.clone());
     }
 }

@@ -8,12 +8,14 @@
 //! | `network` | the step that creates a network; it runs once for each |
 //! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
+//! | `policy` | the step in which a rule refuses a connection |
 //! | `traffic`, `explore` | for `--keep`: steady traffic, and the commands to look at it |
 //! | `report` | the output |
 
 mod explore;
 mod network;
 mod outside;
+mod policy;
 mod report;
 mod service;
 mod sockets;

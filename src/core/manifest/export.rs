@@ -1,0 +1,89 @@
+//! The manifest of the records.
+
+use super::rules;
+use super::services::{default_service, is_of_swarm, network_names};
+use super::spec::{Manifest, ManifestExport, NetworkSpec, ServiceSpec};
+use crate::core::ipam::default_gateway;
+use crate::core::policy::Subject;
+use crate::core::tables::{AddressAllocator, NetworkRecord, PortRange, ServiceRecord, Tables, listed};
+
+/// All that `apply` can create again. Equal records give equal manifests, in whatever order they were made.
+pub(crate) fn export(tables: &Tables) -> ManifestExport {
+    let mut manifest = Manifest::default();
+    let (mut of_swarm, mut namesakes) = (Vec::new(), Vec::new());
+    for network in tables.networks() {
+        if network.allocator == AddressAllocator::Engine {
+            of_swarm.push(format!("network {}", network.name));
+        } else if manifest.networks.contains_key(&network.name) {
+            namesakes.push(format!("network {} ({})", network.name, network.id.short()));
+        } else {
+            manifest.networks.insert(network.name.clone(), network_spec(network));
+        }
+    }
+    for service in tables.shown_services() {
+        if is_of_swarm(tables, service) {
+            of_swarm.push(format!("service {}", service.name));
+        } else if manifest.services.contains_key(&service.name) {
+            namesakes.push(format!("service {} ({})", service.name, service.id.short()));
+        } else {
+            manifest.services.insert(service.name.clone(), service_spec(tables, service));
+        }
+    }
+    let (mut of_containers, mut pending) = (Vec::new(), Vec::new());
+    for (subject, set) in tables.rule_sets() {
+        let name = tables.subject_name(subject);
+        pending.extend(set.is_pending().then(|| format!("some rules of {name}")));
+        if matches!(subject, Subject::Endpoint(_)) {
+            of_containers.push(format!("the rules of {name}"));
+        } else if rules::is_exported(tables, subject) && !set.rules().is_empty() {
+            let specs = set.rules().iter().map(|rule| rules::spec(tables, rule));
+            manifest.rules.entry(name).or_default().extend(specs);
+        }
+    }
+    let left_out = [
+        (of_swarm, "Docker's Swarm creates them"),
+        (namesakes, "others have the same names; remove one of each"),
+        (of_containers, "they go with their container; rules for a label stay"),
+        (pending, "they have not reached this host; export again"),
+    ];
+    let left_out = left_out.into_iter().filter(|(objects, _)| !objects.is_empty());
+    let warnings = left_out.map(|(objects, why)| format!("left out: {}: {why}", listed(objects))).collect();
+    ManifestExport { manifest, warnings }
+}
+
+fn network_spec(network: &NetworkRecord) -> NetworkSpec {
+    let chosen = network.pools.iter().filter(|pool| pool.gateway != default_gateway(pool.net));
+    NetworkSpec {
+        subnets: network.pools.iter().map(|pool| pool.net).collect(),
+        gateways: chosen.map(|pool| pool.gateway).collect(),
+        ip_range: network.pools.iter().find_map(|pool| pool.range),
+        vni: Some(network.vni),
+        mtu: network.mtu,
+        internal: unless(network.internal, false),
+        encrypted: unless(network.encrypted(), false),
+        multicast: unless(network.multicast(), false),
+        labels: unless(network.labels.clone(), Default::default()),
+    }
+}
+
+fn service_spec(tables: &Tables, service: &ServiceRecord) -> ServiceSpec {
+    let default = default_service();
+    let (mut aliases, mut ports) = (service.aliases.clone(), service.published.clone());
+    aliases.sort();
+    aliases.dedup_by(|a, b| a.eq_ignore_ascii_case(b));
+    PortRange::sort(&mut ports);
+    ServiceSpec {
+        networks: network_names(tables, &service.networks),
+        mode: unless(service.mode, default.mode),
+        scheduler: unless(service.scheduler, default.scheduler),
+        affinity: service.affinity.map(Some),
+        health: service.health.clone().map(Some),
+        drain: unless(service.drain, default.drain),
+        aliases: unless(aliases, Vec::new()),
+        published: unless(PortRange::join(ports), Vec::new()),
+    }
+}
+
+fn unless<T: PartialEq>(value: T, default: T) -> Option<T> {
+    (value != default).then_some(value)
+}
