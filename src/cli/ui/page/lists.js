@@ -56,14 +56,8 @@ export function renderBusiest(links, total, view) {
 /** Why a link or a flow has failed, or would have. @param {Call} call */
 export function refusalCause({ reason, rule, dry_run }) {
   const words = dry_run ? "dry run: would be refused" : (reason ?? "refused");
-  const isNew = rule && !words.includes(rule);
-  return html(
-    "p",
-    { class: classes("detail", dry_run ? "warn" : "bad") },
-    words,
-    isNew && ": ",
-    isNew && html("code", {}, rule),
-  );
+  const kind = classes("detail", dry_run ? "warn" : "bad");
+  return html("p", { class: kind }, words, rule && !words.includes(rule) && html("code", { class: "rule" }, rule));
 }
 
 /** The arguments with which `explain` repeats a link's call. @param {NamedLink} named */
@@ -94,7 +88,9 @@ export function renderRefusals(links, view) {
           2,
         )
       : "";
-    const count = [times > 0 && plural(times, "time"), clients && `by ${clients}`].filter(Boolean).join(" ");
+    const count = [times > 0 && (times === 1 ? "once" : plural(times, "time")), clients && `by ${clients}`]
+      .filter(Boolean)
+      .join(" ");
     return html(
       "li",
       { "data-key": keyOf(all[0]).join("\n") },

@@ -136,7 +136,7 @@ function placeColumns(boxes, hasLastArcs, width, isDense) {
       ...box.rows.map((row, index) =>
         index
           ? 80 + 6.5 * row.text.length
-          : (box.workload?.group ? 32 : 20) + (isDense ? 96 : 0) + (box.end ? 7 : 8) * row.text.length,
+          : (box.workload?.group ? 32 : 20) + (isDense ? 96 : 0) + (box.end ? 7.5 : 8) * row.text.length,
       ),
     );
   const wishes = Array.from({ length: count }, (_, column) =>

@@ -33,7 +33,7 @@ mod long {
     ];
     const DATAGRAM: [u8; 1000] = [7; 1000];
     /// What each replica of `backup` sends besides its datagrams.
-    const BACKUP_BYTES: usize = 500_000;
+    const BACKUP_BYTES: usize = 200_000;
 
     struct Replica {
         endpoint: Endpoint,
@@ -93,20 +93,28 @@ mod long {
 
     /// Each replica calls each replica of its servers, which makes 10,000 links. Returns the bytes.
     fn make_traffic(services: &BTreeMap<&str, Vec<Replica>>) -> usize {
-        for (client, server) in relations() {
+        let call = |client: &str, server: &str| {
             for from in &services[client] {
-                services[server]
-                    .iter()
-                    .for_each(|to| assert_eq!(from.socket.send_to(&DATAGRAM, to.at(7000)).unwrap(), 1000));
-                services[server].iter().for_each(|to| assert_eq!(to.socket.recv(&mut [0; 1000]).unwrap(), 1000));
+                for to in &services[server] {
+                    from.socket.send_to(&DATAGRAM, to.at(7000)).unwrap();
+                }
+                for to in &services[server] {
+                    assert_eq!(to.socket.recv(&mut [0; 2000]).unwrap(), DATAGRAM.len());
+                }
             }
-        }
-        for (from, to) in services["backup"].iter().zip(services["minio"].iter().rev()) {
-            send(&from.ns, &to.ns, to.at(9000), BACKUP_BYTES);
-        }
-        for (from, to) in services["agents"].iter().zip(&services["postgres"]) {
-            from.ns.enter(|| TcpStream::connect_timeout(&to.at(5432), SHORT_WAIT)).unwrap_err();
-        }
+        };
+        // All of it must fit into the minute that the page shows.
+        std::thread::scope(|scope| {
+            for (client, server) in relations() {
+                scope.spawn(move || call(client, server));
+            }
+            for (from, to) in services["backup"].iter().zip(services["minio"].iter().rev()) {
+                scope.spawn(move || send(&from.ns, &to.ns, to.at(9000), BACKUP_BYTES));
+            }
+            for (from, to) in services["agents"].iter().zip(&services["postgres"]) {
+                from.ns.enter(|| TcpStream::connect_timeout(&to.at(5432), SHORT_WAIT)).unwrap_err();
+            }
+        });
         relations().count() * REPLICAS * REPLICAS * DATAGRAM.len() + REPLICAS * BACKUP_BYTES
     }
 

@@ -69,32 +69,44 @@ impl Shop {
         self.containers.iter().filter(|(name, _)| name.starts_with(workload)).collect()
     }
 
-    /// `backup` sends most, and `agent` is refused.
+    /// Connects each replica of the larger workload to one of the other.
+    fn call(&self, client: &str, server: &str, port: u16, kilobytes: usize) {
+        let (clients, servers) = (self.of(client), self.of(server));
+        for index in 0..clients.len().max(servers.len()) {
+            let ((_, from), (name, to)) = (clients[index % clients.len()], servers[index % servers.len()]);
+            send(from, to, at(&self.hosts[0], name, port), kilobytes * 1000);
+        }
+    }
+
+    fn call_outside(&self, client: &str, name: &str, kilobytes: usize) {
+        assert_eq!(dns::data(&self.containers[client], name), [ELSEWHERE]);
+        let to = SocketAddr::new(ELSEWHERE.parse().unwrap(), 443);
+        send(&self.containers[client], &self.outside, to, kilobytes * 1000);
+    }
+
+    /// `backup` sends most, and `agent` is refused. All of it must fit into the minute that the page shows, also on a
+    /// busy machine, so only calls of the same port wait for each other.
     fn make_traffic(&self) {
-        for (client, server, port, kilobytes) in [
-            ("proxy", "web", 8080, 900),
-            ("web", "api", 80, 700),
-            ("web", "search", 9200, 300),
-            ("api", "cache", 6379, 600),
-            ("api", "db", 5432, 2500),
-            ("worker", "db", 5432, 500),
-            ("backup", "files", 873, 32_000),
-        ] {
-            let (clients, servers) = (self.of(client), self.of(server));
-            for index in 0..clients.len().max(servers.len()) {
-                let ((_, from), (name, to)) = (clients[index % clients.len()], servers[index % servers.len()]);
-                send(from, to, at(&self.hosts[0], name, port), kilobytes * 1000);
-            }
-        }
-        for (client, name, kilobytes) in [("api-1", "pay.example.com", 400), ("agent-2", "pypi.org", 3000)] {
-            assert_eq!(dns::data(&self.containers[client], name), [ELSEWHERE]);
-            let to = SocketAddr::new(ELSEWHERE.parse().unwrap(), 443);
-            send(&self.containers[client], &self.outside, to, kilobytes * 1000);
-        }
-        self.call_published_port(6_000_000);
+        std::thread::scope(|scope| {
+            scope.spawn(|| self.call("proxy", "web", 8080, 200));
+            scope.spawn(|| self.call("web", "api", 80, 150));
+            scope.spawn(|| self.call("web", "search", 9200, 60));
+            scope.spawn(|| self.call("api", "cache", 6379, 120));
+            scope.spawn(|| self.call("backup", "files", 873, 6400));
+            scope.spawn(|| self.call_published_port(1_300_000));
+            scope.spawn(|| {
+                self.call("api", "db", 5432, 500);
+                self.call("worker", "db", 5432, 100);
+            });
+            scope.spawn(|| {
+                self.call_outside("api-1", "example.com", 80);
+                self.call_outside("agent-2", "pypi.org", 600);
+            });
+        });
         let refuse = |client: &Netns, to| client.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT)).unwrap_err();
+        let db = at(&self.hosts[0], "db-1", 5432);
         for (_, agent) in self.of("agent") {
-            refuse(agent, at(&self.hosts[0], "db-1", 5432));
+            refuse(agent, db);
         }
         refuse(&self.containers["agent-5"], SocketAddr::new(Fabric::vtep(2), 22));
     }
@@ -130,13 +142,14 @@ fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
     let ui = desk.enter(|| Running::start(&mut shop.hosts[0].command(&["ui"])));
     let url = ui.line_with("http://127.0.0.1:");
     browser.screen((1280, 720), "light");
-    browser.open(&url);
     shop.make_traffic();
+    browser.open(&url);
     browser.wait_text("#summary", "3 hosts, 30 containers");
     browser.wait_text("#links li", "backup → files:873");
     browser.wait_text("#refused", "6 times by agent-1, agent-2 and 4 more");
     browser.wait_text("#refused", "the host keeps this destination closed");
     browser.wait_text("#map", "outside");
+    browser.picture("light");
     // What is on the screen stays, however long the rest takes.
     browser.click("#pause");
 
@@ -171,7 +184,6 @@ fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
 }
 
 fn the_map_has_workloads_from_clients_to_servers(browser: &Browser) {
-    browser.picture("light");
     // A line for each relation, whatever the number of replicas.
     assert_eq!((browser.count("#map .line"), browser.count("#map .line.refused")), (12, 2), "{}", browser.text("main"));
     assert!(widest_line(browser).starts_with("backup → files:873"));
