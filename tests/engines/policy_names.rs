@@ -37,7 +37,8 @@ fn dockers_resolver_leads_around_no_rule() {
     wait_until("Docker has the network", || succeeds("docker network inspect agents"));
 
     // The container's very first queries count.
-    let first = "nc -z -w 20 first.secret.test 80 & nc -z -w 20 a.test 80 && ! wait $! && ! nc -z 203.0.113.6 80";
+    let call = |target: &str| format!("nc -w 20 {target} 80 -e true");
+    let first = format!("{} & {} && ! wait $! && ! {}", call("first.secret.test"), call("a.test"), call("203.0.113.6"));
     host.run(&format!("docker run --rm --network agents busybox sh -c '{first}'"));
 
     host.run("vxmesh policy rm agents a.test; docker run --detach --name box --network agents busybox sleep 1000");
@@ -51,14 +52,14 @@ fn dockers_resolver_leads_around_no_rule() {
     let detours = ["-b 127.0.0.11#5353".to_owned(), port_of_dockerd("udp"), format!("+tcp {}", port_of_dockerd("tcp"))];
     detours.iter().for_each(|how| finds(&format!("{how} open.test")));
 
-    host.run("vxmesh policy allow box a.test");
+    wait_until("the container has its name", || succeeds("vxmesh policy allow box a.test"));
     wait_until("dockerd's port is closed", || !succeeds(&dig(&format!("{} open.test", detours[1]))));
     let tries = detours.iter().map(String::as_str).chain(["", "+tcp"]).map(|how| dig(&format!("{how} secret.test")));
     host.run(&format!("{} & wait", tries.collect::<Vec<_>>().join(" & ")));
-    assert!(!succeeds("docker exec box nc -z 203.0.113.5 80"), "another container has asked for it");
+    let reaches = |target| succeeds(&format!("docker exec box {}", call(target)));
+    assert!(!reaches("203.0.113.5"), "another container has asked for it");
     finds("+tcp a.test");
-    host.run("docker exec box nc -z -w 20 203.0.113.5 80");
-    assert!(!succeeds("docker exec box nc -z 203.0.113.6 80"));
+    assert!(reaches("203.0.113.5") && !reaches("203.0.113.6"));
     assert!(!zone.asked().iter().any(|name| name.contains("secret")), "{:?}", zone.asked());
 
     host.kill_vxmesh();
