@@ -126,8 +126,12 @@ fn too_large(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
     })
 }
 
-/// Endpoints whose engine has not told the plug-in their labels.
+/// Endpoints whose engine has not told the plug-in their labels. An old Podman never does, which is no problem for
+/// those who use no rules.
 pub(super) fn without_labels(state: &DaemonState) -> Vec<ActiveProblem> {
+    if state.host.tables.rule_sets().next().is_none() {
+        return Vec::new();
+    }
     let unread = state.host.attachments.iter().filter(|(_, a)| a.labels == EngineLabels::Unreadable);
     let problems =
         unread.filter_map(|(id, _)| state.host.tables.get_endpoint(id)).map(|EndpointRecord { name, .. }| {

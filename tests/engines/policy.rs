@@ -31,6 +31,7 @@ fn plain_docker(number: u8) {
 
     // These take seconds to appear in `status`.
     host.run("docker run -d --name typo --network open --label vxmesh.alow=192.0.2.9:81 busybox web");
+    host.run("docker run -d --name stray --label vxmesh.deny=private busybox web");
     host.run("docker run -d --name old --network bridged busybox web");
     eventually(&host, "vxmesh policy deny old 192.0.2.9");
 
@@ -50,6 +51,7 @@ fn plain_docker(number: u8) {
 
     eventually(&host, "vxmesh status | tr -s '\\n ' ' ' | grep 'container typo has no network.*vxmesh.alow'");
     assert!(!host.try_run("docker exec typo ping -c 1 -w 1 192.0.2.9").status.success());
+    eventually(&host, "vxmesh status | grep 'container stray is on no network of vxmesh'");
     for verb in ["status", "policy ls"] {
         eventually(&host, &format!("vxmesh {verb} 2>&1 | grep 'container old has another interface'"));
     }

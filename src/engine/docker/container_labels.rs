@@ -11,7 +11,7 @@ use super::state::DockerDriver;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::Id;
 use crate::engine::labels;
-use crate::engine::settings::{EngineSettings, SettingSource, pairs};
+use crate::engine::settings::{EngineSettings, SettingSource, first_setting, pairs};
 use crate::host::error::blocking;
 
 /// How many containers `status` names.
@@ -71,6 +71,23 @@ impl DockerDriver {
         Ok(note)
     }
 
+    /// Notes a container whose rules or rate do nothing, because the user has forgotten `--network`.
+    pub(super) fn note_unreached_labels(&self, container: &ContainerInspect) {
+        let is_elsewhere = container.state.running
+            && !container.network_settings.networks.contains_key("none")
+            && container.networks().all(|id| self.find_network(id).is_none());
+        let problem = first_setting(container.config.labels.keys()).filter(|_| is_elsewhere).map(|key| {
+            let name = container.name.trim_start_matches('/');
+            abridge(&format!(
+                "container {name} is on no network of vxmesh, so its label {key:?} does nothing: run it with --network"
+            ))
+        });
+        match problem {
+            Some(problem) => self.known().unreached_labels.insert(container.id.clone(), problem),
+            None => self.known().unreached_labels.remove(&container.id),
+        };
+    }
+
     async fn image_labels(&self, image: &str) -> Result<BTreeMap<String, String>, DockerApiError> {
         let image: ImageInspect = self.api.get(&format!("/images/{image}/json")).await?;
         Ok(image.config.map(|config| config.labels).unwrap_or_default())
@@ -79,15 +96,17 @@ impl DockerDriver {
     /// The containers with a problem, whose cause may pass: a full disk, or a member of an earlier version.
     pub(super) fn containers_with_label_problems(&self) -> BTreeSet<String> {
         let local = self.control.engine_endpoints();
-        let problems = &mut self.known().label_problems;
-        problems.retain(|id, _| local.contains(id));
-        problems.values().map(|(container, _)| container.clone()).collect()
+        let known = &mut *self.known();
+        known.label_problems.retain(|id, _| local.contains(id));
+        let of_endpoints = known.label_problems.values().map(|(container, _)| container);
+        of_endpoints.chain(known.unreached_labels.keys()).cloned().collect()
     }
 
     pub(super) fn label_problems(&self) -> Vec<String> {
         let known = self.known();
         // A container on two networks has the same problem twice.
-        let sentences: BTreeSet<&String> = known.label_problems.values().map(|(_, problem)| problem).collect();
+        let of_endpoints = known.label_problems.values().map(|(_, problem)| problem);
+        let sentences: BTreeSet<&String> = of_endpoints.chain(known.unreached_labels.values()).collect();
         let more = sentences.len().saturating_sub(MAX_LABEL_PROBLEMS);
         let more = (more > 0).then(|| format!("{more} more containers have problems with their labels"));
         sentences.into_iter().take(MAX_LABEL_PROBLEMS).cloned().chain(more).collect()

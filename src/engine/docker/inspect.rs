@@ -31,7 +31,7 @@ pub(super) struct ContainerInspect {
     /// The image's id.
     #[serde(default)]
     pub(super) image: String,
-    state: ContainerState,
+    pub(super) state: ContainerState,
     pub(super) config: ContainerConfig,
     #[serde(default)]
     host_config: ContainerHostConfig,
@@ -48,8 +48,8 @@ struct ContainerMount {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct ContainerState {
-    running: bool,
+pub(super) struct ContainerState {
+    pub(super) running: bool,
     #[serde(default)]
     pid: u32,
     /// Why the last start failed. Empty after a successful start, also if the container failed

@@ -24,6 +24,7 @@ use crate::host::error::blocking;
 
 /// Short, because a container that is created meanwhile is not foreseen.
 const LABELLED_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const LABELLED_REFUSAL_BACKOFF: Duration = Duration::from_secs(5);
 /// `{"type":["container"],"event":["create","destroy"]}`.
 const CREATION_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
@@ -58,10 +59,14 @@ impl ListedContainer {
 /// Follows dockerd until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
     loop {
-        if let Err(e) = docker.follow_creations().await {
-            tracing::trace!("{e}");
-        }
-        sleep(LABELLED_RECONNECT_DELAY).await;
+        let delay = match docker.follow_creations().await {
+            Ok(()) | Err(DockerApiError::Away(..)) => LABELLED_RECONNECT_DELAY,
+            Err(e) => {
+                tracing::debug!("{e}");
+                LABELLED_REFUSAL_BACKOFF
+            }
+        };
+        sleep(delay).await;
     }
 }
 

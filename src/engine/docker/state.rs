@@ -57,6 +57,8 @@ pub(super) struct DockerDriverState {
     pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
     /// Endpoints whose labels do not hold as they are written, each with its container's id and a sentence.
     pub(super) label_problems: BTreeMap<Id, (String, String)>,
+    /// Running containers with settings among their labels, but on no network of ours: a sentence by their ids.
+    pub(super) unreached_labels: BTreeMap<String, String>,
     /// Why sockets are missing, a sentence each.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, String>,
 }
