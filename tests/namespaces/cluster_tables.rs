@@ -42,13 +42,12 @@ fn full_tables_refuse_networks_and_keep_containers() {
 }
 
 mod long {
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
     use super::*;
     use crate::common::lab::wait_members;
     use crate::common::netns::Netns;
 
-    /// How many hosts attach and detach at a time.
+    /// How many hosts attach and detach at a time. The others' daemons are off until the end, which is the harder case
+    /// for tombstones. It also fits a small machine, where 100 daemons would each have to check 90,000 changes.
     const BUSY_HOSTS: usize = 4;
 
     fn number<T: std::str::FromStr>(variable: &str, default: T) -> T {
@@ -73,25 +72,28 @@ mod long {
         need!(root());
         let (count, deletions) = (number("VXMESH_CHURN_HOSTS", 100), number("VXMESH_CHURN_DELETIONS", 450));
         let fabric = Fabric::new();
-        let hosts: Vec<Host> = (1..=count).map(|n| fabric.host(n)).collect();
+        let mut hosts = vec![fabric.host(1)];
         Fabric::introduce(&hosts, count);
-        let all: Vec<&Host> = hosts.iter().collect();
-        hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
-        wait_members(&all);
         hosts[0].ok("network create blue --subnet 10.1.0.0/16");
-        wait_network("blue", &all);
-        let running: Vec<_> = hosts.iter().map(|host| container(host, "blue", "")).collect();
-
-        let next = AtomicUsize::new(0);
-        std::thread::scope(|scope| {
-            for _ in 0..BUSY_HOSTS {
-                scope.spawn(|| {
-                    while let Some(host) = hosts.get(next.fetch_add(1, Ordering::Relaxed)) {
-                        attach_and_detach(host, deletions);
-                    }
-                });
+        let mut running = vec![container(&hosts[0], "blue", "")];
+        attach_and_detach(&hosts[0], deletions);
+        for numbers in Vec::from_iter(2..=count).chunks(BUSY_HOSTS) {
+            let mut busy: Vec<Host> = numbers.iter().map(|n| fabric.host(*n)).collect();
+            Fabric::introduce(&busy, count);
+            for host in &busy {
+                host.join(&hosts[0]);
+                wait_network("blue", &[host]);
+                running.push(container(host, "blue", ""));
             }
-        });
+            std::thread::scope(|scope| {
+                busy.iter().for_each(|host| _ = scope.spawn(|| attach_and_detach(host, deletions)))
+            });
+            busy.iter_mut().for_each(|host| _ = host.terminate());
+            hosts.extend(busy);
+            println!("{} hosts have made their deletions", hosts.len());
+        }
+        hosts[1..].iter_mut().for_each(Host::start_again);
+        wait_members(&Vec::from_iter(&hosts));
         let mut expected: Vec<&str> = running.iter().map(|c| c.endpoint.id.as_str()).collect();
         expected.sort_unstable();
         for host in &hosts {
@@ -100,7 +102,7 @@ mod long {
                 ids.sort_unstable();
                 ids
             };
-            assert!(holds_within(CONVERGENCE_WAIT, || shown() == expected), "{} of {count}", shown().len());
+            assert!(holds_within(10 * CONVERGENCE_WAIT, || shown() == expected), "{} of {count}", shown().len());
             let status = host.status();
             assert!(status.cluster.refused.iter().all(|refused| refused.reason != "too-much"), "{status:?}");
             assert!(!says_full(host), "{:?}", status.problems);

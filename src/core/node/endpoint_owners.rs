@@ -5,12 +5,15 @@
 //! alone: an entry gets a higher one with each health change, and its author chooses it. The order is therefore
 //! stored.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::entry::{EntryKey, NodeId, SignedEntry};
 use crate::core::cluster::replica::Replica;
+use crate::core::collections::sorted_list::SortedList;
 use crate::core::tables::Id;
 
 /// The rest of an endpoint's key. Stored as JSON.
@@ -31,28 +34,44 @@ impl EndpointOwner {
 
 /// The live entries of each endpoint id, in the order of their arrival.
 #[derive(Debug, Default)]
-pub struct EndpointOwners(BTreeMap<Id, Vec<EndpointOwner>>);
+pub struct EndpointOwners {
+    /// By id, the entries whose id no other has. These are nearly all, and each takes only a pointer.
+    sole: SortedList<Arc<SignedEntry>>,
+    several: BTreeMap<Id, Vec<EndpointOwner>>,
+}
+
+/// The id and the owner in an endpoint's key.
+fn parts(key: &EntryKey) -> Option<(Id, EndpointOwner)> {
+    let EntryKey::Endpoint(node, network, id) = *key else { return None };
+    Some((id, EndpointOwner { node, network }))
+}
+
+fn by_id(id: Id) -> impl Fn(&Arc<SignedEntry>) -> Ordering {
+    move |entry| parts(&entry.key).map(|(id, _)| id).cmp(&Some(id))
+}
 
 impl EndpointOwners {
     /// Takes the stored results of [`EndpointOwners::duplicates`]. Call this before the tables are filled.
     pub fn restore(&mut self, stored: impl IntoIterator<Item = (Id, Vec<EndpointOwner>)>) {
-        self.0.extend(stored);
+        self.several.extend(stored);
     }
 
     /// The owners of an id, the winner first.
-    pub fn of(&self, id: &Id) -> &[EndpointOwner] {
-        self.0.get(id).map_or(&[], Vec::as_slice)
+    pub fn of(&self, id: &Id) -> Vec<EndpointOwner> {
+        let sole = || self.sole.get(by_id(*id)).and_then(|entry| parts(&entry.key)).map(|(_, owner)| owner);
+        self.several.get(id).cloned().unwrap_or_else(|| Vec::from_iter(sole()))
     }
 
     /// The ids that several entries name.
     pub fn duplicates(&self) -> impl Iterator<Item = (Id, &[EndpointOwner])> {
-        let several = self.0.iter().filter(|(_, owners)| owners.len() > 1);
+        let several = self.several.iter().filter(|(_, owners)| owners.len() > 1);
         several.map(|(id, owners)| (*id, owners.as_slice()))
     }
 
     /// The keys of all known entries.
     pub(super) fn keys(&self) -> impl Iterator<Item = EntryKey> {
-        self.0.iter().flat_map(|(id, owners)| owners.iter().map(|owner| owner.key(*id)))
+        let several = self.several.iter().flat_map(|(id, owners)| owners.iter().map(|owner| owner.key(*id)));
+        self.sole.iter().map(|entry| entry.key).chain(several)
     }
 
     /// Applies changed entries. Returns the ids whose stored order is outdated.
@@ -62,24 +81,31 @@ impl EndpointOwners {
         // Of entries that arrive together, as at a join, the one with the lower version is most likely the older.
         endpoints.sort_by_cached_key(|key| replica.entry(key).map(|entry| entry.version));
         let mut outdated = BTreeSet::new();
-        for key in endpoints {
-            let EntryKey::Endpoint(node, network, id) = *key else { continue };
-            let (owner, owners) = (EndpointOwner { node, network }, self.0.entry(id).or_default());
+        for (id, owner) in endpoints.into_iter().filter_map(parts) {
+            let mut owners = self.of(&id);
             let before = owners.len();
-            if replica.get(key).is_none() {
+            if replica.get(&owner.key(id)).is_none() {
                 owners.retain(|other| *other != owner);
             } else if !owners.contains(&owner) {
-                // Nearly all ids have one owner, and `push` alone would allocate capacity for four.
-                owners.reserve_exact(1);
                 owners.push(owner);
             }
             if owners.len() != before && owners.len().max(before) > 1 {
                 outdated.insert(id);
             }
-            if owners.is_empty() {
-                self.0.remove(&id);
-            }
+            self.put(replica, id, owners);
         }
         outdated
+    }
+
+    fn put(&mut self, replica: &Replica, id: Id, owners: Vec<EndpointOwner>) {
+        self.sole.remove(by_id(id));
+        self.several.remove(&id);
+        if let [sole] = owners[..]
+            && let Some(entry) = replica.shared_entry(&sole.key(id))
+        {
+            self.sole.insert(entry, by_id(id));
+        } else if !owners.is_empty() {
+            self.several.insert(id, owners);
+        }
     }
 }

@@ -13,6 +13,8 @@ use crate::core::cluster::extensions::ExtensionContent;
 use crate::core::cluster::release::Release;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
 
+const KEYS_PER_PIECE: usize = 1024;
+
 impl NodeState {
     /// Updates the tables after a change. Returns all records that have changed since the last call.
     pub fn follow(&mut self, now: Now) -> DirtyRecords {
@@ -125,7 +127,11 @@ impl NodeState {
         let keys = self.machine.replica().entries().map(|e| e.key);
         let keys = keys.chain(self.endpoint_owners.keys()).collect();
         self.note_owners(&keys);
-        self.apply(now, &keys);
+        // In pieces, so that the records take the memory that the keys give up. The allocator would keep it otherwise.
+        let mut keys = keys.into_iter().peekable();
+        while keys.peek().is_some() {
+            self.apply(now, &keys.by_ref().take(KEYS_PER_PIECE).collect());
+        }
     }
 
     fn apply_network(&mut self, now: Now, id: Id) {

@@ -9,6 +9,7 @@ use foldhash::fast::FixedState;
 
 use super::{EndpointLocation, EndpointRecord, Id};
 use crate::core::collections::ranked_map::RankedMap;
+use crate::core::collections::sorted_list::SortedList;
 use crate::core::collections::work;
 
 /// The endpoints of one network by address. A clone is a cheap snapshot.
@@ -18,7 +19,7 @@ pub(crate) type EndpointsByAddress = RankedMap<IpAddr, Arc<EndpointRecord>>;
 #[derive(Debug)]
 pub(super) struct EndpointIndex {
     seed: u64,
-    by_id: BTreeMap<Id, Arc<EndpointRecord>>,
+    by_id: SortedList<Arc<EndpointRecord>>,
     /// Service ids, paired with their endpoints' ids. The service may be unknown.
     backends: BTreeSet<(Id, Id)>,
     here: BTreeSet<Id>,
@@ -32,18 +33,23 @@ pub(super) struct EndpointIndex {
 
 #[derive(Debug)]
 struct NetworkEndpoints {
-    ids: BTreeSet<Id>,
-    /// The hash of each name in lower case. A copy of the name would take twice the memory.
-    by_name: BTreeSet<(u32, Id)>,
+    by_id: SortedList<Arc<EndpointRecord>>,
+    /// By the hash of the name in lower case. A copy of the name would take several times the memory.
+    by_name: SortedList<(u32, Arc<EndpointRecord>)>,
     by_address: EndpointsByAddress,
     /// The number of endpoints by VTEP, and by whether they are silent.
     vteps: BTreeMap<(IpAddr, bool), u32>,
 }
 
 impl NetworkEndpoints {
-    fn with_hash(&self, hash: u32) -> impl Iterator<Item = &Id> {
-        self.by_name.range((hash, Id::FIRST)..=(hash, Id::LAST)).map(|(_, id)| id)
+    fn with_hash(&self, hash: u32) -> impl Iterator<Item = &EndpointRecord> {
+        self.by_name.equal_range(move |(other, _)| other.cmp(&hash)).map(|(_, endpoint)| visit(endpoint))
     }
+}
+
+fn visit(endpoint: &Arc<EndpointRecord>) -> &EndpointRecord {
+    work::count(1);
+    endpoint
 }
 
 /// Decides between endpoints that claim one address or MAC. The lowest wins: a local endpoint, then one of a host that
@@ -58,7 +64,7 @@ impl EndpointIndex {
     pub(super) fn new(seed: u64) -> EndpointIndex {
         EndpointIndex {
             seed,
-            by_id: BTreeMap::new(),
+            by_id: SortedList::default(),
             backends: BTreeSet::new(),
             here: BTreeSet::new(),
             publishers: BTreeSet::new(),
@@ -69,11 +75,11 @@ impl EndpointIndex {
 
     pub(super) fn get(&self, id: &Id) -> Option<&EndpointRecord> {
         work::count(1);
-        self.by_id.get(id).map(|endpoint| &**endpoint)
+        self.by_id.get(|endpoint| endpoint.id.cmp(id)).map(|endpoint| &**endpoint)
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = &EndpointRecord> {
-        self.by_id.values().inspect(|_| work::count(1)).map(|endpoint| &**endpoint)
+        self.by_id.iter().map(visit)
     }
 
     pub(super) fn of_service(&self, service: &Id) -> impl Iterator<Item = &EndpointRecord> {
@@ -82,7 +88,7 @@ impl EndpointIndex {
     }
 
     pub(super) fn of_network(&self, network: Id) -> impl Iterator<Item = &EndpointRecord> {
-        self.networks.get(&network).into_iter().flat_map(|on| &on.ids).filter_map(|id| self.get(id))
+        self.networks.get(&network).into_iter().flat_map(|on| on.by_id.iter()).map(visit)
     }
 
     pub(super) fn here(&self) -> impl Iterator<Item = &EndpointRecord> {
@@ -119,8 +125,7 @@ impl EndpointIndex {
     }
 
     fn with_hash(&self, network: Id, hash: u32) -> impl Iterator<Item = &EndpointRecord> {
-        let ids = self.networks.get(&network).into_iter().flat_map(move |on| on.with_hash(hash));
-        ids.filter_map(|id| self.get(id))
+        self.networks.get(&network).into_iter().flat_map(move |on| on.with_hash(hash))
     }
 
     fn hash_of(&self, name: &str) -> u32 {
@@ -134,25 +139,25 @@ impl EndpointIndex {
         self.backends.extend(endpoint.service.as_ref().map(|b| (b.service, id)));
         self.publishers.extend((!endpoint.published.is_empty()).then_some(id));
         let on = self.networks.entry(endpoint.network).or_insert_with(|| NetworkEndpoints {
-            ids: BTreeSet::new(),
-            by_name: BTreeSet::new(),
+            by_id: SortedList::default(),
+            by_name: SortedList::default(),
             by_address: RankedMap::new(self.seed),
             vteps: BTreeMap::new(),
         });
-        on.ids.insert(id);
+        on.by_id.insert(endpoint.clone(), |other| other.id.cmp(&id));
         self.namesakes.extend(on.with_hash(hash).next().map(|_| (endpoint.network, hash)));
-        on.by_name.insert((hash, id));
+        on.by_name.insert((hash, endpoint.clone()), |(its_hash, other)| (*its_hash, other.id).cmp(&(hash, id)));
         endpoint.addresses.iter().for_each(|ip| on.by_address.claim(*ip, rank(&endpoint), endpoint.clone()));
         match endpoint.holder {
             EndpointLocation::Here => _ = self.here.insert(id),
             EndpointLocation::Vtep(vtep) => *on.vteps.entry((vtep, endpoint.silent)).or_default() += 1,
         }
-        self.by_id.insert(id, endpoint);
+        self.by_id.insert(endpoint, |other| other.id.cmp(&id));
     }
 
     /// Returns whether there was a record.
     pub(super) fn remove(&mut self, id: &Id) -> bool {
-        let Some(endpoint) = self.by_id.remove(id) else { return false };
+        let Some(endpoint) = self.by_id.remove(|other| other.id.cmp(id)) else { return false };
         let hash = self.hash_of(&endpoint.name);
         if let Some(backing) = &endpoint.service {
             self.backends.remove(&(backing.service, *id));
@@ -160,8 +165,8 @@ impl EndpointIndex {
         self.here.remove(id);
         self.publishers.remove(id);
         let Some(on) = self.networks.get_mut(&endpoint.network) else { return true };
-        on.ids.remove(id);
-        on.by_name.remove(&(hash, *id));
+        on.by_id.remove(|other| other.id.cmp(id));
+        on.by_name.remove(|(its_hash, other)| (*its_hash, other.id).cmp(&(hash, *id)));
         if on.with_hash(hash).nth(1).is_none() {
             self.namesakes.remove(&(endpoint.network, hash));
         }
@@ -171,7 +176,7 @@ impl EndpointIndex {
         {
             on.vteps.insert((vtep, endpoint.silent), count - 1);
         }
-        if on.ids.is_empty() {
+        if on.by_id.len() == 0 {
             self.networks.remove(&endpoint.network);
         }
         true

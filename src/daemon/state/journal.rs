@@ -148,7 +148,7 @@ impl Journal {
         };
         let attachment = |id: Id| (id, host.attachments.get(&id).cloned());
         let vteps = |id: Id| (id, host.tables.foreign(&id));
-        let owners = |id: Id| (id, host.endpoint_owners.of(&id).to_vec());
+        let owners = |id: Id| (id, host.endpoint_owners.of(&id));
         let batch = JournalBatch {
             number: self.last,
             node: replica.me(),

@@ -250,7 +250,7 @@ impl World {
 }
 
 /// Returns an interface in a sandbox of its own.
-fn attachment(random: [u8; 32]) -> Attachment {
+pub(super) fn attachment(random: [u8; 32]) -> Attachment {
     let ino = u64::from_le_bytes([random[0], random[1], random[2], random[3], 0, 0, 0, 0]);
     Attachment {
         sandbox: Sandbox::Netns("box".to_owned()),

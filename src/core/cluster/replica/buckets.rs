@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::super::entry::{EntryKey, Realm, SignedEntry};
 use super::key_lists;
-use super::sorted::SortedList;
+use crate::core::collections::sorted_list::SortedList;
 
 const BUCKET_GROUPS: u16 = 64;
 const BUCKETS_PER_GROUP: u16 = 64;

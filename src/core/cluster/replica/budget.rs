@@ -21,7 +21,7 @@ use postcard::ser_flavors::Flavor;
 
 use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use super::key_lists;
-use super::sorted::SortedList;
+use crate::core::collections::sorted_list::SortedList;
 use crate::core::tables::Id;
 
 /// Each member's share, in bytes as [`cost`] counts them.

@@ -4,7 +4,7 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use super::super::entry::{EntryKey, SignedEntry};
-use super::sorted::SortedList;
+use crate::core::collections::sorted_list::SortedList;
 
 /// Like a `BTreeMap`, but each key is stored only in its entry.
 #[derive(Clone, Debug, Default)]

@@ -16,7 +16,6 @@ mod rollback;
 mod room;
 mod rules;
 mod rumours;
-mod sorted;
 #[cfg(test)]
 mod tests;
 mod vips;
@@ -31,8 +30,6 @@ pub(crate) use anti_entropy::SyncStep;
 pub(crate) use history::{HistoryFloor, MIN_KEPT_DECISIONS};
 pub use rules::{EntryRefusal, MAX_CONTAINER_ID_LEN, MAX_ENTRY_LEN, shape};
 pub(super) use rumours::MAX_DATAGRAMS_PER_ROUND;
-#[cfg(test)]
-pub(super) use sorted::steps_of;
 
 use self::buckets::BucketTree;
 use self::budget::ReplicaBudget;
@@ -226,6 +223,11 @@ impl Replica {
     /// The whole entry under a key, even a tombstone.
     pub fn entry(&self, key: &EntryKey) -> Option<&SignedEntry> {
         self.entries.get(key).map(|entry| &**entry)
+    }
+
+    /// The same entry, for an index that keeps no copy of it.
+    pub(crate) fn shared_entry(&self, key: &EntryKey) -> Option<Arc<SignedEntry>> {
+        self.entries.get(key).cloned()
     }
 
     /// Whether a key has a tombstone, or is on a list of deleted keys. A key whose entry has not arrived is not

@@ -21,7 +21,7 @@ use vxmesh::wire::vxlan::Vni;
 use super::super::network::Dice;
 
 pub(super) const ENDPOINTS_PER_HOST: usize = 100;
-const NETWORKS_PER_HOST: usize = 4;
+pub(super) const NETWORKS_PER_HOST: usize = 4;
 /// A host's range in a network. The network's /18 has room for 255 of them.
 const ADDRESSES_PER_HOST: u32 = 64;
 const SUBNET_PREFIX_LEN: u8 = 18;

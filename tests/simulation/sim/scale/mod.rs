@@ -13,19 +13,19 @@
 mod layout;
 mod swarm;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use vxmesh::core::cluster::entry::EntryKey;
 use vxmesh::core::cluster::replica::Replica;
 use vxmesh::core::cluster::state::ClusterState;
 use vxmesh::core::node::NodeState;
-use vxmesh::core::tables::{LocalUnderlay, Tables};
+use vxmesh::core::tables::{Id, LocalUnderlay, Tables};
 
-use self::layout::{ENDPOINTS_PER_HOST, Layout};
+use self::layout::{ENDPOINTS_PER_HOST, Layout, NETWORKS_PER_HOST};
 use self::swarm::{START, Swarm, Traffic};
 use super::measure::seconds;
 use super::network::Dice;
+use super::work::attachment;
 
 /// The time for the path probes of the start.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -128,15 +128,18 @@ fn whole_host(layout: &Layout, dice: &mut Dice) -> Result<(NodeState, usize), St
     let before = resident_bytes()?;
     let machine = ClusterState::new(START, layout.start(0, layout.entries()), dice.bytes(), dice.bytes());
     let underlay = LocalUnderlay { vtep: machine.own().vtep, mtu: 1500 };
-    let mut node = NodeState::new(machine, Tables::new(1, underlay), BTreeMap::new());
+    let own = machine.replica().endpoints().filter(|(node, ..)| *node == machine.me());
+    let own: Vec<Id> = own.map(|(_, _, id, _)| id).collect();
+    let attachments = own.iter().map(|id| (*id, attachment(dice.bytes()))).collect();
+    let mut node = NodeState::new(machine, Tables::new(1, underlay), attachments);
     node.machine.take_changes();
     node.follow_all(START);
-    let _published = (node.tables.plan(), node.tables.zones());
+    own.iter().for_each(|id| node.tables.bind(id, node.tables.free_port()));
+    let (_plan, zones) = (node.tables.plan(), node.tables.zones());
     let memory = resident_bytes()?.saturating_sub(before);
-    // The host's own endpoints have no interfaces here.
-    match (node.tables.endpoints().count(), (layout.hosts() - 1) * ENDPOINTS_PER_HOST) {
-        (shown, expected) if shown == expected => Ok((node, memory)),
-        (shown, expected) => Err(format!("the tables have {shown} of {expected} endpoints")),
+    match (node.tables.endpoints().count(), layout.hosts() * ENDPOINTS_PER_HOST) {
+        (shown, expected) if shown == expected && zones.len() == NETWORKS_PER_HOST => Ok((node, memory)),
+        (shown, expected) => Err(format!("the tables have {shown} of {expected} endpoints, {} zones", zones.len())),
     }
 }
 

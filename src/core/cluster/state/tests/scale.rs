@@ -1,7 +1,7 @@
 //! What must not grow with the tables or with the members, and what a host has missed in a long absence.
 
 use super::*;
-use crate::core::cluster::replica::steps_of;
+use crate::core::collections::sorted_list::steps_of;
 
 fn container() -> EndpointBody {
     EndpointBody {

@@ -1,7 +1,7 @@
-//! A sorted list in chunks, for the replica's indexes.
+//! A sorted list in chunks, for indexes over many records.
 //!
-//! An index holds pointers to entries, and compares the entries themselves. A `BTreeMap` would keep a copy of each
-//! key, which has over 100 bytes. Clones of a list share the chunks that neither has changed.
+//! An index holds pointers to records, and compares the records themselves. A `BTreeMap` would keep a copy of each
+//! key, which has 32 to over 100 bytes. Clones of a list share the chunks that neither has changed.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ const MAX_CHUNK_LEN: usize = 128;
 
 /// Items in an order that the caller knows. Each call takes that order, as `binary_search_by` does.
 #[derive(Clone, Debug)]
-pub(super) struct SortedList<T> {
+pub(crate) struct SortedList<T> {
     /// No chunk is empty.
     chunks: Vec<Arc<Vec<T>>>,
     len: usize,
@@ -19,7 +19,7 @@ pub(super) struct SortedList<T> {
 
 /// The place of an item, or the end of the list. Valid until the list changes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ListPosition {
+pub(crate) struct ListPosition {
     chunk: usize,
     item: usize,
 }
@@ -31,12 +31,12 @@ impl<T> Default for SortedList<T> {
 }
 
 impl<T: Clone> SortedList<T> {
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// The place of the first item for which `is_before` is false.
-    pub(super) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> ListPosition {
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> ListPosition {
         note_step();
         let chunk = self.chunks.partition_point(|chunk| chunk.last().is_some_and(&is_before));
         ListPosition { chunk, item: self.chunks.get(chunk).map_or(0, |chunk| chunk.partition_point(&is_before)) }
@@ -46,12 +46,12 @@ impl<T: Clone> SortedList<T> {
         self.chunks.get(at.chunk)?.get(at.item)
     }
 
-    pub(super) fn get(&self, order: impl Fn(&T) -> Ordering) -> Option<&T> {
+    pub(crate) fn get(&self, order: impl Fn(&T) -> Ordering) -> Option<&T> {
         self.at(self.partition_point(|item| order(item).is_lt())).filter(|item| order(item).is_eq())
     }
 
     /// The items from `start` on, without the one at `end`.
-    pub(super) fn between(&self, start: ListPosition, end: ListPosition) -> impl DoubleEndedIterator<Item = &T> {
+    pub(crate) fn between(&self, start: ListPosition, end: ListPosition) -> impl DoubleEndedIterator<Item = &T> {
         let items = move |at: usize| {
             let chunk = &self.chunks[at];
             let from = if at == start.chunk { start.item } else { 0 };
@@ -61,8 +61,17 @@ impl<T: Clone> SortedList<T> {
         (start.chunk..self.chunks.len().min(end.chunk + 1)).flat_map(items).inspect(|_| note_step())
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.equal_range(|_| Ordering::Equal)
+    }
+
+    /// The items that `order` calls equal. It may look at less than the list's order does, such as a key's first part.
+    pub(crate) fn equal_range<F: Fn(&T) -> Ordering>(&self, order: F) -> impl Iterator<Item = &T> + use<'_, T, F> {
+        self.between(self.partition_point(|item| order(item).is_lt()), self.partition_point(|item| order(item).is_le()))
+    }
+
     /// Adds an item that the list does not have. `order` compares another item with the new one.
-    pub(super) fn insert(&mut self, new: T, order: impl Fn(&T) -> Ordering) {
+    pub(crate) fn insert(&mut self, new: T, order: impl Fn(&T) -> Ordering) {
         let mut at = self.partition_point(|item| order(item).is_lt());
         debug_assert!(self.at(at).is_none_or(|next| order(next).is_gt()), "the list has this item");
         if self.chunks.is_empty() {
@@ -75,11 +84,13 @@ impl<T: Clone> SortedList<T> {
         self.len += 1;
         if chunk.len() >= MAX_CHUNK_LEN {
             let upper = chunk.split_off(MAX_CHUNK_LEN / 2);
+            // Items that come in their order, as at a start, never fill this chunk again.
+            chunk.shrink_to_fit();
             self.chunks.insert(at.chunk + 1, Arc::new(upper));
         }
     }
 
-    pub(super) fn remove(&mut self, order: impl Fn(&T) -> Ordering) -> Option<T> {
+    pub(crate) fn remove(&mut self, order: impl Fn(&T) -> Ordering) -> Option<T> {
         let at = self.partition_point(|item| order(item).is_lt());
         self.at(at).filter(|item| order(item).is_eq())?;
         let chunk = Arc::make_mut(&mut self.chunks[at.chunk]);
@@ -106,7 +117,7 @@ fn note_step() {
 
 /// Runs `work`, and returns how often it has searched an index or stepped to the next item of one.
 #[cfg(test)]
-pub(in crate::core::cluster) fn steps_of(work: impl FnOnce()) -> usize {
+pub(crate) fn steps_of(work: impl FnOnce()) -> usize {
     let before = STEPS.get();
     work();
     STEPS.get() - before
