@@ -49,6 +49,15 @@ impl<K: Clone + Eq + Hash, V: Clone> CowMap<K, V> {
         self.len == 0
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// In no order.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.root.keys_from(0)
+    }
+
     #[inline]
     pub(crate) fn get<Q: Eq + Hash + ?Sized>(&self, key: &Q) -> Option<&V>
     where
@@ -99,6 +108,14 @@ impl<K: Clone + Eq + Hash, V: Clone> CowMap<K, V> {
         let ((_, value), _) = table.find_entry(hash, |(k, _)| k.borrow() == key).ok()?.remove();
         self.len -= 1;
         Some(value)
+    }
+
+    /// Removes some entry to make room for a new key. The new key's hash picks it, so that no entry stays for ever.
+    pub(crate) fn evict_for<Q: Hash + ?Sized>(&mut self, new: &Q) {
+        let evicted = self.root.keys_from(self.hasher.hash_one(new) >> FIRST_BRANCH_BIT).next().cloned();
+        if let Some(key) = evicted {
+            self.remove(&key);
+        }
     }
 
     /// Visits the entries that `other` lacks, or has with another value, in no order. What the two maps share is
@@ -161,6 +178,20 @@ impl<K: Clone + Hash, V: Clone> TrieNode<K, V> {
         }
     }
 
+    /// All keys, beginning with the one that these bits of a hash lead to.
+    fn keys_from(&self, bits: u64) -> Box<dyn Iterator<Item = &K> + '_> {
+        match self {
+            TrieNode::Leaf(table) => {
+                let first = bits as usize % table.len().max(1);
+                Box::new(table.iter().skip(first).chain(table.iter().take(first)).map(|(key, _)| key))
+            }
+            TrieNode::Branch(children) => {
+                let (before, from) = children.split_at(child_index(bits, 0));
+                Box::new(from.iter().chain(before).flat_map(move |child| child.keys_from(bits >> BRANCH_BITS)))
+            }
+        }
+    }
+
     /// Visits the entries of the leaves that `other` does not have at the same place.
     fn unshared(&self, other: &TrieNode<K, V>, visit: &mut dyn FnMut(&K, &V)) {
         match (self, other) {
@@ -180,7 +211,7 @@ impl<K: Clone + Hash, V: Clone> TrieNode<K, V> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
     use crate::core::plan::schedule::mix;
@@ -209,5 +240,19 @@ mod tests {
         }
         assert_eq!(map.len, model.len());
         assert!((0..30_000).all(|key| map.get(&key) == model.get(&key)));
+        assert_eq!(BTreeSet::from_iter(map.keys()), model.keys().collect());
+    }
+
+    #[test]
+    fn evictions_keep_the_size_and_renew_the_keys() {
+        let mut map = CowMap::new(7);
+        for key in 0..5000u32 {
+            if map.len() == 1000 {
+                map.evict_for(&key);
+            }
+            map.insert(key, ());
+        }
+        assert_eq!(map.keys().count(), 1000);
+        assert!(map.keys().filter(|key| **key >= 4000).count() > 400);
     }
 }

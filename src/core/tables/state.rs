@@ -38,22 +38,13 @@ pub struct Tables {
     /// The counters of each network that was ever in a plan.
     pub(super) runtime: BTreeMap<Id, NetworkRuntime>,
     pub(super) cache: PlanCache,
-    /// The names that each network has or had.
-    pub(super) known: BTreeMap<Id, RememberedNames>,
+    /// The names that each network has or had, in lower case.
+    pub(super) known: BTreeMap<Id, CowMap<Arc<str>, ()>>,
     pub(super) services: BTreeMap<Id, ServiceRecord>,
     /// Virtual IPs by network and service.
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     /// The egress configuration of networks that are not internal.
     pub(super) egress: Option<Arc<plan::Egress>>,
-}
-
-/// Names in lower case.
-#[derive(Debug)]
-pub(super) struct RememberedNames {
-    /// The first is forgotten first.
-    pub(super) ordered: BTreeSet<Arc<str>>,
-    /// The same names, for snapshots.
-    pub(super) set: CowMap<Arc<str>, ()>,
 }
 
 impl Tables {
