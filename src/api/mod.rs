@@ -54,6 +54,7 @@
 //! | GET /v1/policy?{filter} | [`PolicyFilter`], as parameters | [`Policy`] |
 //! | POST /v1/policy | [`PolicyChange`] | [`PolicyChanged`] |
 //! | POST /v1/policy/check | [`PolicyCheck`] | [`PolicyDecision`] |
+//! | GET /v1/policy/suggestions?{filter} | [`PolicyFilter`], as parameters | [`PolicySuggestions`] |
 //! | GET /v1/policy/labels | – | the labels of endpoints, by their ids |
 //! | POST /v1/policy/networks | [`NetworkWithRules`] | 201, [`Network`] |
 //! | POST /v1/policy/endpoints | [`AttachWithPolicy`] | 201, [`Endpoint`] |

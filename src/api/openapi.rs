@@ -134,6 +134,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();
     api.add("POST /v1/policy", "Add and remove rules").takes::<PolicyChange>().returns::<PolicyChanged>();
     api.add("POST /v1/policy/check", "Judge a connection").takes::<PolicyCheck>().returns::<PolicyDecision>();
+    api.add("GET /v1/policy/suggestions", "The targets that a subject has called")
+        .query::<PolicyFilter>().returns::<PolicySuggestions>();
     api.add("GET /v1/policy/labels", "The labels of endpoints, by their ids")
         .returns::<BTreeMap<String, BTreeMap<String, String>>>();
     api.add("POST /v1/policy/networks", "Create a network with rules").takes::<NetworkWithRules>().creates::<Network>();

@@ -97,6 +97,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
         .route("/v1/policy", get(policy).post(change_policy))
         .route("/v1/policy/check", post(check_policy))
+        .route("/v1/policy/suggestions", get(suggest_policy))
         .route("/v1/policy/labels", get(whole(|c| Ok(c.endpoint_labels()))))
         .route("/v1/policy/networks", post(create_network_with_rules))
         .route("/v1/policy/endpoints", post(attach_with_policy))
@@ -263,6 +264,10 @@ async fn change_policy(State(control): ControlState, Json(request): Json<api::Po
 
 async fn check_policy(State(control): ControlState, Json(request): Json<api::PolicyCheck>) -> ApiResult {
     answer(StatusCode::OK, move || control.check_policy(&request)).await
+}
+
+async fn suggest_policy(State(control): ControlState, Params(filter): Params<api::PolicyFilter>) -> ApiResult {
+    Ok(Json(control.suggest_policy(filter).await?).into_response())
 }
 
 async fn create_network_with_rules(State(control): ControlState, Json(new): Json<api::NetworkWithRules>) -> ApiResult {

@@ -1,5 +1,6 @@
 //! The commands of `vxmesh policy` on two hosts. `policy/` has what the rules do to packets.
 
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
 use serde_json::Value;
@@ -7,7 +8,7 @@ use serde_json::Value;
 use crate::common::host::Host;
 use crate::common::lab::{Family, Pair};
 use crate::common::netns::{Netns, Output};
-use crate::common::{root, wait_until};
+use crate::common::{SHORT_WAIT, root, wait_until};
 
 /// `SUBJECT ACTION TARGET` of each rule that `policy ls` shows.
 fn listed(host: &Host, subject: &str) -> Vec<String> {
@@ -31,6 +32,14 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     a.ok(&format!("attach red --name web --netns {} --label team=video", web.name()));
     b.ok(&format!("attach red --name db --netns {} --allow-ingress api:5432 --follow", db.name()));
     a.ok(&format!("attach red --name api --netns {}", api.name()));
+
+    let server = SocketAddr::new(a.endpoint("api").addresses.iter().map(|net| net.addr()).min().unwrap(), 80);
+    let _listener = api.bind(|| TcpListener::bind(server));
+    let _connection = web.enter(|| TcpStream::connect_timeout(&server, SHORT_WAIT)).unwrap();
+    for subject in ["web", "team=video", "network:red"] {
+        assert_eq!(b.ok(&format!("policy suggest {subject}")).trim(), format!("vxmesh policy allow {subject} api:80"));
+    }
+    expect(&a, "policy suggest wbe", 1, "there is no container");
 
     // The command returns once the other host has the rules.
     expect(&b, "policy allow web https://PyPI.org./simple,*.github.com db:5432", 0, "may now begin only");

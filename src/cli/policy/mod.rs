@@ -1,6 +1,7 @@
 //! `vxmesh policy`: allow, deny, ls, rm, check, suggest.
 
 mod flags;
+mod suggestions;
 
 use clap::{Args, Subcommand};
 
@@ -105,6 +106,20 @@ Examples:
         #[command(flatten)]
         output: FormatArg,
     },
+    /// Print the rules that would allow what a subject has done so far
+    ///
+    /// Covers the connections that its containers have begun since they were attached, or since their daemon's start.
+    /// Attempts that have failed are comments. Read the rules before you run them.
+    #[command(after_help = "\
+Examples:
+  vxmesh policy suggest web
+  vxmesh policy suggest network:agents >rules.sh")]
+    Suggest {
+        /// A container, a service, a network or a label
+        subject: String,
+        #[command(flatten)]
+        output: FormatArg,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -156,6 +171,12 @@ impl PolicyCommand {
                     true => output::names(&Vec::from_iter(policy.rules.into_iter().map(|rule| rule.id)), output.format),
                     false => output.show(&policy.rules, &table(&policy.rules)),
                 }
+            }
+            PolicyCommand::Suggest { subject, output } => {
+                let path = format!("{}?subject={}", path(&["policy", "suggestions"]), encode(&subject));
+                let suggestions: api::PolicySuggestions = client.get(&path)?;
+                report("warning", &suggestions.warnings);
+                output.show(&suggestions, &suggestions::script(&subject, &suggestions))
             }
             PolicyCommand::Check { subject, target, ingress, output } => {
                 let check = api::PolicyCheck { subject, target, direction: direction(ingress) };

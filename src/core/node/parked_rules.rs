@@ -78,7 +78,10 @@ impl NodeState {
 
     /// Whether a new container on a network may turn out to have rules, once its engine tells its id and its service.
     pub(crate) fn rules_depend_on_engine(&self, network: &Id) -> bool {
-        let is_here = |subject: &Subject| matches!(subject, Subject::Service(id) if self.tables.get_service(id).is_some_and(|s| s.is_on(network)));
+        let is_here = |subject: &Subject| match subject {
+            Subject::Service(id) => self.tables.get_service(id).is_some_and(|service| service.is_on(network)),
+            _ => false,
+        };
         !self.parked_keys(*network, [Id::FIRST, Id::LAST]).is_empty()
             || self.tables.rule_sets().any(|(subject, _)| is_here(subject))
     }

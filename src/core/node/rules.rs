@@ -46,7 +46,7 @@ impl NodeState {
         let old = RulesKey::of(subject).read(&self.machine);
         if old.is_pending {
             return Err(Refusal::Conflict(format!(
-                "some rules of {} have not reached this host: try again, or drop them all with `vxmesh policy rm --all`",
+                "rules of {} have not reached this host: try again, or drop them all with `vxmesh policy rm --all`",
                 self.tables.subject_name(subject)
             )));
         }
@@ -164,7 +164,7 @@ impl NodeState {
         nodes.filter(|node| Release::of(&node.program) < Release::WITH_POLICY).map(|node| node.name.clone()).collect()
     }
 
-    /// Writes what was staged for an endpoint. Its own entry comes afterwards, so that a deny by label meets it at once.
+    /// Writes what was staged for an endpoint. Call this first, so that its labels are sent before its own entry.
     pub(crate) fn write_staged_policy(&mut self, now: Now, network: Id, id: Id) -> Result<(), Refusal> {
         let Some((labels, rules)) = self.rules.staged.remove(&id) else { return Ok(()) };
         self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;

@@ -8,7 +8,7 @@ use super::matches::RuleMatches;
 use super::rule::{Action, Direction, Rule, RuleId};
 use super::rule_set::{AddressScope, Clause, RuleIndex, RuleKinds, RuleSet};
 use super::tag::PeerTag;
-use super::target::is_public;
+use super::target::{Ports, is_public};
 use super::verdict::{Attempt, PolicyVerdict, RefusalCause};
 use crate::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::wire::mac::Mac;
@@ -106,6 +106,15 @@ impl EndpointPolicy {
         if self.is_pending {
             return PolicyVerdict::Refuse(RefusalCause::Pending);
         }
+        // `deny any` is meant to let nothing out, and a query can carry data.
+        let mut closed = WithDryRun::<Option<RuleId>>::default();
+        let of_any = self.indexes(Direction::Egress).flat_map(|index| index.of_scope(AddressScope::Any));
+        for clause in of_any.filter(|clause| (clause.action, clause.ports) == (Action::Deny, Ports::ALL)) {
+            closed.update(clause.dry_run, |rule| *rule = rule.or(Some(clause.id)));
+        }
+        if let Some(rule) = closed.enforced {
+            return PolicyVerdict::Refuse(RefusalCause::Denied(rule));
+        }
         let mut named = WithDryRun::<Option<RuleId>>::default();
         for clause in self.indexes(Direction::Egress).flat_map(|index| index.of_domain(name)) {
             named.update(clause.dry_run, |rule| *rule = rule.or(Some(clause.id)));
@@ -120,7 +129,9 @@ impl EndpointPolicy {
                 PolicyVerdict::AllowByName(rule)
             }
             _ if allows.all && !allows_internet.all => PolicyVerdict::WouldRefuse(RefusalCause::NotAllowed),
-            _ => PolicyVerdict::Allow(None),
+            _ => closed
+                .all
+                .map_or(PolicyVerdict::Allow(None), |rule| PolicyVerdict::WouldRefuse(RefusalCause::Denied(rule))),
         }
     }
 

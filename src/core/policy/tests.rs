@@ -134,6 +134,13 @@ fn private_is_the_lan_and_not_the_own_network() {
 }
 
 #[test]
+fn a_container_that_is_denied_everything_sends_no_queries_outside() {
+    assert!(!EndpointPolicy::of(&["deny any", "allow a.org"]).judge_query("a.org").passes());
+    assert!(matches!(EndpointPolicy::of(&["deny any dry-run"]).judge_query("a.org"), PolicyVerdict::WouldRefuse(_)));
+    assert!(!EndpointPolicy::of(&["deny any:25"]).restricts_queries());
+}
+
+#[test]
 fn a_name_opens_the_public_addresses_of_its_own_answers() {
     let policy = EndpointPolicy::of(&["allow pypi.org", "allow *.github.com:443", "allow 198.51.100.0/25:1-1000"]);
     let by_name = |to, name| matches!(judge(&policy, to, &["other.org", name]), PolicyVerdict::AllowByName(_));

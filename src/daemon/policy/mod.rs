@@ -5,10 +5,12 @@
 //! | `mod` | lists rules and labels |
 //! | `change` | adds and removes rules, and says what follows |
 //! | `check` | judges a connection by the tables |
+//! | `suggest` | the targets that a subject has called |
 //! | `view` | rules as the API, the event log and `status` show them |
 
 mod change;
 mod check;
+mod suggest;
 pub(super) mod view;
 
 use std::collections::BTreeMap;

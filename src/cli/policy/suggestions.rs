@@ -1,0 +1,28 @@
+//! The output of `policy suggest`: a script for the shell, with a rule on each line.
+
+use crate::api::PolicySuggestions;
+use crate::cli::output;
+
+pub(super) fn script(subject: &str, suggestions: &PolicySuggestions) -> String {
+    let command = |target: &String| {
+        // A domain may begin with a dash.
+        let end_of_options = if target.starts_with('-') { "-- " } else { "" };
+        format!("vxmesh policy allow {end_of_options}{} {}", quoted(subject), quoted(target))
+    };
+    let mut lines: Vec<String> = suggestions.targets.iter().map(command).collect();
+    if lines.is_empty() {
+        lines.push(format!("# no connection of {subject} has passed so far"));
+    }
+    if !suggestions.refused.is_empty() {
+        lines.push("# tried, but refused or failed:".to_owned());
+        lines.extend(suggestions.refused.iter().map(|target| format!("# {}", command(target))));
+    }
+    output::lines(lines)
+}
+
+fn quoted(word: &str) -> String {
+    match word.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:/=".contains(&b)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}
