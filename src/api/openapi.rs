@@ -114,7 +114,7 @@ fn add_routes(api: &mut OpenApi) {
 
     api.add("GET /v1/endpoints", "List endpoints").query::<EndpointFilter>().returns::<Vec<Endpoint>>();
     api.add("POST /v1/endpoints", "Attach a container or a VM").takes::<Attach>().creates::<Endpoint>();
-    api.add("GET /v1/endpoints/{endpoint}", "Inspect an endpoint").returns::<Endpoint>();
+    api.add("GET /v1/endpoints/{endpoint}", "Inspect an endpoint").returns::<EndpointDetails>();
     api.add("DELETE /v1/endpoints/{endpoint}", "Detach an endpoint").query::<DetachQuery>().returns_nothing();
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
@@ -124,6 +124,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/flows", "Connections of all hosts").query::<FlowQuery>().returns::<FlowList>();
     api.add("GET /v1/dns/queries", "DNS queries of all containers").query::<FlowQuery>().returns::<DnsQueryList>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
+    api.add("POST /v1/explain/ingress", "Test a published port on each host")
+        .takes::<ExplainIngress>().returns::<Explanation>();
 
     api.add("GET /v1/services", "List services").returns::<Vec<Service>>();
     api.add("POST /v1/services", "Create a service").takes::<ServiceCreate>().creates::<Service>();
@@ -141,6 +143,12 @@ fn add_routes(api: &mut OpenApi) {
     api.add("POST /v1/policy/networks", "Create a network with rules").takes::<NetworkWithRules>().creates::<Network>();
     api.add("POST /v1/policy/endpoints", "Attach a container with labels and rules")
         .takes::<AttachWithPolicy>().creates::<Endpoint>();
+
+    api.add("GET /v1/manifest", "Export networks, services and rules").returns::<ManifestExport>();
+    api.add("POST /v1/manifest/check", "What a manifest would change, and what is wrong with it")
+        .takes::<ManifestRequest>().returns::<ManifestOutcome>();
+    api.add("POST /v1/manifest/apply", "Apply a manifest").takes::<ManifestRequest>().returns::<ManifestOutcome>();
+    api.add("GET /v1/config", "The configuration in effect").returns::<std::collections::BTreeMap<String, Value>>();
 
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();

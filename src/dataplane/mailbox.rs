@@ -65,6 +65,8 @@ impl PortIdentity {
 pub(super) enum HandoffAction {
     /// Write a frame to one of its containers.
     ToPort(PortIdentity, Offload),
+    /// The same, for a frame of this host's router or programs.
+    FromOwnHost(PortIdentity, Offload),
     /// Switch a container's frame.
     FromPort(PortIdentity, Offload),
     /// Switch a VTEP's frame. The number is the segment size of a kernel VTEP's UDP super-frame.
@@ -75,6 +77,10 @@ pub(super) enum HandoffAction {
     FdbUpdate(FdbUpdate),
     /// Record that the common shard has dropped a container's packet. There is no frame.
     Dropped(PortIdentity, ConnectionKey, DropReason),
+    /// Judge a container's TLS server name. An encoded `ServerNameCheck` stands for the frame.
+    ServerName(PortIdentity),
+    /// Whether that name is allowed, with the same bytes.
+    ServerNameVerdict(bool),
 }
 
 /// A batch's frames, in contiguous memory.

@@ -13,6 +13,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam::channel;
@@ -25,6 +26,7 @@ use super::command::{DataplaneEvent, FlowsAndTaps, ShardCommand};
 use super::edge::EdgeLink;
 use super::forwarder::{BatchEnd, ShardForwarder};
 use super::mailbox::MAILBOX_TOKEN;
+use super::shaping::PortLimits;
 use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::Now;
@@ -121,6 +123,7 @@ impl Shard {
             now = self.now();
             self.forwarder.flush(&plan, now);
         }
+        self.forwarder.hear_resolver(now);
         if std::mem::take(&mut self.edge_ready) {
             self.read_edge_reports(&plan);
             now = self.now();
@@ -129,8 +132,13 @@ impl Shard {
             self.forwarder.tick_flows(&plan, now);
             now = self.now();
         }
+        let until = now + TURN_TIME_SLICE;
+        while now < until && self.forwarder.release_shaped(&plan, now) {
+            now = self.now();
+        }
         let now = self.receive(&plan, now);
         let ended = self.read(&plan, now);
+        self.forwarder.send_policy_notices(&plan, ended);
         self.forwarder.tick_sessions(ended);
         self.report();
         let ShardForwarder { shared, shard, .. } = &self.forwarder;
@@ -194,6 +202,12 @@ impl Shard {
         for refusal in self.forwarder.switch.take_refusals() {
             self.tell(DataplaneEvent::Refused(refusal));
         }
+        for attempt in self.forwarder.ports.connections.take_denials() {
+            self.tell(DataplaneEvent::Denied(attempt));
+        }
+        if self.forwarder.ports.connections.take_unsaved() {
+            self.forwarder.shared.has_unsaved_connections.store(true, Relaxed);
+        }
         for full in self.forwarder.switch.outside.take_full() {
             self.tell(DataplaneEvent::EdgeFull(full));
         }
@@ -220,8 +234,13 @@ impl Shard {
     fn execute(&mut self, plan: &Plan, command: ShardCommand) -> ControlFlow<()> {
         let (now, forwarder) = (self.now(), &mut self.forwarder);
         match command {
-            ShardCommand::Add(id, tap) => self.add(id, tap),
+            ShardCommand::Add(id, tap, limits) => self.add(id, tap, limits),
             ShardCommand::Remove(id, reply) => answer(&reply, self.remove(id)),
+            ShardCommand::Limit(id, limits) => {
+                forwarder.ports.shapers.set(id, limits);
+                // Frames that have come during a pause cause no further event.
+                self.mark_ready(id);
+            }
             ShardCommand::VmStats(id, reply) => answer(&reply, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
             ShardCommand::SetPeers(pending) => {
                 if let Some((seal, config)) = forwarder.seal().zip(pending.take()) {
@@ -257,6 +276,11 @@ impl Shard {
             ShardCommand::RestoreFlows(flows, elapsed, reply) => {
                 answer(&reply, forwarder.switch.restore_flows(&flows, elapsed, now));
             }
+            ShardCommand::SaveConnections(budget, reply) => {
+                forwarder.hear_resolver(now);
+                answer(&reply, forwarder.ports.connections.save(plan, now, budget, forwarder.ports.ids()));
+            }
+            ShardCommand::RestoreConnections(saved, elapsed) => forwarder.ports.connections.restore(saved, elapsed),
             ShardCommand::SetEdge(link) => {
                 // The daemon may have noticed the end of the process first. Its connections must still be reset.
                 self.read_edge_reports(plan);
@@ -320,13 +344,16 @@ impl Shard {
         }
     }
 
-    fn add(&mut self, id: PortId, tap: Tap) {
+    fn add(&mut self, id: PortId, tap: Tap, limits: PortLimits) {
         self.remove(id);
         let token = Token(id.0 as usize);
         let fd = tap.as_raw_fd();
         match self.poll.registry().register(&mut SourceFd(&fd), token, Interest::READABLE) {
             Ok(()) => {
                 self.forwarder.ports.insert(id, tap);
+                self.forwarder.ports.shapers.set(id, limits);
+                let now = self.now();
+                self.forwarder.ports.adopt_saved_connections(now);
                 self.mark_ready(id);
             }
             Err(e) => {

@@ -13,12 +13,13 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::named::{NamedParty, bare};
+use super::refusals::RuleTexts;
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
 use crate::core::cluster::release::Release;
 use crate::core::connections::LocalEndpointKey;
 use crate::core::node::{NamespaceId, NodeState, Sandbox};
-use crate::core::tables::{EndpointLocation, EndpointRecord, EndpointsByAddress, Id, NetworkRecord};
+use crate::core::tables::{EndpointLabels, EndpointLocation, EndpointRecord, EndpointsByAddress, Id, NetworkRecord};
 use crate::host::dns::DnsClient;
 use crate::wire::vxlan::Vni;
 
@@ -58,6 +59,7 @@ pub(super) struct NameSnapshot {
     /// The name of the node at each VTEP, and whether it reports connections.
     nodes: HashMap<IpAddr, (String, bool)>,
     services: HashMap<Id, String>,
+    labels: EndpointLabels,
     subnets: Vec<(IpNet, Vni)>,
     /// This host's containers, the oldest first.
     local: Vec<Arc<NamedParty>>,
@@ -67,8 +69,13 @@ impl NameSnapshot {
     /// `here` is this host's name, and `namespace` the daemon's.
     pub(super) fn take(host: &NodeState, here: &str, namespace: NamespaceId) -> NameSnapshot {
         let services = host.tables.services().map(|service| (service.id, service.name.clone())).collect();
-        let mut census =
-            NameSnapshot { here: here.to_owned(), own_namespace: Some(namespace), services, ..NameSnapshot::default() };
+        let mut census = NameSnapshot {
+            here: here.to_owned(),
+            own_namespace: Some(namespace),
+            labels: host.tables.endpoint_labels().clone(),
+            services,
+            ..NameSnapshot::default()
+        };
         host.tables.networks().for_each(|network| census.add_network(host, network));
         for id in host.machine.replica().members().filter(|id| host.machine.has_its_address(id)) {
             let Some(node) = host.machine.replica().node(&id) else { continue };
@@ -85,8 +92,12 @@ impl NameSnapshot {
     /// Adds a local endpoint, after the older ones.
     fn add_local(&mut self, host: &NodeState, endpoint: &EndpointRecord) {
         let Some(network) = host.tables.network_of(endpoint) else { return };
-        let mut named =
-            NamedParty { container_id: Some(endpoint.id.to_string()), ..self.container(endpoint, &network.name) };
+        let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
+        let mut named = NamedParty {
+            container_id: Some(endpoint.id.to_string()),
+            tap: Some(owner),
+            ..self.container(endpoint, &network.name)
+        };
         // The TAPs of all VMs are in the host's namespace, as are Docker's until it moves them.
         let attachment = host.attachments.get(&endpoint.id).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
         if let Some(sandbox) = attachment.map(|it| it.namespace).filter(|it| Some(*it) != self.own_namespace) {
@@ -95,7 +106,6 @@ impl NameSnapshot {
             named.container_id = container.or_insert_with(|| Arc::new(named.clone())).container_id.clone();
         }
         let named = Arc::new(named);
-        let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
         self.places
             .extend([PartyKey::Container(owner), PartyKey::Endpoint(endpoint.id)].map(|key| (key, named.clone())));
         self.local.push(named);
@@ -139,7 +149,7 @@ impl NameSnapshot {
             node_name: Some(node_name),
             service: endpoint.service.as_ref().and_then(|backing| self.services.get(&backing.service).cloned()),
         };
-        NamedParty::of(party, is_watched).with_record(endpoint)
+        NamedParty::of(party, is_watched).with_record(endpoint, self.labels.shared(&endpoint.id))
     }
 
     /// The parties that have left their keys in the snapshot `next`.
@@ -170,6 +180,7 @@ pub(in crate::daemon) struct NameDirectory {
     departures: VecDeque<(PartyKey, Now)>,
     /// This host's containers, the oldest first.
     pub(super) local: Vec<Arc<NamedParty>>,
+    pub(super) rules: RuleTexts,
 }
 
 impl NameDirectory {

@@ -7,9 +7,12 @@
 //!
 //! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`WorkerBuffers`]).
 
+mod from_shapers;
 mod from_shards;
 mod from_taps;
 mod from_underlay;
+mod policy;
+mod server_names;
 mod trace;
 
 use std::collections::VecDeque;
@@ -190,12 +193,13 @@ impl ShardForwarder {
 
     /// When the next timer expires.
     pub(super) fn due(&self) -> Option<Now> {
-        [self.outbox.datagrams.sessions.due(), self.flows_due()].into_iter().flatten().min()
+        [self.outbox.datagrams.sessions.due(), self.flows_due(), self.ports.shapers.due()].into_iter().flatten().min()
     }
 
     /// When [`ShardForwarder::tick_flows`] has something to do.
     pub(super) fn flows_due(&self) -> Option<Now> {
-        [self.switch.due(), self.ports.connections.due()].into_iter().flatten().min()
+        let connections = &self.ports.connections;
+        [self.switch.due(), connections.due(), connections.review_due()].into_iter().flatten().min()
     }
 
     /// Goes on with the latest keys and the latest plan. Returns the plan.
@@ -205,6 +209,8 @@ impl ShardForwarder {
         if !Arc::ptr_eq(&plan, &self.ports.handoff.plan) {
             let now = self.shared.now();
             self.ports.handoff.plan = plan.clone();
+            self.ports.connections.replan(&plan, now);
+            self.ports.adopt_saved_connections(now);
             self.switch.replan(&plan, now);
             self.flush(&plan, now);
         }
@@ -214,7 +220,17 @@ impl ShardForwarder {
     /// Removes a TAP, and closes the records of its connections.
     pub(super) fn remove(&mut self, now: Now, id: PortId) -> Option<Tap> {
         self.ports.connections.close(id, now, &|owner, key| self.switch.backend_of(owner, key));
+        if self.ports.tap(id).is_some() {
+            // The next container with this number must not get what is still queued for this one.
+            self.hear_resolver(now);
+            self.ports.connections.forget_queries(id);
+        }
         self.ports.remove(id)
+    }
+
+    /// Takes in what the resolver has told the shard's containers.
+    pub(super) fn hear_resolver(&mut self, now: Now) {
+        self.ports.hear_resolver(&self.shared.queries[self.shard.index()], now);
     }
 
     /// See [`ConnectionTable::list`].
@@ -228,6 +244,7 @@ impl ShardForwarder {
 
     /// Runs the timers of connections, and of flows through virtual IPs.
     pub(super) fn tick_flows(&mut self, plan: &Plan, now: Now) {
+        self.ports.connections.review(plan, now);
         self.ports.connections.sweep(now, &|owner, key| self.switch.backend_of(owner, key));
         if self.switch.due().is_some_and(|due| due <= now) {
             self.switch.tick(plan, now);
@@ -285,6 +302,9 @@ impl ShardForwarder {
 
     /// Ends a batch: sends all queued frames, and answers those above the path MTU with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
+        if self.switch.outside.has_server_names() {
+            self.route_server_names(plan, now);
+        }
         self.send_edge_orders();
         if self.switch.has_notices() {
             self.send_notices(plan, now);
@@ -310,7 +330,7 @@ impl ShardForwarder {
     fn send_notices(&mut self, plan: &Plan, now: Now) {
         for notice in self.switch.notices(plan) {
             match notice.target {
-                ForwardTarget::Port(id) => self.ports.write_complete(now, id, &notice.frame),
+                ForwardTarget::Port(id) => self.ports.write_relayed(now, id, &notice.frame),
                 ForwardTarget::Vtep(to) => self.send(plan, now, to, notice.vni, &notice.frame),
             }
         }

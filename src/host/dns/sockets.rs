@@ -14,8 +14,9 @@ use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
+use super::client::DnsClient;
 use super::framing::{read_message, write_message};
-use super::service::{DnsClient, DnsResponder};
+use super::service::DnsResponder;
 use super::sk_lookup::SkLookupRedirect;
 use crate::core::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
 use crate::dataplane::fallback::KernelFeature;
@@ -78,8 +79,9 @@ impl DnsSockets {
         match (udp, tcp) {
             (Ok(udp), Ok(tcp)) => {
                 let clients = DnsUdpSocket { socket: udp, redirect: self.redirect };
-                let answer = |query| answer_over_tcp(&service, &client, query);
-                tokio::join!(datagrams(&service, &client, &clients), connections(&tcp, answer));
+                let (service, client) = (&*service, &client);
+                let answer = |query: Vec<u8>| async move { service.resolve(client, DnsTransport::Tcp, &query).await };
+                tokio::join!(datagrams(service, client, &clients), connections(&tcp, answer));
             }
             (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot register the DNS sockets with epoll: {e}"),
         }
@@ -154,15 +156,11 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Dns
     let mut buffer = vec![0; MAX_DNS_QUERY_LEN + 1];
     // The forwarder limits the number of waiting queries.
     let mut waiting = FuturesUnordered::new();
-    let send = |answer: &[u8], client| {
-        service.observe(dns_client, answer);
-        clients.send(answer, client);
-    };
     loop {
         tokio::select! {
             Some(answered) = waiting.next() => {
                 let (answer, client): (Vec<u8>, SocketAddr) = answered;
-                send(&answer, client);
+                clients.send(&answer, client);
             }
             ready = clients.socket.readable() => {
                 if ready.is_err() {
@@ -171,12 +169,12 @@ async fn datagrams(service: &DnsResponder, dns_client: &DnsClient, clients: &Dns
                 for _ in 0..DNS_QUERY_BATCH {
                     let Ok((len, client)) = clients.socket.try_recv_from(&mut buffer) else { break };
                     match service.decide(dns_client, LOOPBACK_UDP_TRANSPORT, &buffer[..len]) {
-                        DnsVerdict::Answer(answer) => send(&answer, client),
+                        DnsVerdict::Answer(answer) => clients.send(&answer, client),
                         DnsVerdict::Forward(query) => match service.begin(dns_client.clone(), query) {
                             Ok(pending) => waiting.push(async move {
                                 (pending.forward(LOOPBACK_UDP_TRANSPORT).await, client)
                             }),
-                            Err(refusal) => send(&refusal, client),
+                            Err(refusal) => clients.send(&refusal, client),
                         },
                         DnsVerdict::Drop => {}
                     }
@@ -214,18 +212,6 @@ async fn serve_connection<F: Future<Output = Option<Vec<u8>>>>(mut stream: TcpSt
             return;
         };
     }
-}
-
-async fn answer_over_tcp(service: &DnsResponder, client: &DnsClient, query: Vec<u8>) -> Option<Vec<u8>> {
-    let answer = match service.decide(client, DnsTransport::Tcp, &query) {
-        DnsVerdict::Answer(answer) => Some(answer),
-        DnsVerdict::Forward(query) => Some(match service.begin(client.clone(), query) {
-            Ok(pending) => pending.forward(DnsTransport::Tcp).await,
-            Err(refusal) => refusal,
-        }),
-        DnsVerdict::Drop => None,
-    };
-    answer.inspect(|answer| service.observe(client, answer))
 }
 
 #[cfg(test)]
