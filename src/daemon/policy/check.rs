@@ -95,7 +95,13 @@ fn representatives(host: &NodeState, subject: &Subject) -> Vec<EndpointRecord> {
         Subject::Service(id) if tables.backends_of(id).next().is_none() => {
             let Some(service) = tables.get_service(id) else { return Vec::new() };
             let networks = service.networks.iter().filter_map(|id| tables.get_network(id));
-            networks.map(|network| newcomer(network, &service.name, Some(*id))).collect()
+            let backend = |network: &NetworkRecord| {
+                let mut backend = newcomer(network, &service.name, Some(*id));
+                // The other end's rules know a virtual IP by the service's name, as they will know its backends.
+                backend.addresses.splice(..0, tables.vips(id, &network.id).copied());
+                backend
+            };
+            networks.map(backend).collect()
         }
         _ => real(),
     }

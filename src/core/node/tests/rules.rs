@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::*;
 use crate::core::cluster::entry::EntryBody;
-use crate::core::cluster::owned::NumberRange;
 use crate::core::collections::work;
 use crate::core::node::rule_entries::{MAX_SUBJECT_RULES, RulesKey};
 use crate::core::policy::{Action, Attempt, Direction, Labels, PolicyVerdict, RefusalCause, Rule, RuleSpec, Subject};
@@ -30,7 +29,7 @@ fn run_version(host: &mut NodeState, program: &str) {
     host.follow(NOW);
 }
 
-/// Two hosts of this version, with a network and the service `shop`. The second owns the upper half of the subnet.
+/// Two hosts of this version, with a network and the service `shop`. Each owns a part of the subnet.
 fn cluster() -> ([NodeState; 2], Id) {
     let mut hosts = pair();
     hosts.iter_mut().for_each(|host| run_version(host, "0.3.0"));
@@ -38,9 +37,21 @@ fn cluster() -> ([NodeState; 2], Id) {
     let service =
         ServiceCreate { name: "shop".into(), ..ServiceCreate::default() }.record(SHOP, String::new(), vec![network]);
     decide(&mut hosts[0], |host, now| host.create_service(now, &service));
-    let want = RangeRequest::Exactly(NumberRange::from("10.1.0.128/25".parse::<ipnet::IpNet>().unwrap()));
-    let request = RpcRequest::Share { resource: IpamResource::Pool(network, 0), want, entries: vec![] };
-    hosts[0].machine.request(NOW, identity(2).id(), request);
+    sync(&mut hosts);
+    let (new, attachment) = (NewEndpoint { name: Some("first".into()), ..NewEndpoint::default() }, attachment("eth0"));
+    let mut allocation = Allocation::new(|host: &mut NodeState, now| {
+        host.attach(now, &network, &new, &Id([1; 32]), &attachment, CREATED)
+    });
+    let first = loop {
+        match allocation.next(&mut hosts[1], NOW).unwrap() {
+            AllocationStep::Done(endpoint) => break endpoint,
+            AllocationStep::Ask(call) => {
+                let answer = hosts[0].machine.request(NOW, identity(2).id(), call.request);
+                allocation.answered(&mut hosts[1], NOW, Ok(answer));
+            }
+        }
+    };
+    hosts[1].abandon_attach(&first);
     hosts[0].follow(NOW);
     sync(&mut hosts);
     (hosts, network)
@@ -218,7 +229,8 @@ fn rules_go_with_their_subject_also_if_they_are_written_meanwhile() {
     assert!(
         hosts.iter().all(|host| host.tables.rule_sets().next().is_none() && host.tables.labels_of(&web.id).is_none())
     );
-    let heir = join(&mut hosts[0], &network, 3, Labels::new(), None);
+    // The first one gets the former virtual IP.
+    let [_, heir] = [4, 3].map(|n| join(&mut hosts[0], &network, n, Labels::new(), None));
     assert_eq!((&heir.addresses, heir.mac), (&web.addresses, web.mac));
     assert!(hosts[0].tables.plan().policy(PortId(3)).is_none());
     change(&mut hosts[0], &Subject::Network(network), &["deny any"], &[]);
