@@ -1,19 +1,18 @@
 //! Rules between containers, on one host and on two.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
 use serde_json::Value;
 use vxmesh::api::Service;
 
 use super::lab::{
-    Connection, Member, VNI, connect, expect_drops, expect_icmp_error, hosts, listen, member, reaches, receive,
-    udp_socket,
+    Connection, Member, VNI, expect_drops, expect_icmp_error, hosts, listen, member, reaches, receive, udp_socket,
 };
 use crate::common::frames::{BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
 use crate::common::host::Host;
 use crate::common::lab::Pair;
 use crate::common::raw::PacketSocket;
-use crate::common::{root, wait_until};
+use crate::common::{SHORT_WAIT, root, wait_until};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 const GATEWAY_MAC: Mac = [0x02, 0x42, 10, 1, 0, 1];
@@ -93,11 +92,11 @@ fn trap_11_one_refusal_is_one_event_and_a_dry_run_only_reports() {
         let rule = format!("deny {name}:{port}");
         let sentence = format!("policy {verb} a connection from {web} to {name} ({ip}), TCP port {port}: ");
         let has_both = |line: &str| line.contains(&sentence) && line.contains(&rule);
-        wait_until(&sentence, || b.ok("events").lines().any(has_both));
+        wait_until(&sentence, || a.ok("events").lines().any(has_both));
         assert!(a.ok("events").matches(&format!("policy {verb} ")).count() <= most);
     }
     wait_until("flows has the refusals", || b.ok("flows --refused").contains(&web.name));
-    assert_eq!(a.status().problems, []);
+    assert!(a.status().problems.is_empty(), "{:?}", a.status().problems);
 }
 
 #[test]
@@ -158,7 +157,7 @@ fn trap_14_a_published_port_or_a_virtual_ip_leads_around_no_rule() {
     b.ok(&format!("policy allow --ingress {} {}", db.name, web.name));
     for way in &ways {
         // The edge process of the server's host accepts before it calls the container.
-        expect_drops(b, 1, &way.to_string(), || drop(connect(&near.ns, *way)));
+        expect_drops(b, 1, &way.to_string(), || drop(near.ns.enter(|| TcpStream::connect_timeout(way, SHORT_WAIT))));
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) fn udp_socket(ns: &Netns, at: impl Into<SocketAddr>) -> UdpSocket {
 }
 
 /// `None` if the connection is refused. Any other failure ends the test.
-pub(super) fn connect(ns: &Netns, to: impl Into<SocketAddr>) -> Option<TcpStream> {
+fn connect(ns: &Netns, to: impl Into<SocketAddr>) -> Option<TcpStream> {
     let to = to.into();
     match ns.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT)) {
         Err(e) if e.kind() == ErrorKind::ConnectionRefused => None,

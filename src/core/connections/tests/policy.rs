@@ -8,7 +8,7 @@ use crate::core::balance::reset;
 use crate::core::frames::envelope::FrameEnvelope;
 use crate::core::limits::bounds::MAX_OPENED_ADDRESSES;
 use crate::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec, RemoteEndpoint, RoutedSubnet};
-use crate::core::policy::{EndpointPolicy, RefusalCause};
+use crate::core::policy::{EndpointPolicy, RefusalCause, RuleSet, Subject};
 use crate::wire::frame::protocol::{ICMP, UDP};
 use crate::wire::frame::tcp::{ACK, FIN, RST, SYN};
 use crate::wire::mac::Mac;
@@ -379,7 +379,8 @@ fn missing_rules_hold_packets_back_and_end_nothing() {
     let mut wall = Firewall::new(&["allow 10.0.0.3"]);
     let running = call(5000, "10.0.0.3:80");
     wall.connect(Sent, running).unwrap();
-    wall.plan = plan(&[]).with_port_policy(WEB, EndpointPolicy::new(Vec::new(), true).unwrap().into());
+    let pending = RuleSet::new(7, &Subject::Label("a".into(), "b".into()), Vec::new(), true);
+    wall.plan = plan(&[]).with_port_policy(WEB, EndpointPolicy::new(vec![pending.into()]).unwrap().into());
     wall.table.replan(&wall.plan, wall.now);
     wall.wait(60);
     let verdicts = [wall.tcp(Sent, running, ACK), wall.tcp(Received, call(80, "10.0.0.3:5000"), SYN)];
