@@ -4,7 +4,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::api::conditions::FlowConditions;
-use crate::api::{Calls, CaptureBatch, Destination, DnsQuery, Explanation, FlowReport, PeerQuery, TrafficReport, UnderlayAnswer};
+use crate::api::probe::{ContainerState, HostPort, TapSightings};
+use crate::api::{
+    Calls, CaptureBatch, Destination, DnsQuery, ExplainIngress, Explanation, FlowReport, PeerQuery, TrafficReport,
+    UnderlayAnswer,
+};
 use crate::core::tables::shown_name::stands_for;
 
 /// Reads `input` as the daemon does, and uses what was read.
@@ -14,6 +18,7 @@ pub fn run(input: &[u8]) {
     {
         assert_eq!(destination.to_string().parse(), Ok(destination));
     }
+    let _ = ExplainIngress::new(String::from_utf8_lossy(input)).parts();
     match read(input) {
         Some(PeerQuery::Flows { filter, .. }) => {
             stands_for(filter.from.as_deref().unwrap_or_default(), filter.to.as_deref().unwrap_or_default(), "blue");
@@ -31,6 +36,9 @@ pub fn run(input: &[u8]) {
     read::<DnsQuery>(input);
     read::<Calls>(input);
     read::<Explanation>(input);
+    read::<Vec<Result<ContainerState, String>>>(input);
+    read::<Vec<Option<TapSightings>>>(input);
+    read::<HostPort>(input);
     read::<CaptureBatch>(input);
     read::<UnderlayAnswer>(input);
 }

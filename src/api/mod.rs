@@ -38,7 +38,7 @@
 //! | PUT, DELETE /v1/networks/{network}/vteps/{ip} | – | 204 |
 //! | GET /v1/endpoints?{filter} | [`EndpointFilter`], as parameters | list of [`Endpoint`] |
 //! | POST /v1/endpoints | [`Attach`] | 201, [`Endpoint`] |
-//! | GET /v1/endpoints/{endpoint} | – | [`Endpoint`] |
+//! | GET /v1/endpoints/{endpoint} | – | [`EndpointDetails`] |
 //! | DELETE /v1/endpoints/{endpoint}?drain={seconds} | – | 204 |
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
 //! | POST /v1/endpoints/{endpoint}/capture | [`CapturePoll`] | [`CaptureBatch`]; 403 unless the caller is root |
@@ -46,6 +46,7 @@
 //! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
 //! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
+//! | POST /v1/explain/ingress | [`ExplainIngress`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
@@ -57,6 +58,10 @@
 //! | GET /v1/policy/labels | – | the labels of endpoints, by their ids |
 //! | POST /v1/policy/networks | [`NetworkWithRules`] | 201, [`Network`] |
 //! | POST /v1/policy/endpoints | [`AttachWithPolicy`] | 201, [`Endpoint`] |
+//! | GET /v1/manifest | – | [`ManifestExport`] |
+//! | POST /v1/manifest/check | [`ManifestRequest`] | [`ManifestOutcome`]; changes nothing |
+//! | POST /v1/manifest/apply | [`ManifestRequest`] | [`ManifestOutcome`] |
+//! | GET /v1/config | – | the configuration in effect, by the keys of vxmesh.toml |
 //! | GET /v1/cluster | – | [`Cluster`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
@@ -100,6 +105,7 @@ mod openapi;
 mod path;
 mod peer_query;
 mod policy;
+pub(crate) mod probe;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -115,7 +121,7 @@ pub use cluster::{
     NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
-pub use explain::{Destination, Explain, Explanation, Step, StepResult};
+pub use explain::{Destination, Explain, ExplainIngress, Explanation, Step, StepResult};
 pub(crate) use flow_reports::{Call, CallTarget, Calls};
 pub use flow_reports::{
     ContainerReport, DnsQuery, DnsQueryList, FlowList, FlowQuery, FlowReport, FlowState, LinkReport, ListCoverage,
@@ -142,6 +148,10 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
+pub use crate::core::limits::bandwidth::{Bandwidth, BitRate};
+pub use crate::core::manifest::{
+    Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
+};
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{
@@ -232,6 +242,22 @@ pub struct Endpoint {
     /// Problems that need attention, a sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+}
+
+/// An endpoint, with what only its inspection shows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct EndpointDetails {
+    /// What a list of endpoints has too.
+    #[serde(flatten)]
+    pub endpoint: Endpoint,
+    /// The labels, by which rules name the container.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// The bandwidth limits. Only for local endpoints.
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    pub rate: Bandwidth,
 }
 
 /// The host that has an endpoint.

@@ -15,6 +15,7 @@
 //! | [`policy`] | rules: which connections a container may begin and accept |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
 //! | [`pmtu`] | path MTU discovery |
+//! | `probe` | what a TAP has seen of the connections of `vxmesh explain` |
 //! | [`shard`] | which worker carries whose frames |
 //! | [`dns`] | DNS answers, and the upstream resolver for other names |
 //!
@@ -23,6 +24,7 @@
 //! | [`cluster`] | membership, failure detection, replicated entries, quorum, range ownership |
 //! | [`node`] | a node's commands, health checks, and the tables that follow from the cluster's entries |
 //! | [`tables`] | networks, endpoints and services: their validation, and the plan |
+//! | `manifest` | `apply` and `export`: the commands that make the records as a file says |
 //! | [`ipam`] | the arithmetic of address pools |
 //!
 //! [`limits`], [`stats`], [`frames`] and [`collections`] serve both.
@@ -38,11 +40,13 @@ pub mod edge;
 pub mod frames;
 pub mod ipam;
 pub mod limits;
+pub(crate) mod manifest;
 mod named;
 pub mod node;
 pub mod plan;
 pub mod pmtu;
 pub mod policy;
+pub(crate) mod probe;
 pub mod seal;
 pub mod shard;
 pub mod stats;

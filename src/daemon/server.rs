@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 use super::extract::{ErrorResponse, Json, MAX_API_BODY, Params, Path};
-use super::{Control, metrics};
+use super::{Control, metrics, reload};
 use crate::api;
 use crate::host::error::{Error, blocking, blocking_reserved, failed};
 use crate::host::socket_file::{self, SocketFile};
@@ -84,13 +84,14 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/networks/{network}/vteps", get(named(Control::vteps)))
         .route("/v1/networks/{network}/vteps/{ip}", put(add_vtep).delete(remove_vtep))
         .route("/v1/endpoints", get(endpoints).post(attach))
-        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint)).delete(detach))
+        .route("/v1/endpoints/{endpoint}", get(named(Control::endpoint_details)).delete(detach))
         .route("/v1/endpoints/{endpoint}/ping", get(named(Control::ping_endpoint)))
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
         .route("/v1/dns/queries", get(dns_queries))
         .route("/v1/explain", post(explain))
+        .route("/v1/explain/ingress", post(explain_ingress))
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
         .route("/v1/services/{service}", delete(removal(Control::remove_service)))
@@ -100,6 +101,10 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/policy/labels", get(whole(|c| Ok(c.endpoint_labels()))))
         .route("/v1/policy/networks", post(create_network_with_rules))
         .route("/v1/policy/endpoints", post(attach_with_policy))
+        .route("/v1/manifest", get(whole(|c| Ok(c.export_manifest()))))
+        .route("/v1/manifest/check", post(check_manifest))
+        .route("/v1/manifest/apply", post(apply_manifest))
+        .route("/v1/config", get(whole(reload::in_effect)))
         .route("/v1/cluster", get(whole(|c| Ok(c.cluster()))))
         .route("/v1/cluster/init", post(cluster_init))
         .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
@@ -249,6 +254,10 @@ async fn explain(State(control): ControlState, Json(request): Json<api::Explain>
     Ok(Json(control.explain(request).await?).into_response())
 }
 
+async fn explain_ingress(State(control): ControlState, Json(request): Json<api::ExplainIngress>) -> ApiResult {
+    Ok(Json(control.explain_ingress(&request).await?).into_response())
+}
+
 async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
 }
@@ -275,6 +284,14 @@ async fn attach_with_policy(
     Json(request): Json<api::AttachWithPolicy>,
 ) -> ApiResult {
     answer(StatusCode::CREATED, move || control.attach_with_policy(request, caller.pid)).await
+}
+
+async fn check_manifest(State(control): ControlState, Json(request): Json<api::ManifestRequest>) -> ApiResult {
+    answer(StatusCode::OK, move || control.check_manifest(&request)).await
+}
+
+async fn apply_manifest(State(control): ControlState, Json(request): Json<api::ManifestRequest>) -> ApiResult {
+    answer(StatusCode::OK, move || control.apply_manifest(&request)).await
 }
 
 async fn cluster_init(State(control): ControlState, Json(request): Json<api::ClusterInit>) -> ApiResult {

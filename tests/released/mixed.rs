@@ -161,8 +161,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
 
 #[test]
 fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
-    let released = released!("0.1");
-    let mixed = Mixed::new(&released, &released);
+    let mixed = Mixed::new(&released!("0.1"), &released!("0.2"));
     let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
     old.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &mixed.all());
@@ -177,6 +176,14 @@ fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
     for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {
         let refused = new.try_line(&line);
         assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
+    }
+    // What the hosts of 0.1 and 0.2 cannot tell is not ok.
+    let middle = container(&mixed.hosts[2], "red", "");
+    let ways = [(&server, &client, "interface"), (&server, &middle, "interface"), (&middle, &server, "source")];
+    for (from, to, step) in ways {
+        let is_untried = |row: &str| row.starts_with(step) && row.contains("untried") && row.contains("runs vxmesh");
+        let line = format!("explain {} {}", from.name(), to.ip);
+        wait_until(&line, || new.try_line(&line).out.lines().any(is_untried));
     }
 }
 

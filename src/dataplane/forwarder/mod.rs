@@ -7,10 +7,12 @@
 //!
 //! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`WorkerBuffers`]).
 
+mod from_shapers;
 mod from_shards;
 mod from_taps;
 mod from_underlay;
 mod policy;
+mod server_names;
 mod trace;
 
 use std::collections::VecDeque;
@@ -191,7 +193,7 @@ impl ShardForwarder {
 
     /// When the next timer expires.
     pub(super) fn due(&self) -> Option<Now> {
-        [self.outbox.datagrams.sessions.due(), self.flows_due()].into_iter().flatten().min()
+        [self.outbox.datagrams.sessions.due(), self.flows_due(), self.ports.shapers.due()].into_iter().flatten().min()
     }
 
     /// When [`ShardForwarder::tick_flows`] has something to do.
@@ -300,6 +302,9 @@ impl ShardForwarder {
 
     /// Ends a batch: sends all queued frames, and answers those above the path MTU with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
+        if self.switch.outside.has_server_names() {
+            self.route_server_names(plan, now);
+        }
         self.send_edge_orders();
         if self.switch.has_notices() {
             self.send_notices(plan, now);

@@ -1,0 +1,22 @@
+//! One command of a manifest.
+
+use crate::core::node::{NetworkUpdate, ServiceUpdate};
+use crate::core::policy::{Rule, RuleSpec};
+use crate::core::tables::{Id, NewNetwork, ServiceCreate};
+
+/// An ordinary command. Only objects that exist already are named by their ids: a rehearsal makes other ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ManifestStep {
+    /// With its rules, so that no container starts there before them.
+    CreateNetwork(NewNetwork, Vec<RuleSpec>),
+    UpdateNetwork(Id, NetworkUpdate),
+    RemoveNetwork(Id),
+    CreateService(ServiceCreate),
+    UpdateService(Id, ServiceUpdate),
+    RemoveService(Id),
+    ChangeRules {
+        subject: String,
+        add: Vec<Rule>,
+        remove: Vec<Rule>,
+    },
+}
