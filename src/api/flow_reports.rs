@@ -289,4 +289,6 @@ pub(crate) enum CallTarget {
     Service(String),
     Container(String),
     Address(IpAddr),
+    /// A name with an address that is not public. It takes a rule for each.
+    PrivateDomain(String, IpAddr),
 }

@@ -129,6 +129,10 @@ impl ChaosLab {
                 let (name, n) = (NETWORKS[network].name, network + 1);
                 self.command(at, &format!("network update {name} --subnet 10.{n}.1.0/24"));
             }
+            ChaosOperation::Deny { container, protocol, at } => {
+                self.command(at, &format!("policy deny c{container} any/{protocol:?}"));
+            }
+            ChaosOperation::RemoveRules { container, at } => self.command(at, &format!("policy rm c{container} --all")),
             ChaosOperation::Restart { host, how, workers } => self.restart(host, how, workers),
             ChaosOperation::ChangeAddress { host } => {
                 self.change_address(host);

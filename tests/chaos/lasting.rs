@@ -87,7 +87,8 @@ impl LastingConnections {
             // A backend that is detached resets its clients, unless their path goes with it.
             let is_detached = matches!(operation, ChaosOperation::Detach { .. });
             let is_served = matches!((way.from, way.to), (ChaosParty::Container(_), PathTarget::Vip(_)));
-            return ends.filter(|_| is_detached && is_served);
+            let is_denied = matches!(operation, ChaosOperation::Deny { .. });
+            return ends.filter(|_| is_denied || (is_detached && is_served));
         }
         match operation {
             ChaosOperation::ChangeAddress { host } => {
@@ -103,8 +104,17 @@ impl LastingConnections {
                 let is_there = model.entries(way).contains(&host) || model.host_of(end.server) == Some(host);
                 // The flows of a save may be older than its file. Those of the next save are not.
                 let is_saved = self.saves[host][0] > Some(connection.opened);
+                // Under rules, a connection that the next daemon does not know counts as one that is new.
+                let has_rules = |end| model.denied_to(end).is_some() && model.host_of(end) == Some(host);
+                if has_rules(way.from) || has_rules(end.server) {
+                    return None;
+                }
                 (!is_there || is_saved || !needs_saved_flows(way)).then_some(ExpectedFate::GoesOn)
             }
+            // Without rules, a restart forgets who has begun a connection, so the server may count as its client.
+            ChaosOperation::Deny { container, protocol, .. } => ((end.server, way.protocol)
+                != (ChaosParty::Container(container), protocol))
+                .then_some(ExpectedFate::GoesOn),
             _ => Some(ExpectedFate::GoesOn),
         }
     }

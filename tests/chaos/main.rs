@@ -77,7 +77,7 @@ fn have_everything(seeds: &[u64]) -> bool {
             _ => false,
         };
     }
-    (operations.len(), faults.len(), restarts.len()) == (12, 4, 4)
+    (operations.len(), faults.len(), restarts.len()) == (14, 4, 4)
 }
 
 /// A change to the choice of operations gives each seed other steps.

@@ -177,6 +177,8 @@ pub(crate) struct ChaosModel {
     pub(crate) containers: BTreeMap<usize, ModelContainer>,
     pub(crate) services: BTreeMap<usize, ModelService>,
     pub(crate) has_second_subnet: [bool; NETWORKS.len()],
+    /// The protocol that a rule denies to each of these containers.
+    pub(crate) denied: BTreeMap<usize, PathProtocol>,
     pub(crate) outage: Option<Outage>,
 }
 
@@ -203,6 +205,17 @@ impl ChaosModel {
 
     /// `None` for a path that does not exist, or that is none of vxmesh's business.
     pub(crate) fn expect(&self, way: &TrafficPath) -> Option<PathExpectation> {
+        Some(match self.expect_without_rules(way)? {
+            PathExpectation::Open(_) if self.denied_to(way.from) == Some(way.protocol) => PathExpectation::Closed,
+            expect => expect,
+        })
+    }
+
+    pub(crate) fn denied_to(&self, party: ChaosParty) -> Option<PathProtocol> {
+        if let ChaosParty::Container(c) = party { self.denied.get(&c).copied() } else { None }
+    }
+
+    fn expect_without_rules(&self, way: &TrafficPath) -> Option<PathExpectation> {
         if !self.has_family(way.from, way.family) || way.to == PathTarget::Direct(way.from) {
             return None;
         }

@@ -4,8 +4,11 @@
 use crate::dice::ChaosRng;
 use crate::model::{
     CONTAINERS, ChaosModel, HOSTS, InjectedFault, ModelContainer, ModelPortMode, ModelService, NETWORKS, Outage,
-    SERVICES,
+    PathProtocol, SERVICES,
 };
+
+/// Rules change after so many other steps.
+const RULE_STEP_INTERVAL: usize = 6;
 
 /// `at` is the host that takes the command.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +21,8 @@ pub(crate) enum ChaosOperation {
     Publish { service: usize, mode: ModelPortMode, at: usize },
     Unpublish { service: usize, at: usize },
     AddSubnet { network: usize, at: usize },
+    Deny { container: usize, protocol: PathProtocol, at: usize },
+    RemoveRules { container: usize, at: usize },
     Restart { host: usize, how: RestartKind, workers: u8 },
     ChangeAddress { host: usize },
     Break { fault: InjectedFault, writer: usize },
@@ -59,7 +64,13 @@ impl ChaosScript {
             // Services of the internal network cannot publish.
             setup.extend((0..times).filter_map(|_| chooser.take(choose)));
         }
-        let mut steps = Vec::from_iter((0..steps).map(|_| chooser.step()));
+        // With dice of their own, rules leave a seed's other steps as they are without them.
+        let mut rule_rng = ChaosRng::new(seed.rotate_left(32));
+        let mut next = |number: usize| {
+            let rules = (number % RULE_STEP_INTERVAL == 1).then(|| chooser.change_rules(&mut rule_rng)).flatten();
+            rules.into_iter().chain([chooser.step()])
+        };
+        let mut steps = Vec::from_iter((0..steps).flat_map(&mut next));
         steps.extend(chooser.take(OperationChooser::heal));
         ChaosScript { workers, setup, steps }
     }
@@ -100,6 +111,20 @@ impl OperationChooser {
 
     fn take(&mut self, choose: ChooseOperation) -> Option<ChaosOperation> {
         choose(self).inspect(|operation| operation.apply(&mut self.model))
+    }
+
+    fn change_rules(&mut self, rng: &mut ChaosRng) -> Option<ChaosOperation> {
+        self.without_outage()?;
+        let (ChaosModel { containers, denied, .. }, at) = (&self.model, rng.below(HOSTS));
+        let operation = match denied.keys().next() {
+            Some(&container) => ChaosOperation::RemoveRules { container, at },
+            None => {
+                let container = *rng.pick(containers.keys())?;
+                ChaosOperation::Deny { container, protocol: rng.pick([PathProtocol::Tcp, PathProtocol::Udp])?, at }
+            }
+        };
+        operation.apply(&mut self.model);
+        Some(operation)
     }
 
     fn writer(&mut self) -> usize {
@@ -224,13 +249,18 @@ impl OperationChooser {
 
 impl ChaosOperation {
     pub(crate) fn apply(self, model: &mut ChaosModel) {
-        let ChaosModel { containers, services, has_second_subnet, outage } = model;
+        let ChaosModel { containers, services, has_second_subnet, denied, outage } = model;
         if let Some(outage) = outage {
             outage.has_changes |= !matches!(self, ChaosOperation::Restart { .. });
         }
         match self {
             ChaosOperation::Attach { container, place } => _ = containers.insert(container, place),
-            ChaosOperation::Detach { container, .. } => _ = containers.remove(&container),
+            ChaosOperation::Detach { container, .. } => {
+                containers.remove(&container);
+                denied.remove(&container);
+            }
+            ChaosOperation::Deny { container, protocol, .. } => _ = denied.insert(container, protocol),
+            ChaosOperation::RemoveRules { container, .. } => _ = denied.remove(&container),
             ChaosOperation::CreateService { service, network, .. } => {
                 services.insert(service, ModelService { network, port: None });
             }

@@ -103,8 +103,8 @@ impl EndpointPolicy {
 
     /// Whether DNS decides what this endpoint can reach: names are refused or open addresses, and not in a dry run.
     pub(crate) fn enforces_names(&self) -> bool {
-        let RuleKinds { allows, allows_internet, has_domains, .. } = self.egress;
-        self.is_pending || allows.enforced && (has_domains || !allows_internet.enforced)
+        let RuleKinds { allows, has_domains, .. } = self.egress;
+        !self.judge_query("").passes() || allows.enforced && has_domains
     }
 
     pub(crate) fn rules(&self) -> impl Iterator<Item = (RuleId, &Rule)> {

@@ -14,12 +14,6 @@ use crate::core::policy::{
 use crate::wire::mac::Mac;
 
 impl Tables {
-    /// Replaces the rules of a subject.
-    #[cfg(test)]
-    pub(crate) fn put_rules(&mut self, subject: Subject, rules: Vec<Rule>) -> bool {
-        self.put_rule_set(subject, rules, false)
-    }
-
     /// Replaces an endpoint's own rules, each in the form `allow db:5432`. For benchmarks, which have no cluster.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ use crate::core::Now;
 use crate::core::connections::{
     ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, NEIGHBOR_PROTOCOL, TrafficLink,
 };
+use crate::core::policy::is_public;
 use crate::core::stats::drops::DropReason;
 use crate::host::dns::RESOLVER_IP;
 use crate::wire::frame::protocol;
@@ -150,7 +151,10 @@ impl FlowParties {
     pub(super) fn call(&self, link: &TrafficLink) -> Option<api::Call> {
         let target = match (self.service(), self.other()) {
             (Some(service), _) => CallTarget::Service(service.name),
-            (_, RemoteParty::Domain(name)) => CallTarget::Domain(name.to_string()),
+            (_, RemoteParty::Domain(name)) => match link.peer.filter(|ip| !is_public(*ip)) {
+                Some(ip) => CallTarget::PrivateDomain(name.to_string(), ip),
+                None => CallTarget::Domain(name.to_string()),
+            },
             (_, RemoteParty::Named(named)) => match (named.party.kind, &named.party.service) {
                 (PartyKind::Container, Some(service)) => CallTarget::Service(service.clone()),
                 (PartyKind::Container, None) => CallTarget::Container(named.party.name.clone()),

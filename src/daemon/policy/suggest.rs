@@ -23,7 +23,7 @@ impl Control {
         for client in clients {
             let api::Calls { calls, is_complete, missing } = self.calls(client).await?;
             for call in &calls {
-                if call.refused { &mut refused } else { &mut passed }.extend(target(call));
+                if call.refused { &mut refused } else { &mut passed }.extend(targets(call));
             }
             warnings.extend(missing.iter().map(|node| format!("host {} is left out: {}", node.node_name, node.reason)));
             if !is_complete {
@@ -66,13 +66,16 @@ impl Control {
     }
 }
 
-/// `None` if no rule can say it. A container chooses the names that it asks for, and people paste the result into a
-/// shell, so only a target that reads back as itself passes.
-fn target(call: &Call) -> Option<Target> {
-    let peer = match &call.target {
-        CallTarget::Domain(name) => Peer::Domain(name.to_ascii_lowercase()),
-        CallTarget::Service(name) | CallTarget::Container(name) => Peer::Name(name.to_ascii_lowercase()),
-        CallTarget::Address(ip) => Peer::Prefix((*ip).into()),
+/// A container chooses the names that it asks for, and people paste the result into a shell, so only a target that
+/// reads back as itself passes.
+fn targets(call: &Call) -> impl Iterator<Item = Target> {
+    let peers = match &call.target {
+        CallTarget::Domain(name) => vec![Peer::Domain(name.to_ascii_lowercase())],
+        CallTarget::PrivateDomain(name, ip) => {
+            vec![Peer::Domain(name.to_ascii_lowercase()), Peer::Prefix((*ip).into())]
+        }
+        CallTarget::Service(name) | CallTarget::Container(name) => vec![Peer::Name(name.to_ascii_lowercase())],
+        CallTarget::Address(ip) => vec![Peer::Prefix((*ip).into())],
     };
     let protocol = match call.protocol.as_deref().map(str::to_ascii_lowercase) {
         Some(name) if name.starts_with("icmp") => Some(ICMP),
@@ -81,8 +84,9 @@ fn target(call: &Call) -> Option<Target> {
     };
     let range = call.port.filter(|port| *port > 0 && protocol.is_some_and(|p| p != ICMP)).map(|port| (port, port));
     // People write TCP's ports without the protocol.
-    let target = Target { peer, ports: Ports { protocol: protocol.filter(|p| *p != TCP), range } };
-    target.to_string().parse().ok().filter(|read| *read == target)
+    let ports = Ports { protocol: protocol.filter(|p| *p != TCP), range };
+    let targets = peers.into_iter().map(move |peer| Target { peer, ports });
+    targets.filter(|target| target.to_string().parse::<Target>().is_ok_and(|read| read == *target))
 }
 
 #[cfg(test)]
@@ -94,7 +98,7 @@ mod tests {
         let suggested = |name: &str, protocol: &str| {
             let (protocol, port) = (Some(protocol.to_owned()), Some(443));
             let call = Call { target: CallTarget::Domain(name.to_owned()), protocol, port, refused: false };
-            target(&call).map(|target| target.to_string())
+            targets(&call).next().map(|target| target.to_string())
         };
         assert_eq!(suggested("PyPI.org", "TCP").as_deref(), Some("pypi.org:443"));
         assert_eq!(suggested("pypi.org", "UDP").as_deref(), Some("pypi.org:443/udp"));
@@ -102,5 +106,15 @@ mod tests {
         for name in ["*.com", "any", "a.org;reboot", "a=b.org", "a.org b.org", "192.168.1.1"] {
             assert_eq!(suggested(name, "TCP"), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_server_in_the_lan_needs_its_name_and_its_address() {
+        let target = CallTarget::PrivateDomain("git.corp".to_owned(), [192, 168, 1, 7].into());
+        let call = Call { target, protocol: Some("TCP".to_owned()), port: Some(22), refused: false };
+        assert_eq!(
+            targets(&call).map(|target| target.to_string()).collect::<Vec<_>>(),
+            ["git.corp:22", "192.168.1.7:22"]
+        );
     }
 }
