@@ -12,12 +12,12 @@ use super::Control;
 use super::state::{DaemonState, new_id};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
-use crate::core::node::{Attachment, TapKind};
+use crate::core::node::{Attachment, EngineLabels, TapKind, interface_exists};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
 use crate::core::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
-use crate::dataplane::PendingReply;
 use crate::dataplane::tap::Tap;
+use crate::dataplane::{PendingReply, PortLimits};
 use crate::host::config::OffloadMode;
 use crate::host::dns;
 use crate::host::error::{Error, failed};
@@ -32,21 +32,43 @@ use crate::host::restarted;
 impl Control {
     /// Creates a container's interface and attaches it to a network. `caller` is the PID of the API client.
     pub fn attach(&self, request: api::Attach, caller: Option<i32>) -> Result<api::Endpoint, Error> {
+        self.attach_with_policy(request.into(), caller)
+    }
+
+    /// As [`Control::attach`], with labels and rules that hold from the first packet.
+    pub(super) fn attach_with_policy(
+        &self,
+        mut whole: api::AttachWithPolicy,
+        caller: Option<i32>,
+    ) -> Result<api::Endpoint, Error> {
+        let request = whole.endpoint.clone();
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
         check_vm_options(&request)?;
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
-        let (namespace, ifname) = self.open_sandbox(&request, caller)?;
+        let (namespace, given) = self.open_sandbox(&request, caller)?;
         let resolv_conf = dns::resolv_conf_path(&request)?;
-        let attachment = self.attachment(&request, &namespace, ifname, resolv_conf);
-        let endpoint = self.reserve_or_recover(&request, &namespace, &attachment)?;
+        let labels = if whole.labels_unknown { EngineLabels::Unreadable } else { EngineLabels::Unread };
+        let (attachment, endpoint) = loop {
+            let ifname = given.clone().map_or_else(|| self.free_ifname(&namespace, &request.network), Ok)?;
+            let attachment = self.attachment(&request, &namespace, ifname, resolv_conf.clone());
+            let attachment = Attachment { rate: whole.rate, labels, ..attachment };
+            match self.reserve_or_recover(&request, &namespace, &attachment) {
+                // A concurrent attach of the same container has chosen the same name.
+                Err(Error::Refused(why)) if given.is_none() && why == interface_exists(&attachment.ifname) => {}
+                reserved => break (attachment, reserved?),
+            }
+        };
+        // A followed container gets the same name again, in any order of its attaches.
+        whole.endpoint.ifname = Some(attachment.ifname.clone());
         namespace.keep(&request.sandbox);
         let setup = self.setup(&endpoint, &attachment);
-        let made = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
+        let staged = self.stage_policy(&endpoint.id, &whole);
+        let made = staged.and_then(|()| namespace.run(|| self.create_tap(&setup, attachment.kind, &request)));
         let made = made.map(|made| made.for_guest(&attachment, &endpoint));
         self.commit_attach(&endpoint, request.container.clone(), made)?;
         if request.follow
-            && let Err(e) = self.reattacher.add(&endpoint, request, cgroup)
+            && let Err(e) = self.reattacher.add(&endpoint, whole, cgroup)
         {
             self.detach_local(&endpoint.id)?;
             return Err(e);
@@ -58,16 +80,22 @@ impl Control {
         self.endpoint(&endpoint.id.to_string())
     }
 
-    /// Opens the sandbox's network namespace, and chooses the interface's name.
-    fn open_sandbox(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, String), Error> {
+    pub(super) fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
+        let host = &mut self.lock().host;
+        let rules = host.resolve_rules(&request.rules)?;
+        Ok(host.stage_policy(id, request.labels.clone(), rules)?)
+    }
+
+    /// Opens the sandbox's network namespace, and checks the interface's name, if the request has one.
+    fn open_sandbox(&self, request: &api::Attach, caller: Option<i32>) -> Result<(Namespace, Option<String>), Error> {
         let ifname = match (&request.sandbox, &request.ifname) {
-            (Sandbox::Tap(name), None) => name.clone(),
+            (Sandbox::Tap(name), None) => Some(name.clone()),
             (Sandbox::Tap(name), Some(ifname)) if name != ifname => {
                 return Err(Error::invalid(format!("the TAP is named twice, {name} and {ifname}: leave --ifname out")));
             }
-            (_, ifname) => ifname.clone().unwrap_or_else(|| "eth0".to_owned()),
+            (_, ifname) => ifname.clone(),
         };
-        check_ifname(&ifname)?;
+        ifname.as_deref().map_or(Ok(()), check_ifname)?;
         let Some(path) = netns::path(&request.sandbox)? else {
             return Ok((Namespace::own()?, ifname));
         };
@@ -151,6 +179,8 @@ impl Control {
             engine: false,
             engine_bridge: false,
             host_gateway: false,
+            rate: Default::default(),
+            labels: Default::default(),
             origin: request.origin.clone(),
         }
     }
@@ -229,7 +259,12 @@ impl Control {
         let port = bind(&mut state, &endpoint.id, &tap);
         // Publish the plan first, so that it applies to frames that the container has already sent.
         self.publish(&mut state);
-        self.dataplane.add_port(port, ShardId::of(endpoint.mac), tap);
+        self.serve_tap(&state, port, endpoint, tap);
+    }
+
+    /// Lets a worker serve an endpoint's TAP, within the endpoint's limits.
+    pub(super) fn serve_tap(&self, state: &DaemonState, port: PortId, endpoint: &EndpointRecord, tap: Tap) {
+        self.dataplane.add_limited_port(port, ShardId::of(endpoint.mac), tap, port_limits(state, &endpoint.id));
     }
 
     /// Takes an endpoint's TAP from the data plane; `None` if it has no port. Release the state lock before waiting for
@@ -243,6 +278,7 @@ impl Control {
 
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(super) fn forget(&self, endpoint: &EndpointRecord) {
+        self.reattacher.keep_policy(&endpoint.id);
         match self.change_without_rollback(|state| Ok(state.host.detach(self.now(), endpoint))) {
             Ok(heir) => heir.iter().for_each(|heir| self.set_default_route(heir)),
             // The next start finds no interface for it, and releases it then.
@@ -304,6 +340,11 @@ impl Control {
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }
+}
+
+pub(super) fn port_limits(state: &DaemonState, id: &Id) -> PortLimits {
+    let limits = |a: &Attachment| PortLimits { rate: a.rate, paused: a.labels == EngineLabels::Awaited };
+    state.host.attachments.get(id).map(limits).unwrap_or_default()
 }
 
 /// Allocates a data plane port for an endpoint's TAP.

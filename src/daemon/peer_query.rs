@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::state::DaemonShared;
+use crate::api::probe::ProbeQuery;
 pub(super) use crate::api::{PeerQuery, UnderlayAnswer};
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::release::Release;
@@ -28,8 +29,8 @@ impl PeerQuery {
     /// The query's timeout. A slow node must not delay the results of all others.
     fn timeout(&self) -> Duration {
         Duration::from_secs(match self {
-            PeerQuery::Traffic => 2,
-            PeerQuery::Explain(_) => 25,
+            PeerQuery::Traffic | PeerQuery::TrafficReport { .. } => 2,
+            PeerQuery::Explain(_) | PeerQuery::Probe(ProbeQuery::CallBack { .. }) => 25,
             _ => 5,
         })
     }

@@ -10,6 +10,7 @@ use crate::common::dns::wait_name;
 use crate::common::fabric::Fabric;
 use crate::common::host::{Host, VXMESH};
 use crate::common::lab::{wait_members, wait_network};
+use crate::common::netns::command;
 use crate::common::pages::{Call, Page, calls};
 use crate::common::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 use crate::tables::compare;
@@ -94,6 +95,13 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
     mixed.hosts[0].ok("network create red --subnet 10.1.0.0/24 --label by=released");
     mixed.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64 --opt encrypted");
     ["red", "blue"].iter().for_each(|name| wait_network(name, &mixed.all()));
+    // Hosts before 0.3 would not obey rules.
+    if version < "0.3" {
+        for line in ["policy deny red private", "network create green --allow pypi.org"] {
+            let told = mixed.hosts[1].try_line(line);
+            assert!(!told.ok() && told.err.contains(mixed.hosts[0].ns.name()), "{told:?}");
+        }
+    }
     for network in ["red", "blue"] {
         let boxes: Vec<_> = mixed.hosts.iter().map(|host| container(host, network, "")).collect();
         mixed.wait_same_tables();
@@ -160,8 +168,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
 
 #[test]
 fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
-    let released = released!("0.1");
-    let mixed = Mixed::new(&released, &released);
+    let mixed = Mixed::new(&released!("0.1"), &released!("0.2"));
     let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
     old.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &mixed.all());
@@ -177,6 +184,37 @@ fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
         let refused = new.try_line(&line);
         assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
     }
+    // What the hosts of 0.1 and 0.2 cannot tell is not ok.
+    let middle = container(&mixed.hosts[2], "red", "");
+    let ways = [(&server, &client, "interface"), (&server, &middle, "interface"), (&middle, &server, "source")];
+    for (from, to, step) in ways {
+        let is_untried = |row: &str| row.starts_with(step) && row.contains("untried") && row.contains("runs vxmesh");
+        let line = format!("explain {} {}", from.name(), to.ip);
+        wait_until(&line, || new.try_line(&line).out.lines().any(is_untried));
+    }
+}
+
+#[test]
+fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_report() {
+    let (released, fabric) = (released!("0.2"), Fabric::new());
+    let (old, new) = (&host_of(&released, &fabric, 1), &host_of(VXMESH.as_ref(), &fabric, 2));
+    new.join(old);
+    wait_members(&[old, new]);
+    old.ok("network create red --subnet 10.1.0.0/24");
+    wait_network("red", &[old, new]);
+    let (a, b) = (container(old, "red", "--alias first"), container(new, "red", ""));
+    a.ns.ping(b.ip);
+    b.ns.ping(a.ip);
+    let has = |host: &Host, filter: &str| host.ok(&format!("flows {filter}")).lines().count() > 1;
+    wait_until("the alias finds the old host's flow", || has(new, "--from first --to 10.1.0.0/24 --protocol icmp"));
+    assert!(!has(new, "--from first --protocol tcp"));
+    wait_until("the old host reads the new one's flow", || has(old, &format!("--from {}", b.name())));
+    assert!(old.ok("top").contains(b.name()) && new.ok("top").contains(a.name()));
+    assert!(new.try_line("flows --dns").err.contains("upgrade it"));
+    let mut ping = a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).spawn().unwrap());
+    let captured = new.try_line(&format!("capture {} --protocol icmp -s 40 -c 1 --format json", a.name()));
+    ping.kill().and_then(|()| ping.wait()).unwrap();
+    assert_eq!(serde_json::from_str::<Value>(&captured.out).unwrap()["length"], 98, "{captured:?}");
 }
 
 for_each_release!(hosts_of_a_release_and_all_later_versions_are_one_cluster,);

@@ -151,6 +151,12 @@ impl Talk {
         self.run_newer("network connect", &second_network);
         self.run_newer("network disconnect", &second_network);
         self.run_newer("service ps", "shop");
+        self.run_newer("policy allow", "one any");
+        self.run_newer("policy deny", "one any:25");
+        self.run_newer("policy ls", "");
+        self.run_newer("policy check", "one two:80");
+        self.run_newer("policy suggest", "one");
+        self.run_newer("policy rm", "one --all");
         assert_eq!(self.json("endpoint ls", "").as_array().unwrap().len(), 3);
         boxes
     }
@@ -163,6 +169,11 @@ impl Talk {
         assert_eq!(self.json("status", "")["networks"], 3);
         self.run("status", "--all");
         self.run_newer("version", "");
+        self.run_newer("export", "");
+        let manifest = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&manifest, "[networks.plain]").unwrap();
+        self.run_newer("apply", &format!("-f {}", manifest.path().display()));
+        self.run_newer("report", "--output /dev/null");
         self.run_newer("node drain", "--drain 0");
         self.run_newer("node update", "--availability active");
         assert!(self.run("events", "").contains("two"), "an event of the other host");

@@ -21,6 +21,10 @@ impl Release {
     pub(crate) const WITH_HANDOVER: Release = Release(0, 3);
     /// The first release whose nodes tell their data port, and call back on request.
     pub const WITH_UNDERLAY_QUESTION: Release = Release(0, 3);
+    /// The first release whose nodes know workloads, DNS queries, and all conditions of `flows` and `capture`.
+    pub(crate) const WITH_FLOW_CONDITIONS: Release = Release(0, 3);
+    /// The first release whose nodes watch the probes of `explain`, and look into their containers.
+    pub(crate) const WITH_PROBES: Release = Release(0, 3);
     /// The first release whose nodes are sent TCP segments with partial checksums.
     pub const WITH_PARTIAL_CHECKSUMS: Release = Release(0, 3);
     /// The first release whose nodes keep the members of `vxmesh-ingress` apart.
@@ -29,6 +33,8 @@ impl Release {
     pub(crate) const WITH_EDITS: Release = Release(0, 3);
     /// The first release whose nodes give no new flows to the backends of drained nodes.
     pub(crate) const WITH_NODE_DRAIN: Release = Release(0, 3);
+    /// The first release whose nodes obey rules.
+    pub(crate) const WITH_POLICY: Release = Release(0, 3);
     /// The first release whose nodes obey lists of keys instead of tombstones, give each member a share of the
     /// tables, and compare tables by buckets.
     pub(crate) const WITH_KEY_LISTS: Release = Release(0, 3);

@@ -24,10 +24,11 @@
 //! | --- | --- |
 //! | `id`, `refusal`, `limits`, `name`, `port`, `network`, `service`, `endpoint` | requests and records |
 //! | `frozen` | the records' form in entries |
-//! | `underlay`, `index`, `lookups`, `cache` | the parts of the state |
+//! | `underlay`, `index`, `lookups`, `cache`, `policy_state` | the parts of the state |
 //! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
 //! | `change`, `isolation`, `known_names`, `mtu`, `reachability`, `drained` | mutations |
-//! | `vips`, `published`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
+//! | `vips`, `published`, `policy_plan`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
+//! | `policy`, `peer_names` | rules and labels, and the names in rules |
 //! | `check` | validation of users' requests |
 //!
 //! [`plan`]: super::plan
@@ -44,11 +45,16 @@ mod id;
 mod index;
 mod isolation;
 mod known_names;
+mod labels;
 mod limits;
 mod lookups;
 mod mtu;
 mod name;
 mod network;
+mod peer_names;
+mod policy;
+mod policy_plan;
+mod policy_state;
 mod port;
 mod projection;
 mod published;
@@ -56,6 +62,7 @@ mod reachability;
 mod reference;
 mod refusal;
 mod service;
+pub(crate) mod shown_name;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -71,10 +78,12 @@ pub use frozen::{EndpointBody, NetworkBody, ServiceBody};
 pub use id::Id;
 pub(crate) use index::EndpointsByAddress;
 pub(crate) use isolation::{ENCRYPTED_INGRESS_NETWORK, INGRESS_NETWORK};
+pub(crate) use labels::EndpointLabels;
 pub(crate) use limits::check_list_lengths;
 pub use name::{check_ifname, check_name};
 pub use network::{AddressAllocator, NetworkRecord, NewNetwork, check_options};
 pub(in crate::core) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
+pub(crate) use peer_names::PeerNames;
 pub use port::{AUTO_PORT_RANGE, Bind, MAX_PUBLISHED_PORTS, PORTS_PER_ENTRY, PortRange, PublishMode, Published};
 pub use published::{InterfaceAddress, ListenSocket, LocalPorts, PortClosedReason, PublishedPortState};
 pub use refusal::{Refusal, listed};

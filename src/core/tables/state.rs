@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use super::cache::{NetworkRuntime, PlanCache};
 use super::index::{EndpointIndex, EndpointsByAddress};
+use super::labels::EndpointLabels;
+use super::policy_state::PolicyState;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
 use crate::core::collections::cow_map::CowMap;
 use crate::core::plan::{self, PortId};
@@ -45,6 +47,7 @@ pub struct Tables {
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     /// The egress configuration of networks that are not internal.
     pub(super) egress: Option<Arc<plan::Egress>>,
+    pub(super) policy: PolicyState,
 }
 
 impl Tables {
@@ -69,6 +72,7 @@ impl Tables {
             services: BTreeMap::new(),
             vips: BTreeMap::new(),
             egress: None,
+            policy: PolicyState { labels: EndpointLabels::new(seed), ..PolicyState::default() },
         }
     }
 
@@ -120,6 +124,10 @@ impl Tables {
     /// A network's endpoints, also those of silent hosts. `None` if there are none.
     pub(crate) fn endpoints_by_address(&self, network: &Id) -> Option<&EndpointsByAddress> {
         self.endpoints.by_address(network)
+    }
+
+    pub(crate) fn endpoint_labels(&self) -> &EndpointLabels {
+        &self.policy.labels
     }
 
     /// The VTEPs of the other hosts with endpoints of a network, without silent hosts.

@@ -9,7 +9,8 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::api::{self, GuestAddress, Published, Sandbox};
+use crate::api::{self, Bandwidth, GuestAddress, Published, Sandbox};
+use crate::core::policy::{Labels, RuleSpec};
 use crate::wire::mac::Mac;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -17,6 +18,9 @@ use crate::wire::mac::Mac;
 pub(in crate::daemon) struct ReattachRecord {
     /// Reattaches the container with its original name and addresses.
     pub(super) request: api::Attach,
+    pub(super) labels: Labels,
+    pub(super) rules: Vec<RuleSpec>,
+    pub(super) rate: Bandwidth,
     /// The container's cgroup. `None` if its namespace is found by path.
     pub(super) cgroup: Option<PathBuf>,
     /// Why the last attempt to reattach failed.
@@ -29,6 +33,12 @@ struct StoredReattach {
     cgroup: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     allowed: Vec<IpNet>,
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    labels: Labels,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    rules: Vec<RuleSpec>,
+    #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
+    rate: Bandwidth,
 }
 
 /// The attach request as version 0.1 defined it. Frozen.
@@ -65,7 +75,7 @@ struct StoredAttachRequest {
 }
 
 impl From<StoredReattach> for ReattachRecord {
-    fn from(StoredReattach { request, cgroup, allowed }: StoredReattach) -> ReattachRecord {
+    fn from(StoredReattach { request, cgroup, allowed, labels, rules, rate }: StoredReattach) -> ReattachRecord {
         // Not stored: `descriptor` was only valid in the caller's process, and `owner` applies only to VMs.
         let request = api::Attach {
             network: request.network,
@@ -86,12 +96,12 @@ impl From<StoredReattach> for ReattachRecord {
             allowed,
             ..Default::default()
         };
-        ReattachRecord { request, cgroup, refused: None }
+        ReattachRecord { request, labels, rules, rate, cgroup, refused: None }
     }
 }
 
 impl From<ReattachRecord> for StoredReattach {
-    fn from(ReattachRecord { request, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
+    fn from(ReattachRecord { request, labels, rules, rate, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
         let api::Attach {
             network,
             sandbox,
@@ -135,6 +145,9 @@ impl From<ReattachRecord> for StoredReattach {
             },
             cgroup,
             allowed,
+            labels,
+            rules,
+            rate,
         }
     }
 }

@@ -2,10 +2,13 @@
 
 mod browser;
 mod capture;
+mod conditions;
 mod counts;
 mod crowd;
 mod explain;
+mod explain_faults;
 mod page;
+mod refusals;
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;

@@ -104,6 +104,9 @@ fn create(hosts: &[Host; 2], sandboxes: &[Netns; 2], lines: &mut BTreeSet<String
         "labels_add": { "tier": "1" }, "labels_rm": ["old"],
     });
     call(&hosts[0], "POST /v1/networks/{network}/update", &["plain"], &update, lines);
+    let manifest = json!({ "manifest": { "networks": { "plain": { "labels": { "tier": "1" } } } }, "prune": false });
+    call(&hosts[0], "POST /v1/manifest/check", &[], &manifest, lines);
+    call(&hosts[0], "POST /v1/manifest/apply", &[], &manifest, lines);
     let vtep = ["plain", "10.99.0.77"];
     call(&hosts[0], "PUT /v1/networks/{network}/vteps/{ip}", &vtep, &Value::Null, lines);
 }
@@ -123,6 +126,25 @@ fn observe(host: &Host, [client, server]: &[Netns; 2], lines: &mut BTreeSet<Stri
     let vip = shop["networks"][0]["vips"][0].as_str().unwrap().parse().unwrap();
     wait_until("the service answers", || connect(SocketAddr::new(vip, 80)).is_ok());
     call(host, "POST /v1/explain", &[], &json!({ "from": "box0", "to": "box1:81" }), lines);
+    call(host, "POST /v1/explain/ingress", &[], &json!({ "to": ":1" }), lines);
+}
+
+/// Creates, reads and removes rules.
+fn policy(host: &Host, lines: &mut BTreeSet<String>) {
+    let mut call = |route: &str, names: &[&str], body: Value| call(host, route, names, &body, lines);
+    let rules = json!([{ "action": "allow", "direction": "egress", "target": "pypi.org", "dry_run": true }]);
+    call("POST /v1/policy/networks", &[], json!({ "network": { "name": "ruled" }, "rules": rules }));
+    let sandbox = Netns::new("ruled");
+    let endpoint = json!({ "network": "ruled", "sandbox": { "netns": sandbox.name() }, "name": "agent" });
+    call("POST /v1/policy/endpoints", &[], json!({ "endpoint": endpoint, "labels": { "a": "b" }, "rules": rules }));
+    call("GET /v1/policy", &[], Value::Null);
+    call("GET /v1/policy/suggestions?subject={subject}", &["agent"], Value::Null);
+    call("POST /v1/policy/check", &[], json!({ "subject": "agent", "target": "pypi.org", "direction": "egress" }));
+    let add = json!([{ "action": "deny", "target": "private" }]);
+    call("POST /v1/policy", &[], json!({ "subject": "agent", "add": add, "remove": ["pypi.org"], "replace": false }));
+    call("DELETE /v1/endpoints/{endpoint}", &["agent"], Value::Null);
+    call("GET /v1/policy/labels", &[], Value::Null);
+    call("DELETE /v1/networks/{network}", &["ruled"], Value::Null);
 }
 
 /// Returns the method and path of each route in the source of the daemon's router, since axum cannot list them.
@@ -150,9 +172,12 @@ fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
         "services",
         "cluster",
         "cluster/token",
+        "config",
+        "manifest",
         "nodes",
         "traffic",
         "flows",
+        "dns/queries",
     ] {
         get(&format!("GET /v1/{route}"), &[]);
     }
@@ -244,13 +269,16 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
         let is_read = |list, today| lost(list, today).iter().all(|line| !line.contains("GET "));
         !is_new && is_read("api", &lines) && lost("metrics", &series).is_empty()
     });
+    policy(&hosts[0], &mut lines);
     remove(&hosts, &mut lines);
     call(&hosts[1], "POST /v1/cluster/leave", &[], &json!({ "force": true }), &mut lines);
     recover(&fabric, &mut lines);
 
     // `Host::metrics` calls the page for Prometheus.
-    let called =
-        |route: &String| route == "GET /metrics" || lines.iter().any(|line| line.starts_with(&format!("{route} ")));
+    let called = |route: &String| {
+        route == "GET /metrics"
+            || lines.iter().any(|line| [" ", "?"].iter().any(|next| line.starts_with(&format!("{route}{next}"))))
+    };
     let routes = routes_of_router();
     assert!(routes.len() > 35, "the router is not understood: {routes:#?}");
     let forgotten: Vec<_> = routes.iter().filter(|route| !called(route)).collect();

@@ -1,0 +1,9 @@
+//! Policy: each way around a rule that a client could try.
+
+mod between;
+mod lab;
+mod long;
+mod opened;
+mod resolver;
+mod server_names;
+mod sites;
