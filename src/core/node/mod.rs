@@ -13,6 +13,7 @@
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes |
+//! | `scratch` | a copy of the records, on which commands are tried |
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
@@ -42,6 +43,7 @@ mod rule_entries;
 mod rule_follower;
 mod rule_subjects;
 mod rules;
+mod scratch;
 mod service_edits;
 mod services;
 #[cfg(test)]
@@ -58,6 +60,8 @@ pub use self::endpoints::interface_exists;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
 use self::rule_follower::RuleFollower;
+pub(crate) use self::scratch::RecordsCopy;
+pub(in crate::core) use self::services::given;
 pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};
 use super::Now;
 pub use super::cluster::allocate::{IpamError, IpamResult};
