@@ -39,6 +39,9 @@ fn dockers_resolver_leads_around_no_rule() {
     // The container's very first queries count.
     let first = "nc -z -w 20 first.secret.test 80 & nc -z -w 20 a.test 80 && ! wait $! && ! nc -z 203.0.113.6 80";
     host.run(&format!("docker run --rm --network agents busybox sh -c '{first}'"));
+    // Also under a label, which dockerd tells only when the container runs.
+    host.run("docker network create -d vxmesh --ipam-driver vxmesh plain");
+    host.run(&format!("docker run --rm --network plain --label vxmesh.allow=a.test busybox sh -c '{first}'"));
 
     host.run("vxmesh policy rm agents a.test; docker run --detach --name box --network agents busybox sleep 1000");
     let dig = |question: &str| format!("{INSIDE} dig +short +tries=1 +time=1 @127.0.0.11 {question} | grep ^203");
