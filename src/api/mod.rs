@@ -46,6 +46,7 @@
 //! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
 //! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
+//! | POST /v1/explain/ingress | [`ExplainIngress`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`Service`] |
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
@@ -54,9 +55,14 @@
 //! | GET /v1/policy?{filter} | [`PolicyFilter`], as parameters | [`Policy`] |
 //! | POST /v1/policy | [`PolicyChange`] | [`PolicyChanged`] |
 //! | POST /v1/policy/check | [`PolicyCheck`] | [`PolicyDecision`] |
+//! | GET /v1/policy/suggestions?{filter} | [`PolicyFilter`], as parameters | [`PolicySuggestions`] |
 //! | GET /v1/policy/labels | – | the labels of endpoints, by their ids |
 //! | POST /v1/policy/networks | [`NetworkWithRules`] | 201, [`Network`] |
 //! | POST /v1/policy/endpoints | [`AttachWithPolicy`] | 201, [`Endpoint`] |
+//! | GET /v1/manifest | – | [`ManifestExport`] |
+//! | POST /v1/manifest/check | [`ManifestRequest`] | [`ManifestOutcome`]; changes nothing |
+//! | POST /v1/manifest/apply | [`ManifestRequest`] | [`ManifestOutcome`] |
+//! | GET /v1/config | – | the configuration in effect, by the keys of vxmesh.toml |
 //! | GET /v1/cluster | – | [`Cluster`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
@@ -100,6 +106,7 @@ mod openapi;
 mod path;
 mod peer_query;
 mod policy;
+pub(crate) mod probe;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -115,7 +122,7 @@ pub use cluster::{
     NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
-pub use explain::{Destination, Explain, Explanation, Step, StepResult};
+pub use explain::{Destination, Explain, ExplainIngress, Explanation, Step, StepResult};
 pub(crate) use flow_reports::{Call, CallTarget, Calls};
 pub use flow_reports::{
     ContainerReport, DnsQuery, DnsQueryList, FlowList, FlowQuery, FlowReport, FlowState, LinkReport, ListCoverage,
@@ -143,6 +150,9 @@ use serde::{Deserialize, Serialize};
 pub use crate::core::balance::Scheduler;
 pub use crate::core::frames::guest_nat::GuestAddress;
 pub use crate::core::limits::bandwidth::{Bandwidth, BitRate};
+pub use crate::core::manifest::{
+    Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
+};
 pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
 pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{

@@ -124,6 +124,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/flows", "Connections of all hosts").query::<FlowQuery>().returns::<FlowList>();
     api.add("GET /v1/dns/queries", "DNS queries of all containers").query::<FlowQuery>().returns::<DnsQueryList>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
+    api.add("POST /v1/explain/ingress", "Test a published port on each host")
+        .takes::<ExplainIngress>().returns::<Explanation>();
 
     api.add("GET /v1/services", "List services").returns::<Vec<Service>>();
     api.add("POST /v1/services", "Create a service").takes::<ServiceCreate>().creates::<Service>();
@@ -134,11 +136,19 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();
     api.add("POST /v1/policy", "Add and remove rules").takes::<PolicyChange>().returns::<PolicyChanged>();
     api.add("POST /v1/policy/check", "Judge a connection").takes::<PolicyCheck>().returns::<PolicyDecision>();
+    api.add("GET /v1/policy/suggestions", "The targets that a subject has called")
+        .query::<PolicyFilter>().returns::<PolicySuggestions>();
     api.add("GET /v1/policy/labels", "The labels of endpoints, by their ids")
         .returns::<BTreeMap<String, BTreeMap<String, String>>>();
     api.add("POST /v1/policy/networks", "Create a network with rules").takes::<NetworkWithRules>().creates::<Network>();
     api.add("POST /v1/policy/endpoints", "Attach a container with labels and rules")
         .takes::<AttachWithPolicy>().creates::<Endpoint>();
+
+    api.add("GET /v1/manifest", "Export networks, services and rules").returns::<ManifestExport>();
+    api.add("POST /v1/manifest/check", "What a manifest would change, and what is wrong with it")
+        .takes::<ManifestRequest>().returns::<ManifestOutcome>();
+    api.add("POST /v1/manifest/apply", "Apply a manifest").takes::<ManifestRequest>().returns::<ManifestOutcome>();
+    api.add("GET /v1/config", "The configuration in effect").returns::<std::collections::BTreeMap<String, Value>>();
 
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();

@@ -25,8 +25,9 @@
 //! | [`lifecycle`], [`reload`], [`systemd`] | startup and shutdown, SIGHUP, sd_notify |
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
-//! | [`attach`], `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | [`attach`], `ifname`, `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
 //! | `policy` | rules: list, change, check, suggest |
+//! | `manifest` | `apply` and `export` |
 //! | `node_drain` | drains all backends of a node |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
@@ -43,6 +44,7 @@
 //!
 //! | locks, in the order of acquisition | held |
 //! | --- | --- |
+//! | that of `apply` | while its commands run |
 //! | those that serialize disk writes, edge updates, DNS setup, routes, name snapshots, `verify` | while that blocks |
 //! | the state | briefly: never across the disk, the network, a namespace, or a wait for another thread |
 //! | a component's own records | briefly |
@@ -70,8 +72,10 @@ mod explain;
 mod extract;
 mod fan_out;
 mod health;
+mod ifname;
 pub mod lifecycle;
 mod losses;
+mod manifest;
 mod metrics;
 mod napi;
 mod networks;

@@ -40,6 +40,9 @@ fn dockers_resolver_leads_around_no_rule() {
     let call = |target: &str| format!("nc -w 20 {target} 80 -e true");
     let first = format!("{} & {} && ! wait $! && ! {}", call("first.secret.test"), call("a.test"), call("203.0.113.6"));
     host.run(&format!("docker run --rm --network agents busybox sh -c '{first}'"));
+    // Also under a label, which dockerd tells only when the container runs.
+    host.run("docker network create -d vxmesh --ipam-driver vxmesh plain");
+    host.run(&format!("docker run --rm --network plain --label vxmesh.allow=a.test busybox sh -c '{first}'"));
 
     host.run("vxmesh policy rm agents a.test; docker run --detach --name box --network agents busybox sleep 1000");
     let dig = |question: &str| format!("{INSIDE} dig +short +tries=1 +time=1 @127.0.0.11 {question} | grep ^203");

@@ -169,6 +169,11 @@ impl Talk {
         assert_eq!(self.json("status", "")["networks"], 3);
         self.run("status", "--all");
         self.run_newer("version", "");
+        self.run_newer("export", "");
+        let manifest = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&manifest, "[networks.plain]").unwrap();
+        self.run_newer("apply", &format!("-f {}", manifest.path().display()));
+        self.run_newer("report", "--output /dev/null");
         self.run_newer("node drain", "--drain 0");
         self.run_newer("node update", "--availability active");
         assert!(self.run("events", "").contains("two"), "an event of the other host");

@@ -37,6 +37,7 @@ mod message;
 mod records;
 mod reverse;
 mod service;
+pub(crate) mod stub;
 mod summary;
 #[cfg(test)]
 mod tests;

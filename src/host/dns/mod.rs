@@ -17,6 +17,7 @@
 //! | `client` | who sends a query |
 //! | `gates` | each client's rules about names; tells the data plane what an answer opens |
 //! | `lookup` | resolves a name as a container would |
+//! | `stub`, `container_files` | resolves a name inside a container, by its own resolv.conf; finds that file |
 //! | `upstream` | one exchange with a resolver |
 //! | `framing` | the length prefix of DNS over TCP |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and restored |
@@ -27,6 +28,7 @@ mod address;
 mod bridge;
 mod bridge_watch;
 mod client;
+mod container_files;
 mod engine_port;
 mod engine_resolver;
 mod etc_netns;
@@ -41,6 +43,7 @@ mod resolv;
 mod service;
 mod sk_lookup;
 mod sockets;
+mod stub;
 mod upstream;
 
 use std::collections::btree_map::Entry;
@@ -54,14 +57,16 @@ use arc_swap::ArcSwap;
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use client::DnsClient;
+pub(crate) use container_files::ResolverFiles;
 use engine_port::EngineRedirect;
 use engine_resolver::EngineDnsSockets;
 pub(crate) use lookup::{DnsLookupError, look_up};
-pub(crate) use query_log::ClientAnswers;
+pub(crate) use query_log::{ClientAnswers, LoggedAnswer};
 use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path};
 use service::DnsResponder;
 use sockets::DnsServerTask;
+pub(crate) use stub::{StubLookup, local_query, look_up_inside};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

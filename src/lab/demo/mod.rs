@@ -9,8 +9,10 @@
 //! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
 //! | `policy` | the step in which a rule refuses a connection |
+//! | `traffic`, `explore` | for `--keep`: steady traffic, and the commands to look at it |
 //! | `report` | the output |
 
+mod explore;
 mod network;
 mod outside;
 mod policy;
@@ -19,6 +21,7 @@ mod service;
 mod sockets;
 mod steps;
 mod topology;
+mod traffic;
 mod world;
 
 use std::sync::Arc;
@@ -81,10 +84,12 @@ fn perform(
         show_logs(&world, report);
     }
     if keep {
+        let _servers = traffic::start(&world)
+            .map_err(|error| report.check("the containers call each other", Err::<&str, _>(error)));
         report.summary();
         // This must happen before the output mentions Ctrl-C.
         exit_code.store(i32::from(report.verdict().is_err()), Ordering::Relaxed);
-        steps::explore(&world, report, standing);
+        explore::print(&world, report, standing);
         loop {
             std::thread::park();
         }
