@@ -14,7 +14,6 @@ mod long {
     use crate::sight::page::{Served, bytes_shown, can_browse, group, send, widest_line};
     use crate::sight::top;
 
-    const REPLICAS: usize = 20;
     /// Each client with its servers.
     const CALLS: [(&str, &str); 13] = [
         ("gateway", "web mobile"),
@@ -66,6 +65,11 @@ mod long {
         }
     }
 
+    /// VXMESH_REPLICAS makes the services smaller, for an unoptimized build.
+    fn replica_count() -> usize {
+        std::env::var("VXMESH_REPLICAS").map_or(20, |count| count.parse().unwrap())
+    }
+
     fn relations() -> impl Iterator<Item = (&'static str, &'static str)> {
         CALLS.into_iter().flat_map(|(client, servers)| servers.split(' ').map(move |server| (client, server)))
     }
@@ -79,14 +83,17 @@ mod long {
         hosts[0].ok("policy deny agents postgres");
         assert!(holds_within(CONVERGENCE_WAIT, || hosts.iter().all(|host| host.status().services == 25)));
         for (name, replicas) in &mut services {
-            replicas.extend((0..REPLICAS).map(|number| Replica::start(&hosts[number % hosts.len()], name, number + 1)));
+            replicas.extend(
+                (0..replica_count()).map(|number| Replica::start(&hosts[number % hosts.len()], name, number + 1)),
+            );
         }
         for (name, replicas) in &services {
             let pairs = relations().chain([("agents", "postgres"), ("minio", "backup")]);
             let servers: Vec<_> = pairs.filter(|(client, _)| client == name).map(|(_, server)| server).collect();
             replicas.iter().for_each(|it| it.introduce(servers.iter().flat_map(|server| &services[server])));
         }
-        let knows_all = |host: &Host| host.endpoints().len() == 500 && host.ok("policy ls").contains("deny");
+        let knows_all =
+            |host: &Host| host.endpoints().len() == 25 * replica_count() && host.ok("policy ls").contains("deny");
         assert!(holds_within(CONVERGENCE_WAIT, || hosts.iter().all(knows_all)));
         services
     }
@@ -115,7 +122,7 @@ mod long {
                 from.ns.enter(|| TcpStream::connect_timeout(&to.at(5432), SHORT_WAIT)).unwrap_err();
             }
         });
-        relations().count() * REPLICAS * REPLICAS * DATAGRAM.len() + REPLICAS * BACKUP_BYTES
+        relations().count() * replica_count().pow(2) * DATAGRAM.len() + replica_count() * BACKUP_BYTES
     }
 
     #[test]
@@ -130,8 +137,8 @@ mod long {
         browser.screen((1280, 760), "light");
         let sent = make_traffic(&services) as u64;
         browser.open(&served.url);
-        browser.wait_text("#summary", "10 hosts, 500 containers");
-        browser.wait_text("#refused", "20 times");
+        browser.wait_text("#summary", &format!("10 hosts, {} containers", 25 * replica_count()));
+        browser.wait_text("#refused", &format!("{} times", replica_count()));
         browser.click("#pause");
 
         let mut by_top = BTreeMap::<String, u64>::new();
@@ -159,7 +166,7 @@ mod long {
         assert_eq!(browser.value(&format!("{parts}.every(it => it.getBoundingClientRect().bottom <= 760)")), true);
         browser.screen((1280, 900), "dark");
         browser.click("#links a");
-        assert_eq!(browser.count("#map a.member"), 2 * REPLICAS as u64);
+        assert_eq!(browser.count("#map a.member"), 2 * replica_count() as u64);
         browser.picture("large-open");
     }
 }
