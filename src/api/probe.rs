@@ -9,11 +9,6 @@ use crate::core::probe::ProbeSighting;
 use crate::core::tables::Id;
 use crate::wire::protocol::Protocol;
 
-/// The most addresses of containers that one explanation looks at.
-pub(crate) const MAX_PROBE_TARGETS: usize = 256;
-/// The most connections that one explanation opens.
-pub(crate) const MAX_PROBES: usize = 512;
-
 /// The probes that a TAP has seen, by their index in [`ProbeWatchRequest::clients`].
 pub(crate) type TapSightings = BTreeMap<usize, ProbeSighting>;
 

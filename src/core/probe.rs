@@ -10,6 +10,11 @@ use crate::wire::frame::tcp::{ACK, FLAGS, RST, SYN};
 use crate::wire::frame::{Net, View, protocol};
 use crate::wire::quote::Quote;
 
+/// The most addresses of containers that one explanation looks at.
+pub(crate) const MAX_PROBE_TARGETS: usize = 256;
+/// The most connections that one explanation opens.
+pub(crate) const MAX_PROBES: usize = 512;
+
 /// The first answer to a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

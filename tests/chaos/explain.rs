@@ -7,12 +7,13 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use vxmesh::api::{Explanation, StepResult};
 
+use crate::deadline::ProgressDeadline;
 use crate::dice::ChaosRng;
 use crate::lab::ChaosLab;
 use crate::model::{
     ChaosModel, ChaosParty, HOSTS, InjectedFault, PathExpectation, PathProtocol, PathTarget, TrafficPath,
 };
-use crate::probes::PathProber;
+use crate::probes::{PathProber, RETRY_PAUSE};
 
 /// Each explanation has up to three queries open at a host, which takes 16 at a time.
 const MAX_CONCURRENT_EXPLANATIONS: usize = 5;
@@ -71,7 +72,8 @@ pub(crate) fn choose(
 /// Returns the disagreements. Call this once the probes have found what the model expects.
 pub(crate) fn check(runtime: &Runtime, prober: PathProber<'_>, mut open: Vec<ExplainQuestion>) -> Vec<String> {
     let (is_faulty, mut failures) = (prober.model.outage.is_some(), Vec::new());
-    prober.deadline.renew();
+    // Not the prober's, which each probe that works would renew.
+    let deadline = ProgressDeadline::new();
     while !open.is_empty() && failures.is_empty() {
         let answers = ask_all(runtime, prober.lab, std::mem::take(&mut open));
         for (question, told) in answers {
@@ -83,18 +85,21 @@ pub(crate) fn check(runtime: &Runtime, prober: PathProber<'_>, mut open: Vec<Exp
             // Silence says nothing about UDP, and a host that is cut off cannot watch the others.
             let may_not_know = is_faulty || !passes && question.way.protocol == PathProtocol::Udp;
             if verdict.map_or(may_not_know, |verdict| verdict == passes) {
-                prober.deadline.renew();
+                deadline.renew();
                 continue;
             }
             let is = if passes { "works" } else { "is closed" };
             let disagreement = format!("{} {is}, but explain on h{} says: {told:#?}", question.way, question.host);
             // On a busy machine, a call times out for no fault. During a fault, the hosts are still finding it.
-            if prober.deadline.has_passed() || !is_faulty && !passes {
+            if deadline.has_passed() || !is_faulty && !passes {
                 failures.push(disagreement);
             } else {
                 println!("       asked again: {} {is}, but: {:?}", question.way, told.problem);
                 open.push(question);
             }
+        }
+        if !open.is_empty() {
+            std::thread::sleep(RETRY_PAUSE);
         }
     }
     failures

@@ -41,8 +41,8 @@ impl StubConfig {
                 }
                 Some("search" | "domain") => config.search = words.take(MAX_SEARCH_DOMAINS).map(Into::into).collect(),
                 Some("options") => {
-                    let given = words.filter_map(|option| option.strip_prefix("ndots:")?.parse().ok());
-                    config.ndots = given.last().unwrap_or(config.ndots);
+                    let mut given = words.filter_map(|option| option.strip_prefix("ndots:")?.parse().ok());
+                    config.ndots = given.next_back().unwrap_or(config.ndots);
                 }
                 _ => {}
             }

@@ -3,6 +3,7 @@
 use super::{EdgeSupervisor, ports};
 use crate::api::probe::HostPort;
 use crate::core::tables::{PortClosedReason, Protocol};
+use crate::daemon::state::locked;
 use crate::host::error::Error;
 
 /// A host of Kubernetes has an address for each service.
@@ -38,6 +39,11 @@ impl EdgeSupervisor {
                     reasons.push((is_elsewhere, reason.to_string()));
                 }
             }
+        }
+        // A UDP port stays open for a while when its containers are out of reach, and may well work meanwhile.
+        if let Some(running) = locked(&self.state).running.as_ref().filter(|_| protocol == Protocol::Udp) {
+            let lingering = running.lingering.keys().filter(|socket| socket.at.port() == port);
+            state.open.extend(lingering.map(|socket| socket.at.ip()));
         }
         if state.open.is_empty() {
             let unknown = || (false, "the host has not heard of the port".to_owned());

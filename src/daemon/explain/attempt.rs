@@ -8,7 +8,8 @@ use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
 use super::survey::{CallPath, PlannedCall, SurveyPlan};
 use super::{backends, policy};
-use crate::api::probe::{InterfaceState, MAX_PROBE_TARGETS, MAX_PROBES};
+use crate::api::probe::InterfaceState;
+use crate::core::probe::{MAX_PROBE_TARGETS, MAX_PROBES};
 use crate::core::tables::Id;
 use crate::daemon::Control;
 use crate::daemon::state::DaemonState;
@@ -121,8 +122,8 @@ impl AttemptPlanner<'_> {
             return Err(StepFailed);
         }
         let found = format!("{name} has no route to {ip}");
-        let gateways = own.into_iter().chain(&self.source.interfaces).flat_map(|(e, network)| e.gateways(network));
-        let gateway = gateways.into_iter().find(|gateway: &IpAddr| gateway.is_ipv4() == ip.is_ipv4());
+        let mut gateways = own.into_iter().chain(&self.source.interfaces).flat_map(|(e, network)| e.gateways(network));
+        let gateway = gateways.find(|gateway: &IpAddr| gateway.is_ipv4() == ip.is_ipv4());
         let via = gateway.filter(|_| own.is_none()).map(|ip| format!(" via {ip}")).unwrap_or_default();
         Err(steps.fail(
             "route",

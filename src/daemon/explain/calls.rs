@@ -175,12 +175,16 @@ impl CallJudge<'_> {
             (CallPath::Ingress(_), Some((name, why)), _) if matches!(call.outcome, ProbeOutcome::Answered(_)) => {
                 return (format!("{symptom}, but {name} cannot be watched: {why}"), None);
             }
-            (CallPath::Ingress(entry), ..) if is_accepted => (
+            (CallPath::Ingress(entry), None, _) if is_accepted => (
                 format!("{symptom}, but no container gets it"),
                 format!("see `vxmesh status` on {entry}, and whether a DNAT rule there leads the port elsewhere"),
             ),
-            (CallPath::Ingress(entry), ..) => {
-                let remedy = format!("open the port in the firewall of {entry}, and in security groups before it");
+            (CallPath::Ingress(entry), ..) if !is_accepted => {
+                let mut remedy = format!("open the port in the firewall of {entry}, and in security groups before it");
+                if self.survey.protocol == Protocol::Udp {
+                    // No handshake says whether the datagram has got into the host.
+                    remedy += "; if it is open, see `vxmesh status` there";
+                }
                 let found = format!("{symptom}, called from {client}");
                 if unwatched.is_none() {
                     return (found, Some(remedy));

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::api::probe::{MAX_PROBE_TARGETS, TapSightings};
+use crate::api::probe::TapSightings;
+use crate::core::probe::MAX_PROBE_TARGETS;
 use crate::core::tables::Refusal;
 use crate::daemon::state::{locked, new_id};
 use crate::dataplane::CaptureQueue;

@@ -9,6 +9,7 @@ use vxmesh::api::{Explanation, StepResult};
 
 use super::explain::{Lab, check, explain};
 use super::{at, named};
+use crate::common::lab::one_host;
 use crate::common::netns::Netns;
 use crate::common::{SHORT_WAIT, root, tool, wait_until};
 
@@ -184,4 +185,19 @@ fn the_rule_of_a_refusal_is_named_at_the_sender_and_at_the_receiver() {
     lab.passes("web db:5432", "source name route path policy listener connect");
     lab.hosts[1].ok("policy allow --ingress db other:5432");
     refused("web db:5432", "host-b", ":5432) is refused: no ingress rule of db allows it");
+}
+
+#[test]
+fn a_host_that_is_alone_does_not_vouch_for_its_firewall() {
+    need!(root());
+    let hosts = [one_host()];
+    hosts[0].ok("network create red --subnet 10.1.0.0/24");
+    let site = named(&hosts, 0, "red", "site", "--publish 8080:80");
+    let outside = || explain(&hosts[0], "--from-outside :8080");
+    let is_closed = |problem: String| problem.starts_with("nothing listens at port 80/tcp in site");
+    wait_until("the closed port is named", || outside().problem.is_some_and(is_closed));
+    let _server = listen(&site, 80);
+    let told = outside();
+    let results: Vec<StepResult> = rows(&told, "connect").into_iter().map(|(_, result)| result).collect();
+    assert_eq!((&results[..], &told.problem), (&[StepResult::Ok, StepResult::Untried][..], &None), "{told:#?}");
 }
