@@ -1,5 +1,5 @@
-//! Parses the conditions of `flows` and `capture`. What is not understood is refused: an empty list would say that there
-//! is no such traffic.
+//! Parses the conditions of `flows` and `capture`. What is not understood is refused: an empty list would say that
+//! there is no such traffic.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;

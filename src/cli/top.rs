@@ -81,7 +81,7 @@ fn screen(traffic: &TrafficReport, (width, height): (usize, usize)) -> String {
     table(&rows, Some(width)) + &output::lines(footer)
 }
 
-/// One row for each container, the busiest first. Each has a name that stands for it alone, a short one with `is_brief`.
+/// One row for each container, the busiest first. Each has a name of its own, a short one with `is_brief`.
 fn containers(endpoints: &[ContainerReport], is_brief: bool) -> Vec<ContainerTraffic> {
     let mut joined: BTreeMap<_, ContainerTraffic> = BTreeMap::new();
     for ContainerReport { traffic, container_id, .. } in endpoints {

@@ -54,6 +54,11 @@ fn dockers_resolver_leads_around_no_rule() {
     let detours = ["-b 127.0.0.11#5353".to_owned(), port_of_dockerd("udp"), format!("+tcp {}", port_of_dockerd("tcp"))];
     detours.iter().for_each(|how| finds(&format!("{how} open.test")));
 
+    let is_listed = |filter: &str, words: &str| host.run(&format!("vxmesh flows {filter}")).contains(words);
+    assert!(is_listed("--dns --from box --to open.test", "203.0.113.6"), "dockerd's answers are seen");
+    assert!(is_listed("--network agents --to a.test:80", "a.test:80"), "also of a container that is gone");
+    assert!(is_listed("--refused --network agents", "first.secret.test/dns"));
+
     host.run("vxmesh policy allow box a.test");
     wait_until("dockerd's port is closed", || !succeeds(&dig(&format!("{} open.test", detours[1]))));
     let tries = detours.iter().map(String::as_str).chain(["", "+tcp"]).map(|how| dig(&format!("{how} secret.test")));

@@ -1,6 +1,7 @@
 //! Two hosts of releases and two of today's version in one cluster.
 
 use std::path::Path;
+use std::process::Stdio;
 
 use serde_json::Value;
 use vxmesh::api::Service;
@@ -211,7 +212,8 @@ fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_
     wait_until("the old host reads the new one's flow", || has(old, &format!("--from {}", b.name())));
     assert!(old.ok("top").contains(b.name()) && new.ok("top").contains(a.name()));
     assert!(new.try_line("flows --dns").err.contains("upgrade it"));
-    let mut ping = a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).spawn().unwrap());
+    let mut ping =
+        a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).stdout(Stdio::null()).spawn().unwrap());
     let captured = new.try_line(&format!("capture {} --protocol icmp -s 40 -c 1 --format json", a.name()));
     ping.kill().and_then(|()| ping.wait()).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&captured.out).unwrap()["length"], 98, "{captured:?}");

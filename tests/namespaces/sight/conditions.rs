@@ -88,7 +88,7 @@ fn a_filter_is_understood_or_refused_and_servers_outside_have_the_names_that_wer
     assert_eq!(queries("--from web --to *.org"), [format!("shop-web-1 api.example.org NOERROR [{ELSEWHERE}]")]);
     assert_eq!(queries("--refused"), ["shop-web-1 nobody.vxmesh.internal NXDOMAIN []"]);
     assert!(queries("--from db").is_empty());
-    assert!(host.ok("flows --dns").contains(&format!("api.example.org  A      {ELSEWHERE}\n")));
+    assert!(host.ok("flows --dns --to *.org").ends_with(&format!("api.example.org  A      {ELSEWHERE}\n")));
 }
 
 #[test]
