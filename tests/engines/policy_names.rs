@@ -56,6 +56,10 @@ fn dockers_resolver_leads_around_no_rule() {
     detours.iter().for_each(|how| finds(&format!("{how} open.test")));
 
     wait_until("the container has its name", || succeeds("vxmesh policy allow box a.test"));
+    let is_listed = |filter: &str, words: &str| host.run(&format!("vxmesh flows {filter}")).contains(words);
+    assert!(is_listed("--dns --to open.test", "203.0.113.6"), "dockerd's answers are seen");
+    assert!(is_listed("--network agents --to a.test:80", "a.test:80"), "also of a container that is gone");
+    assert!(is_listed("--refused --network agents", "first.secret.test/dns"));
     wait_until("dockerd's port is closed", || !succeeds(&dig(&format!("{} open.test", detours[1]))));
     let tries = detours.iter().map(String::as_str).chain(["", "+tcp"]).map(|how| dig(&format!("{how} secret.test")));
     host.run(&format!("{} & wait", tries.collect::<Vec<_>>().join(" & ")));
