@@ -7,6 +7,7 @@ use super::backends;
 use super::route::TraceTarget;
 use super::steps::{StepFailed, StepLog};
 use crate::api::{self, StepResult};
+use crate::core::policy::is_public;
 use crate::core::probe::MAX_PROBE_TARGETS;
 use crate::core::tables::{EndpointRecord, PortRange, Published, listed};
 use crate::daemon::Control;
@@ -95,4 +96,22 @@ impl PortBackends {
     pub(super) fn has_more_than(&self, targets: usize) -> bool {
         self.of_services.iter().map(|(all, _)| all.len()).sum::<usize>() + self.endpoints.len() > targets
     }
+}
+
+/// Whether a call to the outside may end at another host's published TCP port, as with `mode=host`, and whether that
+/// host may be down. Its edge process accepts before any container is asked, also while its daemon does not run.
+pub(super) fn is_port_of_a_host(control: &Control, to: SocketAddr) -> Option<bool> {
+    let host = &control.lock().host;
+    let replica = host.machine.replica();
+    // Of a host's addresses, only the VTEP is known.
+    let may_have = |vtep: IpAddr| vtep == to.ip() || vtep.is_ipv4() != to.is_ipv4() && !is_public(to.ip());
+    let hosts: Vec<_> =
+        replica.others().filter(|id| replica.node(id).is_some_and(|node| may_have(node.vtep))).collect();
+    let has_it =
+        |all: &[Published]| all.iter().any(|it| (it.published, it.protocol) == (Some(to.port()), Protocol::Tcp));
+    let is_published = !hosts.is_empty()
+        && (host.tables.services().any(|it| has_it(&it.published))
+            || host.tables.endpoints().any(|it| has_it(&it.published))
+            || host.away_endpoints(control.now()).any(|(_, it)| has_it(&it.published)));
+    is_published.then(|| hosts.iter().any(|id| host.machine.down_since(id).is_some()))
 }

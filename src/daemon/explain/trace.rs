@@ -10,7 +10,7 @@ use super::policy::PolicyJudge;
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
 use super::survey::{Survey, SurveyPlan};
-use super::{interface, lookup, paths, servers};
+use super::{interface, lookup, paths, publishers, servers};
 use crate::api::probe::InterfaceState;
 use crate::api::{Destination, StepResult};
 use crate::core::probe::MAX_PROBE_TARGETS;
@@ -175,7 +175,19 @@ impl PathTrace<'_> {
             if all > 1 {
                 found += &format!("; {} of {all} backends have answered", all - silent.len());
             }
-            steps.ok("connect", found);
+            let is_outside = all == 0 && survey.protocol == Protocol::Tcp;
+            let of_host = is_outside.then(|| publishers::is_port_of_a_host(self.control, attempt.to)).flatten();
+            if of_host.is_some() {
+                let how = format!("`vxmesh explain --from-outside {}` follows it", attempt.to);
+                let unknown = format!("a host accepts at a published port before its container does: {how}");
+                steps.note("backend", StepResult::Untried, unknown);
+            }
+            match of_host {
+                Some(true) => {
+                    steps.note("connect", StepResult::Untried, found + ", but a host is down that may have it")
+                }
+                _ => steps.ok("connect", found),
+            }
             if !silent.is_empty() && unanswered.is_empty() && faulty.is_empty() {
                 steps.note("backend", StepResult::Untried, format!("no call was seen at {}", listed(silent)));
             }
