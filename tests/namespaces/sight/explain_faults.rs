@@ -201,3 +201,15 @@ fn a_host_that_is_alone_does_not_vouch_for_its_firewall() {
     let results: Vec<StepResult> = rows(&told, "connect").into_iter().map(|(_, result)| result).collect();
     assert_eq!((&results[..], &told.problem), (&[StepResult::Ok, StepResult::Untried][..], &None), "{told:#?}");
 }
+
+#[test]
+fn the_accept_of_a_host_without_its_daemon_is_not_taken_for_the_containers() {
+    need!(root());
+    let mut lab = Lab::new("");
+    let site = named(&lab.hosts, 1, "red", "site", "--publish mode=host,published=8080,target=80");
+    let _server = listen(&site, 80);
+    let call = |lab: &Lab| explain(&lab.hosts[0], "web 10.99.0.2:8080");
+    wait_until("the port answers", || rows(&call(&lab), "connect") == [("host-a", StepResult::Ok)]);
+    lab.hosts[1].kill_9();
+    wait_until("the accept proves nothing", || rows(&call(&lab), "connect") == [("host-a", StepResult::Untried)]);
+}
