@@ -38,6 +38,7 @@ pub mod conntrack;
 pub mod dns;
 pub mod edge;
 pub mod frames;
+mod id;
 pub mod ipam;
 pub mod limits;
 pub(crate) mod manifest;

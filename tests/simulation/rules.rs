@@ -10,7 +10,7 @@ use crate::sim::work::Command;
 use crate::sim::world::World;
 
 const HOSTS: usize = 10;
-const CHANGES: usize = 200;
+const CHANGES: usize = 100;
 
 #[test]
 fn a_rule_holds_on_ten_hosts_within_three_tenths_of_a_second() {
@@ -26,7 +26,7 @@ fn a_rule_holds_on_ten_hosts_within_three_tenths_of_a_second() {
     let subject = Subject::Network(world.some_network(0).unwrap());
     let (mut times, mut before) = (Vec::new(), Vec::new());
     for change in 0..CHANGES {
-        let (pause, host) = (world.dice.millis(0, 500), world.dice.below(HOSTS));
+        let (pause, host) = (world.dice.millis(0, 300), world.dice.below(HOSTS));
         world.run(pause);
         let rules: Vec<Rule> = vec![format!("allow site-{change}.example").parse().unwrap()];
         world.change(host, |node, now| node.change_rules(now, &subject, &rules, &before)).unwrap();

@@ -31,6 +31,10 @@ impl ExtensionContent for AllowedAddresses {
     const KIND: u16 = 1;
 }
 
+/// The kinds of the extensions with rules. Their author gossips them to more members than other entries.
+pub(crate) const RULE_PAGE_KIND: u16 = 32;
+pub(crate) const RULE_EDIT_KIND: u16 = 33;
+
 /// Zeros appended before decoding. postcard is not self-describing, so a field that an older writer left out would be
 /// an error; zero bytes decode as 0, `false`, `None` or an empty list.
 const ABSENT_FIELD_PADDING: [u8; 64] = [0; 64];

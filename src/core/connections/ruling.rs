@@ -8,12 +8,11 @@ use super::judgement::{Judgement, SERVER_NAME_AWAITED};
 use super::key::{ConnectionKey, TapDirection};
 use super::opened::OpenedAddresses;
 use crate::core::plan::{Neighbor, NetworkPlan, Plan, PortId};
-use crate::core::policy::{Attempt, Direction, PolicyVerdict};
+use crate::core::policy::{Attempt, Direction, HTTPS_PORT, PolicyVerdict};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
 /// The port on which the edge process reads TLS server names.
-const HTTPS_PORT: u16 = 443;
 
 /// What the rules say about a connection.
 #[derive(Clone, Copy, Debug, Default)]

@@ -41,7 +41,7 @@ struct RulePage {
 }
 
 impl ExtensionContent for RulePage {
-    const KIND: u16 = 32;
+    const KIND: u16 = extensions::RULE_PAGE_KIND;
 }
 
 /// The id begins as the subject's digest, and ends in a hash of the edit.
@@ -54,7 +54,7 @@ struct RuleEdit {
 }
 
 impl ExtensionContent for RuleEdit {
-    const KIND: u16 = 33;
+    const KIND: u16 = extensions::RULE_EDIT_KIND;
 }
 
 /// The extension has the endpoint's owner and id.

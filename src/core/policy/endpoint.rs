@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::dry_run::WithDryRun;
 use super::matches::RuleMatches;
-use super::rule::{Action, Direction, Rule, RuleId};
+use super::rule::{Action, Direction, RuleId};
 use super::rule_set::{AddressScope, Clause, RuleIndex, RuleKinds, RuleSet};
 use super::tag::PeerTag;
 use super::target::{Ports, is_public};
@@ -15,7 +15,7 @@ use crate::wire::mac::Mac;
 
 const DNS_PORT: u16 = 53;
 const DNS_OVER_TLS_PORT: u16 = 853;
-const HTTPS_PORT: u16 = 443;
+pub(crate) const HTTPS_PORT: u16 = 443;
 const DHCP_SERVER_PORTS: [u16; 2] = [67, 547];
 
 /// Where the other end of a connection is.
@@ -107,10 +107,6 @@ impl EndpointPolicy {
         !self.judge_query("").passes() || allows.enforced && has_domains
     }
 
-    pub(crate) fn rules(&self) -> impl Iterator<Item = (RuleId, &Rule)> {
-        self.sets.iter().flat_map(|set| set.with_ids())
-    }
-
     /// Whether the outside may be asked for a name. [`PolicyVerdict::AllowByName`] says that the answer's addresses
     /// count for some rule.
     pub(crate) fn judge_query(&self, name: &str) -> PolicyVerdict {
@@ -144,13 +140,6 @@ impl EndpointPolicy {
                 .all
                 .map_or(PolicyVerdict::Allow(None), |rule| PolicyVerdict::WouldRefuse(RefusalCause::Denied(rule))),
         }
-    }
-
-    /// The rule by which a name opens a port. One in a dry run counts only while no allow rule is enforced.
-    pub(crate) fn name_rule(&self, name: &str, protocol: u8, port: u16) -> Option<RuleId> {
-        let counts = |clause: &&Clause| !(clause.dry_run && self.egress.allows.enforced);
-        let mut clauses = self.indexes(Direction::Egress).flat_map(|index| index.of_domain(name)).filter(counts);
-        clauses.find(|clause| opens_by_name(clause, protocol, port)).map(|clause| clause.id)
     }
 
     pub(crate) fn judge(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {

@@ -30,7 +30,7 @@ mod target;
 mod tests;
 mod verdict;
 
-pub(crate) use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
+pub(crate) use self::endpoint::{EndpointPolicy, HTTPS_PORT, Neighborhood, PeerPlace};
 pub(crate) use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
 pub(crate) use self::parse::parse_targets;
 pub(crate) use self::rule::RuleId;

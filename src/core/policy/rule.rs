@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::parse::parse_targets;
 use super::target::Target;
-use crate::core::tables::Id;
+use crate::core::id::Id;
 
 /// Who begins the connections that a rule is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -116,7 +116,7 @@ fn the_first_allow_closes_all_else_and_deny_beats_allow() {
     for to in [("203.0.113.7", TCP, 91), ("203.0.113.7", UDP, 80), ("203.0.113.7", ICMP, 0), ("10.1.0.1", TCP, 22)] {
         assert_eq!(judge(&policy, to, &[]), PolicyVerdict::Refuse(RefusalCause::NotAllowed), "{to:?}");
     }
-    let (deny, _) = policy.rules().find(|(_, rule)| rule.action == Action::Deny).unwrap();
+    let deny = "deny 203.0.113.9".parse::<Rule>().unwrap().id(&Subject::Label("a".into(), "b".into()).digest());
     assert_eq!(judge(&policy, ("203.0.113.9", TCP, 80), &[]), PolicyVerdict::Refuse(RefusalCause::Denied(deny)));
     assert!(!policy.governs(Direction::Ingress));
 }

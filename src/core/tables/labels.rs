@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::id::Id;
+use super::Id;
 use crate::core::collections::cow_map::CowMap;
 use crate::core::policy::Labels;
 

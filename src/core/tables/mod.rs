@@ -22,7 +22,7 @@
 //!
 //! | files | contents |
 //! | --- | --- |
-//! | `id`, `refusal`, `limits`, `name`, `port`, `network`, `service`, `endpoint` | requests and records |
+//! | `refusal`, `limits`, `name`, `port`, `network`, `service`, `endpoint` | requests and records |
 //! | `frozen` | the records' form in entries |
 //! | `underlay`, `index`, `lookups`, `cache`, `policy_state` | the parts of the state |
 //! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
@@ -41,7 +41,6 @@ mod clients;
 mod drained;
 mod endpoint;
 mod frozen;
-mod id;
 mod index;
 mod isolation;
 mod known_names;
@@ -69,13 +68,13 @@ mod tests;
 mod underlay;
 mod vips;
 
+pub use super::id::Id;
 pub use crate::wire::protocol::Protocol;
 pub use case_conflicts::pairs as namesakes;
 pub use clients::ClientShards;
 pub use endpoint::MAX_ALLOWED_PREFIXES;
 pub use endpoint::{EndpointLocation, EndpointRecord, NewEndpoint, Origin, Sandbox, UnreachableReason};
 pub use frozen::{EndpointBody, NetworkBody, ServiceBody};
-pub use id::Id;
 pub(crate) use index::EndpointsByAddress;
 pub(crate) use isolation::{ENCRYPTED_INGRESS_NETWORK, INGRESS_NETWORK};
 pub(crate) use labels::EndpointLabels;

@@ -7,7 +7,8 @@ use rand_core::Rng;
 
 use super::{CallPurpose, ClusterState, GossipPacket, SyncProgress};
 use crate::core::Now;
-use crate::core::cluster::entry::{EntryKey, NodeId, SignedEntry};
+use crate::core::cluster::entry::{EntryKey, ExtensionKey, NodeId, SignedEntry};
+use crate::core::cluster::extensions::{RULE_EDIT_KIND, RULE_PAGE_KIND};
 use crate::core::cluster::membership::{GOSSIP_FAN_OUT, GOSSIP_INTERVAL, MAX_GOSSIP_PAYLOAD};
 use crate::core::cluster::replica::{MAX_DATAGRAMS_PER_ROUND, SyncStep};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
@@ -18,6 +19,9 @@ pub(super) const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_SYNC_ROUNDS: u16 = 2048;
 /// The time after a gossip round that was full. At the usual pace, a thousand new entries would take over 10 s.
 pub(super) const BUSY_GOSSIP_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How many further members hear of a change of rules from its author.
+const RULES_FAN_OUT: usize = 32;
 
 /// About how many members sync at once with one that has joined or come back.
 const SYNCS_WITH_NEW_MEMBER: u64 = 8;
@@ -55,11 +59,32 @@ impl ClusterState {
                 self.local.call(*to, CallPurpose::Push, request);
             }
         }
+        packed.iter().for_each(|news| self.gossip_own_rules(news, &targets));
         let targets: Vec<SocketAddr> = targets.iter().filter_map(|id| self.local.control_of(id)).collect();
         for news in packed.into_iter().map(GossipPacket::News) {
             targets.iter().for_each(|to| self.local.send(*to, &news));
         }
         is_full
+    }
+
+    /// Sends this node's rules among `news` to members that are not `told` already. Plain gossip misses one of ten
+    /// hosts for a round or two now and then, and a deny would hold there 0.4 s late.
+    fn gossip_own_rules(&mut self, news: &[SignedEntry], told: &[NodeId]) {
+        let is_rule =
+            |key| matches!(key, EntryKey::Extension(ExtensionKey { kind: RULE_PAGE_KIND | RULE_EDIT_KIND, .. }));
+        let is_own_rule =
+            |entry: &&SignedEntry| is_rule(entry.key) && entry.author == self.me() && entry.body.is_some();
+        let rules: Vec<SignedEntry> = news.iter().filter(is_own_rule).cloned().collect();
+        if rules.is_empty() {
+            return;
+        }
+        let (news, mut others) = (GossipPacket::News(rules), self.up());
+        others.retain(|id| !told.contains(id));
+        for id in self.local.choose(others, RULES_FAN_OUT) {
+            if let Some(to) = self.local.control_of(&id) {
+                self.local.send(to, &news);
+            }
+        }
     }
 
     /// Syncs with a node that has just come up, or with a random one that is up.

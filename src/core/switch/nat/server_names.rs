@@ -8,13 +8,12 @@ use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::EdgeOrder;
 use crate::core::edge::server_name::ServerNameCheck;
 use crate::core::plan::{ForwardTarget, PortId};
-use crate::core::policy::{Attempt, Direction, PolicyVerdict};
+use crate::core::policy::{Attempt, Direction, HTTPS_PORT, PolicyVerdict};
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::FrameVerdict;
 use crate::wire::frame::protocol;
 
 /// Other ports are not read: their servers may speak first.
-const HTTPS_PORT: u16 = 443;
 
 impl Nat<'_> {
     /// Whether a new connection has to show its server name. The SYN has passed its container's rules: if its address

@@ -40,7 +40,7 @@ impl Id {
     }
 
     /// Marks the random bytes for an encrypted network's id, for [`Id::has_block_mtu`].
-    pub(in crate::core) fn mark_block_mtu(random: &mut [u8; 32]) {
+    pub(super) fn mark_block_mtu(random: &mut [u8; 32]) {
         random[26..30].copy_from_slice(&BLOCK_MTU_ID_MARK);
     }
 
