@@ -12,8 +12,6 @@ use crate::core::policy::{Attempt, Direction, HTTPS_PORT, PolicyVerdict};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
-/// The port on which the edge process reads TLS server names.
-
 /// What the rules say about a connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Ruling {

@@ -13,8 +13,6 @@ use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::FrameVerdict;
 use crate::wire::frame::protocol;
 
-/// Other ports are not read: their servers may speak first.
-
 impl Nat<'_> {
     /// Whether a new connection has to show its server name. The SYN has passed its container's rules: if its address
     /// alone does not, a name has opened it. The error is the verdict for a SYN whose name nobody can read.
