@@ -6,9 +6,20 @@ use super::*;
 use crate::core::manifest::{ManifestPlan, ManifestRequest, ManifestStep, export};
 use crate::core::tables::{AddressAllocator, ServiceCreate};
 
-/// A host of this version, with the service `db` on the network `old`.
-fn with_service(mut host: NodeState) -> NodeState {
-    host.machine.describe(NodeBody { program: "0.3.0".into(), ..node(1) });
+/// The first host after an upgrade to this version, with the service `db` on the network `old`.
+fn with_service(before: NodeState) -> NodeState {
+    let node = NodeBody { program: "0.3.0".into(), ..node(1) };
+    let entries = before.machine.replica().entries().cloned().collect();
+    let start = ClusterStart {
+        identity: identity(1),
+        origin: IdentityOrigin::Made,
+        node: node.clone(),
+        generation: 1,
+        entries,
+    };
+    let mut host = NodeState::new(ClusterState::new(NOW, start, [1; 32], [1; 16]), before.tables, BTreeMap::new());
+    host.machine.describe(node);
+    host.follow_all(NOW);
     let network = create(&mut host, "old", "10.1.0.0/24");
     let service = ServiceCreate { name: "db".into(), ..ServiceCreate::default() };
     let service = service.record(Id([5; 32]), String::new(), vec![network]);
