@@ -14,7 +14,6 @@ mod long {
     use crate::sight::page::{Served, bytes_shown, can_browse, group, send, widest_line};
     use crate::sight::top;
 
-    const REPLICAS: usize = 20;
     /// Each client with its servers.
     const CALLS: [(&str, &str); 13] = [
         ("gateway", "web mobile"),
@@ -33,7 +32,7 @@ mod long {
     ];
     const DATAGRAM: [u8; 1000] = [7; 1000];
     /// What each replica of `backup` sends besides its datagrams.
-    const BACKUP_BYTES: usize = 500_000;
+    const BACKUP_BYTES: usize = 200_000;
 
     struct Replica {
         endpoint: Endpoint,
@@ -66,6 +65,11 @@ mod long {
         }
     }
 
+    /// VXMESH_REPLICAS makes the services smaller, for an unoptimized build.
+    fn replica_count() -> usize {
+        std::env::var("VXMESH_REPLICAS").map_or(20, |count| count.parse().unwrap())
+    }
+
     fn relations() -> impl Iterator<Item = (&'static str, &'static str)> {
         CALLS.into_iter().flat_map(|(client, servers)| servers.split(' ').map(move |server| (client, server)))
     }
@@ -79,35 +83,46 @@ mod long {
         hosts[0].ok("policy deny agents postgres");
         assert!(holds_within(CONVERGENCE_WAIT, || hosts.iter().all(|host| host.status().services == 25)));
         for (name, replicas) in &mut services {
-            replicas.extend((0..REPLICAS).map(|number| Replica::start(&hosts[number % hosts.len()], name, number + 1)));
+            replicas.extend(
+                (0..replica_count()).map(|number| Replica::start(&hosts[number % hosts.len()], name, number + 1)),
+            );
         }
         for (name, replicas) in &services {
             let pairs = relations().chain([("agents", "postgres"), ("minio", "backup")]);
             let servers: Vec<_> = pairs.filter(|(client, _)| client == name).map(|(_, server)| server).collect();
             replicas.iter().for_each(|it| it.introduce(servers.iter().flat_map(|server| &services[server])));
         }
-        let knows_all = |host: &Host| host.endpoints().len() == 500 && host.ok("policy ls").contains("deny");
+        let knows_all =
+            |host: &Host| host.endpoints().len() == 25 * replica_count() && host.ok("policy ls").contains("deny");
         assert!(holds_within(CONVERGENCE_WAIT, || hosts.iter().all(knows_all)));
         services
     }
 
     /// Each replica calls each replica of its servers, which makes 10,000 links. Returns the bytes.
     fn make_traffic(services: &BTreeMap<&str, Vec<Replica>>) -> usize {
-        for (client, server) in relations() {
+        let call = |client: &str, server: &str| {
             for from in &services[client] {
-                services[server]
-                    .iter()
-                    .for_each(|to| assert_eq!(from.socket.send_to(&DATAGRAM, to.at(7000)).unwrap(), 1000));
-                services[server].iter().for_each(|to| assert_eq!(to.socket.recv(&mut [0; 1000]).unwrap(), 1000));
+                for to in &services[server] {
+                    from.socket.send_to(&DATAGRAM, to.at(7000)).unwrap();
+                }
+                for to in &services[server] {
+                    assert_eq!(to.socket.recv(&mut [0; 2000]).unwrap(), DATAGRAM.len());
+                }
             }
-        }
-        for (from, to) in services["backup"].iter().zip(services["minio"].iter().rev()) {
-            send(&from.ns, &to.ns, to.at(9000), BACKUP_BYTES);
-        }
-        for (from, to) in services["agents"].iter().zip(&services["postgres"]) {
-            from.ns.enter(|| TcpStream::connect_timeout(&to.at(5432), SHORT_WAIT)).unwrap_err();
-        }
-        relations().count() * REPLICAS * REPLICAS * DATAGRAM.len() + REPLICAS * BACKUP_BYTES
+        };
+        // All of it must fit into the minute that the page shows.
+        std::thread::scope(|scope| {
+            for (client, server) in relations() {
+                scope.spawn(move || call(client, server));
+            }
+            for (from, to) in services["backup"].iter().zip(services["minio"].iter().rev()) {
+                scope.spawn(move || send(&from.ns, &to.ns, to.at(9000), BACKUP_BYTES));
+            }
+            for (from, to) in services["agents"].iter().zip(&services["postgres"]) {
+                from.ns.enter(|| TcpStream::connect_timeout(&to.at(5432), SHORT_WAIT)).unwrap_err();
+            }
+        });
+        relations().count() * replica_count().pow(2) * DATAGRAM.len() + replica_count() * BACKUP_BYTES
     }
 
     #[test]
@@ -122,8 +137,8 @@ mod long {
         browser.screen((1280, 760), "light");
         let sent = make_traffic(&services) as u64;
         browser.open(&served.url);
-        browser.wait_text("#summary", "10 hosts, 500 containers");
-        browser.wait_text("#refused", "20 times");
+        browser.wait_text("#summary", &format!("10 hosts, {} containers", 25 * replica_count()));
+        browser.wait_text("#refused", &format!("{} times", replica_count()));
         browser.click("#pause");
 
         let mut by_top = BTreeMap::<String, u64>::new();
@@ -151,7 +166,7 @@ mod long {
         assert_eq!(browser.value(&format!("{parts}.every(it => it.getBoundingClientRect().bottom <= 760)")), true);
         browser.screen((1280, 900), "dark");
         browser.click("#links a");
-        assert_eq!(browser.count("#map a.member"), 2 * REPLICAS as u64);
+        assert_eq!(browser.count("#map a.member"), 2 * replica_count() as u64);
         browser.picture("large-open");
     }
 }
