@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::state::DaemonShared;
 use crate::core::connections::{Denial, DenialCause, DeniedAttempt};
 use crate::core::policy::Direction;
-use crate::core::tables::Tables;
+use crate::core::tables::{Id, Tables};
 use crate::wire::frame::protocol;
 
 /// Why a connection is refused, for people: the rule, or a clause.
@@ -28,7 +28,7 @@ pub(super) fn announce(shared: &DaemonShared, attempt: &DeniedAttempt) {
     let state = shared.lock();
     let Some((endpoint, ..)) = state.attached_at(port) else { return };
     let tables = &state.host.tables;
-    let neighbor = connection.and_then(|(_, peer)| neighbor_name(tables, peer.ip()));
+    let neighbor = connection.and_then(|(_, peer)| neighbor_name(tables, &endpoint.network, peer.ip()));
     let why = rule_text(tables, denial);
     drop(state);
     // The name comes from the container.
@@ -39,8 +39,9 @@ pub(super) fn announce(shared: &DaemonShared, attempt: &DeniedAttempt) {
 }
 
 /// The container or service that has an address.
-fn neighbor_name(tables: &Tables, ip: IpAddr) -> Option<String> {
-    tables.endpoints().find(|endpoint| endpoint.addresses.contains(&ip)).map(|endpoint| endpoint.name.clone())
+fn neighbor_name(tables: &Tables, network: &Id, ip: IpAddr) -> Option<String> {
+    let container = tables.endpoint_at(network, ip).map(|endpoint| endpoint.name.clone());
+    container.or_else(|| tables.vip_holders(network).get(&ip).map(|service| service.name.clone()))
 }
 
 fn sentence(container: &str, attempt: &DeniedAttempt, name: Option<&str>) -> String {

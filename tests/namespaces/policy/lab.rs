@@ -87,8 +87,11 @@ impl Connection {
     }
 
     pub(super) fn expect_reset_when_used(&self) {
-        self.0.iter().for_each(|mut end| end.write_all(b"x").unwrap());
-        self.expect_reset();
+        for mut end in &self.0 {
+            // A delayed ACK may have caused the reset already.
+            let used = end.write_all(b"x").and_then(|()| resumed(|| end.read(&mut [0])));
+            assert_eq!(used.map_err(|e| e.kind()), Err(ErrorKind::ConnectionReset), "{end:?}");
+        }
     }
 
     /// Both ends get a reset, although neither sends.
