@@ -139,6 +139,9 @@ impl Shard {
         let now = self.receive(&plan, now);
         let ended = self.read(&plan, now);
         self.forwarder.send_policy_notices(&plan, ended);
+        if self.forwarder.switch.outside.has_server_names() {
+            self.forwarder.route_server_names(&plan, ended);
+        }
         self.forwarder.tick_sessions(ended);
         self.report();
         let ShardForwarder { shared, shard, .. } = &self.forwarder;

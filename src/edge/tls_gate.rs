@@ -7,7 +7,7 @@ use rustix::io::{Errno, Result, retry_on_intr};
 use rustix::net::{RecvFlags, recv};
 
 use super::relay::RelaySocket;
-use crate::wire::tls::{MAX_CLIENT_HELLO_STREAM_LEN, ServerName};
+use crate::core::edge::server_name::{MAX_CLIENT_HELLO_STREAM_LEN, ServerName};
 
 /// Whether a connection may relay bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -54,6 +54,7 @@ fn dockers_resolver_leads_around_no_rule() {
     // The first one also keeps its conntrack entry.
     let detours = ["-b 127.0.0.11#5353".to_owned(), port_of_dockerd("udp"), format!("+tcp {}", port_of_dockerd("tcp"))];
     detours.iter().for_each(|how| finds(&format!("{how} open.test")));
+    finds("open.test");
 
     wait_until("the container has its name", || succeeds("vxmesh policy allow box a.test"));
     let is_listed = |filter: &str, words: &str| host.run(&format!("vxmesh flows {filter}")).contains(words);

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::EdgeFlowId;
+/// The edge process knows no packet format but this one.
+pub(crate) use crate::wire::tls::{MAX_CLIENT_HELLO_STREAM_LEN, ServerName};
 
 /// A TLS server name that waits for its verdict. It travels between shards as bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

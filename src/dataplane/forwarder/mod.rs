@@ -302,9 +302,6 @@ impl ShardForwarder {
 
     /// Ends a batch: sends all queued frames, and answers those above the path MTU with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
-        if self.switch.outside.has_server_names() {
-            self.route_server_names(plan, now);
-        }
         self.send_edge_orders();
         if self.switch.has_notices() {
             self.send_notices(plan, now);

@@ -12,9 +12,9 @@ use crate::core::shard::ShardId;
 use crate::dataplane::mailbox::{HandoffAction, PortIdentity};
 
 impl ShardForwarder {
-    /// Passes on the names that the edge process has reported.
+    /// Passes on the names that the edge process has reported. Call this between batches only.
     #[cold]
-    pub(super) fn route_server_names(&mut self, plan: &Plan, now: Now) {
+    pub(crate) fn route_server_names(&mut self, plan: &Plan, now: Now) {
         for (port, check) in self.switch.outside.take_server_names() {
             match PortIdentity::of(plan, port).filter(|of| self.shared.is_sharded() && of.group() != self.shard) {
                 Some(of) => self.hand_over(of.group(), HandoffAction::ServerName(of), &check),
@@ -24,6 +24,7 @@ impl ShardForwarder {
                 }
             }
         }
+        self.flush(plan, now);
     }
 
     /// Handles [`HandoffAction::ServerName`].

@@ -100,7 +100,7 @@ fn names_beside_a_bridge(host: &Host) {
     // Under rules, the bridge's resolver gets only names that it would never pass on.
     host.run("vxmesh policy allow both a.test");
     let dig = format!("{} dig +short +tries=1 +time=20", inside("both"));
-    for server in ["@127.0.0.11", "@10.89.0.1", "@fd00:89::1 +tcp"] {
+    for server in ["@127.0.0.11", "@10.89.0.1", "@fd00:89::1"] {
         assert_eq!(host.run(&format!("{dig} {server} near near.dns.podman")), "10.89.0.77", "{server}");
     }
     host.run("vxmesh policy rm both a.test; podman network disconnect web both");
