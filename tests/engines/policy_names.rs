@@ -56,10 +56,6 @@ fn dockers_resolver_leads_around_no_rule() {
     detours.iter().for_each(|how| finds(&format!("{how} open.test")));
 
     wait_until("the container has its name", || succeeds("vxmesh policy allow box a.test"));
-    let is_listed = |filter: &str, words: &str| host.run(&format!("vxmesh flows {filter}")).contains(words);
-    assert!(is_listed("--dns --to open.test", "203.0.113.6"), "dockerd's answers are seen");
-    assert!(is_listed("--network agents --to a.test:80", "a.test:80"), "also of a container that is gone");
-    assert!(is_listed("--refused --network agents", "first.secret.test/dns"));
     wait_until("dockerd's port is closed", || !succeeds(&dig(&format!("{} open.test", detours[1]))));
     let tries = detours.iter().map(String::as_str).chain(["", "+tcp"]).map(|how| dig(&format!("{how} secret.test")));
     host.run(&format!("{} & wait", tries.collect::<Vec<_>>().join(" & ")));
@@ -69,9 +65,14 @@ fn dockers_resolver_leads_around_no_rule() {
     assert!(reaches("203.0.113.5") && !reaches("203.0.113.6"));
     assert!(!zone.asked().iter().any(|name| name.contains("secret")), "{:?}", zone.asked());
 
+    let is_listed = |filter: &str, words: &str| host.run(&format!("vxmesh flows {filter}")).contains(words);
+    assert!(is_listed("--network agents --to a.test:80", "a.test:80"), "also of a container that is gone");
+    assert!(is_listed("--refused --network agents", "first.secret.test/dns"));
+
     host.kill_vxmesh();
     host.start_vxmesh();
     finds("a.test");
     host.run("vxmesh policy rm box a.test");
     ["open.test", "+tcp open.test"].into_iter().for_each(finds);
+    assert!(is_listed("--dns --to open.test", "203.0.113.6"), "dockerd's answers are seen");
 }
