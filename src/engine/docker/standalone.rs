@@ -25,8 +25,8 @@ const NETWORK_SYNC_INTERVAL: Duration = Duration::from_secs(2);
 const REFUSED_NETWORK_BACKOFF: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
 const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmesh%22%5D%7D";
-/// The prefix of labels that carry rules and ignored options to other hosts: Compose refuses a network whose options differ from
-/// its file. Hosts of earlier versions refuse a record with such options.
+/// The prefix of labels that carry rules and ignored options to other hosts: Compose refuses a network whose options
+/// differ from its file. Hosts of earlier versions refuse a record with such options.
 const IGNORED_OPTION_LABEL: &str = "vxmesh.option.";
 
 #[derive(Deserialize)]
