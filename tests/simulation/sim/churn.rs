@@ -154,8 +154,11 @@ impl World {
         match self.truth.violations.first() {
             Some(violation) => Err(violation.clone()),
             None => time.map(drop).ok_or_else(|| {
-                let voters = self.members().next().map(|(_, machine)| machine.voters());
-                format!("{failure}; the voters are {voters:?}, {}", state(self))
+                let ballots = self.members().next().map(|(_, machine)| {
+                    let ballot = |id| (id, machine.replica().node(&id).map(|node| &node.vote));
+                    machine.voters().into_iter().map(ballot).collect::<Vec<_>>()
+                });
+                format!("{failure}; the voters and their ballots are {ballots:?}, {}", state(self))
             }),
         }
     }

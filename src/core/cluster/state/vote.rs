@@ -84,8 +84,19 @@ fn objection(local: &ClusterContext, now: Now, change: &MembershipChange) -> Opt
     // If all voters go, somebody else must vote.
     let is_last = before.is_subset(&change.removed) && change.voters == [change.successor].into();
     let added = change.voters.difference(&before).find(|id| !is_last && !may_vote(local, id));
-    let wrong = dropped.or(added).or(change.voters.intersection(&change.removed).next())?;
+    let doubted = dropped.or(added).filter(|_| !is_half_decided(local, now, change));
+    let wrong = doubted.or(change.voters.intersection(&change.removed).next())?;
     Some(format!("{} does not agree about the vote of {}", local.name_of(&me), local.name_of(wrong)))
+}
+
+/// Whether a change may have been decided by voters that are silent now, so that no other can take its place. Its
+/// voters then stand, whoever has returned or gone meanwhile. One compromised voter's word is not enough for that.
+fn is_half_decided(local: &ClusterContext, now: Now, change: &MembershipChange) -> bool {
+    let (next, voters) = (local.replica.next_decision(), local.voters());
+    let accepted = |id: &NodeId| record_of(local, id, next)?.accepted.as_ref();
+    let has_signed = |id: &NodeId| accepted(id).is_some_and(|(_, accepted)| accepted == change);
+    let possible = voters.iter().filter(|id| has_signed(id) || !local.is_visible(now, id));
+    voters.iter().filter(|id| has_signed(id)).count() > 1 && is_majority(possible.count(), &voters)
 }
 
 /// Whether a quorum vouches for a member. Their entries prove it, so all nodes come to the same result.

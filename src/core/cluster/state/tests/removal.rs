@@ -212,6 +212,27 @@ fn a_removal_that_may_have_been_decided_blocks_until_the_cluster_is_recovered() 
     assert_eq!(mesh.hosts[0].recover(now), Ok([id(2), id(3)].into()));
 }
 
+/// Voters have agreed that host 4 loses its seat, and it comes back. Host 3 is lost, and may have agreed, too.
+#[test]
+fn a_voter_that_returns_while_it_loses_its_seat_blocks_no_decision() {
+    let mut mesh = Mesh::new(5);
+    mesh.run(10_000);
+    mesh.cut.insert(4);
+    mesh.run(20_000);
+    let number = mesh.hosts[0].replica().next_decision();
+    let ballot = Ballot { round: 1, by: id(3), nonce: 0 };
+    let change = Box::new(MembershipChange::of_voters(id(3), (0..4).map(id).collect()));
+    let (now, request) = (mesh.now, RpcRequest::Vote { number, ballot, change, entries: Vec::new() });
+    for voter in [1, 2] {
+        assert!(matches!(mesh.hosts[voter].request(now, id(3), request.clone()), RpcResponse::Vote(_)));
+    }
+    mesh.cut = [3].into();
+    mesh.run(20_000);
+    assert!(mesh.hosts[0].can_decide(mesh.now));
+    remove(&mut mesh, 0, &[3]).unwrap();
+    assert!(mesh.hosts[0].replica().is_member(&id(4)));
+}
+
 #[test]
 fn a_member_that_stays_away_is_removed_and_may_join_again() {
     let mut mesh = Mesh::new(4);
