@@ -117,9 +117,8 @@ fn publish_standing(state: &mut DaemonState, now: Now, id: &Id, standing: Backen
     tracing::info!(
         endpoint = endpoint.name,
         service = service.unwrap_or_default(),
-        "{:?}, was {:?}",
-        standing,
-        backing.standing
+        "{}",
+        format!("the backend is {standing:?}, and was {:?}", backing.standing).to_lowercase()
     );
     backing.standing = standing;
     state.host.publish_endpoint(now, &endpoint);

@@ -151,6 +151,8 @@ impl FlowParties {
     pub(super) fn call(&self, link: &TrafficLink) -> Option<api::Call> {
         let target = match (self.service(), self.other()) {
             (Some(service), _) => CallTarget::Service(service.name),
+            // The peer of a refused query is the resolver, not an address of the name.
+            (_, RemoteParty::Domain(name)) if link.protocol == DNS_PROTOCOL => CallTarget::Domain(name.to_string()),
             (_, RemoteParty::Domain(name)) => match link.peer.filter(|ip| !is_public(*ip)) {
                 Some(ip) => CallTarget::PrivateDomain(name.to_string(), ip),
                 None => CallTarget::Domain(name.to_string()),

@@ -8,9 +8,9 @@ use hickory_proto::rr::rdata::{CNAME, HTTPS, SVCB};
 use hickory_proto::rr::{Name, RData};
 
 use super::sites::{HOST, Sites, pass};
-use crate::common::SHORT_WAIT;
 use crate::common::dns::{can, code, data, dig};
 use crate::common::zone_server::{address_record, record};
+use crate::common::{SHORT_WAIT, wait_until};
 
 #[test]
 fn trap_6_only_allowed_names_are_asked_outside() {
@@ -30,6 +30,9 @@ fn trap_6_only_allowed_names_are_asked_outside() {
     }
     assert_eq!(sites.zone.asked(), ["a.test", "x.y.b.test"]);
     sites.wait_refusal("secret.evil.test");
+    let suggestions = || sites.host.ok("policy suggest box");
+    wait_until("the name is suggested", || suggestions().contains("# vxmesh policy allow box secret.evil.test\n"));
+    assert!(!suggestions().contains("127.0.0.11"), "{}", suggestions());
 
     sites.host.ok("policy allow box *.evil.test");
     assert_eq!(data(&sites.container, "secret.evil.test"), ["203.0.113.5"]);
