@@ -29,6 +29,7 @@ pub(super) enum TableRoom {
 }
 
 /// Whether a frame is ARP or neighbor discovery, or asks for a lease. No rule holds for these.
+#[inline]
 pub(super) fn is_link_control(direction: TapDirection, frame: &[u8], view: &View) -> bool {
     view.net == Net::Arp
         || matches!(icmpv6_type(frame, view), Some(133..=137))
@@ -80,14 +81,22 @@ impl FrameFilter<'_> {
         if let Some(piece) = piece {
             self.judge.guard.note_first_fragment(direction, piece.id, key, self.judge.now);
         }
-        match account.find(self.judge.hasher.of(&key), key) {
-            Some(record) if !self.begins_anew(record, event) => self.follow(record, event),
-            Some(record) => {
-                let is_live = !record.is_closed() && !record.judgement.is_refused();
-                self.begin(account, key, event, Some(is_live))
-            }
-            None => self.begin(account, key, event, None),
+        let replaced = match account.find(self.judge.hasher.of(&key), key) {
+            Some(record) if !self.begins_anew(record, event) => return self.follow(record, event),
+            record => record.map(|record| !record.is_closed() && !record.judgement.is_refused()),
+        };
+        let mut record = ConnectionRecord::new(key, direction, event, self.judge.now);
+        self.prepare(&key, event, &mut record.judgement);
+        let is_recorded = self.room != TableRoom::Full && event.can_begin(self.volume);
+        if !is_recorded || !self.judge.was_allowed(&key, &record.judgement) {
+            return self.begin(account, record, event, replaced);
         }
+        record.judgement.set_verdict(None, self.judge.epoch);
+        record.judgement.note_passage();
+        record.see(direction, event, self.volume, self.judge.now);
+        self.judge.output.has_unsaved = true;
+        account.insert(self.judge.hasher, record, self.judge.now);
+        Ok(())
     }
 
     /// Whether the packet begins another connection than that of its record.
@@ -103,17 +112,16 @@ impl FrameFilter<'_> {
     }
 
     /// Judges a connection's first packet. `replaced` says whether a record with its key is live, if there is one.
+    #[inline(never)] // most connections repeat an allowed call, and do not get here
     fn begin(
         &mut self,
         account: &mut ContainerAccount,
-        key: ConnectionKey,
+        mut record: ConnectionRecord,
         event: ConnectionEvent,
         replaced: Option<bool>,
     ) -> Result<(), DropReason> {
         let FrameFilter { direction, volume, .. } = *self;
-        let (now, rules) = (self.judge.now, self.judge.rules);
-        let mut record = ConnectionRecord::new(key, direction, event, now);
-        self.prepare(&key, event, &mut record.judgement);
+        let (key, now, rules) = (record.key, self.judge.now, self.judge.rules);
         self.judge.decide(&key, &mut record.judgement);
         // Nobody reads the TLS name of a connection that is allowed by its address.
         if record.judgement.denial().is_some() && event == ConnectionEvent::Syn && is_https(&key) {
@@ -158,6 +166,7 @@ impl FrameFilter<'_> {
     }
 
     /// Says in a new judgement what the first packet shows.
+    #[inline(always)]
     fn prepare(&self, key: &ConnectionKey, event: ConnectionEvent, judgement: &mut Judgement) {
         let (rules, is_sent) = (self.judge.rules, self.direction == TapDirection::Sent);
         let is_routed = self.peer_mac() == rules.network.router_mac;

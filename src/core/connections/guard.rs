@@ -26,7 +26,7 @@ const FIRST_FRAGMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const ALLOWED_CALL_SLOTS: usize = 32;
 
 /// A connection without its client's port, with all else that its verdict depends on.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) struct AllowedCall {
     pub(super) key: ConnectionKey,
     pub(super) direction: TapDirection,
@@ -153,6 +153,7 @@ impl PolicyState {
     }
 
     /// Finds or creates a container's guard.
+    #[inline]
     pub(super) fn guard_and_output(&mut self, port: PortId) -> (&mut ContainerGuard, &mut PolicyOutput) {
         let at = port.0 as usize;
         if self.guards.len() <= at {

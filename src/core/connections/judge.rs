@@ -42,15 +42,10 @@ impl ConnectionJudge<'_> {
         if judgement.next_hop == Mac([0; 6]) {
             judgement.next_hop = network.router_mac;
         }
-        let is_outgoing = judgement.is_client(TapDirection::Sent);
-        let direction = if is_outgoing { TapDirection::Sent } else { TapDirection::Received };
-        let call =
-            AllowedCall { key: key.with_ports(!is_outgoing, is_outgoing), direction, next_hop: judgement.next_hop };
-        let slot =
-            judgement.is_client(direction).then(|| self.hasher.of(&call.key) as usize % self.guard.allowed.len());
-        if slot.is_some_and(|slot| self.guard.allowed[slot] == Some(call)) {
+        if self.was_allowed(key, judgement) {
             return judgement.set_verdict(None, self.epoch);
         }
+        let call = self.call_of(key, judgement);
         let peer = key.ends().1.ip();
         if !judgement.may_be_client(TapDirection::Sent) && !self.rules.leads_to(judgement.next_hop, peer) {
             judgement.next_hop = network.router_mac;
@@ -67,9 +62,29 @@ impl ConnectionJudge<'_> {
             self.guard.opened.keep(peer, self.now, self.now + MAX_REVIEW_INTERVAL + OPENED_ADDRESS_GRACE);
         }
         let is_lasting = ruling.denial.is_none() && !ruling.has_names && !is_ambiguous;
-        if let Some(slot) = slot.filter(|_| is_lasting && judgement.next_hop == call.next_hop) {
+        if let Some((slot, call)) = call.filter(|(_, call)| is_lasting && judgement.next_hop == call.next_hop) {
             self.guard.allowed[slot] = Some(call);
         }
+    }
+
+    /// Whether the rules of this plan have lately allowed a connection that differs in the client's port only.
+    #[inline(always)]
+    pub(super) fn was_allowed(&self, key: &ConnectionKey, judgement: &Judgement) -> bool {
+        let Some((slot, call)) = self.call_of(key, judgement) else { return false };
+        let is_same = |known: &AllowedCall| {
+            known.key.is(&call.key) && known.direction == call.direction && known.next_hop == call.next_hop
+        };
+        self.guard.allowed[slot].as_ref().is_some_and(is_same)
+    }
+
+    /// A connection's entry among the allowed calls, and its slot. `None` if either side may be the client.
+    #[inline(always)]
+    fn call_of(&self, key: &ConnectionKey, judgement: &Judgement) -> Option<(usize, AllowedCall)> {
+        let is_outgoing = judgement.is_client(TapDirection::Sent);
+        let direction = if is_outgoing { TapDirection::Sent } else { TapDirection::Received };
+        let (key, next_hop) = (key.with_ports(!is_outgoing, is_outgoing), judgement.next_hop);
+        let slot = self.hasher.of(&key) as usize % self.guard.allowed.len();
+        judgement.is_client(direction).then_some((slot, AllowedCall { key, direction, next_hop }))
     }
 
     /// Judges a known connection again, and ends it if it is no longer allowed.

@@ -150,6 +150,7 @@ impl Judgement {
     }
 
     /// Stores a verdict. One that lets packets pass holds during `epoch`.
+    #[inline]
     pub(super) fn set_verdict(&mut self, denial: Option<Denial>, epoch: u8) {
         self.cause = denial.map(|denial| match denial.cause {
             DenialCause::Rule(RefusalCause::Denied(RuleId(id))) => {

@@ -1,6 +1,6 @@
 //! Reads a packet's 5-tuple, and the event that the packet is for its connection.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::core::plan::schedule::mix;
 use crate::core::stats::traffic::TrafficVolume;
@@ -194,12 +194,13 @@ impl ConnectionKey {
     }
 
     /// The container's end, and the other one.
+    #[inline(always)] // most callers need one address, or one port
     pub fn ends(&self) -> (SocketAddr, SocketAddr) {
-        let bytes = self.addresses.map(u64::to_ne_bytes);
-        let (own, peer): (IpAddr, IpAddr) = match (bytes, bytes.as_flattened().as_chunks::<16>().0) {
-            (_, [own, peer]) if self.rest & KEY_IPV6_BIT != 0 => ((*own).into(), (*peer).into()),
-            ([[a, b, c, d, e, f, g, h], ..], _) => ([a, b, c, d].into(), [e, f, g, h].into()),
-        };
+        let wire_order = |at: usize| u64::from_be(self.addresses[at]);
+        let v6 = |at| Ipv6Addr::from_bits(u128::from(wire_order(at)) << 64 | u128::from(wire_order(at + 1))).into();
+        let v4 = |shift: u32| Ipv4Addr::from_bits((wire_order(0) >> shift) as u32).into();
+        let (own, peer): (IpAddr, IpAddr) =
+            if self.rest & KEY_IPV6_BIT == 0 { (v4(32), v4(0)) } else { (v6(0), v6(2)) };
         let [a, b, c, d] = (self.rest as u32).to_ne_bytes();
         ((own, u16::from_be_bytes([a, b])).into(), (peer, u16::from_be_bytes([c, d])).into())
     }

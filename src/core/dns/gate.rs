@@ -71,7 +71,7 @@ impl NameGate {
             Some((at.port, policy.clone()))
         });
         let ports: Vec<_> = ruled.collect();
-        (!ports.is_empty()).then(|| NameGate { has_open_port: ports.len() < all.len(), ports })
+        (!ports.is_empty()).then_some(NameGate { has_open_port: ports.len() < all.len(), ports })
     }
 
     /// Whether rules have not arrived yet.
