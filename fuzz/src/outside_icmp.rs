@@ -1,18 +1,23 @@
-//! Parses what the edge process's raw ICMP sockets receive from the outside.
+//! Parses what the edge process's ICMP sockets receive from the outside.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::core::edge::message::{MAX_EGRESS_ECHO_LEN, MAX_ICMP_QUOTE_LEN};
+use crate::core::edge::EdgeFlowId;
+use crate::core::edge::message::{EdgeReport, MAX_EGRESS_ECHO_LEN, MAX_ICMP_QUOTE_LEN, RelayedIcmpError};
 use crate::testing::ones_sum;
 
 #[path = "../../src/edge/echo.rs"]
 #[allow(dead_code, reason = "the edge process, which is not compiled here, builds the messages")]
 mod echo;
+#[path = "../../src/edge/ping_sequences.rs"]
+mod ping_sequences;
 
 use echo::EchoResponse;
+use ping_sequences::{PingSequences, SentEcho};
 
 /// Parses `input` as ICMPv6, as an IPv4 packet, and as one whose ICMP checksum is right.
 pub fn run(input: &[u8]) {
+    check_datagram_socket(input);
     check(Ipv6Addr::LOCALHOST.into(), input);
     check(Ipv4Addr::LOCALHOST.into(), input);
     let mut packet = input.to_vec();
@@ -22,6 +27,19 @@ pub fn run(input: &[u8]) {
         let sum = !ones_sum(&[message]);
         message[2..4].copy_from_slice(&sum.to_be_bytes());
         check(Ipv4Addr::LOCALHOST.into(), &packet);
+    }
+}
+
+/// As a reply and as an error's quote, `input` leads to the container's own sequence number, or to nothing.
+fn check_datagram_socket(input: &[u8]) {
+    let (to, mut sequences) = (Ipv4Addr::LOCALHOST.into(), PingSequences::default());
+    sequences.assign(SentEcho { flow: EdgeFlowId(1), to, sequence: 0x0707 });
+    if let Some((_, EdgeReport::EchoReply { reply, .. })) = sequences.reply(to, 64, 0, input) {
+        assert!(reply.sequence == 0x0707 && reply.payload.len() < MAX_EGRESS_ECHO_LEN);
+    }
+    let error = RelayedIcmpError { from: to, kind: 11, code: 0, info: 0, quote: input.to_vec() };
+    if let Some((_, EdgeReport::IcmpError { error, .. })) = sequences.error(to, error) {
+        assert_eq!(error.quote, [&[7, 7], &input[8..]].concat());
     }
 }
 

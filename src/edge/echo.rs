@@ -7,7 +7,7 @@ use smoltcp::wire::{Icmpv4Packet, IpProtocol, Ipv4Packet, Ipv4Repr, Ipv6Packet, 
 
 use crate::core::edge::message::{MAX_EGRESS_ECHO_LEN, MAX_ICMP_QUOTE_LEN, RelayedIcmpError};
 
-const ICMP_ECHO_HEADER_LEN: usize = 8;
+pub(super) const ICMP_ECHO_HEADER_LEN: usize = 8;
 
 /// An echo reply, or an ICMP error about an echo request.
 #[derive(Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
-//! Reads ICMP errors about UDP datagrams from a socket's error queue (IP_RECVERR, MSG_ERRQUEUE).
+//! Reads ICMP errors about UDP datagrams and pings from a socket's error queue (IP_RECVERR, MSG_ERRQUEUE).
 
 use std::io::IoSliceMut;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg};
@@ -34,6 +34,14 @@ impl QueuedIcmpError {
         matches!(self.cause, ErrorCause::LocalMtu(_))
     }
 
+    /// `None` for the host's own error.
+    pub(super) fn into_icmp(self) -> Option<RelayedIcmpError> {
+        match self.cause {
+            ErrorCause::Icmp(error) => Some(error),
+            ErrorCause::LocalMtu(_) => None,
+        }
+    }
+
     pub(super) fn report(self, flow: EdgeFlowId) -> EdgeReport {
         let from = self.to.ip().to_canonical();
         match self.cause {
@@ -44,7 +52,7 @@ impl QueuedIcmpError {
 }
 
 /// Takes the next error from a socket's queue. `Ok(None)` is one that is not passed on to containers.
-pub(super) fn next_error(socket: &OwnedFd) -> Result<Option<QueuedIcmpError>, Errno> {
+pub(super) fn next_error(socket: &impl AsRawFd) -> Result<Option<QueuedIcmpError>, Errno> {
     // The error comes with all control messages that the socket has asked for, such as TTL and traffic class.
     let mut space = [0; 512];
     let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;

@@ -1,11 +1,12 @@
-//! A raw ICMP or ICMPv6 socket, with the fields of the IP header that a NAT passes on.
+//! An ICMP or ICMPv6 socket, with the fields of the IP header that a NAT passes on.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
 
 use nix::cmsg_space;
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg};
+use nix::sys::socket::sockopt::{Ipv4RecvErr, Ipv4RecvTtl, Ipv6RecvErr};
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt};
 use rustix::io::Errno;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
@@ -17,6 +18,8 @@ use super::udp_send::SourcePktinfo;
 pub(super) struct IcmpSocket {
     socket: Socket,
     v6: bool,
+    /// A datagram socket sends only echo requests, and has their errors in its error queue.
+    pub(super) is_raw: bool,
 }
 
 /// The IP header of a message to send.
@@ -36,24 +39,32 @@ pub(super) struct ReceivedIcmp<'a> {
     pub(super) from: IpAddr,
     pub(super) ttl: u8,
     pub(super) traffic_class: u8,
-    /// Over IPv4 the whole packet, over IPv6 the message.
+    /// From a raw IPv4 socket the whole packet, otherwise the message.
     pub(super) bytes: &'a [u8],
 }
 
 impl IcmpSocket {
-    /// Needs CAP_NET_RAW.
+    /// A raw socket with CAP_NET_RAW. Otherwise a datagram socket, for the groups in `net.ipv4.ping_group_range`.
     pub(super) fn open(v6: bool) -> io::Result<IcmpSocket> {
         let (domain, protocol) = if v6 { (Domain::IPV6, Protocol::ICMPV6) } else { (Domain::IPV4, Protocol::ICMPV4) };
-        let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
-        socket.attach_filter(&filter(v6))?;
+        let open = |kind: Type| Socket::new(domain, kind.nonblocking(), Some(protocol));
+        let (socket, is_raw) = match open(Type::RAW) {
+            Ok(socket) => (socket, true),
+            Err(_) => (open(Type::DGRAM)?, false),
+        };
+        match (is_raw, v6) {
+            (true, _) => socket.attach_filter(&filter(v6))?,
+            (false, false) => setsockopt(&socket, Ipv4RecvErr, &true)?,
+            (false, true) => setsockopt(&socket, Ipv6RecvErr, &true)?,
+        }
         if v6 {
             socket.set_recv_hoplimit_v6(true)?;
             socket.set_recv_tclass_v6(true)?;
         } else {
-            nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::Ipv4RecvTtl, &true)?;
+            setsockopt(&socket, Ipv4RecvTtl, &true)?;
             socket.set_recv_tos_v4(true)?;
         }
-        Ok(IcmpSocket { socket, v6 })
+        Ok(IcmpSocket { socket, v6, is_raw })
     }
 
     pub(super) fn send(&self, header: IcmpHeader, message: &[u8]) -> Result<(), Errno> {
@@ -76,8 +87,16 @@ impl IcmpSocket {
         let source = source.map(SourcePktinfo::of);
         let source = source.as_ref().map(SourcePktinfo::control);
         let (iov, to) = ([IoSlice::new(message)], SockaddrStorage::from(to));
+        self.clear_error();
         let sent = sendmsg(self.as_raw_fd(), &iov, source.as_slice(), MsgFlags::empty(), Some(&to));
         sent.map(drop).map_err(|error| Errno::from_raw_os_error(error as i32))
+    }
+
+    /// With IP_RECVERR, an error about an earlier request would fail the next call. The error queue keeps it.
+    pub(super) fn clear_error(&self) {
+        if !self.is_raw {
+            let _ = self.socket.take_error();
+        }
     }
 
     /// The next message, if one waits.

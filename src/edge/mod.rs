@@ -41,7 +41,8 @@
 //! | `udp_recv`, `udp_send` | batches with UDP GRO and GSO |
 //! | `error_queue` | ICMP errors from a socket's error queue |
 //! | `ping` | echo requests, and "port unreachable" to the outside |
-//! | `icmp_socket` | their raw sockets |
+//! | `icmp_socket` | their raw or datagram sockets |
+//! | `ping_sequences` | tells flows apart on a datagram socket |
 //! | `echo` | ICMP messages |
 //! | `failure` | errno values and ICMP errors as `EgressFailure` |
 
@@ -61,6 +62,7 @@ mod listeners;
 mod namespace;
 mod orders;
 mod ping;
+mod ping_sequences;
 mod pipes;
 mod privileged;
 mod process;

@@ -1,4 +1,5 @@
-//! Proxies containers' pings (ICMP echo) through raw sockets, which also send their "port unreachable".
+//! Proxies containers' pings (ICMP echo) through raw sockets, which also send their "port unreachable". Without
+//! CAP_NET_RAW, datagram sockets carry the pings, and no "port unreachable" is sent.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -7,9 +8,11 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use super::echo::{self, EchoResponse};
+use super::error_queue::next_error;
 use super::failure;
 use super::icmp_socket::{IcmpHeader, IcmpSocket, ReceivedIcmp};
-use super::shared::EdgeContext;
+use super::ping_sequences::{PingSequences, SentEcho};
+use super::shared::{EdgeContext, EdgeEventSource};
 use super::udp_options::{mtu_for, source_for};
 use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::EdgeFlowId;
@@ -20,15 +23,16 @@ use crate::core::frames::envelope::DEFAULT_HOP_LIMIT;
 const PING_PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_PING_FLOWS: usize = 1024;
 
-/// Raw ICMP sockets, and the mapping between flows and ICMP identifiers.
+/// ICMP sockets, and the mapping between flows and ICMP identifiers.
 #[derive(Debug)]
 pub(super) struct PingProxy {
-    /// For IPv4 and IPv6. The second is missing on hosts without IPv6, and both are without CAP_NET_RAW.
+    /// For IPv4 and IPv6. The second is missing on hosts without IPv6, and both are without the permission.
     pub(super) sockets: Vec<IcmpSocket>,
     flows: SeededMap<EdgeFlowId, PingFlow>,
     identifiers: SeededMap<u16, EdgeFlowId>,
     /// The next ICMP identifier to try.
     next: u16,
+    sequences: PingSequences,
 }
 
 #[derive(Debug)]
@@ -38,10 +42,10 @@ struct PingFlow {
     last: Instant,
 }
 
-/// Opens the raw sockets, which needs CAP_NET_RAW.
+/// Opens the sockets. Call this before the process gives up its capabilities.
 pub(super) fn open() -> Vec<IcmpSocket> {
     let open = |v6| {
-        let warn = |e: &io::Error| tracing::warn!("no raw ICMP socket, so no ping: {e}");
+        let warn = |e: &io::Error| tracing::warn!("no ICMP socket, so no ping: {e}");
         IcmpSocket::open(v6).inspect_err(warn).ok()
     };
     [false, true].into_iter().map_while(open).collect()
@@ -49,7 +53,17 @@ pub(super) fn open() -> Vec<IcmpSocket> {
 
 impl PingProxy {
     pub(super) fn new(sockets: Vec<IcmpSocket>, seed: u64) -> PingProxy {
-        PingProxy { sockets, flows: map(seed), identifiers: map(seed), next: seed as u16 }
+        let sequences = PingSequences::default();
+        PingProxy { sockets, flows: map(seed), identifiers: map(seed), next: seed as u16, sequences }
+    }
+
+    /// The process outlives the daemon, so it must notice by itself that `net.ipv4.ping_group_range` was widened.
+    fn open_again(&mut self, shared: &mut EdgeContext) {
+        let open = |v6| {
+            let socket = IcmpSocket::open(v6).ok()?;
+            shared.watch(&socket, EdgeEventSource::Icmp(usize::from(v6))).ok().map(|()| socket)
+        };
+        self.sockets = [false, true].into_iter().map_while(open).collect();
     }
 
     pub(super) fn send_request(
@@ -60,6 +74,9 @@ impl PingProxy {
         request: &EchoMessage,
         shared: &mut EdgeContext,
     ) {
+        if self.sockets.is_empty() {
+            self.open_again(shared);
+        }
         let identifier = self.identifier(flow, to, shared);
         let socket = self.sockets.get(usize::from(to.is_ipv6()));
         let Some((identifier, socket)) = identifier.zip(socket) else {
@@ -69,6 +86,7 @@ impl PingProxy {
             return shared.link.report(&EdgeReport::Ended { flow });
         };
         let EchoMessage { ttl, traffic_class, sequence, ref payload } = *request;
+        let sequence = if socket.is_raw { sequence } else { self.sequences.assign(SentEcho { flow, to, sequence }) };
         let header = IcmpHeader { to: SocketAddr::new(to, 0), source: None, ttl, traffic_class, dont_fragment };
         let failure = match socket.send(header, &echo::request(to.is_ipv6(), identifier, sequence, payload)) {
             Ok(()) | Err(Errno::AGAIN) => None,
@@ -84,7 +102,8 @@ impl PingProxy {
     pub(super) fn send_port_unreachable(&self, own: SocketAddr, mut peer: SocketAddr, quote: &[u8]) {
         peer.set_ip(peer.ip().to_canonical());
         let source = Some(own.ip().to_canonical()).filter(|ip| !ip.is_unspecified()).or_else(|| source_for(peer));
-        let Some((ip, socket)) = source.zip(self.sockets.get(usize::from(peer.is_ipv6()))) else { return };
+        let socket = self.sockets.get(usize::from(peer.is_ipv6())).filter(|socket| socket.is_raw);
+        let Some((ip, socket)) = source.zip(socket) else { return };
         let header = IcmpHeader { to: peer, source, ttl: DEFAULT_HOP_LIMIT, traffic_class: 0, dont_fragment: false };
         if let Some(message) = echo::port_unreachable(peer, SocketAddr::new(ip, own.port()), quote) {
             // No error is reported about an error (RFC 1122 section 3.2.2).
@@ -120,8 +139,26 @@ impl PingProxy {
     pub(super) fn receive(&self, family: usize, shared: &mut EdgeContext) {
         let Some(socket) = self.sockets.get(family) else { return };
         let mut buffer = vec![0; 1 << 16];
+        // The flow may have ended since its request.
+        let is_current = |(sent, _): &(SentEcho, _)| self.flows.get(&sent.flow).is_some_and(|flow| flow.to == sent.to);
+        while !socket.is_raw
+            && let Ok(queued) = next_error(socket)
+        {
+            let error = queued.and_then(|queued| self.sequences.error(queued.to.ip(), queued.into_icmp()?));
+            if let Some((_, report)) = error.filter(is_current) {
+                shared.link.report(&report);
+            }
+        }
+        socket.clear_error();
         while let Some(received) = socket.receive(&mut buffer) {
-            if let Some(report) = self.report(&received) {
+            let ReceivedIcmp { from, ttl, traffic_class, bytes } = received;
+            let report = match socket.is_raw {
+                true => self.report(&received),
+                false => {
+                    self.sequences.reply(from, ttl, traffic_class, bytes).filter(is_current).map(|(_, report)| report)
+                }
+            };
+            if let Some(report) = report {
                 shared.link.report(&report);
             }
         }
