@@ -14,8 +14,8 @@ use clap_complete::CompleteEnv;
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use serde::Deserialize;
 
-use crate::api;
 use crate::client::{Client, path};
+use crate::host::user_dirs::default_socket;
 
 /// The environment variable that has the shell's name.
 pub(super) const COMPLETION_ENV_VAR: &str = "VXMESH_COMPLETE";
@@ -101,7 +101,7 @@ struct NamedApiObject {
 fn known(kind: &str) -> BTreeSet<String> {
     // The arguments are the words of the line that is being completed.
     let typed = env::args_os().skip_while(|word| word != "--socket").nth(1);
-    let socket = typed.or_else(|| env::var_os("VXMESH_SOCKET")).map_or(api::DEFAULT_SOCKET.into(), PathBuf::from);
+    let socket = typed.or_else(|| env::var_os("VXMESH_SOCKET")).map_or_else(default_socket, PathBuf::from);
     let client = Client::new(socket).ok();
     let found = client.and_then(|c| c.get_soon::<Vec<NamedApiObject>>(&path(&[kind]), COMPLETION_TIMEOUT));
     found.into_iter().flatten().map(|named| named.name).collect()

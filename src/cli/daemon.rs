@@ -1,7 +1,7 @@
 //! `vxmesh daemon`: runs the daemon.
 
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,13 +11,17 @@ use super::{log, output};
 use crate::daemon::{lifecycle, systemd};
 use crate::engine;
 use crate::host::Error;
-use crate::host::config::{DEFAULT_CONFIG, DEFAULT_DOCKER, DaemonOptions, DaemonSettings, LogFormat};
+use crate::host::config::{DEFAULT_DOCKER, DaemonOptions, DaemonSettings, LogFormat};
+use crate::host::podman_userns::PodmanNamespaces;
+use crate::host::user_dirs::{UserDirs, default_config, is_plain_user};
 
 /// Run the daemon of this host
 ///
 /// Stays in the foreground and logs to stderr; SIGTERM and SIGINT stop it. The containers keep their interfaces, and
 /// the next start restores them. Options override the configuration file. SIGHUP reads the file again, applies
 /// allow-egress, allow-privileged-ports, dns and log-level, and reopens the flow log.
+///
+/// Without root, the daemon serves your Podman's containers, and reads ~/.config/vxmesh/vxmesh.toml.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -41,12 +45,13 @@ impl DaemonArgs {
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         let started = Instant::now();
         let flags = DaemonSettings { socket, docker: self.flags.docker.map(docker_host), ..self.flags };
-        let sources = ConfigSources { flags, config: self.config };
-        let settings = sources.load();
+        let sources = ConfigSources { flags, config: self.config, user: UserDirs::find() };
+        // This may start the program anew, so it comes before a configuration is read from a pipe.
+        let settings = sources.enter_podman().and_then(|()| sources.load().map_err(Error::of_setup));
         let for_log = settings.as_ref().unwrap_or(&sources.flags);
         let format = for_log.log_format.unwrap_or_default();
         let level = log::start(verbose, for_log.log_level.unwrap_or_default().name(), format);
-        let options = settings.and_then(DaemonSettings::resolve).map_err(Error::of_setup);
+        let options = settings.and_then(|settings| settings.resolve().map_err(Error::of_setup));
         let ended = options.and_then(|options| {
             sources.log_file();
             let reload = move || sources.reload().inspect(|new| level.set(new.log_level.name()));
@@ -67,19 +72,43 @@ impl DaemonArgs {
 struct ConfigSources {
     flags: DaemonSettings,
     config: Option<PathBuf>,
+    user: Option<UserDirs>,
 }
 
 impl ConfigSources {
+    /// Moves the daemon of a user without root to where it can attach that user's containers.
+    fn enter_podman(&self) -> Result<(), Error> {
+        if self.user.is_none() || !is_plain_user() {
+            return Ok(());
+        }
+        let why = match PodmanNamespaces::open() {
+            Ok(Some(namespaces)) => return Err(namespaces.restart_inside()),
+            Ok(None) => Error::Setup(
+                "without root, the daemon serves only Podman, which is not installed: install it, or run \
+                 `sudo vxmesh daemon`"
+                    .to_owned(),
+            ),
+            Err(why) => why,
+        };
+        // A node without containers needs no privileges, and earlier versions ran one with these options.
+        if self.flags.data_dir.is_some() || self.config.is_some() { Ok(()) } else { Err(why) }
+    }
+
     /// The file to read. A daemon with a directory or socket of its own may be a second one on its
     /// host, and must not take the first one's ports, name and cluster.
-    fn file(&self) -> Option<&Path> {
+    fn file(&self) -> Option<PathBuf> {
         let is_default = self.flags.data_dir.is_none() && self.flags.socket.is_none();
-        self.config.as_deref().or_else(|| default_file().filter(|_| is_default))
+        self.config.clone().or_else(|| default_file().filter(|_| is_default))
     }
 
     fn load(&self) -> Result<DaemonSettings, Error> {
-        let file = self.file().map(DaemonSettings::load).transpose()?;
-        Ok(self.flags.clone().over(file.unwrap_or_default()))
+        let file = self.file().as_deref().map(DaemonSettings::load).transpose()?;
+        let settings = self.flags.clone().over(file.unwrap_or_default());
+        let Some(user) = &self.user else { return Ok(settings) };
+        if settings.docker.is_some() {
+            return Err(Error::invalid("Docker needs a daemon with root: run `sudo vxmesh daemon --docker`"));
+        }
+        Ok(settings.over(user.settings()))
     }
 
     fn reload(&self) -> Result<DaemonOptions, Error> {
@@ -99,18 +128,19 @@ impl ConfigSources {
         if let Some(file) = self.file() {
             tracing::info!(file = %file.display(), "configuration read");
         }
-        if default_file().is_some_and(|default| self.file() != Some(default)) {
+        if let Some(default) = default_file().filter(|default| self.file().as_ref() != Some(default)) {
+            let default = default.display();
             tracing::info!(
-                "{DEFAULT_CONFIG} is not read, because --config, --data-dir or --socket is given: \
-                 to read it, give --config {DEFAULT_CONFIG}"
+                "{default} is not read, because --config, --data-dir or --socket is given: \
+                 to read it, give --config {default}"
             );
         }
     }
 }
 
 /// The default file, unless there is none. One that cannot be read is an error later.
-fn default_file() -> Option<&'static Path> {
-    let file = Path::new(DEFAULT_CONFIG);
+fn default_file() -> Option<PathBuf> {
+    let file = default_config();
     let is_missing = file.symlink_metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
     (!is_missing).then_some(file)
 }

@@ -18,7 +18,8 @@ use crate::engine::features::{self, BrokenEngineFeature, Engine};
 use crate::host::config::{DaemonSettings, default_ports};
 use crate::host::doctor::fallbacks::{self, FallbackFinding};
 use crate::host::doctor::ports::{self, PortFinding};
-use crate::host::doctor::{self, KernelFinding, KernelPart};
+use crate::host::doctor::{self, KernelFinding, KernelPart, rootless};
+use crate::host::user_dirs::{config_of, is_users_socket};
 
 /// The kernel features that vxmesh cannot work without.
 const REQUIRED_KERNEL_PARTS: [KernelPart; 2] = [KernelPart::Namespaces, KernelPart::Tun];
@@ -29,7 +30,8 @@ const DOCTOR_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Probes each kernel feature that container networks use, and lists features of vxmesh and of the installed Docker,
 /// Podman or Kubernetes that fail, and the slower fallbacks that vxmesh uses on this kernel. Needs no daemon.
-/// Without root, most answers stay open. The kernel may load modules; nothing else changes.
+/// Without root, most answers stay open, and the verdict is about a daemon for your Podman. The kernel may load
+/// modules, and Podman may set up its storage; nothing else changes.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -37,8 +39,10 @@ Examples:
   vxmesh doctor --format json | jq -r '.failures[].feature'")]
 pub(super) struct DoctorArgs {
     /// The daemon's configuration file, for its ports. A running daemon reports them itself
-    #[arg(long, value_name = "FILE", default_value = crate::host::config::DEFAULT_CONFIG)]
-    config: PathBuf,
+    /// [default: /etc/vxmesh/vxmesh.toml; without root, ~/.config/vxmesh/vxmesh.toml]
+    #[arg(long, value_name = "FILE")]
+    #[allow(rustdoc::broken_intra_doc_links)] // the comment is the help, with the default in brackets
+    config: Option<PathBuf>,
     #[command(flatten)]
     output: FormatArg,
 }
@@ -56,16 +60,21 @@ struct DoctorReport {
     ports: Vec<PortFinding>,
     /// Firewall rules that do not apply to vxmesh's ports, a sentence each.
     firewall: Vec<String>,
+    /// If the verdict is about a daemon without root: its limits here, each with the command that lifts it.
+    rootless: Option<Vec<String>>,
 }
 
 impl DoctorArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let (kernel, engines) = (doctor::examine(), features::installed());
+        let (mut kernel, engines) = (doctor::examine(), features::installed());
+        let user = is_users_socket(client.socket()).then(|| rootless::examine(&mut kernel)).flatten();
+        let file = config_of(client.socket(), self.config);
+        let (of_user, rootless) = user.map(|user| (user.obstacles, user.limits)).unzip();
         let failures = features::failures(&engines, &kernel);
         let daemon: Option<api::Status> = client.get_soon(&path(&["status"]), DOCTOR_STATUS_TIMEOUT);
         let (wanted, config) = match &daemon {
             Some(daemon) => ((daemon.underlay.port, daemon.cluster.control.port()), None),
-            None => configured(&self.config, engines.contains(&Engine::Docker)),
+            None => configured(&file, engines.contains(&Engine::Docker) && rootless.is_none()),
         };
         let fallbacks = fallbacks::examine(daemon.as_ref().map_or(&[], |daemon| &daemon.offload));
         let mut ports = ports::examine(wanted, daemon.as_ref().map(|daemon| daemon.pid));
@@ -83,9 +92,11 @@ impl DoctorArgs {
                 certain.push(port.clone());
             }
         }
-        let obstacles = config.into_iter().chain(obstacles(&kernel, &certain)).collect();
+        let obstacles = config.into_iter().chain(obstacles(&kernel, &certain));
+        let obstacles = obstacles.chain(of_user.unwrap_or_default()).collect();
         let firewall = if engines.contains(&Engine::Docker) { user_chain::notes() } else { Vec::new() };
-        let report = DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports, firewall };
+        let report =
+            DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports, firewall, rootless };
         let report = DoctorReport { works: works(&report), ..report };
         self.output.show(&report, &page(&report))
     }
@@ -138,18 +149,23 @@ fn page(report: &DoctorReport) -> String {
     parts.extend(fallbacks(&report.fallbacks));
     parts.push(ports(&report.ports));
     parts.extend(report.firewall.iter().map(|note| format!("{}\n", output::escape_control(note))));
+    if let Some(limits) = report.rootless.as_ref().filter(|limits| !limits.is_empty()) {
+        let lines = limits.iter().map(|limit| format!("  {}\n", output::escape_control(limit)));
+        parts.push(format!("Limits without root, and how root lifts them:\n{}", lines.collect::<String>()));
+    }
     format!("{}\n{}", verdict(report), parts.join("\n"))
 }
 
 fn verdict(report: &DoctorReport) -> String {
     let style = |colour: AnsiColor| colour.on_default().bold();
     let (good, bad) = (style(AnsiColor::Green), style(AnsiColor::Red));
+    let how = if report.rootless.is_some() { " without root" } else { "" };
     match report.works {
-        Some(true) => format!("{good}vxmesh works here{good:#}\n"),
+        Some(true) => format!("{good}vxmesh works here{how}{good:#}\n"),
         None => "vxmesh may work here: run the command as root to find out\n".to_owned(),
         Some(false) => {
             let obstacles = report.obstacles.iter().map(|what| format!("  {}\n", output::escape_control(what)));
-            format!("{bad}vxmesh does not work here{bad:#}\n{}", obstacles.collect::<String>())
+            format!("{bad}vxmesh does not work here{how}{bad:#}\n{}", obstacles.collect::<String>())
         }
     }
 }
@@ -244,8 +260,9 @@ mod tests {
         let ports = vec![port(None), port(why)];
         let obstacles = obstacles(&kernel, &ports);
         let (kernel, engines) = (kernel.into(), engines.into());
-        let (fallbacks, firewall) = (Vec::new(), Vec::new());
-        let report = DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports, firewall };
+        let (fallbacks, firewall, rootless) = (Vec::new(), Vec::new(), None);
+        let report =
+            DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports, firewall, rootless };
         DoctorReport { works: works(&report), ..report }
     }
 

@@ -10,6 +10,7 @@ use crate::engine::docker::install::{self, DockerInstallTarget};
 use crate::engine::podman;
 use crate::engine::steps::InstallSteps;
 use crate::engine::wireshark;
+use crate::host::user_dirs::is_users_socket;
 
 /// Make vxmesh the network of a container engine, or show containers in Wireshark
 #[derive(Debug, Subcommand)]
@@ -25,6 +26,8 @@ pub(super) enum InstallCommand {
     /// Podman 4.5 and later get the network driver vxmesh, by which `podman network create` makes networks for all
     /// hosts. Older ones get the network that is named here. On the next host, run the same command after
     /// `vxmesh cluster join`.
+    ///
+    /// Without root, this writes only below your home, and lets systemd run a daemon of your own.
     #[command(after_help = "\
 Examples:
   vxmesh install podman
@@ -84,7 +87,7 @@ Examples:
     Docker(DryRunArg),
     /// Remove vxmesh from this host's Podman
     ///
-    /// Running containers keep their interfaces until they stop.
+    /// Running containers keep their interfaces until they stop. Without root, this also stops your daemon's unit.
     #[command(after_help = "\
 Examples:
   vxmesh uninstall podman")]
@@ -153,6 +156,11 @@ impl DryRunArg {
 impl InstallCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
+            InstallCommand::Docker(_) | InstallCommand::Cni { .. } if is_users_socket(client.socket()) => {
+                anyhow::bail!(
+                    "Docker and CNI need a daemon with root: run this as root, or use `vxmesh install podman`"
+                )
+            }
             InstallCommand::Docker(verb) => verb.run(client),
             InstallCommand::Podman { network, how } => podman::install(client, network.as_deref(), &how.steps()),
             InstallCommand::Wireshark(how) => wireshark::install(&how.steps()),

@@ -17,6 +17,7 @@ const MAN_FILES: &[(&str, &str)] = &[
     ("/run/vxmesh/vxmesh.sock", "The daemon's API socket."),
     ("/var/lib/vxmesh", "The daemon's state."),
     ("/etc/vxmesh/vxmesh.toml", "The daemon's configuration. SIGHUP reads it again."),
+    ("$XDG_RUNTIME_DIR/vxmesh, ~/.local/state/vxmesh, ~/.config/vxmesh", "The same for a daemon without root."),
     ("/etc/netns/NAME/resolv.conf", "Points the processes in the namespace NAME at the embedded DNS server."),
 ];
 

@@ -75,12 +75,12 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::api;
 use crate::client::Client;
 use crate::core::limits::abridge::abridge;
 use crate::engine::{cni, netavark};
 use crate::host::Error;
 use crate::host::config::LogFormat;
+use crate::host::user_dirs;
 
 const CLI_EXAMPLES: &str = "\
 Examples:
@@ -99,7 +99,8 @@ const GLOBAL_OPTIONS_HEADING: &str = "Global options";
 #[derive(Debug, Parser)]
 #[command(name = "vxmesh", version, after_help = CLI_EXAMPLES, max_term_width = 100)]
 pub struct Cli {
-    /// The daemon's API socket [default: /run/vxmesh/vxmesh.sock]
+    /// The daemon's API socket [default: /run/vxmesh/vxmesh.sock; that of a daemon without root is in
+    /// $XDG_RUNTIME_DIR/vxmesh]
     #[arg(long, global = true, env = "VXMESH_SOCKET", hide_env_values = true)]
     #[arg(value_name = "PATH", help_heading = GLOBAL_OPTIONS_HEADING)]
     socket: Option<PathBuf>,
@@ -212,7 +213,7 @@ impl Cli {
             log::start(self.verbose, "warn", LogFormat::Text);
         }
         let socket = self.socket.clone();
-        let client = || Client::new(socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()));
+        let client = || Client::new(socket.unwrap_or_else(user_dirs::default_socket));
         match self.verb {
             CliCommand::Daemon(verb) => verb.run(self.socket, self.verbose),
             CliCommand::Edge(verb) => verb.run(self.socket, self.verbose),

@@ -19,7 +19,8 @@ use serde_json::Value;
 
 use super::output;
 use crate::client::{Client, path};
-use crate::host::config::{DEFAULT_CONFIG, DaemonSettings};
+use crate::host::config::DaemonSettings;
+use crate::host::user_dirs::{config_of, is_users_socket};
 
 /// The files that are the output of this binary, each with the arguments.
 const OWN_COMMANDS: &[(&str, &str)] = &[
@@ -67,8 +68,10 @@ pub(super) struct ReportArgs {
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     /// The daemon's configuration file. A running daemon reports its configuration itself
-    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
-    config: PathBuf,
+    /// [default: /etc/vxmesh/vxmesh.toml; without root, ~/.config/vxmesh/vxmesh.toml]
+    #[arg(long, value_name = "FILE")]
+    #[allow(rustdoc::broken_intra_doc_links)] // the comment is the help, with the default in brackets
+    config: Option<PathBuf>,
 }
 
 /// A file of the archive.
@@ -117,21 +120,23 @@ impl ReportArgs {
             command.arg0("vxmesh").arg("--socket").arg(client.socket()).args(arguments.split(' '));
             command
         };
+        let is_users = is_users_socket(client.socket());
         let other = |line: &str| {
-            let mut words = line.split(' ');
+            let mut words = line.split(' ').map(|word| if word == "--unit" && is_users { "--user-unit" } else { word });
             let mut command = Command::new(words.next().unwrap_or_default());
             command.args(words);
             command
         };
+        let file = config_of(client.socket(), self.config.clone());
         let mut doctor = own("doctor --config");
-        doctor.arg(&self.config);
+        doctor.arg(&file);
         let commands = OWN_COMMANDS.iter().map(|(name, arguments)| (*name, own(arguments)));
         let commands = commands.chain([("doctor.txt", doctor)]);
         thread::scope(|scope| {
             let start = |(name, command): (&'static str, Command)| scope.spawn(move || output_of(name, command));
             let own: Vec<_> = commands.map(start).collect();
             let others: Vec<_> = HOST_COMMANDS.iter().map(|(name, line)| start((*name, other(line)))).collect();
-            let configuration = configuration(client, &self.config);
+            let configuration = configuration(client, &file);
             let own = own.into_iter().flat_map(|thread| thread.join()).chain([configuration]).collect();
             (own, others.into_iter().flat_map(|thread| thread.join()).collect())
         })

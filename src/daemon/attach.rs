@@ -8,8 +8,8 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use super::Control;
 use super::state::{DaemonState, new_id};
+use super::{Control, rootless};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
 use crate::core::node::{Attachment, EngineLabels, TapKind, interface_exists};
@@ -77,6 +77,7 @@ impl Control {
         self.reply_routes.sync();
         self.container_dns.serve();
         self.edge.reconcile();
+        self.await_port_release(&request);
         self.endpoint(&endpoint.id.to_string())
     }
 
@@ -97,12 +98,23 @@ impl Control {
         };
         ifname.as_deref().map_or(Ok(()), check_ifname)?;
         let Some(path) = netns::path(&request.sandbox)? else {
+            self.require_root("a TAP on the host", "attach a container, or start the daemon as root")?;
             return Ok((Namespace::own()?, ifname));
         };
         // Prefer the caller's descriptor: the path may not resolve where the daemon runs.
         let handed = request.descriptor.zip(caller);
         let handed = handed.and_then(|(fd, pid)| Namespace::of_process(pid, fd).ok());
-        let namespace = handed.map_or_else(|| Namespace::open(&path), Ok)?;
+        let namespace = match handed.map_or_else(|| Namespace::open(&path), Ok) {
+            Ok(namespace) if namespace.id() != self.own.id() && namespace.is_foreign() => {
+                let why = format!("{} belongs to another user namespace", path.display());
+                return Err(rootless::out_of_reach(request, &why));
+            }
+            // An engine's path that leads nowhere is mounted in a mount namespace that the daemon is not in.
+            Err(e) if self.is_rootless() && (request.container.is_some() || matches!(e, Error::Failed(_))) => {
+                return Err(rootless::out_of_reach(request, &format!("the daemon cannot open {}", path.display())));
+            }
+            opened => opened?,
+        };
         if namespace.id() == self.own.id() {
             return Err(Error::invalid(format!(
                 "{} is the daemon's own network namespace, not a container's: use --tap for an interface on the host",

@@ -26,6 +26,7 @@
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
 //! | [`attach`], `ifname`, `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
+//! | `rootless` | what differs for a daemon without root |
 //! | `policy` | rules: list, change, check, suggest |
 //! | `manifest` | `apply` and `export` |
 //! | `node_drain` | drains all backends of a node |
@@ -91,6 +92,7 @@ mod reattach;
 pub mod reload;
 mod reply_routes;
 mod restore;
+mod rootless;
 mod rpc;
 mod seal;
 pub mod server;

@@ -52,6 +52,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(super::reachability::problems(state, control.now()));
     found.extend(state.problems.unseen.iter().chain(&state.problems.subnet_routes).cloned());
     found.extend(state.problems.other_interfaces.iter().cloned());
+    found.extend(super::rootless::problems(control, state));
     found.extend(view::network_problems(state));
     found.extend(seal::view::warnings(&state.host.tables));
     found.extend(ActiveProblem::about("outside", control.edge.problems()));

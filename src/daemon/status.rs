@@ -85,5 +85,5 @@ fn offload(control: &Control, state: &DaemonState) -> Vec<api::OffloadState> {
         active: o.active,
         reason: o.reason,
     });
-    std::iter::once(tap).chain(udp).collect()
+    std::iter::once(tap).chain(udp).chain(control.missing_host_tap()).collect()
 }

@@ -87,7 +87,7 @@ pub(crate) use read_ahead::try_read_ahead;
 pub use reply::{NoWaiting, PendingReply};
 pub(crate) use shaping::PortLimits;
 pub(crate) use source_ports::reserved_ports;
+pub(crate) use udp::{UNDERLAY_SOCKET_BUFFER, gso_unsupported, try_underlay};
 pub use udp::{gso_distrust, never_fragment};
-pub(crate) use udp::{gso_unsupported, try_underlay};
 
 released_names!(dataplane);

@@ -29,7 +29,7 @@ pub(super) const SOURCE_PORTS_PER_SHARD: usize = 4;
 pub(super) const VXLAN_PORT_SOCKET: usize = usize::MAX;
 /// SO_RCVBUF and SO_SNDBUF: some hundred GRO messages of 64 KiB. This is as much as others can send at full speed while
 /// the worker waits for its CPU.
-const UNDERLAY_SOCKET_BUFFER: libc::c_int = 16 << 20;
+pub(crate) const UNDERLAY_SOCKET_BUFFER: libc::c_int = 16 << 20;
 
 /// Returns the timestamp of the last datagram read. The libc crate lacks this constant.
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;

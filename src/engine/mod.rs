@@ -13,6 +13,7 @@ mod podman_labels;
 mod settings;
 pub mod steps;
 mod typos;
+mod user_unit;
 pub mod wireshark;
 
 use std::sync::Arc;

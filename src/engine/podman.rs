@@ -1,15 +1,16 @@
 //! `vxmesh install podman`: the plug-in for this host's Podman. Podman up to 4.4 runs CNI plug-ins, and
-//! later versions run netavark's.
+//! later versions run netavark's. A user without root gets the same in the home directory, with a daemon of their own.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
 
-use super::{cni, netavark};
+use super::{cni, netavark, user_unit};
 use crate::api;
 use crate::client::{Client, path};
 use crate::engine::steps::{InstallSteps, has_mark, is_own_link, link, remove, write};
+use crate::host::user_dirs::UserDirs;
 
 /// vxmesh's drop-in for containers.conf.
 const PODMAN_DROP_IN: &str = "/etc/containers/containers.conf.d/vxmesh.conf";
@@ -23,10 +24,22 @@ const NETAVARK_PLUGIN_DIRS: [&str; 4] =
     ["/usr/local/libexec/netavark", "/usr/libexec/netavark", "/usr/local/lib/netavark", "/usr/lib/netavark"];
 /// The first version in which netavark runs plug-ins.
 const FIRST_PODMAN_WITH_PLUGINS: (u32, u32) = (4, 5);
+/// From this version on, containers.conf can append to a list.
+const FIRST_PODMAN_WITH_APPEND: (u32, u32) = (5, 0);
+/// The first line of a user's drop-in.
+const USER_DROP_IN_MARKER: &str = "# The network driver of vxmesh.";
 
 /// Makes vxmesh available to Podman, and a network, if one is named. Idempotent.
 pub fn install(daemon: &Client, network: Option<&str>, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let (version, backend) = version()?;
+    if let Some(user) = UserDirs::find() {
+        ensure!(
+            backend != "cni" && has_plugins(&version),
+            "without root, vxmesh needs Podman 4.5 or newer with netavark, and this is {version} with {backend}: \
+             update Podman, or run `vxmesh daemon` and attach containers by `vxmesh attach NETWORK --pid PID`"
+        );
+        return install_for_user(&user, daemon, &version, network, steps);
+    }
     match (backend.as_str(), network) {
         ("cni", None) => bail!(
             "Podman {version} takes networks from CNI, one by one: name a network, as in `vxmesh install podman web`"
@@ -43,6 +56,9 @@ pub fn install(daemon: &Client, network: Option<&str>, steps: &InstallSteps<'_>)
 
 /// Removes the plug-ins, and Podman's settings for vxmesh.
 pub fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    if let Some(user) = UserDirs::find() {
+        return uninstall_for_user(&user, steps);
+    }
     cni::install::uninstall(steps)?;
     let plugins = NETAVARK_PLUGIN_DIRS.iter().map(|directory| Path::new(directory).join(netavark::NETAVARK_DRIVER));
     let settings = Some(PathBuf::from(PODMAN_DROP_IN)).filter(|file| has_mark(file, PODMAN_DROP_IN_MARKER));
@@ -54,7 +70,72 @@ fn install_netavark(daemon: &Client, network: Option<&str>, steps: &InstallSteps
     let is_there = |directory: &&&str| Path::new(directory).is_dir();
     let directory = NETAVARK_PLUGIN_DIRS.iter().find(is_there).unwrap_or(&NETAVARK_PLUGIN_DIRS[0]);
     link(&Path::new(directory).join(netavark::NETAVARK_DRIVER), steps)?;
-    let Some(network) = network else { return Ok(()) };
+    network.map_or(Ok(()), |network| provide_network(daemon, network, steps))
+}
+
+fn install_for_user(
+    user: &UserDirs,
+    named: &Client,
+    version: &str,
+    network: Option<&str>,
+    steps: &InstallSteps<'_>,
+) -> anyhow::Result<()> {
+    // The plug-in cannot reach root's daemon, even if this user may.
+    let is_roots = named.socket() == Path::new(api::DEFAULT_SOCKET);
+    let daemon = Client::new(if is_roots { user.socket() } else { named.socket().to_owned() })?;
+    let (directory, drop_in) = user_files(user);
+    link(&directory.join(netavark::NETAVARK_DRIVER), steps)?;
+    write(&drop_in, &user_drop_in_text(&directory, version), USER_DROP_IN_MARKER, steps)?;
+    user_unit::install(user, &daemon, steps)?;
+    let runs = user_unit::status(&daemon).is_some();
+    match network {
+        Some(network) if runs => return provide_network(&daemon, network, steps),
+        Some(network) if steps.dry_run => steps.take(&format!("network {network} in Podman"), false, || Ok(()))?,
+        Some(network) => bail!("network {network} needs your daemon: start `vxmesh daemon`, and repeat this command"),
+        None if !runs && !steps.dry_run => steps.note("systemd runs no services for you here: start `vxmesh daemon`"),
+        None => {}
+    }
+    Ok(())
+}
+
+fn uninstall_for_user(user: &UserDirs, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    let endpoints = user_unit::status(&Client::new(user.socket())?).map_or(0, |status| status.endpoints);
+    ensure!(
+        endpoints == 0 || !user_unit::is_installed(user),
+        "the daemon would stop, and containers would lose their network: stop those in `vxmesh endpoint ls --here` \
+         first"
+    );
+    user_unit::uninstall(user, steps)?;
+    let (directory, drop_in) = user_files(user);
+    let plugin = Some(directory.join(netavark::NETAVARK_DRIVER)).filter(|link| is_own_link(link));
+    let drop_in = Some(drop_in).filter(|file| has_mark(file, USER_DROP_IN_MARKER));
+    plugin.into_iter().chain(drop_in).try_for_each(|file| remove(&file, steps))?;
+    if user.data_dir().exists() {
+        steps.note(&format!("this host stays in its cluster, and its state in {}", user.data_dir().display()));
+    }
+    Ok(())
+}
+
+/// The directory of a user's plug-in, and the drop-in that names it.
+fn user_files(user: &UserDirs) -> (PathBuf, PathBuf) {
+    let directory = user.data.join("vxmesh").join(netavark::NETAVARK_DIR_NAME);
+    (directory, user.config.join("containers/containers.conf.d/vxmesh.conf"))
+}
+
+/// A list in a drop-in replaces the earlier one, which has the directories of other plug-ins.
+fn user_drop_in_text(directory: &Path, version: &str) -> String {
+    // A string of JSON is one of TOML too.
+    let quoted = |text: &str| serde_json::Value::from(text).to_string();
+    let others = match number_of(version) >= FIRST_PODMAN_WITH_APPEND {
+        true => "{ append = true }".to_owned(),
+        false => NETAVARK_PLUGIN_DIRS.map(quoted).join(", "),
+    };
+    let own = quoted(&directory.to_string_lossy());
+    format!("{USER_DROP_IN_MARKER}\n[network]\nnetavark_plugin_dirs = [{own}, {others}]\n")
+}
+
+/// Makes a network of the cluster one of Podman's, and creates it if there is none.
+fn provide_network(daemon: &Client, network: &str, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let driver = podman(&["network", "inspect", "--format", "{{.Driver}}", network]).ok();
     if let Some(other) = driver.as_deref().map(str::trim).filter(|name| *name != netavark::NETAVARK_DRIVER) {
         bail!("Podman has a network {network} with the driver {other}: choose another name");
@@ -78,8 +159,12 @@ fn version() -> anyhow::Result<(String, String)> {
 }
 
 fn has_plugins(version: &str) -> bool {
+    number_of(version) >= FIRST_PODMAN_WITH_PLUGINS
+}
+
+fn number_of(version: &str) -> (u32, u32) {
     let mut numbers = version.split('.').map(|part| part.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= FIRST_PODMAN_WITH_PLUGINS
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
 
 fn podman(arguments: &[&str]) -> anyhow::Result<String> {
@@ -98,5 +183,12 @@ mod tests {
     fn netavark_has_plug_ins_from_4_5_on() {
         assert!(["4.5.0", "4.10.1", "5.4.2"].iter().all(|version| has_plugins(version)));
         assert!(!["3.4.4", "4.3.1", "4.4", ""].iter().any(|version| has_plugins(version)));
+    }
+
+    #[test]
+    fn a_users_drop_in_keeps_the_directories_of_other_plug_ins() {
+        let text = |version| user_drop_in_text(Path::new("/home/\"a\"/netavark"), version);
+        assert!(text("5.4.2").ends_with(" = [\"/home/\\\"a\\\"/netavark\", { append = true }]\n"));
+        assert!(NETAVARK_PLUGIN_DIRS.iter().all(|directory| text("4.9.3").contains(directory)));
     }
 }

@@ -21,6 +21,11 @@ pub(crate) fn open(binding: ListenSocket, names_holder: bool) -> Result<Socket, 
             None if binding.udp => "another program or a vxlan device has it".to_owned(),
             None => "another program has it".to_owned(),
         },
+        ErrorKind::PermissionDenied if binding.at.port() < 1024 => {
+            "ports below 1024 need root or CAP_NET_BIND_SERVICE: publish a higher one, or lower the sysctl \
+             net.ipv4.ip_unprivileged_port_start"
+                .to_owned()
+        }
         _ => e.to_string(),
     })
 }

@@ -4,6 +4,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`config`] | flags over the configuration file over defaults |
+//! | `user_dirs`, `podman_userns` | without root: the user's paths, and the namespaces of rootless Podman |
 //! | [`text`] | decodes UTF-8 and UTF-16 files |
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
@@ -55,6 +56,7 @@ pub mod netns;
 pub(crate) mod netns_paths;
 pub mod peer_rpc;
 pub mod ping;
+pub(crate) mod podman_userns;
 pub(crate) mod probe;
 pub(crate) mod progress;
 pub mod restarted;
@@ -69,6 +71,7 @@ pub(crate) mod tx_stats;
 pub mod underlay;
 pub(crate) mod unix_http;
 pub(crate) mod upstream;
+pub(crate) mod user_dirs;
 
 pub use error::Error;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -118,6 +118,19 @@ impl Namespace {
 
     pub fn id(&self) -> NamespaceId {
         self.id
+    }
+
+    /// Whether the namespace belongs to a user namespace outside of this process's, so that no capability counts there.
+    pub(crate) fn is_foreign(&self) -> bool {
+        // SAFETY: the descriptor is open, and this request takes no argument.
+        let owner = unsafe { libc::ioctl(self.file.as_raw_fd(), libc::NS_GET_USERNS) };
+        if owner < 0 {
+            // ioctl_ns(2). Before Linux 4.9, the error is ENOTTY.
+            return nix::Error::last() == nix::Error::EPERM;
+        }
+        // SAFETY: the request has returned a new descriptor, which nothing else owns.
+        drop(unsafe { OwnedFd::from_raw_fd(owner) });
+        false
     }
 
     /// Does the work on a new thread inside the namespace.

@@ -10,6 +10,7 @@ use crate::api;
 use crate::cli::output;
 use crate::client::{Client, path};
 use crate::engine::wireshark::EXTCAP_LINK_NAME;
+use crate::host::user_dirs::default_socket;
 
 /// An interface's name is this prefix and an endpoint's short id.
 const EXTCAP_INTERFACE_PREFIX: &str = "vxmesh-";
@@ -34,7 +35,7 @@ struct ExtcapArgs {
     capture: bool,
     #[arg(long)]
     fifo: Option<PathBuf>,
-    #[arg(long, env = "VXMESH_SOCKET", default_value = api::DEFAULT_SOCKET)]
+    #[arg(long, env = "VXMESH_SOCKET")]
     socket: Option<PathBuf>,
 }
 
@@ -46,7 +47,7 @@ pub(in crate::cli) fn is_called(program: &Path) -> bool {
 /// Handles one invocation by Wireshark.
 pub(in crate::cli) fn run() -> anyhow::Result<()> {
     let call = ExtcapArgs::parse();
-    let client = Client::new(call.socket.unwrap_or_else(|| api::DEFAULT_SOCKET.into()))?;
+    let client = Client::new(call.socket.unwrap_or_else(default_socket))?;
     if call.extcap_interfaces {
         return output::print(&interfaces(&client));
     }

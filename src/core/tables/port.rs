@@ -135,7 +135,7 @@ impl Published {
         Published { mode: if port.is_on_loopback() { PublishMode::Host } else { port.mode }, ..port }
     }
 
-    pub(super) fn is_on_loopback(&self) -> bool {
+    pub(crate) fn is_on_loopback(&self) -> bool {
         matches!(self.bind, Some(Bind::Address(ip)) if ip.to_canonical().is_loopback())
     }
 

@@ -232,6 +232,9 @@ impl EdgeSupervisor {
 
     /// Keeps `vxmesh0` and its routes, by which the host's programs reach containers. Returns its port.
     fn reconcile_host_tap(&self, host: &mut Option<Result<HostTap, String>>) -> Option<PortId> {
+        if self.shared.is_rootless() {
+            return None;
+        }
         let open = || HostTap::open(&self.shared).map_err(|e| e.to_string());
         let kept = host.take().and_then(Result::ok).filter(|_| HostTap::keep(&self.shared));
         let port = kept.map_or_else(open, Ok);

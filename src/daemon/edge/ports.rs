@@ -69,8 +69,10 @@ impl RunningEdge {
         suspended: Vec<(ListenSocket, IngressTarget)>,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) {
+        let by_engine = shared.published_by_engine();
+        let ours = openings.iter().filter(|opening| !by_engine.contains(&opening.owner));
         let mut wanted: BTreeMap<ListenSocket, IngressTarget> =
-            openings.iter().flat_map(|opening| opening.bindings.iter().flatten()).copied().collect();
+            ours.flat_map(|opening| opening.bindings.iter().flatten()).copied().collect();
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
         }

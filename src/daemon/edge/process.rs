@@ -76,6 +76,11 @@ pub(super) struct EdgeProcess {
 /// process replaces the old one, unless connections would end.
 pub(super) fn open(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
     let process = match connect(path).map(EdgeProcess::greet) {
+        // Rootless Podman has made a new user namespace, from which the daemon cannot enter the process's network.
+        Ok(Ok(process)) if process.namespace.is_foreign() => {
+            process.stop();
+            start(path, log)?
+        }
         Ok(Ok(process)) => process.renewed(path, log)?,
         // On a busy host an answer can take longer. A process that is stopped never answers.
         Ok(Err(e)) if is_running(path)? => return Err(e),

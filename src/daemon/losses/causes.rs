@@ -173,7 +173,7 @@ impl CounterSample<'_> {
                      link is full: `vxmesh top` shows who sends most"
                 ),
             ),
-            Overload if is_overloaded("udp_datagrams_in") => ("overload", Repeated, cannot_keep_up("from other hosts")),
+            Overload if is_overloaded("udp_datagrams_in") => ("overload", Repeated, cannot_keep_up_with_hosts()),
             WorkerBusy if is_overloaded("handed_frames") => ("overload", Repeated, cannot_keep_up("between workers")),
             UnderlayFull | Overload | WorkerBusy => return None,
         };
@@ -215,7 +215,7 @@ impl CounterSample<'_> {
                 "some networks, services or containers of other hosts are unknown here, because the cluster's tables \
                  are full: remove unused ones; `vxmesh status --all` shows whose are refused"
             )),
-            self.when("socket_overflow", "overload", Repeated, cannot_keep_up("from other hosts"))
+            self.when("socket_overflow", "overload", Repeated, cannot_keep_up_with_hosts())
                 .filter(|_| self.is_overloaded("socket_overflow", "udp_receives")),
         ].into_iter().flatten()
     }
@@ -279,8 +279,8 @@ impl CounterSample<'_> {
             (
                 "outside_short_of_raw_socket",
                 Once,
-                "pings to the outside are dropped, because the edge process has no raw socket: give the daemon \
-                 CAP_NET_RAW",
+                "pings to the outside are dropped, because the edge process has no ICMP socket: give the daemon \
+                 CAP_NET_RAW, or set the sysctl net.ipv4.ping_group_range to \"0 2147483647\"",
             ),
         ]
         .into_iter()
@@ -342,6 +342,11 @@ pub(super) fn of_tap_queue(owner: &QueueOwner, lost: u64, passed: u64) -> Option
     };
     let fault = ActiveProblem { kind: "overload", object, what: cannot_keep_up(&which) };
     is_overload(lost, passed).then_some(TrafficLoss { fault, threshold: Repeated })
+}
+
+/// Only root's sockets may exceed that sysctl.
+fn cannot_keep_up_with_hosts() -> String {
+    cannot_keep_up("from other hosts") + "; without root, raise net.core.rmem_max and restart the daemon"
 }
 
 fn cannot_keep_up(which: &str) -> String {

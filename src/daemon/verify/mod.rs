@@ -37,6 +37,7 @@ const ECHO_TIMEOUT: Duration = Duration::from_secs(2);
 impl Control {
     /// Verifies an encrypted network with each host, or one, that has endpoints on it.
     pub fn verify(&self, reference: &str, request: &Verify) -> Result<Verification, Error> {
+        self.require_root("watching the underlay", "run `network verify` on a host whose daemon has root")?;
         let (network, peers) = self.to_verify(reference, request.node.as_deref())?;
         let _alone = self.verifying.lock();
         let mut verification = Verification { network, passed: true, peers: Vec::new() };

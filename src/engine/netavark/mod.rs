@@ -21,6 +21,7 @@ use super::containers;
 use crate::api;
 use crate::client::Client;
 use crate::core::limits::abridge::abridge;
+use crate::host::user_dirs::UserDirs;
 
 released_names!(engine_netavark);
 
@@ -54,7 +55,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(arguments: &[&str], text: &str) -> anyhow::Result<Option<Value>> {
-    let socket = std::env::var_os("VXMESH_SOCKET").map_or(api::DEFAULT_SOCKET.into(), Into::into);
+    // Rootless Podman hides /run from its plug-ins, and with it root's daemon.
+    let default = || UserDirs::find().map_or(api::DEFAULT_SOCKET.into(), |user| user.socket());
+    let socket = std::env::var_os("VXMESH_SOCKET").map_or_else(default, Into::into);
     let daemon = || Client::new(socket);
     match arguments {
         ["info"] => {

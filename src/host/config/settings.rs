@@ -15,7 +15,7 @@ use crate::core::named;
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 #[allow(rustdoc::broken_intra_doc_links)] // the fields' comments are the help, with defaults in brackets
 pub struct DaemonSettings {
-    /// Keep the state in this directory [default: /var/lib/vxmesh]
+    /// Keep the state in this directory [default: /var/lib/vxmesh; without root, ~/.local/state/vxmesh]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// The socket of the API. On the command line, this is a global option.

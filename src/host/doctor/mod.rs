@@ -6,10 +6,12 @@
 //! | `esp` | IPsec's ESP |
 //! | `fallbacks` | features that the daemon can do without |
 //! | [`ports`] | the ports of the daemon |
+//! | `rootless` | what a daemon without root needs |
 
 mod esp;
 pub(crate) mod fallbacks;
 pub mod ports;
+pub(crate) mod rootless;
 
 use std::io::{self, ErrorKind};
 use std::path::Path;

@@ -1,0 +1,104 @@
+//! What differs for a daemon without root: one that runs in a user's namespace, and cannot change the host's network.
+//!
+//! Rootless Podman binds each container's published ports itself (rootlessport), and cannot be told not to. The daemon
+//! leaves these to Podman on this host. Other hosts open them as usual.
+
+use std::collections::BTreeSet;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::state::{ActiveProblem, DaemonShared, DaemonState};
+use crate::api;
+use crate::core::policy::Direction;
+use crate::core::tables::{EndpointRecord, Id};
+use crate::host::bindings;
+use crate::host::error::Error;
+use crate::host::underlay::HOST_TAP_NAME;
+
+/// How long an attach waits for the edge process to close ports that Podman is about to bind.
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const PORT_RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl DaemonShared {
+    pub(super) fn is_rootless(&self) -> bool {
+        self.own.is_foreign()
+    }
+
+    /// Refuses `what` without root.
+    pub(super) fn require_root(&self, what: &str, instead: &str) -> Result<(), Error> {
+        match self.is_rootless() {
+            true => Err(Error::conflict(format!("{what} needs root, and this daemon runs without: {instead}"))),
+            false => Ok(()),
+        }
+    }
+
+    /// The endpoints whose ports their engine binds on this host.
+    pub(super) fn published_by_engine(&self) -> BTreeSet<Id> {
+        if !self.is_rootless() {
+            return BTreeSet::new();
+        }
+        self.lock().endpoints_here().filter(|e| is_engines_publisher(e)).map(|e| e.id).collect()
+    }
+
+    /// Waits until the engine can bind those ports of its new container that have led to another host so far.
+    pub(super) fn await_port_release(&self, request: &api::Attach) {
+        if request.container.is_none() || request.published.is_empty() || !self.is_rootless() {
+            return;
+        }
+        let here = self.lock().host.tables.ports_here();
+        let until = Instant::now() + PORT_RELEASE_TIMEOUT;
+        for port in request.published.iter().filter(|port| here.leads_elsewhere(port)) {
+            while bindings::try_out(port, false).is_err() && Instant::now() < until {
+                thread::sleep(PORT_RELEASE_POLL_INTERVAL);
+            }
+        }
+    }
+
+    /// For `status --all`.
+    pub(super) fn missing_host_tap(&self) -> Option<api::OffloadState> {
+        let reason = "needs root: programs of this host reach containers by published ports only";
+        let state = || api::OffloadState { name: HOST_TAP_NAME.to_owned(), active: false, reason: reason.to_owned() };
+        self.is_rootless().then(state)
+    }
+}
+
+/// Only engines' plug-ins name a container.
+fn is_engines_publisher(endpoint: &EndpointRecord) -> bool {
+    endpoint.container.is_some() && !endpoint.published.is_empty()
+}
+
+/// The error for a network namespace that a daemon without root cannot open or enter.
+pub(super) fn out_of_reach(request: &api::Attach, why: &str) -> Error {
+    let remedy = match request.container {
+        // `podman system migrate` ends Podman's user namespace, and the next command makes another.
+        Some(_) => "Podman has a new user namespace since the daemon's start, so restart the daemon",
+        None => "a daemon without root attaches only what runs in its user namespace, as under `podman unshare`",
+    };
+    Error::conflict(format!("{why}: {remedy}"))
+}
+
+/// Containers that other machines reach past their rules: Podman connects from inside the container.
+pub(super) fn problems(shared: &DaemonShared, state: &DaemonState) -> Vec<ActiveProblem> {
+    if !shared.is_rootless() {
+        return Vec::new();
+    }
+    let (host, tables) = (&state.host, &state.host.tables);
+    let has_open_network = |endpoint: &EndpointRecord| {
+        state.endpoints_here().any(|other| other.container == endpoint.container && host.leads_out(other))
+    };
+    let found = state.endpoints_here().filter(|e| is_engines_publisher(e)).filter_map(|endpoint| {
+        let port = endpoint.published.iter().find(|port| !port.is_on_loopback())?.published?;
+        let although = match tables.endpoint_policy(&endpoint.id) {
+            Some(policy) if policy.governs(Direction::Ingress) => "past its ingress rules",
+            _ if !has_open_network(endpoint) => "although its network is internal",
+            _ => return None,
+        };
+        let what = format!(
+            "Podman without root opens port {port} of container {} on this host {although}: run it without -p, or \
+             publish the port at 127.0.0.1",
+            endpoint.name
+        );
+        Some(ActiveProblem::of("policy", &endpoint.name, what))
+    });
+    ActiveProblem::few("policy", found, "containers have a port that rules cannot cover")
+}
