@@ -115,4 +115,7 @@ pub(crate) struct HostPort {
     pub(crate) closed: Option<String>,
     /// Whether it is closed because it belongs to other hosts, as with `mode=host`.
     pub(crate) is_elsewhere: bool,
+    /// Whether rootless Podman forwards it, so that its clients pass no TAP.
+    #[serde(default)]
+    pub(crate) is_engines: bool,
 }

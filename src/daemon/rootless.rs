@@ -11,6 +11,7 @@ use super::state::{ActiveProblem, DaemonShared, DaemonState};
 use crate::api;
 use crate::core::policy::Direction;
 use crate::core::tables::{EndpointRecord, Id};
+use crate::dataplane::fallback::KernelFeature;
 use crate::host::bindings;
 use crate::host::error::Error;
 use crate::host::underlay::HOST_TAP_NAME;
@@ -54,11 +55,18 @@ impl DaemonShared {
         }
     }
 
-    /// For `status --all`.
-    pub(super) fn missing_host_tap(&self) -> Option<api::OffloadState> {
-        let reason = "needs root: programs of this host reach containers by published ports only";
-        let state = || api::OffloadState { name: HOST_TAP_NAME.to_owned(), active: false, reason: reason.to_owned() };
-        self.is_rootless().then(state)
+    /// Says in the list of `status --all` what is off for lack of root.
+    pub(super) fn mark_needs_root(&self, mut features: Vec<api::OffloadState>) -> Vec<api::OffloadState> {
+        if !self.is_rootless() {
+            return features;
+        }
+        for bpf in [KernelFeature::BpfQueueLimit, KernelFeature::BpfSkLookup] {
+            let refused = features.iter_mut().filter(|feature| feature.name == bpf.name() && !feature.active);
+            refused.for_each(|feature| feature.reason = format!("needs root: {}", bpf.fallback()));
+        }
+        let reason = "needs root: programs of this host reach containers by published ports only".to_owned();
+        features.push(api::OffloadState { name: HOST_TAP_NAME.to_owned(), active: false, reason });
+        features
     }
 }
 

@@ -37,7 +37,7 @@ impl Control {
                 mtu: state.underlay.mtu,
                 port: self.options.data_port,
             },
-            offload: offload(self, state),
+            offload: self.mark_needs_root(offload(self, state)),
             workers: self.dataplane.workers().into_iter().map(worker).collect(),
             cluster: cluster::view::state(state, self.now()),
             encrypted: seal::view::encrypted(&self.ability, state, &sessions),
@@ -85,5 +85,5 @@ fn offload(control: &Control, state: &DaemonState) -> Vec<api::OffloadState> {
         active: o.active,
         reason: o.reason,
     });
-    std::iter::once(tap).chain(udp).chain(control.missing_host_tap()).collect()
+    std::iter::once(tap).chain(udp).collect()
 }

@@ -24,6 +24,8 @@ impl EdgeSupervisor {
         let addresses = own.iter().map(|(_, ip)| *ip).take(MAX_REPORTED_ADDRESSES).collect();
         let on_underlay = own.iter().filter(|(interface, _)| Some(interface) == underlay.as_ref()).count();
         let mut state = HostPort { addresses, on_underlay, ..HostPort::default() };
+        let by_engine = self.shared.published_by_engine();
+        state.is_engines = openings.iter().any(|o| o.bindings.is_ok() && by_engine.contains(&o.owner));
         let mut reasons = Vec::new();
         for opening in &openings {
             let closed = self.closed_ports(&opening.owner);

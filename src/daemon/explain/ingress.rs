@@ -157,6 +157,10 @@ impl IngressTrace<'_> {
                     add(result, format!("{port} is closed: {why}"), (!is_meant).then_some(problem));
                     continue;
                 }
+                Ok(HostPort { is_engines: true, .. }) => {
+                    add(StepResult::Untried, format!("Podman without root forwards {port} itself"), None);
+                    continue;
+                }
                 Ok(state) => {
                     let places = listed(state.open.iter().map(IpAddr::to_string));
                     host.addresses = called_addresses(&state, address);
