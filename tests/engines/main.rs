@@ -3,6 +3,7 @@
 //! | module | contents |
 //! | --- | --- |
 //! | [`lab`] | the hosts |
+//! | [`user`] | a user without root on a host |
 //! | [`load`] | a client that asks a server all the time |
 //! | [`hosts`] | what a test may expect of a host |
 //! | [`swarm`] | Docker's Swarm, with the commands of a tutorial |
@@ -48,5 +49,6 @@ mod policy_names;
 mod ports;
 mod proxy;
 mod swarm;
+mod user;
 #[path = "../namespaces/common/zone_server.rs"]
 mod zone_server;

@@ -40,7 +40,13 @@ pub(crate) fn prepare(host: &Host) {
 
 /// Prepares the newer Podman on a host.
 pub(crate) fn prepare_newer(host: &Host) {
-    host.run(&format!("NEWER={NEWER}{UPDATE}{}", PODMAN.replace("\"cni\"", NETAVARK)));
+    choose_newer(host);
+    host.run(&PODMAN.replace("\"cni\"", NETAVARK));
+}
+
+/// Makes `podman` mean the newer one on a host.
+pub(crate) fn choose_newer(host: &Host) {
+    host.run(&format!("NEWER={NEWER}{UPDATE}"));
 }
 
 /// Two hosts of a cluster whose Podmans know the network `web`.

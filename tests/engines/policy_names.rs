@@ -12,7 +12,7 @@ use crate::zone_server::ZoneServer;
 
 const INSIDE: &str = "nsenter --net --target $(docker inspect --format '{{.State.Pid}}' box)";
 
-fn within<T: Send>(namespace: File, work: impl FnOnce() -> T + Send) -> T {
+pub(crate) fn within<T: Send>(namespace: File, work: impl FnOnce() -> T + Send) -> T {
     let enter = || setns(namespace, CloneFlags::CLONE_NEWNET).map(|()| work()).unwrap();
     thread::scope(|scope| scope.spawn(enter).join().unwrap())
 }

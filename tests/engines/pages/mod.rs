@@ -9,6 +9,7 @@ mod in_container;
 mod lxc;
 mod machines;
 mod podman;
+mod rootless;
 
 use std::fs;
 use std::path::Path;
@@ -58,6 +59,13 @@ impl Reader {
         let next = |blocks: &vec::IntoIter<Block>| blocks.as_slice().first().map(|b| b.section);
         let section = next(&self.blocks);
         while next(&self.blocks) == section {
+            self.next();
+        }
+    }
+
+    fn skip_to_last_section(&mut self) {
+        let section = |block: Option<&Block>| block.map(|block| block.section);
+        while section(self.blocks.as_slice().first()) != section(self.blocks.as_slice().last()) {
             self.next();
         }
     }

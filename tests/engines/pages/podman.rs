@@ -40,13 +40,15 @@ fn start(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
     }
 }
 
-/// Follows the page's last section, about containers that Podman gives no network.
+/// Follows the page's section about containers that Podman gives no network.
 fn end(page: &mut Reader, [a, b]: [&Host; 2]) {
     a.run("podman rm --force --time 0 shop");
     a.run("podman run --cgroup-parent /$CGROUP -d --name shop --network none nginx");
     page.run(a);
     let ask = "podman run --cgroup-parent /$CGROUP --rm --network web busybox get shop";
     assert!(b.run(ask).starts_with(&a.run("podman exec shop hostname")));
+    // The module `rootless` follows the last section.
+    page.skip_section();
 }
 
 #[test]
