@@ -37,7 +37,7 @@ impl Control {
                 mtu: state.underlay.mtu,
                 port: self.options.data_port,
             },
-            offload: offload(self, state),
+            offload: self.mark_needs_root(offload(self, state)),
             workers: self.dataplane.workers().into_iter().map(worker).collect(),
             cluster: cluster::view::state(state, self.now()),
             encrypted: seal::view::encrypted(&self.ability, state, &sessions),
