@@ -371,7 +371,10 @@ pub struct Problem {
 pub struct Underlay {
     /// This host's VTEP.
     pub vtep: IpAddr,
-    /// The interface with the VTEP. Empty while the daemon waits for its first address.
+    /// This host's own address, if it is behind NAT and therefore has another VTEP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_address: Option<IpAddr>,
+    /// The interface with the VTEP, or with the local address. Empty while the daemon waits for its first address.
     pub interface: String,
     /// The interface's MTU.
     pub mtu: u16,

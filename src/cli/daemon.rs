@@ -23,6 +23,7 @@ use crate::host::config::{DEFAULT_CONFIG, DEFAULT_DOCKER, DaemonOptions, DaemonS
 Examples:
   vxmesh daemon
   vxmesh daemon --advertise 192.0.2.1 --name host-a
+  vxmesh daemon --advertise 203.0.113.7 --listen eth0
   vxmesh daemon --config /etc/vxmesh/vxmesh.toml -v
   vxmesh daemon --log-format json 2>vxmesh.log")]
 pub(super) struct DaemonArgs {

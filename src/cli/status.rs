@@ -182,8 +182,9 @@ fn refused(c: &api::ClusterState) -> TableRows {
 
 fn underlay(s: &api::Status) -> TableRows {
     let u = &s.underlay;
+    let behind = u.local_address.map(|local| format!(" (behind NAT, at {local})")).unwrap_or_default();
     vec![
-        row(["VTEP", &u.vtep.to_string()]),
+        row(["VTEP", &format!("{}{behind}", u.vtep)]),
         row(["UDP port", &u.port.to_string()]),
         row(["interface", if u.interface.is_empty() { "none yet" } else { &u.interface }]),
         row(["MTU", &u.mtu.to_string()]),

@@ -43,10 +43,16 @@ pub(super) fn initial_underlay(
     let (mine, others): (Vec<_>, Vec<_>) = store.nodes()?.into_iter().partition(|(id, _)| Some(*id) == me);
     let last = mine.first().map(|(_, node)| HostUnderlay::absent(node.vtep, node.mtu));
     let peers: Vec<IpAddr> = others.iter().map(|(_, node)| node.vtep).collect();
-    let advertise = options.advertise.as_deref();
-    let selection = VtepSelection { advertise, last: last.as_ref(), peers: &peers };
+    let (advertise, public) = (options.local_address(), options.public_address());
+    let selection = VtepSelection { advertise, public, last: last.as_ref(), peers: &peers };
     match own.run(|| underlay::select(&Netlink::open()?, &selection)) {
-        Err(e @ Error::Refused(_)) => Ok((HostUnderlay::awaited(advertise, last.as_ref())?, Some(unreachable(&e)))),
+        Err(e @ Error::Refused(_)) => {
+            let awaited = match public.zip(advertise) {
+                Some((public, listen)) => HostUnderlay::awaited_behind(public, listen, last.as_ref())?,
+                None => HostUnderlay::awaited(advertise, last.as_ref())?,
+            };
+            Ok((awaited, Some(unreachable(&e))))
+        }
         found => Ok((found?, None)),
     }
 }
@@ -119,8 +125,7 @@ impl DaemonState {
     }
 
     fn set_underlay(&mut self, underlay: HostUnderlay) {
-        let HostUnderlay { vtep, mtu, .. } = underlay;
-        self.host.tables.set_underlay(tables::LocalUnderlay { vtep, mtu });
+        self.host.tables.set_underlay(tables::LocalUnderlay { vtep: self.vtep(), mtu: underlay.mtu });
         (self.underlay, self.host.stale) = (underlay, true);
     }
 
@@ -139,8 +144,8 @@ impl Control {
             let state = self.lock();
             (state.underlay.clone(), state.peer_vteps(), state.may_have_lost_address())
         };
-        let advertise = self.options.advertise.as_deref();
-        let selection = VtepSelection { advertise, last: Some(&before), peers: &peers };
+        let (advertise, public) = (self.options.local_address(), self.options.public_address());
+        let selection = VtepSelection { advertise, public, last: Some(&before), peers: &peers };
         let found = self.own.run(|| underlay::select(&Netlink::open()?, &selection));
         let moved = found.and_then(|found| self.adopt_underlay(&before, found));
         let problem = match &moved {

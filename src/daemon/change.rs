@@ -95,6 +95,7 @@ impl DaemonShared {
 
     /// Propagates a change to the tables, the plan, DNS and the peer list, and records it in the journal.
     fn propagate(&self, state: &mut DaemonState) {
+        state.follow_vtep();
         let changes = state.host.follow(self.now());
         super::policy::view::log_changes(&mut state.host);
         let own = state.host.has_made(&changes) || state.journal.writes_anew();

@@ -104,7 +104,8 @@ async fn run_until_signal(
     let (control, events) = start(options, store)?;
     let control = Arc::new(control);
     control.dataplane.vacate_ports(&|port| port == control.options.gossip_port);
-    let sockets = ControlSockets::bind(control.lock().host.machine.own().control)?;
+    let local = control.lock().underlay.vtep;
+    let sockets = ControlSockets::bind((local, control.options.gossip_port).into())?;
     bootstrap::start(&control)?;
     tokio::spawn(address::run(control.clone(), sockets));
     tokio::spawn(diagnose::run(control.clone()));

@@ -32,7 +32,8 @@ impl Control {
             data_dir: self.options.data_dir.display().to_string(),
             docker: self.docker().map(|socket| socket.display().to_string()),
             underlay: api::Underlay {
-                vtep: state.underlay.vtep,
+                vtep: state.vtep(),
+                local_address: Some(state.underlay.vtep).filter(|local| *local != state.vtep()),
                 interface: state.underlay.interface.clone(),
                 mtu: state.underlay.mtu,
                 port: self.options.data_port,

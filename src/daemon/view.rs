@@ -20,7 +20,7 @@ fn peers(control: &Control, state: &DaemonState, network: &NetworkRecord) -> Vec
     let mut hosts: BTreeSet<(String, IpAddr)> = BTreeSet::new();
     for endpoint in state.host.tables.endpoints_of(&network.id) {
         hosts.insert(match endpoint.holder {
-            EndpointLocation::Here => (control.options.name.clone(), state.underlay.vtep),
+            EndpointLocation::Here => (control.options.name.clone(), state.vtep()),
             EndpointLocation::Vtep(vtep) => (state.host.node_of(endpoint), vtep),
         });
     }

@@ -16,7 +16,7 @@ mod load;
 mod settings;
 mod workers;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -69,6 +69,8 @@ pub struct DaemonOptions {
     /// The VTEP: an address of this host, or an interface that has one; the
     /// default route's if `None`.
     pub advertise: Option<String>,
+    /// The address or interface that is bound if `advertise` is an address that NAT translates.
+    pub listen: Option<String>,
     /// The VXLAN port, here and at every peer.
     pub data_port: u16,
     /// The port of this host for gossip and RPCs, UDP and TCP.
@@ -107,6 +109,16 @@ pub struct DaemonOptions {
 }
 
 impl DaemonOptions {
+    /// The advertised address, if it is a router's or a cloud's, and not the one that is bound.
+    pub(crate) fn public_address(&self) -> Option<IpAddr> {
+        self.listen.as_ref().and(self.advertise.as_ref())?.parse().ok()
+    }
+
+    /// The address or interface to bind, if one is named.
+    pub(crate) fn local_address(&self) -> Option<&str> {
+        self.listen.as_deref().or(self.advertise.as_deref())
+    }
+
     /// The keys that differ in `new`, and that a running daemon cannot change.
     pub(crate) fn keys_needing_restart(&self, new: &DaemonOptions) -> Vec<&'static str> {
         // Name each field, so that a new one cannot be forgotten here.
@@ -119,6 +131,7 @@ impl DaemonOptions {
             socket,
             name,
             advertise,
+            listen,
             data_port,
             gossip_port,
             offload,
@@ -142,6 +155,7 @@ impl DaemonOptions {
             ("socket", *socket != self.socket),
             ("name", *name != self.name),
             ("advertise", *advertise != self.advertise),
+            ("listen", *listen != self.listen),
             ("data-port", *data_port != self.data_port),
             ("gossip-port", *gossip_port != self.gossip_port),
             ("offload", *offload != self.offload),
@@ -191,11 +205,15 @@ impl DaemonSettings {
                 "the data port and the gossip port are both {data_port}: give one of them another"
             )));
         }
+        if let Some(listen) = &self.listen {
+            check_listen(listen, self.advertise.as_deref())?;
+        }
         Ok(DaemonOptions {
             data_dir: self.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
             socket: self.socket.unwrap_or_else(|| DEFAULT_SOCKET.into()),
             name,
             advertise: self.advertise,
+            listen: self.listen,
             data_port,
             gossip_port,
             offload: self.offload.unwrap_or_default(),
@@ -216,6 +234,23 @@ impl DaemonSettings {
             fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
             forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,
         })
+    }
+}
+
+fn check_listen(listen: &str, advertise: Option<&str>) -> Result<(), Error> {
+    let is_of_one_host = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast() && *ip != Ipv4Addr::BROADCAST;
+    let Some(public) = advertise.and_then(|text| text.parse().ok()).filter(is_of_one_host) else {
+        let given = advertise.map(|text| format!(", and {text:?} is none")).unwrap_or_default();
+        return Err(Error::invalid(format!(
+            "--listen needs the IP address at which other hosts reach this one{given}: give it to --advertise, or \
+             without NAT give only --advertise {listen}"
+        )));
+    };
+    match listen.parse::<IpAddr>() {
+        Ok(local) if local.is_ipv4() != public.is_ipv4() => Err(Error::invalid(format!(
+            "--advertise {public} and --listen {local} are of different families: give two IPv4 or two IPv6 addresses"
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -293,6 +328,22 @@ mod tests {
         assert_eq!((options.data_port, options.gossip_port), (8472, 7947));
         assert_eq!((options.offload, options.udp_gso), (OffloadMode::Off, OffloadMode::Auto));
         assert_eq!(options.data_dir, Path::new(DEFAULT_DATA_DIR));
+    }
+
+    #[test]
+    fn listen_needs_a_public_address_of_its_family() {
+        let options = |text: &str| load(text).unwrap().resolve();
+        let cloud = options("advertise = '2001:db8::7'\nlisten = 'eth0'").unwrap();
+        assert_eq!((cloud.public_address(), cloud.local_address()), ("2001:db8::7".parse().ok(), Some("eth0")));
+        assert_eq!(options("advertise = '192.0.2.7'").unwrap().public_address(), None);
+        for (text, words) in [
+            ("listen = 'eth0'", "give only --advertise eth0"),
+            ("listen = 'eth0'\nadvertise = 'eth1'", "\"eth1\" is none"),
+            ("listen = 'eth0'\nadvertise = '0.0.0.0'", "\"0.0.0.0\" is none"),
+            ("listen = 'fd00::1'\nadvertise = '192.0.2.7'", "different families"),
+        ] {
+            assert!(options(text).unwrap_err().to_string().contains(words), "{text}");
+        }
     }
 
     #[test]

@@ -26,21 +26,26 @@ pub(crate) fn select(netlink: &Netlink, selection: &VtepSelection) -> Result<Hos
 
 /// Finds the VTEP of a host without a previous address and without peers.
 pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
-    select(netlink, &VtepSelection { advertise, last: None, peers: &[] })
+    select(netlink, &VtepSelection { advertise, public: None, last: None, peers: &[] })
 }
 
 /// Finds the VTEP of a running daemon without peers.
 pub fn follow(netlink: &Netlink, before: &HostUnderlay, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
-    select(netlink, &VtepSelection { advertise, last: Some(before), peers: &[] })
+    select(netlink, &VtepSelection { advertise, public: None, last: Some(before), peers: &[] })
 }
 
-/// The interface with the source address that the kernel chooses for a destination. Sends nothing.
-pub(crate) fn interface_towards(netlink: &Netlink, to: SocketAddr) -> Option<String> {
+/// The source address that the kernel chooses for a destination. Sends nothing.
+pub(crate) fn source_towards(to: SocketAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };
     // connect(2) on a UDP socket does the route lookup, and binds the source address.
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect(to).ok()?;
-    let source = socket.local_addr().ok()?.ip();
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// The interface with the address of [`source_towards`].
+pub(crate) fn interface_towards(netlink: &Netlink, to: SocketAddr) -> Option<String> {
+    let source = source_towards(to)?;
     let address = netlink.addresses().ok()?.into_iter().find(|a| a.net.addr() == source)?;
     Some(netlink.link_at(address.index).ok()??.name)
 }

@@ -45,6 +45,7 @@
 //! | [`identity`] | hosts that start with copies of one data directory |
 //! | [`advertise`] | the address that a host advertises, and its MTU: chosen, awaited, followed |
 //! | [`diagnosis`] | the causes that `status` and `cluster join` name for hosts that are out of reach |
+//! | [`nat`] | hosts behind NAT routers |
 //! | [`cluster_disk`] | a full disk, a damaged state file |
 //! | [`problems`] | faults that `status` and the log name |
 //! | [`losses`] | limits that cost traffic, in `status` and the metrics |
@@ -136,6 +137,7 @@ mod memory;
 mod metrics;
 mod names;
 mod names_hostile;
+mod nat;
 mod nat_compare;
 mod neighbours;
 mod netavark;

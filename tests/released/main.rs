@@ -12,6 +12,7 @@
 //! | [`library`] | programs for each release's Rust library compile |
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`mixed`] | hosts of all versions in one cluster |
+//! | [`nat`] | hosts behind NAT beside a host of the release |
 //! | [`verbs`] | each version's command line at the other's daemon |
 //! | [`upgrade`] | one host after the other is upgraded, under connections |
 //! | [`edge_process`] | the edge process of before the upgrade, and the way back |
@@ -32,6 +33,7 @@ mod edge_process;
 mod library;
 mod lists;
 mod mixed;
+mod nat;
 #[path = "../dataplane/numbered.rs"]
 mod numbered;
 mod plugins;

@@ -17,6 +17,9 @@ use crate::daemon::peer_query::UnderlayAnswer;
 /// How long the member tries to connect to a newcomer: time for two SYNs, and far less than the newcomer waits.
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How a member's refusal begins if its call back has failed. The newcomer may know the cause better.
+pub(super) const UNREACHED: &str = "it cannot reach the advertised address";
+
 /// On the member `own`: fails if it cannot reach the address that a newcomer advertises, who connects from `source`.
 pub(super) async fn check_newcomer(own: &NodeBody, new: &NodeBody, source: IpAddr) -> Result<(), String> {
     check_family(new.vtep, own.vtep)?;
@@ -27,7 +30,7 @@ pub(super) async fn check_newcomer(own: &NodeBody, new: &NodeBody, source: IpAdd
     let connected = timeout(CALL_BACK_TIMEOUT, TcpStream::connect(new.control)).await;
     connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map(drop).map_err(|e| {
         let remedy = causes::remedy(new, source);
-        format!("it cannot reach the advertised address {} ({e}): {remedy}", new.vtep)
+        format!("{UNREACHED} {} ({e}): {remedy}", new.vtep)
     })
 }
 

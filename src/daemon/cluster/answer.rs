@@ -56,7 +56,7 @@ impl Control {
             return self.lock().host.machine.greet();
         }
         if let RpcRequest::Question(query) = &request
-            && let Some(answer) = self.answer_newcomer(query)
+            && let Some(answer) = self.answer_newcomer(query, source)
         {
             return answer;
         }

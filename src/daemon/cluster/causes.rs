@@ -1,6 +1,7 @@
 //! Turns the diagnosis of an unreachable member into advice for `status`. Removal is advised only without any sign of
 //! life.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use crate::core::cluster::entry::{NodeBody, NodeId};
@@ -59,6 +60,14 @@ pub(super) fn sentence(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody
             own.vtep,
             remedy(own, *source)
         ),
+        UnreachableCause::Translated { local, seen } => format!("node {name} {}", translated(own, *local, *seen)),
+        UnreachableCause::MaybeTranslated => format!(
+            "node {name} answers by TCP but not by UDP, and has a public address while this host advertises the \
+             private {}: if this host is behind NAT, {}; otherwise open UDP {} in both directions",
+            own.vtep,
+            nat_remedy("this", "PUBLIC-ADDRESS", own.vtep),
+            own.control.port()
+        ),
         UnreachableCause::GossipBlocked => {
             let (a, b) = (own.control.port(), peer.control.port());
             let ports = if a == b { a.to_string() } else { format!("{a} or {b}") };
@@ -83,15 +92,35 @@ pub(super) fn sentence(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody
     })
 }
 
+/// What a member does that sees this host's `local` address as `seen`, and the remedy. Follows the member's name.
+pub(super) fn translated(own: &NodeBody, local: IpAddr, seen: IpAddr) -> String {
+    let advertised = own.vtep;
+    if advertised == local {
+        let remedy = nat_remedy("this", seen, local);
+        return format!("sees this host at {seen} instead of {advertised}, so this host is behind NAT: {remedy}");
+    }
+    let remedy = match seen == local {
+        true => format!("there is no NAT between the two, so leave out --listen, and give --advertise {local}"),
+        false => format!("if the public address has changed, start this daemon with --advertise {seen}"),
+    };
+    format!("sees this host at {seen} instead of the advertised {advertised}, and drops its plain frames: {remedy}")
+}
+
+/// The options for a host behind NAT. `whose` daemon it is: "this" or "its".
+fn nat_remedy(whose: &str, public: impl Display, local: IpAddr) -> String {
+    format!("forward the daemon's ports to it, and start {whose} daemon with --advertise {public} --listen {local}")
+}
+
 /// What to do about a host that connects from `source`, and is not reached at its advertised address.
 pub(super) fn remedy(node: &NodeBody, source: IpAddr) -> String {
     let (name, port) = (&node.name, node.control.port());
     let open = format!("open TCP and UDP {port} to {name} in firewalls and security groups");
     match source == node.vtep {
-        true => open,
+        true => format!("{open}, and forward them if it is behind NAT"),
         false => format!(
-            "{name} connects from {source}, so start its daemon with --advertise {source} if that is its address, or \
-             else {open}"
+            "{name} connects from {source}, so start its daemon with --advertise {source} if that is its address; \
+             if it is behind NAT, {}; or else {open}",
+            nat_remedy("its", source, node.vtep)
         ),
     }
 }

@@ -4,7 +4,7 @@
 //! another data port, a wrong address and a dead host all look alike to them, so such members are tested port by port.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -95,6 +95,14 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
     due
 }
 
+/// Whether an address is of RFC 1918, of carrier-grade NAT (RFC 6598), or a unique local one (RFC 4193).
+fn is_private(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
 fn data_path_fails(machine: &ClusterState, id: &NodeId) -> bool {
     let path = machine.data_path(id);
     path.is_some_and(|path| !path.is_heard || matches!(path.standing, PathStatus::Silent(_)))
@@ -173,19 +181,53 @@ impl Control {
                 },
             }
             if self.passes(id, ProbeDirection::Control, 0).await {
-                let port = self.ask_underlay(peer, false).await.map(|answer| answer.data_port);
-                let other = port.filter(|port| *port != self.options.data_port);
-                return other.map_or(UnreachableCause::None, UnreachableCause::OtherDataPort);
+                return match self.ask_underlay(peer, false).await {
+                    Some(UnderlayAnswer { data_port, .. }) if data_port != self.options.data_port => {
+                        UnreachableCause::OtherDataPort(data_port)
+                    }
+                    answer => self.translation(peer, answer.as_ref()).await.unwrap_or(UnreachableCause::None),
+                };
             }
         }
         // TCP answers return to the source address, and UDP answers go to the advertised one.
-        match self.ask_underlay(peer, true).await {
+        let answer = self.ask_underlay(peer, true).await;
+        if let Some(cause) = self.translation(peer, answer.as_ref()).await {
+            return cause;
+        }
+        match answer {
             Some(UnderlayAnswer { unreached: Some(tried), source: Some(source), .. }) if tried == own.control => {
                 UnreachableCause::NoCallBack(source)
             }
             Some(_) => UnreachableCause::GossipBlocked,
-            None => self.other_interface(peer).await.unwrap_or(UnreachableCause::GossipBlocked),
+            None => {
+                let cannot_tell = Release::of(&peer.program) < Release::WITH_UNDERLAY_QUESTION;
+                let guess = match cannot_tell && is_private(own.vtep) && !is_private(peer.vtep) {
+                    true => UnreachableCause::MaybeTranslated,
+                    false => UnreachableCause::GossipBlocked,
+                };
+                self.other_interface(peer).await.unwrap_or(guess)
+            }
         }
+    }
+
+    /// Whether the member's answer shows NAT that this host's options do not allow for.
+    async fn translation(
+        self: &Arc<Self>,
+        peer: &NodeBody,
+        answer: Option<&UnderlayAnswer>,
+    ) -> Option<UnreachableCause> {
+        let seen = answer?.source.filter(|seen| *seen != self.lock().vtep())?;
+        let (control, to) = (self.clone(), peer.control);
+        let local = blocking(move || Ok(control.translated_address(to, seen))).await.ok()??;
+        Some(UnreachableCause::Translated { local, seen })
+    }
+
+    /// This host's bound address, if a connection to `to` has left from it, and has arrived from `seen` instead of the
+    /// advertised address. Routed and multi-homed hosts connect from another address, which says nothing. Blocks.
+    pub(super) fn translated_address(&self, to: SocketAddr, seen: IpAddr) -> Option<IpAddr> {
+        let source = self.own.run(|| Ok(underlay::source_towards(to))).ok()??;
+        let state = self.lock();
+        (source == state.underlay.vtep && seen != state.vtep()).then_some(source)
     }
 
     /// The regular probes go on failing for some seconds after any outage has ended.

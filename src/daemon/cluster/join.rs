@@ -3,14 +3,14 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
-use super::admission;
+use super::{admission, causes};
 use crate::api;
 use crate::core::cluster::entry::{IpamResource, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
-use crate::daemon::peer_query::PeerQuery;
+use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
@@ -78,7 +78,7 @@ impl Control {
     ) -> Result<Vec<SignedEntry>, Error> {
         let (vtep, no_address) = {
             let state = self.lock();
-            (state.underlay.vtep, state.problems.address.clone())
+            (state.vtep(), state.problems.address.clone())
         };
         if let Some(why) = no_address {
             return Err(Error::conflict(format!("no cluster was joined, because {why}")));
@@ -99,8 +99,10 @@ impl Control {
                 let refused = |why| Error::conflict(format!("{host} did not admit this host: {why}"));
                 let ask = |request| self.runtime.block_on(peer_rpc::join(identity, token, at, request));
                 let underlay = PeerQuery::underlay(false);
+                let mut seen = None;
                 let answer = match ask(&underlay) {
                     Ok(answer) => {
+                        seen = UnderlayAnswer::of(&answer).and_then(|answer| answer.source);
                         admission::check_family(vtep, at.ip()).map_err(refused)?;
                         admission::check_data_port(self.options.data_port, at, &answer).map_err(refused)?;
                         ask(query)
@@ -111,7 +113,13 @@ impl Control {
                 };
                 match answer {
                     Ok(RpcResponse::Entries(entries)) => return Ok(entries),
-                    Ok(RpcResponse::Refused(why)) => return Err(refused(why)),
+                    Ok(RpcResponse::Refused(why)) => {
+                        let seen = seen.filter(|_| why.starts_with(admission::UNREACHED));
+                        let own = self.lock().host.machine.own().clone();
+                        let nat = seen.and_then(|seen| Some((self.translated_address(at, seen)?, seen)));
+                        let nat = nat.map(|(local, seen)| format!("it {}", causes::translated(&own, local, seen)));
+                        return Err(refused(nat.unwrap_or(why)));
+                    }
                     Ok(RpcResponse::Removed(_)) => {
                         let why = "it was removed long ago: run `vxmesh cluster leave --force` here, and join again";
                         return Err(refused(why.to_owned()));

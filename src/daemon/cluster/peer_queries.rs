@@ -1,5 +1,6 @@
 //! Answers other hosts' queries for `top`, `flows`, `explain`, `capture` and `node drain`, and about the underlay.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -63,11 +64,11 @@ impl Control {
     }
 
     /// Answers a host that has the token, and has not joined yet.
-    pub(super) fn answer_newcomer(&self, query: &str) -> Option<RpcResponse> {
+    pub(super) fn answer_newcomer(&self, query: &str, source: IpAddr) -> Option<RpcResponse> {
         let Ok(PeerQuery::Underlay { .. }) = serde_json::from_slice(query.as_bytes()) else {
             return None;
         };
-        let answer = UnderlayAnswer { data_port: self.options.data_port, source: None, unreached: None };
+        let answer = UnderlayAnswer { data_port: self.options.data_port, source: Some(source), unreached: None };
         json(answer).ok().map(RpcResponse::Answer)
     }
 

@@ -326,6 +326,7 @@ impl EdgeSupervisor {
             bindings,
             next,
             lingering: BTreeMap::new(),
+            local_address: None,
         })
     }
 

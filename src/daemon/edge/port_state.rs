@@ -13,16 +13,16 @@ impl EdgeSupervisor {
     /// Blocks.
     pub(in crate::daemon) fn port_state(&self, port: u16, protocol: Protocol) -> Result<HostPort, Error> {
         let (mut own, _) = ports::own_addresses(&self.shared)?;
-        let (mut openings, vtep) = {
-            let host = &mut self.shared.lock().host;
-            let vtep = host.machine.replica().node(&host.machine.me()).map(|node| node.vtep);
-            (host.tables.openings(&own), vtep)
+        let (mut openings, vtep, local) = {
+            let mut state = self.shared.lock();
+            (state.host.tables.openings(&own), state.vtep(), state.underlay.vtep)
         };
         openings.retain(|opening| (opening.port.published, opening.port.protocol) == (Some(port), protocol));
-        let underlay = own.iter().find(|(_, ip)| Some(*ip) == vtep).map(|(interface, _)| interface.clone());
-        own.sort_by_key(|(interface, ip)| (Some(*ip) != vtep, Some(interface) != underlay.as_ref()));
+        let underlay = own.iter().find(|(_, ip)| *ip == local).map(|(interface, _)| interface.clone());
+        own.sort_by_key(|(interface, ip)| (*ip != vtep, *ip != local, Some(interface) != underlay.as_ref()));
         let addresses = own.iter().map(|(_, ip)| *ip).take(MAX_REPORTED_ADDRESSES).collect();
-        let on_underlay = own.iter().filter(|(interface, _)| Some(interface) == underlay.as_ref()).count();
+        let on_underlay =
+            own.iter().filter(|(interface, ip)| *ip == vtep || Some(interface) == underlay.as_ref()).count();
         let mut state = HostPort { addresses, on_underlay, ..HostPort::default() };
         let mut reasons = Vec::new();
         for opening in &openings {

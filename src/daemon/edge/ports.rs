@@ -55,6 +55,8 @@ pub(super) struct RunningEdge {
     pub(super) next: u32,
     /// Since when the containers of each open UDP port are out of reach.
     pub(super) lingering: BTreeMap<ListenSocket, Instant>,
+    /// Behind 1:1 NAT: the address to which the sockets of the public one are bound.
+    pub(super) local_address: Option<IpAddr>,
 }
 
 impl RunningEdge {
@@ -74,6 +76,15 @@ impl RunningEdge {
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
         }
+        if let Some(public) = shared.options.public_address() {
+            // The sockets of the public address are bound anew when the local one has changed.
+            let local = shared.lock().underlay.vtep;
+            if self.local_address.replace(local).is_some_and(|before| before != local) {
+                let mut kept = self.bindings.clone();
+                kept.retain(|binding, _| binding.at.ip() != public);
+                self.close(&kept);
+            }
+        }
         failed.retain(|binding, _| wanted.contains_key(binding));
         self.linger(suspended, &mut wanted);
         if let Some(room) = self.port_room.get() {
@@ -86,7 +97,7 @@ impl RunningEdge {
         let mut batches = new.chunks(PUBLISHED_SOCKET_BATCH);
         loop {
             let first_new = self.next;
-            let opened = self.open(batches.next().unwrap_or_default(), vacated, failed);
+            let opened = self.open(shared, batches.next().unwrap_or_default(), vacated, failed);
             self.close(&wanted);
             // The data plane must know where open ports lead before clients come.
             let entrances = self.bindings.iter().filter_map(|(at, n)| Some((*n, *wanted.get(at)?)));
@@ -139,6 +150,7 @@ impl RunningEdge {
     /// Binds new ports. The edge does not have them yet. Until `vacated`, containers' egress may still have a UDP port.
     fn open(
         &mut self,
+        shared: &DaemonShared,
         new: &[ListenSocket],
         vacated: Instant,
         failed: &mut BTreeMap<ListenSocket, String>,
@@ -146,9 +158,10 @@ impl RunningEdge {
         let (mut opened, mut fresh) = (Vec::new(), BTreeMap::new());
         for binding in new {
             let names_holder = failed.range(..*binding).nth(MAX_PORT_HOLDER_LOOKUPS - 1).is_none();
+            let local = local_socket(shared, *binding);
             let bound = match binding.udp && !failed.contains_key(binding) {
-                true => udp_ports::open_vacated(*binding, names_holder, vacated),
-                false => bindings::open(*binding, names_holder),
+                true => udp_ports::open_vacated(local, names_holder, vacated),
+                false => bindings::open(local, names_holder),
             };
             match bound {
                 Ok(socket) => {
@@ -181,7 +194,7 @@ impl RunningEdge {
         }
     }
 
-    fn close(&mut self, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
+    fn close<T>(&mut self, wanted: &BTreeMap<ListenSocket, T>) {
         let control = &self.socket;
         self.bindings.retain(|binding, listener| {
             wanted.contains_key(binding) || !order(control, &EdgeOrder::Unlisten { listener: *listener }, None)
@@ -196,7 +209,17 @@ pub(super) fn vacate_source_ports(shared: &DaemonShared, openings: &[PublishedPo
     shared.dataplane.vacate_ports(&|port| published.contains(&port));
 }
 
-/// Lists the addresses of this host with their interfaces, and apart from that those of interfaces that are up.
+/// Where a port that is published at `binding` listens: behind 1:1 NAT, the public address's clients come to the local
+/// one.
+fn local_socket(shared: &DaemonShared, binding: ListenSocket) -> ListenSocket {
+    match shared.options.public_address() == Some(binding.at.ip()) {
+        true => ListenSocket { at: (shared.lock().underlay.vtep, binding.at.port()).into(), ..binding },
+        false => binding,
+    }
+}
+
+/// Lists the addresses of this host with their interfaces, and apart from that those of interfaces that are up. The
+/// public address of a host behind 1:1 NAT counts as its own, without an interface.
 pub(super) fn own_addresses(shared: &DaemonShared) -> Result<(Vec<InterfaceAddress>, BTreeSet<IpAddr>), Error> {
     shared.own.run(|| {
         let netlink = Netlink::open()?;
@@ -206,7 +229,9 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<(Vec<InterfaceAddre
         let named = |index| names.get(&index).cloned().unwrap_or_default();
         let addresses = netlink.addresses()?;
         let up = addresses.iter().filter(|a| up.contains(&a.index)).map(|a| a.net.addr()).collect();
-        Ok((addresses.iter().map(|a| (named(a.index), a.net.addr())).collect(), up))
+        let public = shared.options.public_address().filter(|ip| addresses.iter().all(|a| a.net.addr() != *ip));
+        let all = addresses.iter().map(|a| (named(a.index), a.net.addr()));
+        Ok((all.chain(public.map(|ip| (String::new(), ip))).collect(), up))
     })
 }
 

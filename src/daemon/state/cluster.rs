@@ -200,10 +200,11 @@ pub(in crate::daemon) fn is_unused(entries: &[SignedEntry]) -> bool {
 
 /// This host's [`NodeBody`], with a random number for this start of the daemon.
 pub(in crate::daemon) fn describe(options: &DaemonOptions, underlay: &HostUnderlay) -> Result<NodeBody, Error> {
+    let vtep = options.public_address().unwrap_or(underlay.vtep);
     Ok(NodeBody {
         name: options.name.clone(),
-        vtep: underlay.vtep,
-        control: SocketAddr::new(underlay.vtep, options.gossip_port),
+        vtep,
+        control: SocketAddr::new(vtep, options.gossip_port),
         mtu: underlay.mtu,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         start: u64::from_ne_bytes(random()?),

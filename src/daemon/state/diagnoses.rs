@@ -21,6 +21,11 @@ pub(in crate::daemon) enum UnreachableCause {
     CallsFrom(IpAddr),
     /// The member gets this host's connections from this address, but no answer at the advertised one.
     NoCallBack(IpAddr),
+    /// The member sees this host's `local` address as another one than the advertised.
+    Translated { local: IpAddr, seen: IpAddr },
+    /// As [`UnreachableCause::GossipBlocked`], between this host's private address and the public one of a member that
+    /// is too old to tell what it sees.
+    MaybeTranslated,
     /// TCP passes, and UDP to the gossip port does not, in at least one direction.
     GossipBlocked,
     /// The member has this `--data-port`, and this host another.

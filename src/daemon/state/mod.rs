@@ -18,6 +18,7 @@ mod problems;
 mod sessions;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -39,7 +40,7 @@ use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::{Attachment, NodeState};
 use crate::core::plan::{Plan, PortId};
-use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Tables};
+use crate::core::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
 use crate::host::config::{DaemonOptions, LogLevel};
 use crate::host::dns::DnsServer;
@@ -122,6 +123,20 @@ impl DaemonState {
         self.host.replace_machine(machine);
         self.journal.write_anew();
         self.journal.replaced.get_or_insert_with(|| Box::new(before));
+    }
+
+    /// The VTEP by which other hosts know this one. Behind NAT, it differs from the address in `underlay`.
+    pub(super) fn vtep(&self) -> IpAddr {
+        self.host.machine.own().vtep
+    }
+
+    /// Gives the tables the VTEP of the present state machine, which a change or its rollback may have replaced.
+    pub(super) fn follow_vtep(&mut self) {
+        let (vtep, known) = (self.vtep(), self.host.tables.underlay());
+        if known.vtep != vtep {
+            self.host.tables.set_underlay(LocalUnderlay { vtep, ..known });
+            self.host.stale = true;
+        }
     }
 
     /// The token that a joining host must have.

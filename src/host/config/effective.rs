@@ -16,6 +16,7 @@ impl DaemonOptions {
             socket,
             name,
             advertise,
+            listen,
             data_port,
             gossip_port,
             offload,
@@ -41,6 +42,7 @@ impl DaemonOptions {
             ("socket", json!(socket.to_string_lossy())),
             ("name", json!(name)),
             ("advertise", json!(advertise)),
+            ("listen", json!(listen)),
             ("data-port", json!(data_port)),
             ("gossip-port", json!(gossip_port)),
             ("offload", word(offload)),
@@ -78,7 +80,8 @@ mod tests {
     fn the_options_read_back_as_a_configuration_file() {
         let options = |text: &str| toml::from_str::<DaemonSettings>(text).unwrap().resolve().unwrap();
         let given = options(
-            "advertise = 'eth1'\ncipher = 'aegis-256x2'\ndocker = 'unix:///d'\nmetrics = '[fd00::1]:9105'\n\
+            "advertise = '192.0.2.7'\nlisten = 'eth1'\n\
+             cipher = 'aegis-256x2'\ndocker = 'unix:///d'\nmetrics = '[fd00::1]:9105'\n\
              flow-log = '/f'\njoin = ['a']\ntoken-file = '/t'\nforget-after = '36h'\nallow-egress = ['192.0.2.1']\n\
              dns = ['192.0.2.53']\nbig-tcp = 'off'\nlog-level = 'debug'\nremote-capture = 'all'",
         );

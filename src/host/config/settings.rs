@@ -27,6 +27,9 @@ pub struct DaemonSettings {
     /// The VTEP, where VXLAN is sent from and received at [default: the default route's interface]
     #[arg(long, value_name = "IP|IFACE")]
     pub advertise: Option<String>,
+    /// Bind this address or interface, to which a cloud or a router forwards the address of --advertise (1:1 NAT)
+    #[arg(long, value_name = "IP|IFACE")]
+    pub listen: Option<String>,
     /// The UDP port of VXLAN, here and at every peer [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub data_port: Option<u16>,
@@ -106,6 +109,7 @@ impl DaemonSettings {
             socket: self.socket.or(below.socket),
             name: self.name.or(below.name),
             advertise: self.advertise.or(below.advertise),
+            listen: self.listen.or(below.listen),
             data_port: self.data_port.or(below.data_port),
             gossip_port: self.gossip_port.or(below.gossip_port),
             offload: self.offload.or(below.offload),

@@ -1,7 +1,7 @@
 //! Chooses the VTEP address that this host advertises.
 //!
 //! Firewalls, `join` lists and hosts that are off know that address, so it must be a stable one. An address that
-//! `--advertise` names counts whatever it is.
+//! `--advertise` names counts whatever it is. Behind 1:1 NAT, the same rules choose the address of `--listen`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -14,7 +14,7 @@ use crate::host::netlink::{KernelAddress, KernelRoute};
 /// The MTU of a host that has never had an address: Ethernet's.
 const DEFAULT_UNDERLAY_MTU: u16 = 1500;
 
-/// This host's VTEP and the interface that has it.
+/// The address that this host binds, and the interface that has it. Without NAT, that is its VTEP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostUnderlay {
     pub vtep: IpAddr,
@@ -36,17 +36,39 @@ impl HostUnderlay {
     /// What a daemon starts with while the host has no address to advertise. Other hosts know the last address, and
     /// containers have its MTU. Fails if `advertise` can never appear.
     pub(crate) fn awaited(advertise: Option<&str>, last: Option<&HostUnderlay>) -> Result<HostUnderlay, Error> {
-        let named = advertise.map(check_advertise).transpose()?.flatten();
+        let named = advertise.map(|text| check_named(text, ADVERTISE)).transpose()?.flatten();
         let vtep = named.or(last.map(|last| last.vtep)).unwrap_or(Ipv4Addr::LOCALHOST.into());
+        Ok(HostUnderlay::absent(vtep, last.map_or(DEFAULT_UNDERLAY_MTU, |last| last.mtu)))
+    }
+
+    /// As [`HostUnderlay::awaited`], for `--listen`. The public address stands in for that of an interface.
+    pub(crate) fn awaited_behind(
+        public: IpAddr,
+        listen: &str,
+        last: Option<&HostUnderlay>,
+    ) -> Result<HostUnderlay, Error> {
+        let vtep = check_named(listen, LISTEN)?.unwrap_or(public);
         Ok(HostUnderlay::absent(vtep, last.map_or(DEFAULT_UNDERLAY_MTU, |last| last.mtu)))
     }
 }
 
+/// The option that names the address, as messages speak of it.
+#[derive(Clone, Copy, Debug)]
+struct AddressOption {
+    flag: &'static str,
+    purpose: &'static str,
+}
+
+const ADVERTISE: AddressOption = AddressOption { flag: "--advertise", purpose: "to advertise" };
+const LISTEN: AddressOption = AddressOption { flag: "--listen", purpose: "to listen at" };
+
 /// What the choice depends on, besides the kernel's tables.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct VtepSelection<'a> {
-    /// `--advertise`: an address or an interface.
+    /// `--advertise`, or `--listen` if there is a `public` address: an address or an interface.
     pub(crate) advertise: Option<&'a str>,
+    /// The address that NAT makes of the chosen one.
+    pub(crate) public: Option<IpAddr>,
     /// The underlay so far, also from before a restart.
     pub(crate) last: Option<&'a HostUnderlay>,
     /// The other VTEPs.
@@ -54,9 +76,16 @@ pub(crate) struct VtepSelection<'a> {
 }
 
 impl VtepSelection<'_> {
+    fn option(&self) -> AddressOption {
+        if self.public.is_some() { LISTEN } else { ADVERTISE }
+    }
+
     /// Whether the address must be IPv6, or must not. A host keeps the family that it shares with peers: at boot, SLAAC
     /// is often faster than DHCP.
     fn needs_ipv6(&self) -> Option<bool> {
+        if let Some(public) = self.public {
+            return Some(public.is_ipv6());
+        }
         let ipv6 = self.last?.vtep.is_ipv6();
         self.peers.iter().any(|peer| peer.is_ipv6() == ipv6).then_some(ipv6)
     }
@@ -73,12 +102,12 @@ impl VtepSelection<'_> {
 }
 
 /// Returns the address if `text` is one. Fails if no host can ever have an address or an interface like that.
-fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
+fn check_named(text: &str, AddressOption { flag, purpose }: AddressOption) -> Result<Option<IpAddr>, Error> {
     if let Ok(ip) = text.parse::<IpAddr>() {
         if ip.is_unspecified() || ip.is_multicast() || ip == Ipv4Addr::BROADCAST {
             return Err(Error::invalid(format!(
-                "{ip} to advertise is no address of a single host: \
-                 give --advertise an address of this host, or an interface"
+                "{ip} {purpose} is no address of a single host: \
+                 give {flag} an address of this host, or an interface"
             )));
         }
         return Ok(Some(ip));
@@ -89,8 +118,8 @@ fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
         && !text.chars().all(|c| c.is_ascii_digit() || c == '.');
     if !is_name {
         return Err(Error::invalid(format!(
-            "{text:?} to advertise is neither an address nor the name of an interface: \
-             give --advertise one like 192.0.2.1 or eth0"
+            "{text:?} {purpose} is neither an address nor the name of an interface: \
+             give {flag} one like 192.0.2.1 or eth0"
         )));
     }
     Ok(None)
@@ -99,7 +128,7 @@ fn check_advertise(text: &str) -> Result<Option<IpAddr>, Error> {
 impl InterfaceSnapshot {
     pub(super) fn select(&self, selection: &VtepSelection) -> Result<HostUnderlay, Error> {
         let address = match selection.advertise.map(|text| (text, text.parse())) {
-            Some((_, Ok(ip))) => self.by_address(ip)?,
+            Some((_, Ok(ip))) => self.by_address(ip, selection)?,
             Some((name, Err(_))) => self.by_interface(name, selection)?,
             None => self.by_default_route(selection)?,
         };
@@ -110,8 +139,9 @@ impl InterfaceSnapshot {
         if !link.carrier && !selection.peers.is_empty() {
             return Err(Error::conflict(format!(
                 "interface {} with this host's address {vtep} is down or has no carrier: \
-                 connect it, or give another --advertise",
-                link.name
+                 connect it, or give another {}",
+                link.name,
+                selection.option().flag
             )));
         }
         let last_mtu = selection.last.map(|last| u32::from(last.mtu));
@@ -125,21 +155,26 @@ impl InterfaceSnapshot {
         })
     }
 
-    fn by_address(&self, ip: IpAddr) -> Result<&KernelAddress, Error> {
+    fn by_address(&self, ip: IpAddr, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
+        let AddressOption { flag, purpose } = selection.option();
         let why = match self.address(ip) {
             Some(address) if address.flags.contains(Flags::Dadfailed) => {
-                format!("another machine has the address {ip} to advertise too: give one of the two another address")
+                format!("another machine has the address {ip} {purpose} too: give one of the two another address")
             }
             Some(address) if address.flags.contains(Flags::Tentative) => {
-                format!("the address {ip} to advertise is still tentative: see whether its interface has a carrier")
+                format!("the address {ip} {purpose} is still tentative: see whether its interface has a carrier")
             }
             Some(address) => return Ok(address),
             None => {
                 let own = self.addresses.iter().filter(|a| a.global);
                 let own: Vec<String> = own.map(|a| a.net.addr().to_string()).collect();
+                let behind_nat = match selection.public {
+                    None => ", or add --listen with the interface if a cloud or a router forwards the address (NAT)",
+                    Some(_) => "",
+                };
                 format!(
-                    "this host does not have the address {ip} to advertise: it has {}; \
-                     add it, or give another --advertise",
+                    "this host does not have the address {ip} {purpose}: it has {}; \
+                     add it, or give another {flag}{behind_nat}",
                     if own.is_empty() { "none".to_owned() } else { own.join(", ") }
                 )
             }
@@ -148,19 +183,20 @@ impl InterfaceSnapshot {
     }
 
     fn by_interface(&self, name: &str, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
+        let AddressOption { flag, purpose } = selection.option();
         // The sentence lists no interfaces: it would change with each container of Docker's bridge.
         let Some(link) = self.links.iter().find(|l| l.name == name) else {
             return Err(Error::conflict(format!(
-                "this host has no interface {name} to advertise: \
-                 bring it up, or give --advertise another one of `ip link`"
+                "this host has no interface {name} {purpose}: \
+                 bring it up, or give {flag} another one of `ip link`"
             )));
         };
         let stable = self.stable_address(link.index, selection.needs_ipv6(), selection);
         let last = || self.last_address(selection).filter(|a| a.index == link.index);
         stable.or_else(last).ok_or_else(|| {
             Error::conflict(format!(
-                "interface {name} has no {}address to advertise that is not temporary, deprecated or floating: \
-                 give it one, or name an address with --advertise",
+                "interface {name} has no {}address {purpose} that is not temporary, deprecated or floating: \
+                 give it one, or name an address with {flag}",
                 selection.family()
             ))
         })

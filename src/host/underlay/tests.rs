@@ -79,7 +79,7 @@ impl InterfaceSnapshot {
         peers: &[&str],
     ) -> Result<HostUnderlay, Error> {
         let peers: Vec<IpAddr> = peers.iter().map(|peer| ip(peer)).collect();
-        self.select(&VtepSelection { advertise, last, peers: &peers })
+        self.select(&VtepSelection { advertise, public: None, last, peers: &peers })
     }
 
     /// The VTEP, or the sentence about why there is none.

@@ -14,6 +14,7 @@ pub(crate) mod faulty_cable;
 pub(crate) mod frames;
 pub(crate) mod host;
 pub(crate) mod http;
+pub(crate) mod internet;
 pub(crate) mod lab;
 pub(crate) mod machine;
 pub(crate) mod netns;

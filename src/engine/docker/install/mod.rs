@@ -170,7 +170,9 @@ fn join_cluster(daemon: &Client, request: &api::ClusterJoin, steps: &InstallStep
         Err(_) => false,
     };
     steps.take(&format!("member of cluster {id}"), is_member, || {
-        let joined = daemon.post::<api::Cluster>(&path(&["cluster", "join"]), request);
-        joined.map(drop).context("this host has not joined the cluster")
+        let joined = daemon.post::<api::Joined>(&path(&["cluster", "join"]), request);
+        let joined = joined.context("this host has not joined the cluster")?;
+        joined.warnings.iter().for_each(|warning| steps.note(warning));
+        Ok(())
     })
 }

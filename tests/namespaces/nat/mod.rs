@@ -1,0 +1,53 @@
+//! Hosts behind real NAT routers.
+
+mod forwarded;
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use crate::common::cluster::Container;
+use crate::common::host::Host;
+use crate::common::netns::{Netns, Output};
+use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, tool, wait_until};
+
+fn can_run() -> Result<(), String> {
+    root().and_then(|()| tool("nft"))
+}
+
+fn try_join(host: &Host, member: &Host) -> Output {
+    host.try_line(&format!("cluster join --token {} {}", member.token(), member.vtep))
+}
+
+fn restart_with(host: &mut Host, arguments: &[&str]) {
+    host.terminate();
+    host.arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
+    host.restart();
+}
+
+fn wait_ok(hosts: &[&Host]) {
+    for host in hosts {
+        let is_ok = holds_within(CONVERGENCE_WAIT, || host.status().problems.is_empty());
+        assert!(is_ok, "{:#?}", host.status().problems);
+    }
+}
+
+/// Checks that a client's bytes to `at` arrive at port 80 of the container.
+fn assert_leads_to(client: &Netns, at: SocketAddr, server: &Container) {
+    let listener = server.ns.bind(|| TcpListener::bind((server.ip, 80)));
+    listener.set_nonblocking(true).unwrap();
+    let mut clients = Vec::new();
+    let mut accepted = None;
+    wait_until(&format!("{at} leads to the container"), || {
+        if let Ok(mut stream) = client.enter(|| TcpStream::connect_timeout(&at, Duration::from_secs(1))) {
+            let _ = stream.write_all(b"hello");
+            clients.push(stream);
+        }
+        accepted = listener.accept().ok();
+        accepted.is_some()
+    });
+    let (mut stream, mut greeting) = (accepted.unwrap().0, [0; 5]);
+    stream.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+    stream.read_exact(&mut greeting).unwrap();
+    assert_eq!(&greeting, b"hello");
+}
