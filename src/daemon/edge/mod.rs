@@ -329,6 +329,7 @@ impl EdgeSupervisor {
             bindings,
             next,
             lingering: BTreeMap::new(),
+            local_address: None,
         })
     }
 
