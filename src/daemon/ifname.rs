@@ -15,13 +15,13 @@ impl Control {
     /// The first free `ethN` in a namespace, as Docker counts them.
     ///
     /// Like Docker, refuses a second interface on one network: a script that repeats its `attach` must not add one
-    /// each time.
+    /// each time. A free eth0 is always taken, as earlier versions do.
     pub(super) fn free_ifname(&self, namespace: &Namespace, network: &str) -> Result<String, Error> {
         let (state, network) = self.find_network(network)?;
-        let mut taken = BTreeSet::new();
+        let (mut taken, mut refusal) = (BTreeSet::new(), None);
         for (id, attachment) in state.host.attachments.iter().filter(|(_, a)| a.namespace == namespace.id()) {
             if let Some(endpoint) = state.host.tables.get_endpoint(id).filter(|e| e.network == network.id) {
-                return Err(Error::conflict(format!(
+                refusal = Some(Error::conflict(format!(
                     "the sandbox has an interface {} on network {} already (endpoint {}): name a second one with \
                      --ifname",
                     attachment.ifname, network.name, endpoint.name
@@ -30,7 +30,8 @@ impl Control {
             taken.insert(attachment.ifname.clone());
         }
         drop(state);
-        namespace.run(|| choose(taken, &network))
+        let name = namespace.run(|| choose(taken, &network))?;
+        refusal.filter(|_| name != "eth0").map_or(Ok(name), Err)
     }
 }
 
