@@ -332,7 +332,8 @@ fn dropped(denial: Option<Denial>) -> Result<(), DropReason> {
     denial.filter(|denial| !denial.dry_run).map_or(Ok(()), |denial| Err(denial.drop_reason()))
 }
 
+#[inline(always)]
 fn icmpv6_type(frame: &[u8], view: &View) -> Option<u8> {
-    let is_icmp = view.net == Net::V6 && view.protocol == protocol::ICMPV6 && !view.fragment;
-    frame.get(view.l4..view.end).filter(|_| is_icmp)?.first().copied()
+    let is_icmp = view.protocol == protocol::ICMPV6 && view.net == Net::V6 && !view.fragment;
+    if is_icmp { frame.get(view.l4..view.end)?.first().copied() } else { None }
 }

@@ -158,8 +158,9 @@ impl ConnectionKey {
     }
 
     /// This key with the container's port and the peer's, or with 0 for them.
+    #[inline(always)]
     pub(super) fn with_ports(self, own: bool, peer: bool) -> ConnectionKey {
-        let [own, peer] = [own, peer].map(|stays| if stays { 0 } else { u8::MAX });
+        let (own, peer) = (if own { 0 } else { u8::MAX }, if peer { 0 } else { u8::MAX });
         ConnectionKey { rest: self.rest & !u64::from(u32::from_ne_bytes([own, own, peer, peer])), ..self }
     }
 

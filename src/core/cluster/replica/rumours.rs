@@ -7,9 +7,9 @@ use super::entry_map::EntryMap;
 
 /// A receiver gossips on only the entries of messages up to this long. A longer message is an anti-entropy repair.
 pub(super) const MAX_REGOSSIPED_ENTRIES: usize = 64;
-/// memberlist's RetransmitMult: each entry is sent this many times the number of decimal digits of the number
-/// of nodes.
-const GOSSIP_RETRANSMIT_MULT: usize = 4;
+/// If each of N nodes sends an entry K times, some node misses it with a probability of about N / e^K, and waits
+/// seconds for anti-entropy. This many times keep that near 0.1 % in the largest cluster.
+const MAX_GOSSIP_TRANSMISSIONS: usize = 15;
 /// The limit of datagrams to one node in a gossip round. The entries of a command seldom need more, and other nodes
 /// wait for the last one, the endpoint.
 pub(in crate::core::cluster) const MAX_DATAGRAMS_PER_ROUND: usize = 4;
@@ -74,7 +74,7 @@ impl GossipQueue {
         hosts: usize,
         targets: usize,
     ) -> (Vec<Vec<SignedEntry>>, Vec<SignedEntry>) {
-        let limit = GOSSIP_RETRANSMIT_MULT * (hosts.max(1).ilog10() as usize + 1);
+        let limit = MAX_GOSSIP_TRANSMISSIONS.min(2 * (hosts.max(2).ilog2() as usize + 1));
         // Leaves room for the count of entries, as postcard writes it.
         let budget = budget.saturating_sub(5);
         let (mut packed, mut long, mut left) = (Vec::<Vec<SignedEntry>>::new(), Vec::new(), 0);
