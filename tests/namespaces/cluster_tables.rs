@@ -45,6 +45,7 @@ mod long {
     use super::*;
     use crate::common::lab::wait_members;
     use crate::common::netns::Netns;
+    use crate::stored_entries::stop_and_write_endpoints;
 
     /// How many hosts attach and detach at a time. The others' daemons are off until the end, which is the harder case
     /// for tombstones. It also fits a small machine, where 100 daemons would each have to check 90,000 changes.
@@ -65,7 +66,9 @@ mod long {
         }
     }
 
-    /// `VXMESH_CHURN_HOSTS` and `VXMESH_CHURN_DELETIONS` give other sizes.
+    /// Attaching and detaching takes each host half a minute of CPU time. So only the first five do it, or
+    /// `VXMESH_CHURN_ATTACHING`, and the others start with the tombstones in their state. `VXMESH_CHURN_HOSTS` and
+    /// `VXMESH_CHURN_DELETIONS` give other sizes.
     #[test]
     #[ignore = "tests/long runs it"]
     fn a_hundred_hosts_with_450_deletions_each_keep_all_running_containers() {
@@ -85,10 +88,16 @@ mod long {
                 wait_network("blue", &[host]);
                 running.push(container(host, "blue", ""));
             }
-            std::thread::scope(|scope| {
-                busy.iter().for_each(|host| _ = scope.spawn(|| attach_and_detach(host, deletions)))
-            });
-            busy.iter_mut().for_each(|host| _ = host.terminate());
+            if hosts.len() < number("VXMESH_CHURN_ATTACHING", 5) {
+                std::thread::scope(|scope| {
+                    busy.iter().for_each(|host| _ = scope.spawn(|| attach_and_detach(host, deletions)))
+                });
+                busy.iter_mut().for_each(|host| _ = host.terminate());
+            } else {
+                for (host, first) in busy.iter_mut().zip(numbers.iter().map(|n| u32::from(*n) << 24)) {
+                    stop_and_write_endpoints(host, (first..).take(deletions).map(|n| (n, None)));
+                }
+            }
             hosts.extend(busy);
             println!("{} hosts have made their deletions", hosts.len());
         }

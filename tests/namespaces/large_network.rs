@@ -4,12 +4,8 @@ mod long {
     use std::net::Ipv4Addr;
     use std::time::{Duration, Instant};
 
-    use serde::Deserialize;
     use serde_json::Value;
-    use vxmesh::core::cluster::entry::{EndpointBody, EntryBody, EntryKey, EntryVersion};
-    use vxmesh::core::cluster::secret::identity::NodeIdentity;
-    use vxmesh::core::tables::Id;
-    use vxmesh::host::store::{NODE, Store};
+    use vxmesh::core::cluster::entry::EndpointBody;
     use vxmesh::wire::mac::Mac;
 
     use crate::common::cluster::{container, memory};
@@ -18,30 +14,18 @@ mod long {
     use crate::common::lab::{wait_members, wait_network};
     use crate::common::netns::Netns;
     use crate::common::{holds_within, root};
+    use crate::stored_entries::{endpoint_id, stop_and_write_endpoints};
 
     /// Attaches, and as many detaches, for each size.
     const ATTACHES: u32 = if cfg!(debug_assertions) { 10 } else { 100 };
     /// Two rounds of anti-entropy.
     const IDLE: Duration = Duration::from_secs(10);
 
-    #[derive(Deserialize)]
-    struct StoredIdentity {
-        seed: [u8; 32],
-    }
-
-    /// Writes endpoints into a host's state, since so many namespaces would take minutes. Other hosts cannot tell them
-    /// from real ones.
+    /// So many namespaces would take minutes.
     fn add_endpoints(host: &mut Host, numbers: std::ops::Range<u32>) {
-        let network: Id = serde_json::from_value(host.networks()[0].id.as_str().into()).unwrap();
-        assert!(host.terminate().success());
-        let store = Store::open(&host.data_dir()).unwrap();
-        let (_, stored): (String, StoredIdentity) = store.all(NODE).unwrap().remove(0);
-        let identity = NodeIdentity::from_seed(&stored.seed);
-        let newest = store.entries().unwrap().iter().map(|entry| entry.version.0).max().unwrap();
-        let entry = |n: u32| {
+        let endpoint = |n: u32| {
             let ip = Ipv4Addr::from_bits(0x0a04_0000 + n).into();
-            let id = Id(std::array::from_fn(|at| n.to_le_bytes()[at % 4]));
-            let body = EndpointBody {
+            EndpointBody {
                 name: format!("sandbox-{n}"),
                 mac: Mac::for_ip(ip),
                 addresses: vec![ip],
@@ -49,14 +33,11 @@ mod long {
                 created: "2026-01-01T00:00:00Z".into(),
                 service: None,
                 default_route: true,
-                container: Some(id.to_string()),
+                container: Some(endpoint_id(n).to_string()),
                 published: Vec::new(),
-            };
-            let key = EntryKey::Endpoint(identity.id(), network, id);
-            identity.sign_entry(key, EntryVersion(newest + 1 + u64::from(n)), Some(EntryBody::Endpoint(body)))
+            }
         };
-        store.commit(|changes| numbers.map(entry).try_for_each(|entry| changes.put_entry(&entry))).unwrap();
-        drop(store);
+        stop_and_write_endpoints(host, numbers.map(|n| (n, Some(endpoint(n)))));
         host.restart();
     }
 

@@ -165,5 +165,6 @@ mod sight;
 mod slow_disk;
 mod slow_worker;
 mod source_ports;
+mod stored_entries;
 mod two_hosts;
 mod unopened;
