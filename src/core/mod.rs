@@ -14,6 +14,7 @@
 //! | [`connections`] | accounting: what each connection of a container has carried, and its outcome |
 //! | [`policy`] | rules: which connections a container may begin and accept |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
+//! | [`hidden`] | the names of hosts behind NAT |
 //! | [`pmtu`] | path MTU discovery |
 //! | `probe` | what a TAP has seen of the connections of `vxmesh explain` |
 //! | [`shard`] | which worker carries whose frames |
@@ -38,6 +39,7 @@ pub mod conntrack;
 pub mod dns;
 pub mod edge;
 pub mod frames;
+pub mod hidden;
 mod id;
 pub mod ipam;
 pub mod limits;

@@ -1,0 +1,55 @@
+//! The names of hidden hosts: members behind NAT, which accept nothing unasked.
+//!
+//! Private addresses repeat, and public ones are shared and change. The VTEP of a hidden host is therefore a *name*: an
+//! address that follows from the node's id. Tables are keyed by it, and no packet has it as its address.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::cluster::entry::NodeId;
+
+/// 240.0.0.0/4 is reserved (RFC 1112 section 4).
+const NAME_PREFIX_V4: u32 = 0xf000_0000;
+/// 100::/64 is discard-only (RFC 6666).
+const NAME_PREFIX_V6: u128 = 0x100 << 112;
+
+/// The name of a node, in the address family of `family`.
+pub fn hidden_name(node: &NodeId, family: IpAddr) -> IpAddr {
+    let bits = u64::from_be_bytes(std::array::from_fn(|n| node.0[n]));
+    match family {
+        // 255.255.255.255 is the broadcast address.
+        IpAddr::V4(_) => Ipv4Addr::from_bits((NAME_PREFIX_V4 | (bits >> 36) as u32).min(u32::MAX - 1)).into(),
+        IpAddr::V6(_) => Ipv6Addr::from_bits(NAME_PREFIX_V6 | u128::from(bits)).into(),
+    }
+}
+
+/// Whether the node with this VTEP is hidden.
+pub fn is_hidden(node: &NodeId, vtep: IpAddr) -> bool {
+    hidden_name(node, vtep) == vtep
+}
+
+/// Whether an address can be a name. Only [`is_hidden`] is sure: some sites give their hosts addresses of 240.0.0.0/4.
+#[inline]
+pub fn is_in_name_range(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(ip) => ip.to_bits() >= NAME_PREFIX_V4,
+        IpAddr::V6(ip) => ip.to_bits() >> 64 == NAME_PREFIX_V6 >> 64,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_the_prefix_and_the_first_bits_of_the_id() {
+        let node = NodeId(std::array::from_fn(|n| 0x12 + 0x22 * (n % 7) as u8));
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        for (family, name) in [("192.0.2.1", "241.35.69.103"), ("2001:db8::1", "100::1234:5678:9abc:de12")] {
+            assert_eq!(hidden_name(&node, ip(family)), ip(name));
+            assert!(is_hidden(&node, ip(name)) && is_in_name_range(ip(name)));
+            assert!(!is_hidden(&node, ip(family)) && !is_in_name_range(ip(family)));
+        }
+        assert!(!is_hidden(&node, ip("240.0.0.1")), "a host's own address");
+        assert_eq!(hidden_name(&NodeId([0xff; 32]), ip("0.0.0.0")), ip("255.255.255.254"));
+    }
+}
