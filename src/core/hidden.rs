@@ -36,9 +36,42 @@ pub fn is_in_name_range(address: IpAddr) -> bool {
     }
 }
 
+/// The public members in the order in which they serve as relays for a hidden host (rendezvous hashing).
+pub fn rank_relays(name: IpAddr, public: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+    let mut ranked: Vec<NodeId> = public.collect();
+    ranked.sort_by_cached_key(|relay| (relay_rank(name, relay), *relay));
+    ranked
+}
+
+/// The lowest is the best. All versions must agree on it: callers look for a hidden host at its relays.
+pub(crate) fn relay_rank(name: IpAddr, relay: &NodeId) -> u64 {
+    let name = match name {
+        IpAddr::V4(ip) => u64::from(ip.to_bits()),
+        IpAddr::V6(ip) => ip.to_bits() as u64,
+    };
+    // The finalizer of SplitMix64.
+    let mut x = name ^ u64::from_be_bytes(std::array::from_fn(|n| relay.0[n]));
+    x = (x ^ x >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    x = (x ^ x >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ x >> 31
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn hidden_hosts_spread_over_the_relays_and_keep_theirs_when_another_leaves() {
+        let public = || (1..=4).map(|n| NodeId([n; 32]));
+        let mut firsts = [0; 4];
+        for n in 0..200 {
+            let name = IpAddr::from([240, 0, 0, n]);
+            let all = rank_relays(name, public());
+            firsts[usize::from(all[0].0[0]) - 1] += 1;
+            assert_eq!(rank_relays(name, public().filter(|id| *id != all[1])), [all[0], all[2], all[3]]);
+        }
+        assert!(firsts.iter().all(|n| *n > 25), "{firsts:?}");
+    }
 
     #[test]
     fn a_name_is_the_prefix_and_the_first_bits_of_the_id() {
