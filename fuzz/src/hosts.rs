@@ -77,6 +77,7 @@ impl Hosts {
             keys: BTreeMap::from([(7, ClusterSecret([42; 32]))]),
             primary: 7,
             port: 4789,
+            name: None,
         };
         self.seals[which].configure(self.now, config);
         self.drain();

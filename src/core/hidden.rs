@@ -3,6 +3,7 @@
 //! Private addresses repeat, and public ones are shared and change. The VTEP of a hidden host is therefore a *name*: an
 //! address that follows from the node's id. Tables are keyed by it, and no packet has it as its address.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::cluster::entry::NodeId;
@@ -33,6 +34,45 @@ pub fn is_in_name_range(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(ip) => ip.to_bits() >= NAME_PREFIX_V4,
         IpAddr::V6(ip) => ip.to_bits() >> 64 == NAME_PREFIX_V6 >> 64,
+    }
+}
+
+/// Who is hidden, as one host sees its cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HiddenHosts {
+    /// Whether this host is.
+    pub is_own: bool,
+    /// The names of the other hidden members.
+    pub names: BTreeSet<IpAddr>,
+    /// The VTEPs of the public members, if this host is hidden.
+    pub public: BTreeSet<IpAddr>,
+}
+
+impl HiddenHosts {
+    /// `members` has this host too.
+    pub fn of(me: NodeId, members: impl Iterator<Item = (NodeId, IpAddr)> + Clone) -> HiddenHosts {
+        let is_own = members.clone().any(|(id, vtep)| id == me && is_hidden(&id, vtep));
+        let mut hosts = HiddenHosts { is_own, ..HiddenHosts::default() };
+        for (id, vtep) in members.filter(|(id, _)| *id != me) {
+            if is_hidden(&id, vtep) {
+                hosts.names.insert(vtep);
+            } else if is_own {
+                hosts.public.insert(vtep);
+            }
+        }
+        hosts
+    }
+
+    /// Whether this host or the one with this VTEP is hidden. Plain VXLAN proves its sender by the source address
+    /// alone, which NAT changes and shares, so everything between the two takes their link.
+    #[inline]
+    pub fn seals_all_to(&self, vtep: IpAddr) -> bool {
+        self.is_own || (is_in_name_range(vtep) && self.names.contains(&vtep))
+    }
+
+    /// Whether both hosts are hidden.
+    pub fn may_relay_to(&self, vtep: IpAddr) -> bool {
+        self.is_own && self.names.contains(&vtep)
     }
 }
 

@@ -71,6 +71,10 @@ pub(super) enum ShardCommand {
     Rebind(Arc<Socket>, Arc<SourcePorts>),
     /// Forget all sessions and keys.
     RenewKeys(u64, Zeroizing<[u8; 32]>),
+    /// Begin a handshake with this VTEP.
+    Reconnect(IpAddr),
+    /// Offer these addresses to other hidden hosts.
+    LocalAddresses(Vec<IpAddr>),
     /// Send a frame of a network to a VTEP.
     Send(IpAddr, Vni, Vec<u8>),
     /// Send replies to `network verify` to this channel.

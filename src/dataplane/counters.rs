@@ -127,6 +127,10 @@ counters! {
     local_frames,
     /// Bytes of frames that went from one TAP of this host to another.
     local_bytes,
+    /// Datagrams that this host has relayed between hosts behind NAT.
+    relayed_datagrams,
+    /// Bytes of relayed datagrams.
+    relayed_bytes,
     /// Frames that one shard has handed to another, on a host with several workers.
     handed_frames,
     /// Bytes of frames that one shard has handed to another.

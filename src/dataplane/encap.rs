@@ -7,14 +7,12 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use super::sessions::ShardSessions;
 use crate::core::Now;
-use crate::core::seal::SealedRoute;
+use crate::core::seal::{SealLayout, SealedRoute, ShardSessions};
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::Encap;
 use crate::wire::gso::Split;
-use crate::wire::sealed::{HEADROOM, TAG};
 use crate::wire::vxlan::{self, Vni};
 
 /// Bytes after which the datagrams must be sent before more are written. A single turn of a TAP
@@ -70,12 +68,13 @@ impl EncapBuffer {
 
     /// Encapsulates a frame that needs no segmentation.
     pub(super) fn frame(&mut self, now: Now, tunnel: TunnelKey, frame: &[u8]) -> Result<Encapsulated, DropReason> {
-        let (head, tail) = margins(tunnel.encap);
+        let layout = self.layout(tunnel);
+        let (head, tail) = margins(layout);
         let size = head + frame.len() + tail;
         let range = self.room(size);
         let datagram = &mut self.memory[range.clone()];
         datagram[head..head + frame.len()].copy_from_slice(frame);
-        let route = finish(&mut self.sessions, now, tunnel, datagram)?;
+        let route = finish(&mut self.sessions, now, (tunnel, layout), datagram)?;
         self.at = range.end;
         Ok(Encapsulated { range, size, route })
     }
@@ -87,7 +86,8 @@ impl EncapBuffer {
         tunnel: TunnelKey,
         split: &Split<'_>,
     ) -> Result<Encapsulated, DropReason> {
-        let (head, tail) = margins(tunnel.encap);
+        let layout = self.layout(tunnel);
+        let (head, tail) = margins(layout);
         let size = head + split.segment_len() + tail;
         let room = self.room(split.segments() * size);
         let mut end = room.start;
@@ -95,11 +95,17 @@ impl EncapBuffer {
         for (i, room) in self.memory[room.clone()].chunks_exact_mut(size).enumerate() {
             let len = split.write(i, &mut room[head..]);
             let datagram = &mut room[..head + len + tail];
-            last = Ok(finish(&mut self.sessions, now, tunnel, datagram)?);
+            last = Ok(finish(&mut self.sessions, now, (tunnel, layout), datagram)?);
             end += datagram.len();
         }
         self.at = end;
         Ok(Encapsulated { range: room.start..end, size, route: last? })
+    }
+
+    /// `None` for plain VXLAN.
+    #[inline]
+    pub(super) fn layout(&self, tunnel: TunnelKey) -> Option<SealLayout> {
+        (tunnel.encap == Encap::Sealed).then(|| self.sessions.layout(tunnel.vtep))
     }
 
     /// Reserves `len` bytes behind the last datagram.
@@ -113,25 +119,23 @@ impl EncapBuffer {
 }
 
 /// The encapsulation's headroom and tailroom, in bytes.
-fn margins(encap: Encap) -> (usize, usize) {
-    match encap {
-        Encap::Plain => (vxlan::LEN, 0),
-        Encap::Sealed => (HEADROOM, TAG),
-    }
+fn margins(layout: Option<SealLayout>) -> (usize, usize) {
+    layout.map_or((vxlan::LEN, 0), |layout| layout.margins())
 }
 
 /// Writes the VXLAN header, or seals the datagram.
+#[inline(always)]
 fn finish(
     sessions: &mut ShardSessions,
     now: Now,
-    tunnel: TunnelKey,
+    (tunnel, layout): (TunnelKey, Option<SealLayout>),
     datagram: &mut [u8],
 ) -> Result<Option<SealedRoute>, DropReason> {
-    match tunnel.encap {
-        Encap::Plain => {
+    match layout {
+        None => {
             datagram[..vxlan::LEN].copy_from_slice(&vxlan::header(tunnel.vni));
             Ok(None)
         }
-        Encap::Sealed => sessions.seal(now, (tunnel.vtep, tunnel.shard), tunnel.vni, datagram).map(Some),
+        Some(layout) => sessions.seal(now, (layout, tunnel.shard), tunnel.vni, datagram).map(Some),
     }
 }

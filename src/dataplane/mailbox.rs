@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
@@ -16,6 +15,7 @@ use mio::{Poll, Token, Waker};
 use super::encap::TunnelKey;
 use crate::core::connections::ConnectionKey;
 use crate::core::plan::{Plan, PortId};
+use crate::core::seal::LinkPath;
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::FdbUpdate;
@@ -71,8 +71,8 @@ pub(super) enum HandoffAction {
     FromPort(PortIdentity, Offload),
     /// Switch a VTEP's frame. The number is the segment size of a kernel VTEP's UDP super-frame.
     FromVtep(TunnelKey, Option<u16>),
-    /// Decrypt a datagram from this source, which has arrived at another shard's socket.
-    Sealed(SocketAddr, Ecn),
+    /// Decrypt a datagram from this source, which has arrived at another shard's socket, or in its link with a relay.
+    Sealed(LinkPath, Ecn),
     /// Add an entry to the FDB. There is no frame.
     FdbUpdate(FdbUpdate),
     /// Record that the common shard has dropped a container's packet. There is no frame.

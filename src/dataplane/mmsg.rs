@@ -79,7 +79,7 @@ impl Cmsg {
 /// sendmmsg(2). Returns how many messages the kernel took. An error concerns the first message.
 pub(super) fn send(socket: &Socket, messages: &[UdpSendMessage<'_>]) -> io::Result<usize> {
     if let [message] = messages {
-        return send_one(socket, message).map(|()| 1);
+        return send_one(socket, message, None).map(|()| 1);
     }
     let mut names: Vec<SockAddr> = messages.iter().map(|m| m.to.into()).collect();
     let mut controls: Vec<[Cmsg; 2]> = Vec::with_capacity(messages.len());
@@ -101,10 +101,20 @@ pub(super) fn send(socket: &Socket, messages: &[UdpSendMessage<'_>]) -> io::Resu
     usize::try_from(sent).map_err(|_| io::Error::last_os_error())
 }
 
-/// sendmsg(2) for a lone request, response or ACK, without the four allocations that sendmmsg needs.
-fn send_one(socket: &Socket, message: &UdpSendMessage<'_>) -> io::Result<()> {
+/// sendmsg(2) for a lone request, response or ACK, without the four allocations that sendmmsg needs. A `ttl` holds for
+/// this message only, because shards share the socket.
+pub(super) fn send_one(socket: &Socket, message: &UdpSendMessage<'_>, ttl: Option<u8>) -> io::Result<()> {
     let (name, mut iovec) = (SockAddr::from(message.to), IoSlice::new(message.bytes));
-    let (mut controls, used) = send_control(message);
+    let ([first, second], mut used) = send_control(message);
+    let mut controls = [first, second, Cmsg::NONE];
+    if let Some(ttl) = ttl {
+        let (level, kind) = match message.to {
+            SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_TTL),
+            SocketAddr::V6(_) => (libc::IPPROTO_IPV6, libc::IPV6_HOPLIMIT),
+        };
+        controls[used] = Cmsg::new(level, kind, libc::c_int::from(ttl).to_ne_bytes());
+        used += 1;
+    }
     let header = header(
         (name.as_ptr().cast_mut().cast(), name.len()),
         ((&raw mut iovec).cast(), 1),

@@ -32,7 +32,8 @@
 //! | source_ports | the sending sockets, which give way to published and reserved ports |
 //! | mmsg, gro_layout | sendmmsg with UDP_SEGMENT; recvmmsg with UDP_GRO, and the datagrams in a message |
 //! | outbox | the transmit queue to other hosts |
-//! | encap, sessions | encapsulation, as VXLAN or sealed |
+//! | encap | encapsulation, as VXLAN or sealed |
+//! | relay | the transmit queue of datagrams between hosts behind NAT |
 //! | sender, gso_paths | sends messages; falls back where UDP GSO fails |
 //! | fallback | missing kernel features, and what happens instead |
 //! | [`edge`] | the control socket to the edge process |
@@ -65,9 +66,9 @@ mod privileged_ports;
 mod probe_log;
 mod queue_limit;
 mod read_ahead;
+mod relay;
 mod reply;
 mod sender;
-mod sessions;
 mod shaping;
 mod shard;
 mod shared;

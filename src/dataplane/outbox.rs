@@ -23,7 +23,7 @@ use super::tap::Tap;
 use super::udp::{SOURCE_PORTS_PER_SHARD, VXLAN_PORT_SOCKET, VXLAN_SOURCE_PORTS};
 use crate::core::Now;
 use crate::core::plan::{NetworkPlan, Plan, PortId};
-use crate::core::seal::SealedRoute;
+use crate::core::seal::{SealLayout, SealedRoute};
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficVolume;
@@ -224,7 +224,7 @@ impl Outbox {
             self.queue.push(QueuedFrame {
                 hash,
                 sender,
-                tunnel: out.tunnel(vtep),
+                tunnel: out.tunnel(plan, vtep),
                 ecn,
                 step: 0,
                 frame: frame.clone(),
@@ -276,7 +276,7 @@ impl Outbox {
         }
         for refused in self.sender.send(now, &messages).into_iter().map(|i| &ready[i]) {
             let QueuedFrame { frame, tunnel, port, .. } = &self.queue[refused.queued];
-            let mtu = inner_mtu(&mut self.sender, refused.to.ip(), tunnel.encap, now);
+            let mtu = inner_mtu(&mut self.sender, refused.to.ip(), self.datagrams.layout(*tunnel), now);
             let frame = self.memory[frame.clone()].to_vec();
             self.too_big.extend(too_big(*port, frame, mtu));
         }
@@ -338,7 +338,7 @@ impl Outbox {
             split = split.with_partial_checksums();
         }
         let segments = split.segments();
-        let tunnel = out.tunnel(vtep);
+        let tunnel = out.tunnel(plan, vtep);
         let written = self.datagrams.segments(now, tunnel, &split);
         let Encapsulated { range, size, route } = written
             .and_then(|w| check(plan, &self.datagrams, self.shard, tunnel, w, segments))
@@ -370,7 +370,7 @@ impl Outbox {
         let refused = self.sender.send(now, &messages);
         for GsoBatch { to, bytes, head, view, tunnel, port, .. } in &self.gso_batches {
             if refused.iter().any(|number| bytes.contains(number)) {
-                let mtu = inner_mtu(&mut self.sender, to.ip(), tunnel.encap, now);
+                let mtu = inner_mtu(&mut self.sender, to.ip(), self.datagrams.layout(*tunnel), now);
                 let mut segment = self.memory[head.clone()].to_vec();
                 view.put_end(&mut segment, head.len());
                 self.too_big.extend(too_big(*port, segment, mtu));
@@ -399,8 +399,8 @@ impl<'a> OutFrame<'a> {
         OutFrame { vni: network.vni, encap: network.encap(), shard, port, len, view, offload }
     }
 
-    fn tunnel(&self, vtep: IpAddr) -> TunnelKey {
-        TunnelKey { vni: self.vni, encap: self.encap, vtep, shard: self.shard }
+    fn tunnel(&self, plan: &Plan, vtep: IpAddr) -> TunnelKey {
+        TunnelKey { vni: self.vni, encap: self.encap.towards(plan, vtep), vtep, shard: self.shard }
     }
 }
 
@@ -444,12 +444,9 @@ fn socket_and_destination(
 }
 
 /// The largest inner IP packet that reaches a VTEP.
-fn inner_mtu(sender: &mut UnderlaySender, to: IpAddr, encap: Encap, now: Now) -> Option<u16> {
+fn inner_mtu(sender: &mut UnderlaySender, to: IpAddr, layout: Option<SealLayout>, now: Now) -> Option<u16> {
     let mtu = sender.inner_mtu(to, now)?;
-    match encap {
-        Encap::Plain => Some(mtu),
-        Encap::Sealed => mtu.checked_sub(sealed::OVERHEAD),
-    }
+    mtu.checked_sub(layout.map_or(0, |layout| sealed::OVERHEAD + layout.relay_overhead() as u16))
 }
 
 fn too_big(port: Option<PortId>, frame: Vec<u8>, mtu: Option<u16>) -> Option<OversizedFrame> {

@@ -12,6 +12,7 @@ use super::mmsg::{self, UdpSendMessage};
 use super::source_ports::SourcePorts;
 use super::udp::{self, VXLAN_PORT_SOCKET};
 use crate::core::Now;
+use crate::core::seal::{SealDatagram, SendMode};
 use crate::core::stats::drops::DropReason;
 use crate::wire::ecn::Ecn;
 
@@ -60,9 +61,17 @@ impl UnderlaySender {
     }
 
     /// Sends a datagram from the VXLAN port.
-    pub(super) fn send_one(&mut self, now: Now, to: SocketAddr, bytes: &[u8]) {
+    pub(super) fn send_one(&mut self, now: Now, &SealDatagram { to, ref bytes, mode }: &SealDatagram) {
         let (sender, ecn, size) = (VXLAN_PORT_SOCKET, Ecn::NotEct, bytes.len().max(1));
-        self.send(now, &[UdpSendMessage { sender, to, ecn, bytes, size, first: 0, fragments: false }]);
+        let message = UdpSendMessage { sender, to, ecn, bytes, size, first: 0, fragments: true };
+        let ttl = match mode {
+            SendMode::Deliver => return drop(self.send(now, &[message])),
+            SendMode::Trial => None,
+            SendMode::Opening(ttl) => Some(ttl),
+        };
+        if mmsg::send_one(&self.receiver, &message, ttl).is_ok() {
+            self.count(&message);
+        }
     }
 
     /// The VTEP's address and port.

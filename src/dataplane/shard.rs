@@ -256,6 +256,12 @@ impl Shard {
                     seal.renew(now, generation, *secret);
                 }
             }
+            ShardCommand::Reconnect(vtep) => forwarder.seal().into_iter().for_each(|seal| seal.reconnect(now, vtep)),
+            ShardCommand::LocalAddresses(addresses) => {
+                if let Some(seal) = forwarder.seal() {
+                    seal.set_local_addresses(now, addresses);
+                }
+            }
             ShardCommand::Send(to, vni, frame) => forwarder.send(plan, now, to, vni, &frame),
             ShardCommand::VerifyReplies(listener) => self.listener = Some(listener),
             ShardCommand::DnsQueries(resolver) => self.resolver = Some(resolver),

@@ -1,6 +1,7 @@
 //! The lock-free state that all shards share.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -9,17 +10,28 @@ use arc_swap::ArcSwap;
 use crossbeam::queue::{ArrayQueue, SegQueue};
 use crossbeam::utils::CachePadded;
 use mio::Poll;
+use tokio::sync::watch;
 
 use super::heartbeat::Heartbeat;
 use super::mailbox::Mailbox;
 use crate::core::Now;
 use crate::core::connections::{RecordCount, ResolverOutcome};
+use crate::core::limits::relay::RelayBudget;
 use crate::core::plan::{Plan, PortId};
 use crate::core::seal::{SealUsage, SessionKeyring};
 use crate::core::shard::{PerShard, ShardId};
 
 /// Reports of session usage, from each shard, that may wait for the common shard. A shard makes about ten a second.
 const USAGE_REPORTS_PER_SHARD: usize = 64;
+/// Gossip datagrams that may wait for the common shard.
+const LINK_GOSSIP_QUEUE_LEN: usize = 512;
+
+/// A gossip datagram or a path probe on its way into a link.
+pub(super) struct LinkGossip {
+    pub(super) vtep: IpAddr,
+    pub(super) datagram: Vec<u8>,
+    pub(super) is_probe: bool,
+}
 
 /// The resolver's messages to one shard: a container, the name that it has asked for, and the outcome. They do not take
 /// the queue of commands, which a shard cannot read in the middle of a batch.
@@ -32,6 +44,11 @@ pub(super) struct SharedByShards {
     pub(super) keyring: ArcSwap<SessionKeyring>,
     /// Only the common shard reads this.
     pub(super) usage: ArrayQueue<SealUsage>,
+    /// From the daemon to the common shard. Members can cause gossip, so it does not take the queue of commands.
+    pub(super) gossip: ArrayQueue<LinkGossip>,
+    /// Only the common shard writes this.
+    pub(super) seen_address: watch::Sender<Option<SocketAddr>>,
+    pub(super) relay_budget: Arc<RelayBudget>,
     /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
     pub(super) loads: PerShard<CachePadded<ShardLoad>>,
@@ -51,6 +68,9 @@ impl SharedByShards {
             plan,
             keyring: ArcSwap::default(),
             usage: ArrayQueue::new(USAGE_REPORTS_PER_SHARD * polls.len()),
+            gossip: ArrayQueue::new(LINK_GOSSIP_QUEUE_LEN),
+            seen_address: watch::Sender::new(None),
+            relay_budget: Arc::default(),
             mailboxes: mailboxes.collect::<io::Result<_>>()?,
             loads: Default::default(),
             heartbeats: Default::default(),

@@ -33,6 +33,7 @@ pub(super) fn config(me: usize, primary: u32) -> seal::SealConfig {
         keys: BTreeMap::from([primary.saturating_sub(1), primary, primary + 1].map(key)),
         primary,
         port: 4789,
+        name: None,
     }
 }
 

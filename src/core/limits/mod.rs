@@ -4,5 +4,6 @@ pub mod abridge;
 pub mod bandwidth;
 pub mod bounds;
 pub mod fair_queue;
+pub mod relay;
 pub(crate) mod shaper;
 pub(crate) mod token_bucket;

@@ -38,6 +38,7 @@ use ipnet::IpNet;
 use super::collections::cow_map::CowMap;
 use super::collections::map::{self, SeededMap};
 use super::collections::ranked_map::RankedMap;
+use super::hidden::HiddenHosts;
 use super::shard::ShardId;
 use super::stats::encryption::EncryptionCounters;
 use super::stats::traffic::TrafficMeter;
@@ -70,6 +71,8 @@ pub struct Plan {
     /// The VTEPs of nodes that take partial TCP checksums.
     partial_checksums: SeededMap<IpAddr, ()>,
     policy: Arc<PlannedPolicy>,
+    /// `None` in a cluster of public hosts.
+    hidden: Option<Arc<HiddenHosts>>,
 }
 
 impl Plan {
@@ -84,6 +87,7 @@ impl Plan {
             callers: RankedMap::new(seed),
             partial_checksums: map::map(seed),
             policy: Arc::default(),
+            hidden: None,
         };
         for network in networks {
             plan.encrypted |= network.encrypted.is_some();
@@ -128,6 +132,17 @@ impl Plan {
     /// address of a node that is away.
     pub fn takes_partial_checksums(&self, vni: Vni, vtep: IpAddr) -> bool {
         self.partial_checksums.contains_key(&vtep) && self.network(vni).is_some_and(|network| !network.is_foreign(vtep))
+    }
+
+    /// Says which hosts are behind NAT.
+    pub fn with_hidden(self, hidden: Arc<HiddenHosts>) -> Plan {
+        Plan { hidden: Some(hidden).filter(|hidden| hidden.is_own || !hidden.names.is_empty()), ..self }
+    }
+
+    /// See [`HiddenHosts::seals_all_to`].
+    #[inline]
+    pub fn seals_all_to(&self, vtep: IpAddr) -> bool {
+        self.hidden.as_ref().is_some_and(|hidden| hidden.seals_all_to(vtep))
     }
 
     /// The counters of an encrypted network. `None` for unencrypted and unknown ones.

@@ -69,6 +69,22 @@ pub(super) fn silent(to: SocketAddr, attempts: u32) -> String {
     )
 }
 
+/// The sentence for a hidden peer that does not answer. `port` is the data port.
+pub(super) fn hidden_silent(port: u16) -> String {
+    format!(
+        "the host is behind NAT, and does not answer: check that vxmesh runs there, and that its network lets UDP out \
+         to port {port}"
+    )
+}
+
+/// The sentence for a hidden peer of a hidden host that has no relay.
+pub(super) fn no_relay(port: u16) -> String {
+    format!(
+        "both hosts are behind NAT, and no public member answers to relay between them: check that one is up, and that \
+         this network lets UDP out to port {port}"
+    )
+}
+
 /// The sentence for a peer whose first handshake has not started.
 pub(super) fn beginning(to: SocketAddr) -> String {
     format!("the first handshake with {to} is about to begin: wait a second")

@@ -9,6 +9,7 @@ use super::noise::{
     COOKIE_NONCE_LEN, HandshakeMessage, HandshakeResponder, INITIATION_MAC1, InitiationStamp, RESPONSE_MAC1,
     ResponsePayload, SEALED_COOKIE_LEN, choose,
 };
+use super::path::LinkPath;
 use super::peer::MAX_FORGED_RESPONSES;
 use super::session::{SealSession, SessionParams};
 use crate::core::Now;
@@ -24,6 +25,11 @@ impl Seal {
     /// Why the message is dropped. With [`DropReason::HandshakeFlood`] and [`DropReason::HandshakeCipher`]
     /// there may still be an answer.
     pub fn handshake(&mut self, now: Now, source: SocketAddr, datagram: &[u8]) -> Result<(), DropReason> {
+        self.handshake_on(now, LinkPath::Direct(source), datagram)
+    }
+
+    /// As [`Seal::handshake`], on any path.
+    pub(super) fn handshake_on(&mut self, now: Now, source: LinkPath, datagram: &[u8]) -> Result<(), DropReason> {
         let taken = match HandshakeMessage::parse(datagram) {
             None => Err((DropReason::SealedMalformed, None)),
             Some(HandshakeMessage::Initiation { ring, index, noise }) => {
@@ -34,20 +40,20 @@ impl Seal {
             }
             Some(HandshakeMessage::Cookie { receiver, nonce, sealed }) => self.cookie(now, receiver, (nonce, sealed)),
         };
-        taken.map_err(|(reason, whose)| self.refuse(source, whose, reason))
+        taken.map_err(|(reason, whose)| self.refuse(source.address(), whose, reason))
     }
 
     fn initiation(
         &mut self,
         now: Now,
-        source: SocketAddr,
+        source: LinkPath,
         (ring, index, noise): (u32, u32, &[u8]),
         datagram: &[u8],
     ) -> Result<(), HandshakeDrop> {
         let forged = (DropReason::HandshakeForged, None);
         let shared = self.shared.as_ref().ok_or(forged)?;
         let Some(key) = shared.keys.get(&ring) else {
-            self.suspect(now, source, HandshakeFailure::UnknownKey(ring));
+            self.suspect(now, source.address(), HandshakeFailure::UnknownKey(ring));
             return Err(forged);
         };
         if !key.verify(&shared.pair.public, datagram, INITIATION_MAC1) {
@@ -56,11 +62,11 @@ impl Seal {
         if self.gate.is_old(now) {
             self.gate.renew(now, self.seeds.draw());
         }
-        match self.gate.admit(now, source, key, datagram, &self.seeds.draw()) {
+        match self.gate.admit(now, source.address(), key, datagram, &self.seeds.draw()) {
             InitiationVerdict::Admit => {}
             InitiationVerdict::Refuse => return Err((DropReason::HandshakeFlood, None)),
             InitiationVerdict::SendCookie(cookie) => {
-                self.send(source, cookie);
+                self.send(now, source, cookie);
                 return Err((DropReason::HandshakeFlood, None));
             }
         }
@@ -68,9 +74,10 @@ impl Seal {
         let seed = self.seeds.draw();
         let responder = HandshakeResponder::read(&shared.pair, &key.psk, &seed, noise).ok_or(forged)?;
         let Some(at) = self.by_public.get(&responder.peer).copied() else {
-            self.suspect(now, source, HandshakeFailure::Identity);
+            self.suspect(now, source.address(), HandshakeFailure::Identity);
             return Err((DropReason::HandshakeStranger, None));
         };
+        let source = self.links[at].path_back(source);
         self.check_replay(now, at, source, responder.hello.stamp)?;
         self.answer(now, at, source, (ring, index), responder)
     }
@@ -80,7 +87,7 @@ impl Seal {
         &mut self,
         now: Now,
         at: usize,
-        source: SocketAddr,
+        source: LinkPath,
         stamp: InitiationStamp,
     ) -> Result<(), HandshakeDrop> {
         let link = &mut self.links[at];
@@ -103,14 +110,14 @@ impl Seal {
         &mut self,
         now: Now,
         at: usize,
-        source: SocketAddr,
+        source: LinkPath,
         (ring, theirs): (u32, u32),
         responder: HandshakeResponder,
     ) -> Result<(), HandshakeDrop> {
         let forged = (DropReason::HandshakeForged, Some(at));
         let (offered, grouped) = (responder.hello.suites.clone(), responder.hello.grouped);
         let suite = choose(&self.offer.suites, &offered);
-        let translated = source != self.links[at].home;
+        let translated = source != LinkPath::Direct(self.links[at].home);
         let suites = self.offer.suites.clone();
         let reply = ResponsePayload { suite, translated, suites, grouped: self.kind.grouped };
         let index = self.number(at);
@@ -119,7 +126,7 @@ impl Seal {
         let (mut message, split) = responder.answer(theirs, index, &reply).ok_or(forged)?;
         let key = self.shared.as_ref().and_then(|shared| shared.keys.get(&ring)).ok_or(forged)?;
         key.sign(&peer, &mut message, RESPONSE_MAC1);
-        self.send(source, message);
+        self.send(now, source, message);
         let terms = SessionParams {
             index,
             theirs,
@@ -146,7 +153,7 @@ impl Seal {
     fn response(
         &mut self,
         now: Now,
-        source: SocketAddr,
+        source: LinkPath,
         (receiver, theirs, noise): (u32, u32, &[u8]),
         datagram: &[u8],
     ) -> Result<(), HandshakeDrop> {
@@ -170,14 +177,15 @@ impl Seal {
             link.failure = Some((HandshakeFailure::Identity, now));
             return Err(forged);
         };
+        let (ring, began) = (pending.ring, pending.sent);
         let terms = SessionParams {
             index: receiver,
             theirs,
-            ring: pending.ring,
+            ring,
             ours: true,
-            began: pending.sent,
+            began,
             made: now,
-            route: source,
+            route: link.path_back(source),
             translated: reply.translated,
             grouped: reply.grouped,
         };
@@ -189,10 +197,8 @@ impl Seal {
             self.by_index.remove(&receiver);
             return Err((DropReason::HandshakeCipher, Some(at)));
         };
-        let sign = link.initiated(now, session);
-        let to = link.route;
-        if let Some(bytes) = sign {
-            self.send(to, bytes);
+        if let Some((bytes, to)) = link.initiated(now, session).zip(link.path()) {
+            self.send(now, to, bytes);
         }
         self.settle(at);
         Ok(())

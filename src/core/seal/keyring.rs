@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::keys::{OpenedStats, SealedRoute, SealedStats, SessionKeys, ShardLanes};
+use super::path::LinkPath;
 use crate::core::Now;
 use crate::core::collections::map::{SeededMap, map};
 use crate::core::shard::ShardId;
@@ -17,6 +18,8 @@ use crate::wire::vxlan::Vni;
 
 /// How long a report may wait, unless a handshake waits for it.
 const USAGE_REPORT_DELAY: Duration = Duration::from_millis(100);
+/// Bytes of messages in one report, beyond which further ones are lost.
+const MAX_REPORTED_MESSAGE_BYTES: usize = 64 << 10;
 
 /// The sender and the network of an opened frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +36,10 @@ pub struct SessionKeyring {
     pub(super) peers: SeededMap<IpAddr, Option<(u32, SealedRoute)>>,
     /// By local index: the peer's VTEP, and the keys.
     pub(super) sessions: SeededMap<u32, (IpAddr, Arc<SessionKeys>)>,
+    /// The paths to the hidden peers that have a session.
+    pub(super) hidden: SeededMap<IpAddr, LinkPath>,
+    /// Whether this host is hidden.
+    pub(super) is_hidden: bool,
 }
 
 /// A shard's sealed, opened and dropped datagrams since the last report.
@@ -40,6 +47,8 @@ pub struct SessionKeyring {
 pub struct SealUsage {
     pub(super) sessions: Vec<SessionUsage>,
     pub(super) drops: Vec<((IpAddr, DropReason), u64)>,
+    /// Messages for the common shard, each with its sender's VTEP and its path.
+    pub(super) messages: Vec<(IpAddr, LinkPath, Vec<u8>)>,
 }
 
 /// The use of one session.
@@ -75,6 +84,8 @@ pub struct ShardSeal {
     /// The unreported use of sessions that have ended.
     ended: Vec<SessionUsage>,
     drops: SeededMap<(IpAddr, DropReason), u64>,
+    messages: Vec<(IpAddr, LinkPath, Vec<u8>)>,
+    message_bytes: usize,
     due: Option<Now>,
 }
 
@@ -83,7 +94,8 @@ impl ShardSeal {
     pub fn new(shard: ShardId, seed: u64) -> ShardSeal {
         assert_ne!(shard, ShardId::COMMON, "the common group has its lanes already");
         let (held, drops) = (map(seed), map(seed));
-        ShardSeal { shard, keyring: Arc::default(), held, ended: Vec::new(), drops, due: None }
+        let (keyring, ended, messages) = Default::default();
+        ShardSeal { shard, keyring, held, ended, drops, messages, message_bytes: 0, due: None }
     }
 
     /// Switches to the latest keyring, and zeroizes the keys that it lacks. Never go back to an earlier one: its
@@ -149,6 +161,19 @@ impl ShardSeal {
         Ok(vni.map(|vni| OpenedFrame { vtep, vni }))
     }
 
+    /// Keeps a message for the next report, which is due at once.
+    pub(super) fn pass_message(&mut self, now: Now, from: IpAddr, source: LinkPath, message: &[u8]) {
+        if self.message_bytes < MAX_REPORTED_MESSAGE_BYTES {
+            self.message_bytes += message.len() + size_of::<(IpAddr, LinkPath, Vec<u8>)>();
+            self.messages.push((from, source, message.to_vec()));
+        }
+        self.due = Some(now);
+    }
+
+    pub(super) fn keyring(&self) -> &SessionKeyring {
+        &self.keyring
+    }
+
     /// When to call [`ShardSeal::take_usage`] next.
     pub fn due(&self) -> Option<Now> {
         self.due
@@ -156,10 +181,10 @@ impl ShardSeal {
 
     /// Takes the report for [`Seal::note`](super::Seal::note).
     pub fn take_usage(&mut self) -> SealUsage {
-        self.due = None;
+        (self.due, self.message_bytes) = (None, 0);
         let mut sessions = std::mem::take(&mut self.ended);
         sessions.extend(self.held.values_mut().filter_map(|held| held.unreported.take()));
-        SealUsage { sessions, drops: self.drops.drain().collect() }
+        SealUsage { sessions, drops: self.drops.drain().collect(), messages: std::mem::take(&mut self.messages) }
     }
 
     fn session(&mut self, index: u32) -> Option<&mut ShardSession> {

@@ -14,6 +14,10 @@
 //! | `keys` | one shard's lanes of a session |
 //! | `keyring` | how the container shards seal and open |
 //! | `peer` | the sessions with one host, and their timers |
+//! | `message` | messages in a link: gossip, relayed datagrams, echoes, candidates |
+//! | `path`, `punch` | the path to one peer if either host is behind NAT; hole punching |
+//! | `traversal`, `links` | relays, this host's addresses, answers to messages; sending on a path |
+//! | `shard_sessions` | what any shard does with a datagram, also as a relay |
 //! | `handshake` | handles incoming handshake messages |
 //! | `report`, `failure` | the status of a session, and why a handshake failed |
 //! | `seeds` | a forward-secure random generator |
@@ -27,13 +31,19 @@ mod handshake;
 mod keyring;
 mod keys;
 pub mod lane;
+mod links;
+mod message;
 mod noise;
+mod path;
 mod peer;
+mod punch;
 mod report;
 mod seeds;
 mod session;
+mod shard_sessions;
 #[cfg(test)]
 mod tests;
+mod traversal;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -49,17 +59,27 @@ use self::keyring::SessionUsage;
 pub use self::keyring::{OpenedFrame, SealUsage, SessionKeyring, ShardSeal};
 use self::keys::{OpenedStats, SealedStats};
 pub use self::keys::{SealedRoute, opener};
+use self::links::Links;
+pub use self::links::{SealDatagram, SendMode};
+pub use self::message::{CandidateOffer, LINK_GOSSIP_OVERHEAD, LinkMessage, message_vni, relay_overhead};
 use self::noise::{
     HANDSHAKE_MAC_LEN, HandshakeInitiator, INITIATION_MAC1, InitiationPayload, InitiationStamp, StaticKeyPair,
 };
+use self::path::LinkKind;
+pub use self::path::LinkPath;
 pub use self::peer::SealPeer;
 use self::peer::{PeerSessions, PendingInitiation};
-pub use self::report::{EstablishedSession, SessionReport};
+pub use self::punch::RelayReason;
+pub use self::report::{EstablishedSession, PeerPath, SessionReport};
 use self::seeds::SeedRatchet;
 use self::session::LocalSessionParams;
+pub use self::shard_sessions::{MessageVerdict, SealLayout, ShardSessions};
+use self::traversal::NatTraversal;
 use super::Now;
 use super::cluster::entry::{ClusterSecret, NodeId};
+use super::cluster::secret::derive;
 use super::collections::map::{SeededMap, map};
+use super::hidden::is_hidden;
 use super::shard::ShardId;
 use super::stats::drops::DropReason;
 use crate::wire::sealed::Header;
@@ -69,8 +89,6 @@ released_names!(core_seal);
 
 /// Most handshakes that start in one tick.
 const MAX_HANDSHAKES_PER_TICK: usize = 4;
-/// Most datagrams that wait to be sent.
-const MAX_SEAL_OUTPUT_QUEUE: usize = 1_024;
 /// When two running hosts come to need a session, the one with the higher public key waits this long
 /// for the other to start the handshake.
 const INITIATOR_HEAD_START: Now = Duration::from_millis(100);
@@ -97,14 +115,16 @@ pub struct SealConfig {
     pub primary: u32,
     /// The VXLAN port, here and at every peer.
     pub port: u16,
+    /// This host's name, if it is hidden.
+    pub name: Option<IpAddr>,
 }
 
-/// A datagram to send from the VXLAN port itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SealDatagram {
-    pub to: SocketAddr,
-    /// The UDP payload.
-    pub bytes: Vec<u8>,
+impl SealConfig {
+    /// Also wants the links that hidden hosts need, whatever networks there are.
+    pub fn with_hidden_links(mut self) -> SealConfig {
+        traversal::want_links(self.name.is_some(), &mut self.peers);
+        self
+    }
 }
 
 /// A host's sessions.
@@ -124,6 +144,7 @@ pub struct Seal {
     by_public: SeededMap<[u8; 32], usize>,
     by_index: SeededMap<u32, usize>,
     output: VecDeque<SealDatagram>,
+    traversal: NatTraversal,
     /// No timer is due before this time.
     wake: Option<Now>,
     exchanges: u64,
@@ -153,6 +174,8 @@ impl Seal {
     /// rises with each start of the daemon. `seed` is random and never used again.
     pub fn new(now: Now, grouped: bool, mut offer: CipherOffer, generation: u64, seed: [u8; 32]) -> Seal {
         let mut seeds = SeedRatchet::new(seed);
+        // Not from the ratchet: the handshakes of a seed are test vectors.
+        let traversal = NatTraversal::new(derive(&seed, "vxmesh data echo tokens"));
         offer.suites.retain(|suite| offer.backend.maker(*suite).is_some());
         Seal {
             kind: LocalSessionParams { backend: offer.backend, grouped },
@@ -167,6 +190,7 @@ impl Seal {
             by_index: map(seeds.number()),
             seeds,
             output: VecDeque::new(),
+            traversal,
             wake: None,
             exchanges: 0,
             changed: true,
@@ -176,7 +200,9 @@ impl Seal {
 
     /// Forgets all peers, sessions and keys, as a restart of the daemon does.
     pub fn renew(&mut self, now: Now, generation: u64, seed: [u8; 32]) {
+        let local = std::mem::take(&mut self.traversal.local);
         *self = Seal::new(now, self.kind.grouped, self.offer.clone(), generation, seed);
+        self.traversal.local = local;
     }
 
     /// Applies the cluster's tables. If a peer was removed or has another key, its sessions end at once. If a peer
@@ -201,6 +227,7 @@ impl Seal {
             let same = links.remove(&peer.node).filter(|link| link.peer.public == peer.public);
             let mut link = same.unwrap_or_else(|| PeerSessions::new(peer.clone(), home, &pair.public));
             let head_start = if is_start { Now::ZERO } else { delay(self.seeds.number()) };
+            link.follow_kind(LinkKind::of(config.name.is_some(), is_hidden(&peer.node, peer.vtep)), home);
             link.follow(now, peer.clone(), home, head_start);
             link.contest(contested.contains(&peer.node));
             if turned {
@@ -209,6 +236,8 @@ impl Seal {
             self.links.push(link);
         }
         self.links.sort_by_key(|link| link.peer.node);
+        self.traversal.name = config.name;
+        self.traversal.is_needed = self.links.iter().any(|link| link.nat.is_some());
         self.shared = Some(StaticKeys { pair, keys, primary });
         self.index();
         self.changed = true;
@@ -249,7 +278,7 @@ impl Seal {
         let link = &mut self.links[at];
         let (route, worn) = link.seal(now, to, vni, datagram)?;
         let frame = Some((now, TimerFrameKey::Sealed { link: at }));
-        if frame == self.last_frame && !worn {
+        if (frame == self.last_frame || link.has_noted_sent(now)) && !worn {
             link.sealed += 1;
         } else {
             link.note_sent(now, SealedStats { datagrams: 1, last: now, worn });
@@ -280,7 +309,7 @@ impl Seal {
         let opened = self.links[at].open(now, &header, datagram);
         let vni = opened.map_err(|reason| self.refuse(source, Some(at), reason))?;
         let frame = vni.and(Some((now, TimerFrameKey::Opened { index: header.index, source: source.ip() })));
-        if frame.is_some() && frame == self.last_frame {
+        if frame.is_some() && (frame == self.last_frame || self.links[at].has_noted_received(now, header.index)) {
             self.links[at].opened += 1;
         } else {
             let heard = OpenedStats { datagrams: 1, frames: vni.is_some().into(), last: now, source };
@@ -294,7 +323,7 @@ impl Seal {
         let elsewhere = self.links[at].note_received(now, index, heard);
         self.settle(at);
         if elsewhere.is_some() {
-            self.begin(now, at, elsewhere);
+            self.begin(now, at, elsewhere.map(LinkPath::Direct));
         }
     }
 
@@ -310,11 +339,74 @@ impl Seal {
                 self.hear(now, at, index, heard);
             }
         }
+        for (from, source, message) in usage.messages {
+            self.take_message(now, from, source, &message);
+        }
         for ((vtep, reason), count) in usage.drops {
             if let Some(&at) = self.by_vtep.get(&vtep) {
                 *self.links[at].drops.entry(reason.name()).or_default() += count;
             }
         }
+    }
+
+    /// Handles a message in a link that is not for a relay or from one.
+    fn take_message(&mut self, now: Now, from: IpAddr, source: LinkPath, message: &[u8]) {
+        let (Some(&at), Some(message)) = (self.by_vtep.get(&from), LinkMessage::parse(message, from)) else { return };
+        let (traversal, mut links) = self.parts();
+        let moves = traversal.moves;
+        traversal.receive(now, &mut links, (at, source), message);
+        if self.traversal.moves != moves {
+            self.wake = Some(now);
+        }
+        self.settle(at);
+    }
+
+    /// Sends a gossip datagram or a path probe in the link with a VTEP.
+    pub fn send_gossip(&mut self, now: Now, vtep: IpAddr, datagram: Vec<u8>, is_probe: bool) {
+        let (traversal, mut links) = self.parts();
+        traversal.gossip(now, &mut links, vtep, datagram, is_probe);
+        if let Some(&at) = self.by_vtep.get(&vtep) {
+            self.settle(at);
+        }
+    }
+
+    /// The next gossip datagram or path probe that has arrived in a link.
+    pub fn take_gossip(&mut self) -> Option<Vec<u8>> {
+        self.traversal.received.pop_front()
+    }
+
+    /// The address at which public members see this hidden host, if it is new.
+    pub fn take_seen_address(&mut self) -> Option<SocketAddr> {
+        self.traversal.take_seen_address()
+    }
+
+    /// Sets the addresses of this hidden host's interfaces. After a change, all paths are checked at once.
+    pub fn set_local_addresses(&mut self, now: Now, addresses: Vec<IpAddr>) {
+        if self.traversal.local != addresses {
+            self.traversal.local = addresses;
+            self.links.iter_mut().filter_map(|link| link.nat.as_mut()).for_each(|path| path.check_now());
+            self.wake = Some(now);
+        }
+    }
+
+    /// Begins a handshake with a peer that may have restarted.
+    pub fn reconnect(&mut self, now: Now, vtep: IpAddr) {
+        if let Some(&at) = self.by_vtep.get(&vtep) {
+            self.links[at].reconnect(now);
+            self.settle(at);
+        }
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.traversal.name.is_some()
+    }
+
+    fn path_to_hidden(&self, vtep: IpAddr) -> Option<LinkPath> {
+        self.links[*self.by_vtep.get(&vtep)?].path_to_hidden()
+    }
+
+    fn parts(&mut self) -> (&mut NatTraversal, Links<'_>) {
+        (&mut self.traversal, Links { all: &mut self.links, by_vtep: &self.by_vtep, output: &mut self.output })
     }
 
     /// The keys for the other shards, if they have changed. Publish the keys before sending [`Seal::output`], which
@@ -324,13 +416,14 @@ impl Seal {
             return None;
         }
         let seed = self.seeds.number();
-        let (mut peers, mut sessions) = (map(seed), map(seed));
+        let (mut peers, mut sessions, mut hidden) = (map(seed), map(seed), map(seed));
         for link in self.links.iter().filter(|link| !link.contested) {
             let vtep = link.peer.vtep;
             peers.insert(vtep, link.current.as_ref().map(|s| (s.terms.index, link.route())));
+            hidden.extend(link.path_to_hidden().map(|path| (vtep, path)));
             sessions.extend(link.sessions().map(|s| (s.terms.index, (vtep, s.lanes.keys.clone()))));
         }
-        Some(SessionKeyring { peers, sessions })
+        Some(SessionKeyring { peers, sessions, hidden, is_hidden: self.is_hidden() })
     }
 
     /// Runs the timers that are due. Starts only a few handshakes at a time, so that frames do not
@@ -339,12 +432,13 @@ impl Seal {
         if self.wake.is_none_or(|wake| now < wake) {
             return;
         }
+        let (traversal, mut links) = self.parts();
+        traversal.tick(now, &mut links);
         let mut begins = 0;
         for at in 0..self.links.len() {
             let link = &mut self.links[at];
-            if let Some(bytes) = link.tick(now) {
-                let to = link.route;
-                self.send(to, bytes);
+            if let Some((bytes, to)) = link.tick(now).zip(link.path()) {
+                self.send(now, to, bytes);
             }
             if begins < MAX_HANDSHAKES_PER_TICK && self.links[at].begins(now) {
                 begins += 1;
@@ -372,15 +466,20 @@ impl Seal {
 
     /// The state of the session with each peer.
     pub fn report(&self, now: Now) -> Vec<SessionReport> {
-        self.links.iter().map(|link| link.report(now, &self.offer.suites)).collect()
+        let is_symmetric = self.traversal.is_symmetric(&self.links);
+        let node_at = |vtep| self.by_vtep.get(&vtep).map(|at| self.links[*at].peer.node);
+        self.links.iter().map(|link| link.report(now, &self.offer.suites, is_symmetric, node_at)).collect()
     }
 
     /// Starts a handshake with a peer, at its known address or at `to`.
-    fn begin(&mut self, now: Now, at: usize, to: Option<SocketAddr>) {
+    fn begin(&mut self, now: Now, at: usize, to: Option<LinkPath>) {
         let (seed, index) = (self.seeds.draw(), self.number(at));
         let Some(shared) = &self.shared else { return };
         let link = &mut self.links[at];
-        let to = to.unwrap_or_else(|| link.target());
+        let Some(to) = to.or_else(|| link.target()) else {
+            link.begun(now, None);
+            return self.settle(at);
+        };
         let pending = shared.keys.get(&shared.primary).ok_or(HandshakeFailure::NoKey(shared.primary));
         let pending = pending.and_then(|key| {
             self.count += 1;
@@ -404,7 +503,7 @@ impl Seal {
             Ok((pending, message)) => {
                 link.begun(now, Some(pending));
                 self.by_index.insert(index, at);
-                self.send(to, message);
+                self.send(now, to, message);
             }
             Err(failure) => {
                 link.failure = Some((failure, now));
@@ -432,6 +531,7 @@ impl Seal {
         self.last_frame = None;
         let link = &mut self.links[at];
         self.changed |= std::mem::take(&mut link.changed) || !link.retired.is_empty();
+        self.changed |= link.nat.as_mut().is_some_and(|path| path.take_moved());
         for index in link.retired.drain(..) {
             self.by_index.remove(&index);
         }
@@ -446,11 +546,8 @@ impl Seal {
         reason
     }
 
-    /// Queues a datagram. If the queue is full, the datagram is lost, as any datagram may be.
-    fn send(&mut self, to: SocketAddr, bytes: Vec<u8>) {
-        if self.output.len() < MAX_SEAL_OUTPUT_QUEUE {
-            self.output.push_back(SealDatagram { to, bytes });
-        }
+    fn send(&mut self, now: Now, to: LinkPath, bytes: Vec<u8>) {
+        self.parts().1.send(now, to, bytes, SendMode::Deliver);
     }
 }
 

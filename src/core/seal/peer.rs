@@ -21,13 +21,15 @@ use std::time::Duration;
 use super::failure::HandshakeFailure;
 use super::gate::{COOKIE_LIFETIME, HandshakeCookie};
 use super::keys::{OpenedStats, SealedRoute, SealedStats};
+use super::message::{LinkMessage, message_vni};
 use super::noise::{HANDSHAKE_MAC_LEN, HandshakeInitiator, InitiationStamp};
+use super::path::{LinkKind, LinkPath, NatPath};
 use super::session::SealSession;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
-use crate::wire::sealed::Header;
+use crate::wire::sealed::{HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
 /// The first retransmission timeout of an initiation. Exponential backoff raises it up to sixteenfold.
@@ -60,7 +62,7 @@ pub struct SealPeer {
     /// The node's X25519 public key.
     pub public: [u8; 32],
     pub vtep: IpAddr,
-    /// Whether a session is needed, because both hosts have endpoints on one encrypted network.
+    /// Whether a session is needed, because both hosts have endpoints on one encrypted network, or one is hidden.
     pub wanted: bool,
 }
 
@@ -91,6 +93,8 @@ pub(super) struct PeerSessions {
     pub(super) home: SocketAddr,
     /// The address of the peer in the last handshake.
     pub(super) route: SocketAddr,
+    /// Takes the place of `route` if either host is hidden.
+    pub(super) nat: Option<NatPath>,
     /// Whether the peer's public key is higher than this host's.
     higher: bool,
     /// The peer's newest initiation, and when it came.
@@ -140,6 +144,7 @@ impl PeerSessions {
         PeerSessions {
             home,
             route: home,
+            nat: None,
             higher: peer.public > *own,
             peer: SealPeer { wanted: false, ..peer },
             stamp: None,
@@ -168,6 +173,14 @@ impl PeerSessions {
         }
     }
 
+    /// Sets which hosts are hidden. A restart can change that, and the peer's first handshake may come before the news.
+    pub(super) fn follow_kind(&mut self, kind: Option<LinkKind>, home: SocketAddr) {
+        if self.nat.as_ref().map(|path| (path.kind, path.home)) != kind.map(|kind| (kind, home)) {
+            let direct = self.current.as_ref().map(|_| self.route);
+            self.nat = kind.map(|kind| NatPath::new(kind, home, direct));
+        }
+    }
+
     /// Applies the cluster's tables. If this host has the higher public key, it waits for `delay`, so that the peer
     /// initiates first.
     pub(super) fn follow(&mut self, now: Now, peer: SealPeer, home: SocketAddr, delay: Now) {
@@ -184,7 +197,7 @@ impl PeerSessions {
             self.begin_at = None;
             self.forget_pending();
         } else if moved || self.begin_at.is_none() {
-            let delay = if self.higher { Now::ZERO } else { delay };
+            let delay = if self.higher || self.is_kind(LinkKind::ToPublic) { Now::ZERO } else { delay };
             self.begin_at = Some(match &self.current {
                 Some(session) if !moved => session.rekey_at(),
                 _ => now + delay,
@@ -224,22 +237,76 @@ impl PeerSessions {
         self.sessions().map(|session| session.terms.index).chain(self.pending.iter().map(|p| p.index))
     }
 
-    /// Where to send datagrams for the peer.
+    fn is_kind(&self, kind: LinkKind) -> bool {
+        self.nat.as_ref().is_some_and(|path| path.kind == kind)
+    }
+
+    /// Where to send datagrams for the peer. Those on a relayed path take the relay's route instead.
     pub(super) fn route(&self) -> SealedRoute {
-        SealedRoute { to: self.route, translated: self.route != self.home }
+        match &self.nat {
+            None => SealedRoute { to: self.route, translated: self.route != self.home },
+            // One socket needs one mapping of the router.
+            Some(path) => SealedRoute { to: path.current().map_or(self.route, LinkPath::address), translated: true },
+        }
+    }
+
+    /// The path to the peer. There is one whenever there is a session.
+    pub(super) fn path(&self) -> Option<LinkPath> {
+        self.nat.as_ref().map_or(Some(LinkPath::Direct(self.route)), NatPath::current)
+    }
+
+    /// The same, if the peer is hidden and has a session.
+    pub(super) fn path_to_hidden(&self) -> Option<LinkPath> {
+        self.nat.as_ref().filter(|path| path.kind != LinkKind::ToPublic && self.current.is_some())?.current()
+    }
+
+    /// The path for the answer to a handshake message. A public host that calls through a relay is answered directly,
+    /// and so learns the address.
+    pub(super) fn path_back(&self, source: LinkPath) -> LinkPath {
+        match source {
+            LinkPath::Relayed { relay, .. } if self.is_kind(LinkKind::BetweenHidden) => {
+                LinkPath::Relayed { relay, peer: self.peer.vtep }
+            }
+            LinkPath::Relayed { .. } => LinkPath::Direct(self.home),
+            direct => direct,
+        }
+    }
+
+    /// Whether the peer is public, and answers.
+    pub(super) fn can_relay(&self) -> bool {
+        self.current.is_some()
+            && self.nat.as_ref().is_none_or(|path| path.kind == LinkKind::ToPublic && !path.is_silent)
+    }
+
+    /// Calls the hidden peer through this relay from now on. The first relay ends the wait for a handshake.
+    pub(super) fn use_relay(&mut self, now: Now, relay: IpAddr) {
+        let Some(path) = &mut self.nat else { return };
+        if path.relay.replace(relay).is_none() && self.current.is_none() && self.others.is_empty() {
+            (self.attempts, self.begin_at) = (0, self.begin_at.map(|_| now));
+        }
+    }
+
+    /// Begins a handshake as soon as a retransmission could.
+    pub(super) fn reconnect(&mut self, now: Now) {
+        let soonest = self.begun.map_or(now, |begun| now.max(begun + INITIATION_RETRY));
+        self.begin_at = self.begin_at.map(|at| at.min(soonest));
     }
 
     /// Where to send the next initiation. Goes to the address where the peer was last heard, and
-    /// every other time to the peer's VTEP.
-    pub(super) fn target(&self) -> SocketAddr {
-        if self.attempts.is_multiple_of(2) { self.route } else { self.home }
+    /// every other time to the peer's VTEP. `None` for a hidden peer without an address or a relay.
+    pub(super) fn target(&self) -> Option<LinkPath> {
+        match &self.nat {
+            None => Some(LinkPath::Direct(if self.attempts.is_multiple_of(2) { self.route } else { self.home })),
+            Some(path) => path.handshake_target(self.attempts),
+        }
     }
 
     /// When to call [`PeerSessions::tick`] next.
     pub(super) fn due(&self) -> Option<Now> {
         let ends = self.sessions().map(SealSession::end).min();
         let lives = [self.keepalive_at, self.repeat_at, self.nat_keepalive_at];
-        lives.into_iter().chain([self.begin_at, self.no_reply_at, ends]).flatten().min()
+        let path = self.nat.as_ref().filter(|_| self.current.is_some()).map(NatPath::due);
+        lives.into_iter().chain([self.begin_at, self.no_reply_at, ends, path]).flatten().min()
     }
 
     /// Whether a handshake is due.
@@ -277,7 +344,7 @@ impl PeerSessions {
     }
 
     /// Starts a handshake, if the last one is not too recent.
-    fn handshake_soon(&mut self, now: Now) {
+    pub(super) fn handshake_soon(&mut self, now: Now) {
         if self.peer.wanted && self.may_initiate(now) {
             self.begin_at = Some(now);
         }
@@ -295,7 +362,9 @@ impl PeerSessions {
     /// jitter.
     pub(super) fn begun(&mut self, now: Now, pending: Option<PendingInitiation>) {
         let jitter = pending.as_ref().map_or(0, |pending| pending.index % 256);
-        let wait = INITIATION_RETRY * (1 << self.attempts.min(4));
+        // A public host cannot tell a hidden one that it is back, and all their gossip waits for the link.
+        let doublings = self.nat.as_ref().map_or(4, |path| if path.kind == LinkKind::ToPublic { 1 } else { 2 });
+        let wait = INITIATION_RETRY * (1 << self.attempts.min(doublings));
         self.attempts = self.attempts.saturating_add(1);
         self.begun = Some(now);
         self.begin_at = self.peer.wanted.then(|| now + wait + Duration::from_millis(jitter.into()));
@@ -353,12 +422,35 @@ impl PeerSessions {
         Ok((route, worn))
     }
 
+    /// Seals a message in the current session.
+    pub(super) fn seal_message(&mut self, now: Now, message: &LinkMessage<'_>) -> Option<Vec<u8>> {
+        let mut datagram = vec![0; HEADROOM];
+        message.write(self.peer.vtep, &mut datagram);
+        datagram.extend([0; TAG]);
+        self.seal(now, ShardId::COMMON, message_vni(), &mut datagram).ok()?;
+        (self.sealed, self.keepalive_at) = (self.sealed + 1, None);
+        Some(datagram)
+    }
+
+    /// Whether a frame at this time can move no timer. Relayed frames alternate between two links, so they never
+    /// repeat the host's last frame.
+    pub(super) fn has_noted_sent(&self, now: Now) -> bool {
+        self.nat.is_some() && self.last_sent_at == now
+    }
+
+    /// The same for a frame that was opened in this session.
+    pub(super) fn has_noted_received(&self, now: Now, index: u32) -> bool {
+        let is_current = || self.current.as_ref().is_some_and(|session| session.terms.index == index);
+        self.nat.is_some() && self.last_received_at == now && self.repeat_at.is_none() && is_current()
+    }
+
     /// Updates counters and timers for sealed frames.
     pub(super) fn note_sent(&mut self, now: Now, SealedStats { datagrams, last, worn }: SealedStats) {
         if worn {
             self.handshake_soon(now);
         }
         self.sealed += datagrams;
+        self.nat.iter_mut().for_each(NatPath::note_traffic);
         self.last_sent_at = self.last_sent_at.max(last);
         if last >= self.last_received_at {
             self.keepalive_at = None;
@@ -395,9 +487,10 @@ impl PeerSessions {
     }
 
     /// Roaming: if a datagram came from a new address, the peer may have moved. Returns that address once, for a
-    /// handshake. Only the IP address counts, since frames leave from many ports.
+    /// handshake. Only the IP address counts, since frames leave from many ports. Links with a hidden host move by
+    /// echoes instead.
     fn elsewhere(&mut self, now: Now, source: IpAddr) -> Option<SocketAddr> {
-        let elsewhere = source != self.route.ip() && self.probed != Some(source);
+        let elsewhere = self.nat.is_none() && source != self.route.ip() && self.probed != Some(source);
         if !elsewhere || !self.may_initiate(now) {
             return None;
         }
@@ -425,8 +518,13 @@ impl PeerSessions {
     /// Makes a session the current one.
     fn establish(&mut self, now: Now, session: SealSession) {
         (self.failure, self.changed) = (None, true);
-        if session.terms.route != self.route {
-            (self.route, self.probed) = (session.terms.route, None);
+        if let LinkPath::Direct(route) = session.terms.route
+            && route != self.route
+        {
+            (self.route, self.probed) = (route, None);
+        }
+        if let Some(path) = &mut self.nat {
+            path.establish(now, session.terms.route, self.current.is_none());
         }
         let row = self.streak.filter(|_| self.current.as_ref().is_some_and(|old| now < old.end()));
         let SessionStreak { since, handshakes } = row.unwrap_or(SessionStreak { since: now, handshakes: 0 });
@@ -434,7 +532,7 @@ impl PeerSessions {
         self.forget_pending();
         self.attempts = 0;
         self.begin_at = self.peer.wanted.then(|| session.rekey_at());
-        let through = session.terms.translated || self.route().translated;
+        let through = self.nat.is_none() && (session.terms.translated || self.route().translated);
         self.nat_keepalive_at = through.then_some(now + NAT_KEEPALIVE_INTERVAL);
         (self.no_reply_at, self.repeat_at) = (None, None);
         if let Some(before) = self.current.replace(session) {

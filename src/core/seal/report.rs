@@ -1,11 +1,14 @@
 //! The status of each peer's session, for users.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::cipher::CipherSuite;
 use super::failure;
+use super::path::{LinkKind, LinkPath};
 use super::peer::PeerSessions;
+use super::punch::RelayReason;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 
@@ -26,6 +29,20 @@ pub struct SessionReport {
     pub opened: u64,
     /// Dropped datagrams, by reason. Some may only claim to come from the peer.
     pub drops: BTreeMap<&'static str, u64>,
+    /// `None` between two public hosts.
+    pub path: Option<PeerPath>,
+}
+
+/// The way of this host's frames to a peer, if either host is hidden.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerPath {
+    Direct(SocketAddr),
+    Relayed {
+        relay: NodeId,
+        why: RelayReason,
+    },
+    /// There is no session, or no path answers.
+    Unreachable,
 }
 
 /// A session in use.
@@ -41,9 +58,30 @@ pub struct EstablishedSession {
 }
 
 impl PeerSessions {
-    /// `ours` are the ciphers of this host.
-    pub(super) fn report(&self, now: Now, ours: &[CipherSuite]) -> SessionReport {
+    /// `ours` are the ciphers of this host, and `is_symmetric` is about its NAT.
+    pub(super) fn report(
+        &self,
+        now: Now,
+        ours: &[CipherSuite],
+        is_symmetric: bool,
+        node_at: impl Fn(IpAddr) -> Option<NodeId>,
+    ) -> SessionReport {
+        let path = self.nat.as_ref().map(|path| {
+            let why = match path.punch.reason {
+                RelayReason::NoAnswer if is_symmetric => RelayReason::SymmetricHere,
+                RelayReason::NoAnswer if path.punch.is_peer_symmetric => RelayReason::SymmetricThere,
+                reason => reason,
+            };
+            match path.current().filter(|_| !path.is_silent && self.established(now).is_some()) {
+                Some(LinkPath::Direct(address)) => PeerPath::Direct(address),
+                Some(LinkPath::Relayed { relay, .. }) => {
+                    node_at(relay).map_or(PeerPath::Unreachable, |relay| PeerPath::Relayed { relay, why })
+                }
+                None => PeerPath::Unreachable,
+            }
+        });
         SessionReport {
+            path,
             node: self.peer.node,
             session: self.established(now),
             trouble: self.why(now, ours),
@@ -73,11 +111,19 @@ impl PeerSessions {
         {
             return Some(failure.sentence(self.home, ours));
         }
+        if let Some(path) = &self.nat {
+            return (path.is_silent || self.established(now).is_none()).then(|| match path.kind {
+                LinkKind::ToPublic if self.attempts == 0 && !path.is_silent => failure::beginning(self.home),
+                LinkKind::ToPublic => failure::silent(self.home, self.attempts.max(1)),
+                LinkKind::BetweenHidden if !path.has_relay => failure::no_relay(self.home.port()),
+                LinkKind::BetweenHidden | LinkKind::ToHidden => failure::hidden_silent(self.home.port()),
+            });
+        }
         match (self.attempts, self.established(now)) {
             _ if !self.peer.wanted => None,
             (0, Some(_)) | (1, Some(_)) => None,
             (0, None) => Some(failure::beginning(self.home)),
-            (attempts, _) => Some(failure::silent(self.target(), attempts)),
+            (attempts, _) => Some(failure::silent(self.target().map_or(self.home, LinkPath::address), attempts)),
         }
     }
 }

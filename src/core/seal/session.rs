@@ -1,12 +1,12 @@
 //! One session: the result of a handshake.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::cipher::{CipherBackend, CipherSuite};
 use super::keys::{SessionKeys, ShardLanes};
 use super::noise::TransportKeys;
+use super::path::LinkPath;
 use crate::core::Now;
 use crate::core::shard::ShardId;
 
@@ -39,8 +39,8 @@ pub(super) struct SessionParams {
     pub(super) began: Now,
     /// When the keys were agreed on.
     pub(super) made: Now,
-    /// The source address of the peer's handshake message.
-    pub(super) route: SocketAddr,
+    /// The path of the peer's handshake message.
+    pub(super) route: LinkPath,
     /// The peer sees this host behind NAT.
     pub(super) translated: bool,
     /// The peer has several workers.

@@ -143,7 +143,7 @@ reasons! {
     /// Probes of `network verify` over their rate limit.
     VerifyRate = "verify-rate",
     // Sealed datagrams and handshakes.
-    /// A plaintext frame of an encrypted network.
+    /// A plaintext frame of an encrypted network, or from or to a host behind NAT.
     ClearOnEncrypted = "clear-on-encrypted",
     /// An encrypted frame of a network that is not encrypted.
     SealedOnPlain = "sealed-on-plain",
@@ -170,7 +170,7 @@ reasons! {
     /// A handshake between hosts that have no cipher in common.
     HandshakeCipher = "handshake-cipher",
     // On transmit.
-    /// A frame of an encrypted network for a host with which there is no session.
+    /// A frame of an encrypted network, or from or to a host behind NAT, for a host with which there is no session.
     NoSession = "no-session",
     /// A frame of an encrypted network that was about to be sent as plaintext.
     ClearLeaving = "clear-leaving",
@@ -182,4 +182,9 @@ reasons! {
     WorkerBusy = "worker-busy",
     /// The kernel refused a write to a TAP (the interface is down or gone).
     TapRefused = "tap-refused",
+    // Between hosts behind NAT.
+    /// A datagram to relay for which this host has no receiver behind NAT, or one from a host that is no relay.
+    RelayRefused = "relay-refused",
+    /// A datagram between two hosts behind NAT above what this host relays. See `daemon --relay-limit`.
+    RelayLimit = "relay-limit",
 }

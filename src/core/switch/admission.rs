@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::core::plan::NetworkPlan;
+use crate::core::plan::{NetworkPlan, Plan};
 use crate::wire::vxlan::Vni;
 
 /// A VTEP that may send frames of a network. The admission holds for all datagrams of the VTEP on
@@ -15,6 +15,7 @@ pub struct VtepAdmission<'a> {
     pub(super) foreign: bool,
     /// The largest inner IP packet that reaches the VTEP.
     pub(super) mtu: u16,
+    pub(super) encap: Encap,
 }
 
 /// How a frame crosses the underlay.
@@ -36,12 +37,20 @@ impl<'a> VtepAdmission<'a> {
 
     /// Whether this admission is also valid for these values.
     pub fn covers(&self, vtep: IpAddr, vni: Vni, encap: Encap) -> bool {
-        self.vtep == vtep && self.network.vni == vni && self.network.encap() == encap
+        self.vtep == vtep && self.network.vni == vni && self.encap == encap
+    }
+}
+
+impl Encap {
+    /// The encapsulation between this host and a VTEP, on a network that has this one.
+    #[inline]
+    pub fn towards(self, plan: &Plan, vtep: IpAddr) -> Encap {
+        if plan.seals_all_to(vtep) { Encap::Sealed } else { self }
     }
 }
 
 impl NetworkPlan {
-    /// How the network's frames cross the underlay.
+    /// How the network's frames cross the underlay between public hosts.
     pub fn encap(&self) -> Encap {
         if self.encrypted.is_some() { Encap::Sealed } else { Encap::Plain }
     }

@@ -243,7 +243,7 @@ impl Switch {
             return Err(DropReason::OwnAddress);
         }
         let network = plan.network(vni).ok_or(DropReason::UnknownVni)?;
-        match (encap, network.encap()) {
+        match (encap, network.encap().towards(plan, vtep)) {
             (Encap::Plain, Encap::Sealed) => return Err(DropReason::ClearOnEncrypted),
             (Encap::Sealed, Encap::Plain) => return Err(DropReason::SealedOnPlain),
             _ => {}
@@ -252,7 +252,7 @@ impl Switch {
         if !foreign && !network.is_member(vtep) && !network.is_entrance(vtep) {
             return Err(DropReason::Stranger);
         }
-        Ok(VtepAdmission { network, vtep, foreign, mtu: network.mtu_to(vtep) })
+        Ok(VtepAdmission { network, vtep, foreign, mtu: network.mtu_to(vtep), encap })
     }
 
     /// Handles a frame from a VTEP that [`Switch::admit`] has admitted. `plan` must be the same in
@@ -265,7 +265,7 @@ impl Switch {
         frame: &mut [u8],
         view: &View,
     ) -> FrameVerdict {
-        let VtepAdmission { network, vtep, foreign, mtu } = admission;
+        let VtepAdmission { network, vtep, foreign, mtu, .. } = admission;
         let from = ForwardTarget::Vtep(vtep);
         let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
         if self.inside.defers_to_common() && network.group_for(view.dst) == ShardId::COMMON {

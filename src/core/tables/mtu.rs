@@ -2,9 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::network::smallest_mtu;
 use super::{Id, NetworkRecord, Tables};
+use crate::core::hidden::HiddenHosts;
+use crate::core::seal::relay_overhead;
 
 impl Tables {
     /// Sets the path MTU to another VTEP, in bytes of underlay packet; `None` if it is unknown. The
@@ -17,11 +20,29 @@ impl Tables {
         if before == mtu {
             return;
         }
+        if self.hidden.seals_all_to(vtep) {
+            return self.cache.networks.clear();
+        }
         let holding = self.endpoints.networks_at(vtep);
         let foreign = self.foreign.iter().filter(|(_, vteps)| vteps.contains(&vtep));
         for network in holding.chain(foreign.map(|(id, _)| id)) {
             self.cache.networks.remove(network);
         }
+    }
+
+    /// Sets which hosts are behind NAT. Returns whether that has changed.
+    pub fn set_hidden(&mut self, hidden: HiddenHosts) -> bool {
+        let is_changed = *self.hidden != hidden;
+        if is_changed {
+            self.hidden = Arc::new(hidden);
+            self.cache.networks.clear();
+        }
+        is_changed
+    }
+
+    /// Which hosts are behind NAT.
+    pub fn hidden(&self) -> &HiddenHosts {
+        &self.hidden
     }
 
     /// Forgets all path MTUs, for example because this host has joined another cluster.
@@ -38,21 +59,39 @@ impl Tables {
     /// else 576.
     pub fn mtu(&self, network: &NetworkRecord) -> u16 {
         let widest = self.underlay.configured_mtu(network);
-        let narrowest = self.low_path_mtus(network).into_iter().map(|(_, inside)| inside).min();
+        let mut narrow = self.low_path_mtus(network);
+        if !narrow.is_empty() {
+            let here = self.vteps_of(&network.id);
+            // On a hidden host, the first container must fit the hosts that get one later.
+            narrow.retain(|(vtep, _)| self.hidden.is_own || here.contains(vtep));
+        }
+        let narrowest = narrow.into_iter().map(|(_, inside)| inside).min();
         narrowest.map_or(widest, |mtu| mtu.max(smallest_mtu(network.has_ipv6())).min(widest))
     }
 
     /// The VTEPs of a network whose path MTU is too low for the network's largest packets, each with its inner MTU.
+    /// Links with a hidden end count without an endpoint too: clients of published ports enter at any host.
     pub(super) fn low_path_mtus(&self, network: &NetworkRecord) -> Vec<(IpAddr, u16)> {
         let widest = self.underlay.configured_mtu(network);
         let inside = |mtu| self.underlay.inner_mtu(mtu, network.encrypted());
-        let paths = self.path_mtus.iter().map(|(vtep, mtu)| (*vtep, inside(*mtu)));
+        let paths = self.path_mtus.iter().filter(|(vtep, _)| !self.hidden.seals_all_to(**vtep));
+        let paths = paths.map(|(vtep, mtu)| (*vtep, inside(*mtu)));
         let mut narrow: Vec<_> = paths.filter(|(_, inside)| *inside < widest).collect();
         if !narrow.is_empty() {
             let here = self.vteps_of(&network.id);
             narrow.retain(|(vtep, _)| here.contains(vtep));
         }
+        let links = self.hidden.names.iter().chain(&self.hidden.public).map(|vtep| (*vtep, self.link_mtu(*vtep)));
+        narrow.extend(links.filter(|(_, inside)| *inside < widest));
         narrow
+    }
+
+    /// The inner MTU of a link with a hidden end. Two hidden hosts always leave room for a relay, so that a change of
+    /// path changes no MTU.
+    fn link_mtu(&self, vtep: IpAddr) -> u16 {
+        let packet = self.path_mtus.get(&vtep).copied().unwrap_or(self.underlay.mtu);
+        let relay = if self.hidden.may_relay_to(vtep) { relay_overhead(vtep) as u16 } else { 0 };
+        self.underlay.inner_mtu(packet, true).saturating_sub(relay)
     }
 
     /// All VTEPs with endpoints of a network, and the foreign VTEPs.
@@ -134,6 +173,24 @@ mod tests {
         tables.set_path_mtu(ip("192.0.2.2"), Some(1380));
         tables.forget_paths();
         assert_eq!((mtus(&tables), planned(&mut tables)), ([1450; 2], (1450, 1450, 1450)));
+    }
+
+    #[test]
+    fn links_with_hidden_hosts_leave_room_for_the_seal_and_the_relay() {
+        let mut tables = tables();
+        let (names, public) = ([ip("240.0.0.9")].into(), [ip("192.0.2.2"), ip("192.0.2.3")].into());
+        let to_hidden = |tables: &mut Tables| tables.plan().port(PortId(1)).unwrap().0.mtu_to(ip("240.0.0.9"));
+        let hidden = HiddenHosts { is_own: false, names, public: BTreeSet::new() };
+        assert!(tables.set_hidden(hidden.clone()));
+        assert_eq!((mtus(&tables), planned(&mut tables)), ([1450; 2], (1450, 1450, 1450)));
+        assert_eq!(to_hidden(&mut tables), 1424, "clients may enter there");
+        add(&mut tables, 1, 41, Some("240.0.0.9"));
+        assert_eq!(mtus(&tables), [1424, 1450]);
+
+        tables.set_hidden(HiddenHosts { is_own: true, public, ..hidden });
+        assert_eq!((mtus(&tables), planned(&mut tables)), ([1385; 2], (1450, 1424, 1424)));
+        tables.set_path_mtu(ip("240.0.0.9"), Some(1492));
+        assert_eq!(to_hidden(&mut tables), 1377);
     }
 
     #[test]

@@ -25,6 +25,7 @@ impl Tables {
         let networks: Vec<_> = live.iter().filter_map(|id| self.planned(id)).collect();
         let plan = Plan::new(self.seed, self.underlay.vtep, networks)
             .with_policy(self.planned_policy(&live))
+            .with_hidden(self.hidden.clone())
             .with_partial_checksums(self.partial_checksums.iter().copied());
         if self.entrances().is_empty() {
             self.cache.callers = None;
@@ -169,7 +170,8 @@ impl Tables {
             multicast: network.multicast(),
             ports: ports.collect(),
             isolated: self.is_isolated(network),
-            foreign: self.foreign(&network.id).into_iter().collect(),
+            // A hidden host sends no plain VXLAN, and takes none.
+            foreign: self.foreign(&network.id).into_iter().filter(|_| !self.hidden.is_own).collect(),
             narrow: self.low_path_mtus(network),
             exit: self.egress.clone().filter(|_| !network.internal),
             awaits_exit: self.egress.is_none() && !network.internal,

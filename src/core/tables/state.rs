@@ -10,6 +10,7 @@ use super::labels::EndpointLabels;
 use super::policy_state::PolicyState;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
 use crate::core::collections::cow_map::CowMap;
+use crate::core::hidden::HiddenHosts;
 use crate::core::plan::{self, PortId};
 use crate::core::stats::encryption::EncryptionStats;
 use crate::core::stats::traffic::TrafficTotals;
@@ -35,6 +36,7 @@ pub struct Tables {
     pub(super) drained: BTreeSet<EndpointLocation>,
     /// The VTEPs of nodes that take partial TCP checksums.
     pub(super) partial_checksums: BTreeSet<IpAddr>,
+    pub(super) hidden: Arc<HiddenHosts>,
     /// Whether all nodes keep the members of ingress networks apart.
     pub(super) isolates_ingress: bool,
     /// The counters of each network that was ever in a plan.
@@ -65,6 +67,7 @@ impl Tables {
             unreachable: BTreeMap::new(),
             drained: BTreeSet::new(),
             partial_checksums: BTreeSet::new(),
+            hidden: Arc::default(),
             isolates_ingress: true,
             runtime: BTreeMap::new(),
             cache: PlanCache::default(),

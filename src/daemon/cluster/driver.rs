@@ -104,6 +104,8 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
     let (outputs, store_failed, due) = control.outputs();
     for output in outputs {
         match output {
+            ClusterOutput::Datagram { to, bytes } if control.dataplane.send_in_link(to.ip(), &bytes, false) => {}
+            ClusterOutput::Probe { vtep, bytes } if control.dataplane.send_in_link(vtep, &bytes, true) => {}
             // A datagram that cannot be sent now is lost.
             ClusterOutput::Datagram { to, bytes } => {
                 let sent = sockets.udp.try_send_to(&bytes, to);

@@ -70,6 +70,8 @@ impl CounterSample<'_> {
             RateLimit | LabelsPending => return None,
             // Strangers can cause these. If a member's traffic suffers, its host counts `NoSession`.
             SealedUnknownKey | SealedExpired | HandshakeFlood | HandshakeCipher => return None,
+            // The sender finds its path silent, and takes another or names the host.
+            RelayRefused => return None,
 
             MulticastRate => (
                 "limit",
@@ -144,6 +146,13 @@ impl CounterSample<'_> {
                      the container; for a VM, see whether it is paused or lacks CPU time"
                 ),
             ),
+            RelayLimit => (
+                "limit",
+                Repeated,
+                "frames that this host relays between hosts behind NAT are dropped above its --relay-limit: raise the \
+                 limit, or see `vxmesh node ls` on those hosts for why they have no direct path"
+                    .to_owned(),
+            ),
             NoEdge => (
                 "outside",
                 Repeated,
@@ -153,8 +162,8 @@ impl CounterSample<'_> {
             NoSession => (
                 "encryption",
                 Repeated,
-                "frames of encrypted networks are dropped, because there is no session with another host: `vxmesh \
-                 status --all` names the host and the reason"
+                "frames of encrypted networks, or of hosts behind NAT, are dropped, because there is no session with \
+                 another host: `vxmesh status --all` names the host and the reason"
                     .to_owned(),
             ),
             UnderlayUnreachable => (

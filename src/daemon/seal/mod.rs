@@ -16,6 +16,7 @@ use std::net::IpAddr;
 
 use super::state::{DaemonShared, DaemonState, LastPeerConfig};
 use crate::core::cluster::state::ClusterState;
+use crate::core::hidden::is_hidden;
 use crate::core::node::NodeState;
 use crate::core::seal::{SealConfig, SealPeer};
 use crate::core::tables::{Id, Tables};
@@ -54,7 +55,9 @@ fn config(machine: &ClusterState, tables: &Tables, port: u16) -> SealConfig {
         keys: machine.ring().keys.clone(),
         primary: machine.ring().primary,
         port,
+        name: replica.node(&replica.me()).map(|node| node.vtep).filter(|vtep| is_hidden(&replica.me(), *vtep)),
     }
+    .with_hidden_links()
 }
 
 /// The VTEPs that need a session with this one: those that share an encrypted network with it, or exchange ingress

@@ -205,7 +205,7 @@ fn report(n: u8, sealed_with: Option<CipherSuite>, trouble: Option<&str>) -> Ses
     });
     let drops = BTreeMap::from([("replayed", 4)]);
     let trouble = trouble.map(str::to_owned);
-    SessionReport { node: identity(n).id(), session, trouble, sealed: 12, opened: 11, drops }
+    SessionReport { node: identity(n).id(), session, trouble, sealed: 12, opened: 11, drops, path: None }
 }
 
 impl Lab {

@@ -22,10 +22,10 @@ impl fmt::Debug for LastPeerConfig {
 impl LastPeerConfig {
     pub(in crate::daemon) fn is(&self, new: &SealConfig) -> bool {
         // Name each field, so that a new one cannot be forgotten here.
-        let SealConfig { private, peers, keys, primary, port } = new;
+        let SealConfig { private, peers, keys, primary, port, name } = new;
         self.0.as_ref().is_some_and(|old| {
             (&old.private, &old.peers, &old.keys) == (private, peers, keys)
-                && (old.primary, old.port) == (*primary, *port)
+                && (old.primary, old.port, old.name) == (*primary, *port, *name)
         })
     }
 
@@ -90,6 +90,7 @@ mod tests {
                 sealed: 0,
                 opened: 0,
                 drops: BTreeMap::new(),
+                path: None,
             }
         };
         let mut logged = LoggedSessions::default();

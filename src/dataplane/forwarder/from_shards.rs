@@ -7,9 +7,9 @@ use super::{MAX_TURN_FRAMES, ShardForwarder};
 use crate::core::Now;
 use crate::core::plan::Plan;
 use crate::core::stats::drops::DropReason;
+use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::VtepAdmission;
 use crate::dataplane::mailbox::HandoffAction;
-use crate::dataplane::mmsg::UdpReceivedMessage;
 use crate::wire::ecn::Ecn;
 use crate::wire::frame::View;
 
@@ -102,10 +102,10 @@ impl ShardForwarder {
             }
             HandoffAction::Sealed(source, ecn) => {
                 self.inbox.memory[range.clone()].copy_from_slice(frame);
-                let arrival = UdpReceivedMessage { range, source, ecn, gro_size: None };
-                self.take_message(plan, now, &arrival, frame.len(), None);
-                // The next frame must get its own verdict, and not take the GRO fast path behind this one.
-                *admitted = None;
+                if let Some((tunnel, range)) = self.open_sealed(now, (source, ecn), range)? {
+                    self.take_frame(plan, now, InnerFrame { tunnel, range, ecn, hint: None }, admitted)?;
+                    self.outbox.peers.count_received(tunnel.vtep, TrafficVolume::new(1, frame.len()));
+                }
             }
             HandoffAction::ServerName(of) => self.take_server_name(plan, now, of, frame),
             HandoffAction::ServerNameVerdict(is_allowed) => self.take_server_name_verdict(is_allowed, frame),

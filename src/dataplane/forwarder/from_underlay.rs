@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use socket2::Socket;
 
+use super::from_links::Decapsulated;
 use super::{BatchEnd, MAX_TURN_BYTES, MAX_TURN_FRAMES, ShardForwarder, send_own, trace};
 use crate::core::Now;
 use crate::core::plan::{ForwardTarget, NetworkPlan, Plan};
-use crate::core::seal::{OpenedFrame, opener};
+use crate::core::seal::LinkPath;
 use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficVolume;
@@ -82,14 +83,7 @@ impl ShardForwarder {
     }
 
     /// Forwards the datagrams of a message, which have `size` bytes each.
-    pub(super) fn take_message(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        arrival: &UdpReceivedMessage,
-        size: usize,
-        hint: Option<u16>,
-    ) {
+    fn take_message(&mut self, plan: &Plan, now: Now, arrival: &UdpReceivedMessage, size: usize, hint: Option<u16>) {
         let UdpReceivedMessage { ref range, source, ecn, .. } = *arrival;
         // All datagrams of a message come from one VTEP, and nearly always belong to one VNI.
         let mut admitted = None;
@@ -169,7 +163,7 @@ impl ShardForwarder {
             }
         };
         let memory = &mut self.inbox.memory;
-        if admission.network().encap() == encap
+        if (encap == Encap::Sealed || admission.network().encrypted.is_none())
             && !self.fair.is_limiting()
             && self.gro.push_unparsed(now, &mut self.ports, memory, range.clone())
         {
@@ -224,12 +218,7 @@ impl ShardForwarder {
 
     /// Removes the outer headers, and returns the frame's place. `None` if the datagram was a handshake or a probe, or
     /// if another shard must decrypt it.
-    fn decapsulate(
-        &mut self,
-        now: Now,
-        (source, ecn): (SocketAddr, Ecn),
-        range: Range<usize>,
-    ) -> Result<Option<(TunnelKey, Range<usize>)>, DropReason> {
+    fn decapsulate(&mut self, now: Now, (source, ecn): (SocketAddr, Ecn), range: Range<usize>) -> Decapsulated {
         let (datagram, shard) = (&mut self.inbox.memory[range.clone()], self.shard);
         if !sealed::is_sealed(datagram) {
             let (vni, _) = vxlan::parse(datagram).map_err(|e| match e {
@@ -239,20 +228,7 @@ impl ShardForwarder {
             let tunnel = TunnelKey { vtep: source.ip(), vni, encap: Encap::Plain, shard };
             return Ok(Some((tunnel, range.start + vxlan::LEN..range.end)));
         }
-        if self.shared.is_sharded()
-            && let owner = sealed::Header::parse(datagram).as_ref().map_or(ShardId::COMMON, opener)
-            && owner != shard
-        {
-            self.ports.handoff.put(owner, HandoffAction::Sealed(source, ecn), &[IoSlice::new(datagram)]);
-            return Ok(None);
-        }
-        if let [sealed::PROBE, probe @ ..] = &*datagram {
-            self.probes.push(probe.to_vec());
-            return Ok(None);
-        }
-        let opened = self.outbox.datagrams.sessions.open(now, source, datagram)?;
-        let range = range.start + sealed::HEADROOM..range.end.saturating_sub(sealed::TAG);
-        Ok(opened.map(|OpenedFrame { vtep, vni }| (TunnelKey { vtep, vni, encap: Encap::Sealed, shard }, range)))
+        self.open_sealed(now, (LinkPath::Direct(source), ecn), range)
     }
 }
 

@@ -7,6 +7,7 @@
 //!
 //! Each shard owns a forwarder. The memory for a batch belongs to the worker, which lends it ([`WorkerBuffers`]).
 
+mod from_links;
 mod from_shapers;
 mod from_shards;
 mod from_taps;
@@ -29,8 +30,8 @@ use super::mmsg::UdpInbox;
 use super::outbox::{OutFrame, Outbox};
 use super::ports::TapPorts;
 use super::read_ahead::ReadAhead;
-use super::sessions::ShardSessions;
-use super::shared::SharedByShards;
+use super::relay::RelayQueue;
+use super::shared::{LinkGossip, SharedByShards};
 use super::stalls::TapWriteTimer;
 use super::tap::Tap;
 use crate::core::Now;
@@ -38,8 +39,9 @@ use crate::core::balance::BalancerStats;
 use crate::core::connections::{ConnectionCursor, ConnectionSnapshot, ConnectionTable};
 use crate::core::edge::message::EdgeReport;
 use crate::core::limits::fair_queue::FairShare;
+use crate::core::limits::relay::RelayLimiter;
 use crate::core::plan::{ForwardTarget, NetworkPlan, Plan, PortId};
-use crate::core::seal::Seal;
+use crate::core::seal::{Seal, ShardSessions};
 use crate::core::shard::ShardId;
 use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::Switch;
@@ -90,11 +92,13 @@ pub(super) struct ShardForwarder {
     /// For frames between TAPs of this host, which lie in the outbox's memory.
     local_gro: Gro,
     pub(super) outbox: Outbox,
+    /// For datagrams between hidden hosts, which lie in the inbox's memory.
+    relay: RelayQueue,
     /// Replies to `network verify`.
     pub(super) verified: Vec<Vec<u8>>,
     /// DNS queries to a gateway, each with its TAP.
     pub(super) dns_queries: Vec<(PortId, Vec<u8>)>,
-    /// Path probes from other hosts.
+    /// Path probes from other hosts, and the gossip in links.
     pub(super) probes: Vec<Vec<u8>>,
     /// The socket to the edge process.
     pub(super) edge: Option<EdgeLink>,
@@ -120,6 +124,7 @@ impl ShardForwarder {
         let connections = ConnectionTable::new(seed, shared.records.clone());
         ShardForwarder {
             ports: TapPorts::new(handoff, connections, counters.clone()),
+            relay: RelayQueue::new(RelayLimiter::new(seed, shared.relay_budget.clone())),
             shard,
             shared,
             handed_batches: VecDeque::new(),
@@ -167,20 +172,27 @@ impl ShardForwarder {
 
     /// Runs the timers of the encrypted sessions, and sends their messages to hosts and shards.
     pub(super) fn tick_sessions(&mut self, now: Now) {
-        let ShardForwarder { shared, outbox, .. } = self;
+        let ShardForwarder { shared, outbox, probes, .. } = self;
         match &mut outbox.datagrams.sessions {
             ShardSessions::Common(seal) => {
                 while let Some(usage) = shared.usage.pop() {
                     seal.note(now, usage);
                 }
+                while let Some(LinkGossip { vtep, datagram, is_probe }) = shared.gossip.pop() {
+                    seal.send_gossip(now, vtep, datagram, is_probe);
+                }
                 seal.tick(now);
+                probes.extend(std::iter::from_fn(|| seal.take_gossip()));
+                if let Some(seen) = seal.take_seen_address() {
+                    shared.seen_address.send_replace(Some(seen));
+                }
                 if let Some(keyring) = shared.is_sharded().then(|| seal.take_keyring()).flatten() {
                     shared.keyring.store(Arc::new(keyring));
                     // Idle shards must wipe old keys too.
                     shared.wake_all();
                 }
                 while let Some(datagram) = seal.output() {
-                    outbox.sender.send_one(now, datagram.to, &datagram.bytes);
+                    outbox.sender.send_one(now, &datagram);
                 }
             }
             ShardSessions::OfShard(seal) if seal.due().is_some_and(|due| due <= now) => {
@@ -307,6 +319,7 @@ impl ShardForwarder {
             self.send_notices(plan, now);
         }
         self.count_flows();
+        self.relay.flush(now, &self.inbox.memory, &mut self.outbox.sender);
         self.outbox.flush(plan, now);
         for refused in self.outbox.take_too_big() {
             if let Ok(view) = View::parse(&refused.frame)

@@ -4,6 +4,7 @@
 
 mod commands;
 mod flows;
+mod links;
 mod policy;
 mod status;
 #[cfg(test)]
@@ -32,7 +33,6 @@ use super::gso_paths::{GsoPaths, LastGsoError};
 use super::outbox::Outbox;
 use super::reply::PendingReply;
 use super::sender::UnderlaySender;
-use super::sessions::ShardSessions;
 use super::shard::Shard;
 use super::shared::SharedByShards;
 use super::source_ports::SourcePorts;
@@ -42,7 +42,7 @@ use super::worker_pool::WorkerPool;
 use crate::core::Now;
 use crate::core::balance::SharedFlowState;
 use crate::core::plan::{Plan, PortId};
-use crate::core::seal::{self, Seal, ShardSeal};
+use crate::core::seal::{self, Seal, ShardSeal, ShardSessions};
 use crate::core::shard::{MAX_WORKERS, ShardId};
 use crate::core::stats::traffic::TrafficTotals;
 use crate::core::switch::Switch;

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use proptest::{prop_assert_eq, proptest};
 
 use super::*;
+use crate::core::seal::ShardSessions;
 use crate::core::seal::cipher::{CipherBackend, CipherSuite};
 use crate::core::seal::{CipherOffer, Seal};
 use crate::dataplane::counters::Counters;
 use crate::dataplane::gso_paths::GsoPaths;
 use crate::dataplane::mmsg::UdpInbox;
-use crate::dataplane::sessions::ShardSessions;
 use crate::dataplane::udp::UnderlaySockets;
 use crate::wire::testing::{Packet, Sum};
 

@@ -15,7 +15,9 @@ use super::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::secret::envelope;
+use crate::core::hidden::is_hidden;
 use crate::core::pmtu::{self, PathStatus, PmtuProber};
+use crate::core::seal::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use crate::core::tables::Id;
 
 /// The time between a change and the next choice of hosts to probe.
@@ -163,7 +165,9 @@ impl PathProbes {
     fn drain_prober(&mut self, local: &mut ClusterContext) {
         while let Some(probe) = self.prober.output() {
             let Some(vtep) = self.probed.get(&probe.to).copied() else { continue };
-            let packet = GossipPacket::probe(probe.nonce, false, max_plaintext_len(vtep, probe.size) - PROBE_MARK_LEN);
+            let around = link_overhead(local, &probe.to, vtep).unwrap_or(PROBE_MARK_LEN);
+            let room = max_plaintext_len(vtep, probe.size).saturating_sub(around);
+            let packet = GossipPacket::probe(probe.nonce, false, room);
             local.send_by_data_port(vtep, &packet);
         }
         while let Some((node, mtu)) = self.prober.changed() {
@@ -215,11 +219,13 @@ impl PathProbes {
             self.pings.pop_front();
         }
         self.pings.push_back(nonce);
-        let room = max_plaintext_len(vtep, size);
+        let link = link_overhead(local, to, vtep);
+        let room = max_plaintext_len(vtep, size).saturating_sub(link.unwrap_or(0));
         match direction {
             ProbeDirection::Control => local.send(control, &GossipPacket::probe(nonce, false, room)),
             ProbeDirection::Data => {
-                local.send_by_data_port(vtep, &GossipPacket::probe(nonce, false, room - PROBE_MARK_LEN))
+                let room = if link.is_some() { room } else { room - PROBE_MARK_LEN };
+                local.send_by_data_port(vtep, &GossipPacket::probe(nonce, false, room))
             }
             // Only the answer uses the data port.
             ProbeDirection::Back => local.send(control, &GossipPacket::probe(nonce, true, room)),
@@ -253,6 +259,16 @@ impl PathProbes {
             is_heard: !self.unheard.contains(id),
             is_narrow: self.prober.is_narrow(*id),
         })
+    }
+}
+
+/// Bytes that the link with a member adds to a datagram. `None` between two public hosts, whose gossip takes no link.
+fn link_overhead(local: &ClusterContext, to: &NodeId, vtep: IpAddr) -> Option<usize> {
+    let me = local.me();
+    match (local.replica.node(&me).is_some_and(|node| is_hidden(&me, node.vtep)), is_hidden(to, vtep)) {
+        (false, false) => None,
+        (true, true) => Some(LINK_GOSSIP_OVERHEAD + relay_overhead(vtep)),
+        _ => Some(LINK_GOSSIP_OVERHEAD),
     }
 }
 

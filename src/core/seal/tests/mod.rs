@@ -79,6 +79,7 @@ fn config(n: u8, all: &[u8]) -> SealConfig {
         keys: BTreeMap::from([(7, ClusterSecret([77; 32]))]),
         primary: 7,
         port: PORT,
+        name: None,
     }
 }
 

@@ -1,0 +1,263 @@
+//! The path of a link with a hidden host: direct or through a relay, and the echoes that keep it true.
+//!
+//! Each host chooses the path on which it sends, and sessions do not depend on paths. A path counts once an echo has
+//! come back on it, or a handshake has used it, as in QUIC's path validation (RFC 9000 section 8.2). A datagram from a
+//! new address moves nothing by itself: anybody can send a copy from anywhere. The echoes also hold NAT mappings open.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::punch::{HolePunch, PunchStep, RelayReason};
+use crate::core::Now;
+
+/// Between two checks of a path that carries traffic, or leads to one of this host's relays.
+const BUSY_CHECK_INTERVAL: Now = Duration::from_secs(2);
+/// Between two checks of other paths. Some routers forget a mapping after 20 s.
+const IDLE_CHECK_INTERVAL: Now = Duration::from_secs(10);
+const ECHO_RETRY: Now = Duration::from_millis(500);
+const SILENT_ECHO_RETRY: Now = Duration::from_secs(1);
+/// After this many lost echoes, another direct address may replace the path.
+const LOST_ECHOES_TO_DOUBT: u8 = 2;
+/// After this many, a handshake begins: a public host that has restarted cannot call.
+const LOST_ECHOES_TO_HANDSHAKE: u8 = 3;
+/// After this many, the path is given up. That is 5 s after its end at the latest, and TCP retransmits after 6.2 s.
+const LOST_ECHOES_TO_GIVE_UP: u8 = 6;
+/// After a change of this host's address, the relays must find it before an offer can be answered.
+const OFFER_DELAY_AFTER_MOVE: Now = Duration::from_millis(500);
+
+/// The way on which a datagram has come, or leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkPath {
+    Direct(SocketAddr),
+    /// Both addresses are VTEPs.
+    Relayed {
+        relay: IpAddr,
+        peer: IpAddr,
+    },
+}
+
+impl LinkPath {
+    /// Stands for the other end in cookies, rate limits and counters.
+    pub fn address(self) -> SocketAddr {
+        match self {
+            LinkPath::Direct(address) => address,
+            LinkPath::Relayed { peer, .. } => SocketAddr::new(peer, 0),
+        }
+    }
+}
+
+/// Which ends of a link are hidden.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LinkKind {
+    /// Only this host.
+    ToPublic,
+    /// Only the peer. A relay carries initiations, and nothing else: the peer can always call.
+    ToHidden,
+    BetweenHidden,
+}
+
+impl LinkKind {
+    /// `None` for two public hosts.
+    pub(super) fn of(is_hidden: bool, is_peer_hidden: bool) -> Option<LinkKind> {
+        match (is_hidden, is_peer_hidden) {
+            (false, false) => None,
+            (true, false) => Some(LinkKind::ToPublic),
+            (false, true) => Some(LinkKind::ToHidden),
+            (true, true) => Some(LinkKind::BetweenHidden),
+        }
+    }
+}
+
+/// What a path's timers ask for.
+pub(super) enum PathAction {
+    /// Send an echo on the present path.
+    Check,
+    Handshake,
+    NextRelay,
+    Punch(PunchStep),
+}
+
+pub(super) struct NatPath {
+    pub(super) kind: LinkKind,
+    /// The peer's VTEP and port.
+    pub(super) home: SocketAddr,
+    direct: Option<SocketAddr>,
+    /// It stays while the path is direct, and when no other relay is there.
+    pub(super) relay: Option<IpAddr>,
+    /// Whether any public member answers this host.
+    pub(super) has_relay: bool,
+    /// The path that the other shards know.
+    published: Option<LinkPath>,
+    /// When the last echo left. `None` if the next is due at once.
+    checked_at: Option<Now>,
+    lost_echoes: u8,
+    /// Whether frames or gossip have left since the last echo.
+    is_used: bool,
+    /// The peer is one of this host's relays, and tells it of a new address.
+    pub(super) is_own_relay: bool,
+    /// The path was given up, and no other has answered yet.
+    pub(super) is_silent: bool,
+    /// The address at which a public peer sees this host.
+    pub(super) seen: Option<SocketAddr>,
+    pub(super) punch: HolePunch,
+}
+
+impl NatPath {
+    /// `direct` is the address of an existing session.
+    pub(super) fn new(kind: LinkKind, home: SocketAddr, direct: Option<SocketAddr>) -> NatPath {
+        NatPath {
+            kind,
+            home,
+            direct: if kind == LinkKind::ToPublic { Some(home) } else { direct },
+            relay: None,
+            has_relay: false,
+            published: None,
+            checked_at: None,
+            lost_echoes: 0,
+            is_used: false,
+            is_own_relay: false,
+            is_silent: false,
+            seen: None,
+            punch: HolePunch::new(Now::ZERO, RelayReason::Idle),
+        }
+    }
+
+    /// The path of frames and messages.
+    pub(super) fn current(&self) -> Option<LinkPath> {
+        self.direct.map(LinkPath::Direct).or_else(|| self.relayed().filter(|_| self.kind == LinkKind::BetweenHidden))
+    }
+
+    fn relayed(&self) -> Option<LinkPath> {
+        self.relay.map(|relay| LinkPath::Relayed { relay, peer: self.home.ip() })
+    }
+
+    /// Where an initiation goes. Every other one takes the way that does not depend on a NAT mapping.
+    pub(super) fn handshake_target(&self, attempts: u32) -> Option<LinkPath> {
+        let last = self.direct.map(LinkPath::Direct);
+        let sure = if self.kind == LinkKind::ToPublic { Some(LinkPath::Direct(self.home)) } else { self.relayed() };
+        if attempts.is_multiple_of(2) { last.or(sure) } else { sure.or(last) }
+    }
+
+    /// Whether the path has changed since the last call.
+    pub(super) fn take_moved(&mut self) -> bool {
+        let current = self.current();
+        std::mem::replace(&mut self.published, current) != current
+    }
+
+    pub(super) fn note_traffic(&mut self) {
+        self.is_used = true;
+        self.punch.has_traffic |= self.wants_direct();
+    }
+
+    fn wants_direct(&self) -> bool {
+        self.kind == LinkKind::BetweenHidden && self.direct.is_none()
+    }
+
+    pub(super) fn check_now(&mut self) {
+        self.checked_at = None;
+    }
+
+    fn check_at(&self) -> Now {
+        let interval = match self.lost_echoes {
+            0 if self.is_used || self.is_own_relay => BUSY_CHECK_INTERVAL,
+            0 => IDLE_CHECK_INTERVAL,
+            _ if self.is_silent => SILENT_ECHO_RETRY,
+            _ => ECHO_RETRY,
+        };
+        self.checked_at.map_or(Now::ZERO, |at| at + interval)
+    }
+
+    /// When to call [`NatPath::tick`] next. The timers only run while there is a session.
+    pub(super) fn due(&self) -> Now {
+        self.punch.due().map_or(self.check_at(), |due| due.min(self.check_at()))
+    }
+
+    pub(super) fn tick(&mut self, now: Now) -> Vec<PathAction> {
+        let mut actions = Vec::new();
+        // Echoes are counted instead of seconds: a host that was suspended has not lost any.
+        if self.check_at() <= now {
+            if self.lost_echoes >= LOST_ECHOES_TO_GIVE_UP {
+                self.give_up(now, &mut actions);
+            } else if self.lost_echoes >= LOST_ECHOES_TO_HANDSHAKE && self.kind != LinkKind::BetweenHidden {
+                actions.push(PathAction::Handshake);
+            }
+            actions.push(PathAction::Check);
+            (self.checked_at, self.lost_echoes, self.is_used) = (Some(now), self.lost_echoes + 1, false);
+        }
+        actions.extend(self.punch.tick(now).map(PathAction::Punch));
+        actions
+    }
+
+    fn give_up(&mut self, now: Now, actions: &mut Vec<PathAction>) {
+        self.lost_echoes = 0;
+        if self.leave_direct(now, RelayReason::FellSilent) {
+            return;
+        }
+        self.is_silent = true;
+        actions.push(PathAction::Handshake);
+        match self.kind {
+            LinkKind::ToPublic => self.direct = Some(self.home),
+            LinkKind::ToHidden | LinkKind::BetweenHidden => actions.push(PathAction::NextRelay),
+        }
+    }
+
+    /// Goes back to the relay, if there is one. Punching begins anew at `offer_at`.
+    pub(super) fn leave_direct(&mut self, offer_at: Now, reason: RelayReason) -> bool {
+        let leaves = self.kind == LinkKind::BetweenHidden && self.direct.is_some() && self.relay.is_some();
+        if leaves {
+            (self.direct, self.lost_echoes) = (None, 0);
+            self.punch = HolePunch::new(offer_at, reason);
+        }
+        leaves
+    }
+
+    /// This host is seen at another address or port. Failed punches say nothing about the new router.
+    pub(super) fn follow_own_move(&mut self, now: Now, is_other_ip: bool) {
+        self.check_now();
+        let offer_at = now + OFFER_DELAY_AFTER_MOVE;
+        if self.wants_direct() {
+            self.punch = HolePunch::new(offer_at, RelayReason::Idle);
+        } else if is_other_ip {
+            self.leave_direct(offer_at, RelayReason::Punching);
+        }
+    }
+
+    /// Whether an echo that comes back from this address would move the link there. A hidden host has one address
+    /// towards a public one. Two hidden hosts may have several good paths, and must not alternate between them.
+    pub(super) fn would_take(&self, address: SocketAddr) -> bool {
+        let is_doubted = self.direct.is_none() || self.is_silent || self.lost_echoes >= LOST_ECHOES_TO_DOUBT;
+        self.direct != Some(address) && (self.kind == LinkKind::ToHidden || is_doubted)
+    }
+
+    /// An echo has come back on this path.
+    pub(super) fn confirm(&mut self, path: LinkPath) {
+        if let LinkPath::Direct(address) = path
+            && self.would_take(address)
+        {
+            self.take_direct(address);
+        }
+        if self.current() == Some(path) {
+            (self.lost_echoes, self.is_silent) = (0, false);
+        }
+    }
+
+    /// A handshake has used this path. `is_first`: there was no session before it.
+    pub(super) fn establish(&mut self, now: Now, path: LinkPath, is_first: bool) {
+        match path {
+            LinkPath::Direct(address) => self.take_direct(address),
+            LinkPath::Relayed { relay, .. } => {
+                self.relay = Some(relay);
+                if is_first {
+                    self.leave_direct(now, RelayReason::Idle);
+                }
+            }
+        }
+        self.confirm(path);
+        self.check_now();
+    }
+
+    fn take_direct(&mut self, address: SocketAddr) {
+        self.direct = Some(address);
+        self.punch = HolePunch::new(Now::ZERO, RelayReason::Idle);
+    }
+}
