@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use super::{DataPath, MissingNode, Session};
+use super::{DataPath, MissingNode, NatPath, Session};
 
 /// The settings of a new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +133,12 @@ pub struct Node {
     /// Whether the node is drained: its backends get no new connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drained: bool,
+    /// Whether the node runs with `--behind-nat`. `vtep` and `control` are then names, which no packet has.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub behind_nat: bool,
+    /// The way of the frames, if the node or this host is behind NAT.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<NatPath>,
     /// The path MTU of the underlay to the node, in bytes; `None` while unknown.
     pub path_mtu: Option<u16>,
     /// The data path to the node; `None` for this host, and for nodes without a common network.

@@ -100,6 +100,7 @@ mod encrypted;
 mod explain;
 mod flow_reports;
 mod known;
+mod nat;
 mod network;
 #[cfg(test)]
 mod openapi;
@@ -129,6 +130,7 @@ pub use flow_reports::{
     RefusingRule, TrafficQuery, TrafficReport, Workloads,
 };
 pub use known::{Known, as_it_came};
+pub use nat::{BehindNat, NatPath};
 pub use network::{Container, Ipam, IpamConfig, Network, NetworkVtep, Pruned};
 pub use path::{DataPath, EndpointPing, Ping};
 
@@ -374,6 +376,9 @@ pub struct Underlay {
     /// This host's own address, if it is behind NAT and therefore has another VTEP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_address: Option<IpAddr>,
+    /// Set with `--behind-nat`. The VTEP is then a name, which no packet has as its address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub behind_nat: Option<BehindNat>,
     /// The interface with the VTEP, or with the local address. Empty while the daemon waits for its first address.
     pub interface: String,
     /// The interface's MTU.

@@ -4,6 +4,8 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::nat::NatPath;
+
 /// The state of the VXLAN path between this node and another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -58,6 +60,9 @@ pub struct Ping {
     pub packet: Option<u16>,
     /// The largest IP packet that the interfaces of both hosts allow, in bytes.
     pub packet_limit: u16,
+    /// The way of the frames, if the node or this host is behind NAT. Gossip then takes the data port, too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<NatPath>,
 }
 
 impl Ping {
@@ -66,6 +71,21 @@ impl Ping {
         let Ping { node, control_port, data_port, packet_limit, .. } = self;
         let closed = |port: String| Some(format!("{port} does not arrive: open it in firewalls and security groups"));
         match self {
+            Ping { path: Some(_), control_tcp: None, control_udp: None, .. } => Some(format!(
+                "{node} does not answer: start its daemon, and see that hosts behind NAT reach TCP and UDP of the \
+                 public members"
+            )),
+            Ping { path: Some(_), control_tcp: None, .. } => {
+                Some(format!("requests do not reach {node}, although frames do: see `vxmesh status` there"))
+            }
+            Ping { path: Some(_), control_udp, data_there, data_back, .. }
+                if control_udp.and(*data_there).and(*data_back).is_none() =>
+            {
+                Some(format!(
+                    "UDP {data_port} between {here} and {node} does not pass: let UDP out at the router of a host \
+                     behind NAT, and open UDP {data_port} at the public members"
+                ))
+            }
             Ping { control_tcp: None, control_udp: None, .. } => Some(format!(
                 "{node} does not answer: start its daemon, and open TCP and UDP {control_port} in firewalls"
             )),
@@ -121,6 +141,7 @@ mod tests {
             data_back_microseconds: time,
             packet: Some(1500),
             packet_limit: 1500,
+            path: None,
         }
     }
 
@@ -133,6 +154,7 @@ mod tests {
             (Ping { control_udp: None, ..ping() }, "UDP 7946 between"),
             (Ping { data_there: None, ..ping() }, "UDP 4789 to h2"),
             (Ping { data_back: None, ..ping() }, "UDP 4789 from h2"),
+            (Ping { control_udp: None, path: Some(NatPath::default()), ..ping() }, "let UDP out"),
             (Ping { packet: Some(1400), ..ping() }, "packets of 1500 bytes"),
         ] {
             let advice = found.advice("h1").unwrap();

@@ -24,6 +24,7 @@ Examples:
   vxmesh daemon
   vxmesh daemon --advertise 192.0.2.1 --name host-a
   vxmesh daemon --advertise 203.0.113.7 --listen eth0
+  vxmesh daemon --behind-nat
   vxmesh daemon --config /etc/vxmesh/vxmesh.toml -v
   vxmesh daemon --log-format json 2>vxmesh.log")]
 pub(super) struct DaemonArgs {

@@ -63,12 +63,16 @@ impl DoctorArgs {
         let (kernel, engines) = (doctor::examine(), features::installed());
         let failures = features::failures(&engines, &kernel);
         let daemon: Option<api::Status> = client.get_soon(&path(&["status"]), DOCTOR_STATUS_TIMEOUT);
-        let (wanted, config) = match &daemon {
-            Some(daemon) => ((daemon.underlay.port, daemon.cluster.control.port()), None),
+        let (wanted, is_behind_nat, config) = match &daemon {
+            Some(daemon) => {
+                ((daemon.underlay.port, daemon.cluster.control.port()), daemon.underlay.behind_nat.is_some(), None)
+            }
             None => configured(&self.config, engines.contains(&Engine::Docker)),
         };
         let fallbacks = fallbacks::examine(daemon.as_ref().map_or(&[], |daemon| &daemon.offload));
         let mut ports = ports::examine(wanted, daemon.as_ref().map(|daemon| daemon.pid));
+        // A host behind NAT has no control port.
+        ports.retain(|port| !is_behind_nat || port.port == wanted.0);
         let is_hidden = daemon.is_none() && is_forbidden(UnixStream::connect(client.socket()));
         let mut certain = Vec::new();
         for port in ports.iter_mut().filter(|port| !port.free && !port.ours) {
@@ -91,14 +95,14 @@ impl DoctorArgs {
     }
 }
 
-/// The ports of the configuration, and what is wrong with the file.
-fn configured(file: &Path, with_docker: bool) -> ((u16, u16), Option<String>) {
+/// The ports of the configuration, its `behind-nat`, and what is wrong with the file.
+fn configured(file: &Path, with_docker: bool) -> ((u16, u16), bool, Option<String>) {
     if !file.exists() || is_forbidden(File::open(file)) {
-        return (default_ports(with_docker), None);
+        return (default_ports(with_docker), false, None);
     }
     match DaemonSettings::load(file).and_then(DaemonSettings::resolve) {
-        Ok(options) => ((options.data_port, options.gossip_port), None),
-        Err(e) => (default_ports(with_docker), Some(format!("the daemon cannot start: {e}"))),
+        Ok(options) => ((options.data_port, options.gossip_port), options.behind_nat, None),
+        Err(e) => (default_ports(with_docker), false, Some(format!("the daemon cannot start: {e}"))),
     }
 }
 

@@ -182,6 +182,11 @@ impl InstallDockerArgs {
         if self.how.dry_run {
             return Ok(());
         }
+        let status: api::Status = client.get(&path(&["status"]))?;
+        if status.underlay.behind_nat.is_some() && status.cluster.nodes == 1 {
+            let command = "vxmesh install docker --join HOST --token -";
+            return output::print(&format!("\nThis host is behind NAT. Join a public one:\n\n    {command}\n"));
+        }
         output::print(&next(&client.get(&path(&["cluster", "token"]))?, self.overlay))
     }
 }

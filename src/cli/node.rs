@@ -97,8 +97,9 @@ fn notice(nodes: &[api::Node]) -> String {
 
 /// Nodes, one a line; `id` says how much of an id is shown.
 pub(super) fn table(nodes: &[api::Node], id: impl Fn(&str) -> String) -> String {
-    output::table(
-        &["NAME", "ID", "STATE", "VTEP", "DATA", "SEAL"],
+    let has_nat = nodes.iter().any(|n| n.path.is_some());
+    let table = output::table(
+        &["NAME", "ID", "STATE", if has_nat { "VTEP/PATH" } else { "VTEP" }, "DATA", "SEAL"],
         nodes.iter().map(|n| {
             vec![
                 if n.this { format!("{} *", n.name) } else { n.name.clone() },
@@ -107,12 +108,20 @@ pub(super) fn table(nodes: &[api::Node], id: impl Fn(&str) -> String) -> String 
                     NodeState::Down { .. } | NodeState::Removed { .. } => output::highlight(state(&n.state)),
                     _ => state(&n.state),
                 } + if n.drained { ", drained" } else { "" },
-                n.vtep.to_string(),
+                match &n.path {
+                    Some(path) if n.behind_nat => format!("NAT, {}", path.brief()),
+                    _ if n.behind_nat => "NAT".to_owned(),
+                    _ => n.vtep.to_string(),
+                },
                 data(n.data.as_ref()),
                 seal::cipher(n.seal.as_ref()),
             ]
         }),
-    )
+    );
+    let relayed = nodes.iter().filter_map(|n| Some((&n.name, n.path.as_ref().filter(|path| path.relay.is_some())?)));
+    let reasons: String =
+        relayed.map(|(name, path)| format!("{}\n", output::escape_control(&format!("{name} {path}")))).collect();
+    if reasons.is_empty() { table } else { format!("{table}\n{reasons}") }
 }
 
 /// A node's state, in a word or two.
@@ -148,7 +157,7 @@ fn summary(n: &api::Node) -> String {
         row(["ID", &n.id]),
         row(["THIS HOST", if n.this { "yes" } else { "no" }]),
         row(["STATE", &(state(&n.state) + if n.drained { ", drained" } else { "" })]),
-        row(["VTEP", &n.vtep.to_string()]),
+        row(["VTEP", &format!("{}{}", n.vtep, if n.behind_nat { " (a name: the node is behind NAT)" } else { "" })]),
         row(["CONTROL", &n.control.to_string()]),
         row(["VERSION", &n.version]),
         row(["VOTES", if n.votes { "yes" } else { "no" }]),
@@ -156,7 +165,8 @@ fn summary(n: &api::Node) -> String {
         row(["PATH MTU", &path_mtu]),
         row(["DATA", &data(n.data.as_ref())]),
     ];
-    output::columns("", rows.into_iter().chain(seal::summary(n.seal.as_ref())))
+    let path = n.path.as_ref().map(|path| row(["PATH", &path.to_string()]));
+    output::columns("", rows.into_iter().chain(path).chain(seal::summary(n.seal.as_ref())))
 }
 
 /// Printed after a removal.

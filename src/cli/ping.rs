@@ -96,9 +96,15 @@ fn rows(found: &PingReport) -> Vec<Vec<String>> {
     let mut row = |what: String, result: String| rows.push(vec![what, result]);
     if let Some(node) = &found.node {
         let api::Ping { node: name, vtep, control_port, data_port, .. } = node;
-        row(format!("node {name}"), vtep.to_string());
-        row(format!("control, TCP {control_port}"), time(node.control_tcp));
-        row(format!("control, UDP {control_port}"), time(node.control_udp));
+        if let Some(path) = &node.path {
+            row(format!("node {name}"), output::escape_control(&path.to_string()).to_string());
+            row("control, TCP".to_owned(), time(node.control_tcp));
+            row(format!("control, UDP {data_port}"), time(node.control_udp));
+        } else {
+            row(format!("node {name}"), vtep.to_string());
+            row(format!("control, TCP {control_port}"), time(node.control_tcp));
+            row(format!("control, UDP {control_port}"), time(node.control_udp));
+        }
         row(format!("data, UDP {data_port}, to {name}"), time(node.data_there));
         row(format!("data, UDP {data_port}, from {name}"), time(node.data_back));
         let size = match node.packet {

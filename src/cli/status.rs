@@ -183,12 +183,17 @@ fn refused(c: &api::ClusterState) -> TableRows {
 fn underlay(s: &api::Status) -> TableRows {
     let u = &s.underlay;
     let behind = u.local_address.map(|local| format!(" (behind NAT, at {local})")).unwrap_or_default();
-    vec![
+    let mut rows = vec![
         row(["VTEP", &format!("{}{behind}", u.vtep)]),
         row(["UDP port", &u.port.to_string()]),
         row(["interface", if u.interface.is_empty() { "none yet" } else { &u.interface }]),
         row(["MTU", &u.mtu.to_string()]),
-    ]
+    ];
+    if let Some(nat) = &u.behind_nat {
+        rows.push(row(["seen at", &nat.public_address.map_or("unknown".to_owned(), |at| at.to_string())]));
+        rows.push(row(["relays", &if nat.relays.is_empty() { "none".to_owned() } else { nat.relays.join(", ") }]));
+    }
+    rows
 }
 
 fn workers(s: &api::Status) -> TableRows {

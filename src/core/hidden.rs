@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::cluster::entry::NodeId;
+use super::cluster::entry::{NodeBody, NodeId};
 
 /// 240.0.0.0/4 is reserved (RFC 1112 section 4).
 const NAME_PREFIX_V4: u32 = 0xf000_0000;
@@ -26,6 +26,12 @@ pub fn hidden_name(node: &NodeId, family: IpAddr) -> IpAddr {
 /// Whether the node with this VTEP is hidden.
 pub fn is_hidden(node: &NodeId, vtep: IpAddr) -> bool {
     hidden_name(node, vtep) == vtep
+}
+
+/// The description of a hidden host as the node `id`.
+pub(crate) fn hide(node: NodeBody, id: &NodeId, family: IpAddr) -> NodeBody {
+    let vtep = hidden_name(id, family);
+    NodeBody { vtep, control: (vtep, node.control.port()).into(), ..node }
 }
 
 /// Whether an address can be a name. Only [`is_hidden`] is sure: some sites give their hosts addresses of 240.0.0.0/4.

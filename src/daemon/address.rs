@@ -4,7 +4,7 @@
 //! Without an address, the sockets are bound to the last known one with IP_FREEBIND. Starting without an address is
 //! thus the same state as losing it, and peers never see a placeholder.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ use tokio::time::{sleep, timeout};
 use super::Control;
 use super::cluster::driver::{self, ControlSockets};
 use super::state::{DaemonState, StoredIdentity};
+use crate::core::cluster::entry::NodeId;
+use crate::core::hidden::is_hidden;
 use crate::core::tables;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
@@ -41,9 +43,16 @@ pub(super) fn initial_underlay(
     let identity: Option<(String, StoredIdentity)> = store.all(store::NODE)?.pop();
     let me = identity.map(|(_, stored)| stored.identity().id());
     let (mine, others): (Vec<_>, Vec<_>) = store.nodes()?.into_iter().partition(|(id, _)| Some(*id) == me);
-    let last = mine.first().map(|(_, node)| HostUnderlay::absent(node.vtep, node.mtu));
+    // A name is no address to wait for. Loopback keeps the family.
+    let local = |id: &NodeId, vtep: IpAddr| match vtep {
+        _ if !is_hidden(id, vtep) => vtep,
+        IpAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+    };
+    let last = mine.first().map(|(id, node)| HostUnderlay::absent(local(id, node.vtep), node.mtu));
     let peers: Vec<IpAddr> = others.iter().map(|(_, node)| node.vtep).collect();
-    let (advertise, public) = (options.local_address(), options.public_address());
+    let name = mine.first().map(|(_, node)| node.vtep).filter(|_| options.behind_nat && !peers.is_empty());
+    let (advertise, public) = (options.local_address(), options.public_address().or(name));
     let selection = VtepSelection { advertise, public, last: last.as_ref(), peers: &peers };
     match own.run(|| underlay::select(&Netlink::open()?, &selection)) {
         Err(e @ Error::Refused(_)) => {
@@ -140,11 +149,14 @@ impl DaemonState {
 impl Control {
     /// Selects the underlay again. Returns new control sockets if the address has changed. Blocks.
     fn refresh_underlay(&self) -> Option<ControlSockets> {
-        let (before, peers, suspicious) = {
+        let (before, peers, suspicious, name) = {
             let state = self.lock();
-            (state.underlay.clone(), state.peer_vteps(), state.may_have_lost_address())
+            let peers = state.peer_vteps();
+            // A hidden host without peers may still change its family.
+            let name = (self.options.behind_nat && !peers.is_empty()).then(|| state.vtep());
+            (state.underlay.clone(), peers, state.may_have_lost_address(), name)
         };
-        let (advertise, public) = (self.options.local_address(), self.options.public_address());
+        let (advertise, public) = (self.options.local_address(), self.options.public_address().or(name));
         let selection = VtepSelection { advertise, public, last: Some(&before), peers: &peers };
         let found = self.own.run(|| underlay::select(&Netlink::open()?, &selection));
         let moved = found.and_then(|found| self.adopt_underlay(&before, found));
@@ -154,6 +166,13 @@ impl Control {
             Ok(_) => None,
         };
         self.lock().problems.address = problem;
+        if self.options.behind_nat {
+            let first = self.lock().underlay.vtep;
+            // After an error, the next change of an address tries again.
+            if let Ok(addresses) = self.own.run(|| underlay::lan_addresses(&Netlink::open()?, first)) {
+                self.dataplane.set_local_addresses(addresses);
+            }
+        }
         moved.unwrap_or_default()
     }
 
@@ -177,11 +196,21 @@ impl Control {
         let HostUnderlay { vtep, mtu, .. } = found;
         // The address family matters too: an outer IPv6 header is 20 bytes longer.
         let resized = (mtu, vtep.is_ipv6()) != (before.mtu, before.vtep.is_ipv6());
-        let sockets = if vtep == before.vtep {
+        let (bound, has_moved) = (self.options.bound_address(vtep), vtep != before.vtep);
+        let sockets = if !has_moved || self.options.behind_nat {
+            if bound != self.options.bound_address(before.vtep) {
+                self.dataplane.rebind(bound).map_err(failed(format!("cannot rebind the VXLAN socket to {bound}")))?;
+            }
             self.change_nowait(|state| {
                 state.host.machine.set_mtu(self.now(), mtu);
                 state.set_underlay(found);
             });
+            if has_moved {
+                // As in `move_to`.
+                self.renew_keys()?;
+                self.relays_changed.notify_one();
+                tracing::info!(address = %vtep, "this host's address has changed");
+            }
             None
         } else {
             Some(self.move_to(found)?)

@@ -12,7 +12,7 @@ use tokio::time::MissedTickBehavior;
 use zeroize::Zeroizing;
 
 use super::cluster::driver::ControlSockets;
-use super::cluster::{bootstrap, diagnose};
+use super::cluster::{bootstrap, diagnose, parking};
 use super::health::HealthChecker;
 use super::reload::{self, LoadOptions};
 use super::server::ApiSocket;
@@ -105,9 +105,13 @@ async fn run_until_signal(
     let control = Arc::new(control);
     control.dataplane.vacate_ports(&|port| port == control.options.gossip_port);
     let local = control.lock().underlay.vtep;
-    let sockets = ControlSockets::bind((local, control.options.gossip_port).into())?;
+    let sockets = match control.options.behind_nat {
+        true => ControlSockets::default(),
+        false => ControlSockets::bind((local, control.options.gossip_port).into())?,
+    };
     bootstrap::start(&control)?;
     tokio::spawn(address::run(control.clone(), sockets));
+    tokio::spawn(parking::run(control.clone()));
     tokio::spawn(diagnose::run(control.clone()));
     tokio::spawn(change::run(control.shared.clone()));
     tokio::spawn(event_loop(control.clone(), events));
@@ -183,7 +187,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     let tables = Tables::new(seed, facts);
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(seed, underlay.vtep, [])));
     let config = dataplane::DataplaneConfig {
-        vtep: underlay.vtep,
+        vtep: options.bound_address(underlay.vtep),
         port: options.data_port,
         no_udp_gso: match options.udp_gso {
             OffloadMode::Auto => {

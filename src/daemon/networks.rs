@@ -102,6 +102,12 @@ impl Control {
     }
 
     pub fn add_vtep(&self, network: &str, vtep: IpAddr) -> Result<(), Error> {
+        if self.options.behind_nat {
+            return Err(Error::conflict(format!(
+                "this host is behind NAT and takes no plain VXLAN, so {vtep} cannot reach it: add the VTEP on a \
+                 public member"
+            )));
+        }
         let id = self.find_network(network)?.1.id;
         self.change(|state| Ok(state.host.add_vtep(&id, vtep)?))
     }

@@ -34,6 +34,7 @@ impl Control {
             underlay: api::Underlay {
                 vtep: state.vtep(),
                 local_address: Some(state.underlay.vtep).filter(|local| *local != state.vtep()),
+                behind_nat: cluster::nat::status(self, state),
                 interface: state.underlay.interface.clone(),
                 mtu: state.underlay.mtu,
                 port: self.options.data_port,

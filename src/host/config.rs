@@ -16,7 +16,7 @@ mod load;
 mod settings;
 mod workers;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -71,6 +71,8 @@ pub struct DaemonOptions {
     pub advertise: Option<String>,
     /// The address or interface that is bound if `advertise` is an address that NAT translates.
     pub listen: Option<String>,
+    /// Whether this host is hidden: it accepts nothing unasked, and its VTEP is a name.
+    pub behind_nat: bool,
     /// The VXLAN port, here and at every peer.
     pub data_port: u16,
     /// The port of this host for gossip and RPCs, UDP and TCP.
@@ -114,6 +116,15 @@ impl DaemonOptions {
         self.listen.as_ref().and(self.advertise.as_ref())?.parse().ok()
     }
 
+    /// What the daemon binds on a host with this address. A hidden host follows no interface.
+    pub(crate) fn bound_address(&self, local: IpAddr) -> IpAddr {
+        match local {
+            _ if !self.behind_nat => local,
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        }
+    }
+
     /// The address or interface to bind, if one is named.
     pub(crate) fn local_address(&self) -> Option<&str> {
         self.listen.as_deref().or(self.advertise.as_deref())
@@ -132,6 +143,7 @@ impl DaemonOptions {
             name,
             advertise,
             listen,
+            behind_nat,
             data_port,
             gossip_port,
             offload,
@@ -156,6 +168,7 @@ impl DaemonOptions {
             ("name", *name != self.name),
             ("advertise", *advertise != self.advertise),
             ("listen", *listen != self.listen),
+            ("behind-nat", *behind_nat != self.behind_nat),
             ("data-port", *data_port != self.data_port),
             ("gossip-port", *gossip_port != self.gossip_port),
             ("offload", *offload != self.offload),
@@ -205,6 +218,14 @@ impl DaemonSettings {
                 "the data port and the gossip port are both {data_port}: give one of them another"
             )));
         }
+        let behind_nat = self.behind_nat.unwrap_or_default();
+        let named = [("advertise", &self.advertise), ("listen", &self.listen)];
+        if let Some((key, _)) = named.iter().find(|(_, value)| behind_nat && value.is_some()) {
+            return Err(Error::invalid(format!(
+                "a host with --behind-nat has no address that others use: leave out --{key}, also in the \
+                 configuration file, or leave out --behind-nat if ports are forwarded to this host"
+            )));
+        }
         if let Some(listen) = &self.listen {
             check_listen(listen, self.advertise.as_deref())?;
         }
@@ -214,6 +235,7 @@ impl DaemonSettings {
             name,
             advertise: self.advertise,
             listen: self.listen,
+            behind_nat,
             data_port,
             gossip_port,
             offload: self.offload.unwrap_or_default(),
@@ -337,6 +359,7 @@ mod tests {
         assert_eq!((cloud.public_address(), cloud.local_address()), ("2001:db8::7".parse().ok(), Some("eth0")));
         assert_eq!(options("advertise = '192.0.2.7'").unwrap().public_address(), None);
         for (text, words) in [
+            ("behind-nat = true\nadvertise = 'eth0'", "leave out --advertise"),
             ("listen = 'eth0'", "give only --advertise eth0"),
             ("listen = 'eth0'\nadvertise = 'eth1'", "\"eth1\" is none"),
             ("listen = 'eth0'\nadvertise = '0.0.0.0'", "\"0.0.0.0\" is none"),

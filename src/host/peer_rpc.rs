@@ -26,20 +26,12 @@ const RPC_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an answer may take if other members must agree or answer first.
 pub(crate) const RPC_QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Asks a member whose X25519 key is `exchange`.
-pub(crate) async fn ask(
-    me: &NodeIdentity,
-    tag: ClusterTag,
-    exchange: &[u8; 32],
-    at: SocketAddr,
-    request: &RpcRequest,
-) -> io::Result<RpcResponse> {
-    let handshake = RpcHandshake::initiate_member(me, exchange, tag, &seed()?);
-    let timeout = match request {
-        RpcRequest::Leave(_) | RpcRequest::Question(_) => RPC_QUORUM_TIMEOUT,
-        _ => RPC_REQUEST_TIMEOUT,
-    };
-    initiate(handshake, HandshakeKind::Member, at, request, timeout).await
+/// How a caller authenticates itself, and the host that it calls.
+#[derive(Clone, Copy)]
+pub(crate) enum RpcProof<'a> {
+    /// As a member, to the member with this X25519 key.
+    Member(ClusterTag, &'a [u8; 32]),
+    Token(&'a JoinToken),
 }
 
 /// Asks a host to be admitted, by the token.
@@ -49,31 +41,69 @@ pub(crate) async fn join(
     at: SocketAddr,
     request: &RpcRequest,
 ) -> io::Result<RpcResponse> {
-    initiate(RpcHandshake::initiate_join(me, token, &seed()?), HandshakeKind::Join, at, request, RPC_REQUEST_TIMEOUT)
-        .await
+    RpcClientConnection::connect(me, RpcProof::Token(token), at).await?.ask(request).await
 }
 
-async fn initiate(
-    mut handshake: RpcHandshake,
-    kind: HandshakeKind,
-    at: SocketAddr,
-    request: &RpcRequest,
-    time_limit: Duration,
-) -> io::Result<RpcResponse> {
-    let (mut stream, mut session) = timeout(RPC_HANDSHAKE_TIMEOUT, async {
-        let mut stream = TcpStream::connect(at).await?;
+/// The caller's side of an authenticated connection.
+#[derive(Debug)]
+pub(crate) struct RpcClientConnection {
+    stream: TcpStream,
+    session: RpcSession,
+}
+
+impl RpcClientConnection {
+    pub(crate) async fn connect(me: &NodeIdentity, proof: RpcProof<'_>, at: SocketAddr) -> io::Result<Self> {
+        timeout(RPC_HANDSHAKE_TIMEOUT, async { Self::over(me, proof, TcpStream::connect(at).await?).await }).await?
+    }
+
+    /// Runs the handshake on a connection, which may lead through a relay.
+    pub(crate) async fn over(me: &NodeIdentity, proof: RpcProof<'_>, mut stream: TcpStream) -> io::Result<Self> {
+        let (kind, mut handshake) = match proof {
+            RpcProof::Member(tag, peer) => {
+                (HandshakeKind::Member, RpcHandshake::initiate_member(me, peer, tag, &seed()?))
+            }
+            RpcProof::Token(token) => (HandshakeKind::Join, RpcHandshake::initiate_join(me, token, &seed()?)),
+        };
         stream.set_nodelay(true)?;
-        stream.write_all(&[kind as u8]).await?;
-        run_handshake(&mut stream, &mut handshake, true).await?;
-        Ok::<_, io::Error>((stream, handshake.into_session().map_err(broken)?))
-    })
-    .await??;
-    timeout(time_limit, async {
-        send(&mut stream, &mut session, request).await?;
-        let answer = receive(&mut stream, &mut session).await?;
-        decode(&answer.ok_or(ErrorKind::UnexpectedEof)?)
-    })
-    .await?
+        timeout(RPC_HANDSHAKE_TIMEOUT, async {
+            stream.write_all(&[kind as u8]).await?;
+            run_handshake(&mut stream, &mut handshake, true).await
+        })
+        .await??;
+        Ok(RpcClientConnection { stream, session: handshake.into_session().map_err(broken)? })
+    }
+
+    pub(crate) async fn ask(mut self, request: &RpcRequest) -> io::Result<RpcResponse> {
+        let time_limit = match request {
+            RpcRequest::Leave(_) | RpcRequest::Question(_) => RPC_QUORUM_TIMEOUT,
+            _ => RPC_REQUEST_TIMEOUT,
+        };
+        timeout(time_limit, async {
+            send(&mut self.stream, &mut self.session, request).await?;
+            let answer = receive(&mut self.stream, &mut self.session).await?;
+            decode(&answer.ok_or(ErrorKind::UnexpectedEof)?)
+        })
+        .await?
+    }
+
+    /// Sends [`RpcRequest::Park`] or [`RpcRequest::Through`], and returns the connection for another handshake.
+    pub(crate) async fn hand_to_relay(mut self, request: &RpcRequest) -> io::Result<TcpStream> {
+        let answer = timeout(RPC_HANDSHAKE_TIMEOUT, async {
+            send(&mut self.stream, &mut self.session, request).await?;
+            // Exactly one frame: a caller's handshake may follow at once.
+            let length = self.stream.read_u16().await?;
+            let mut frame = vec![0; 2 + usize::from(length)];
+            frame[..2].copy_from_slice(&length.to_be_bytes());
+            self.stream.read_exact(&mut frame[2..]).await?;
+            let message = self.session.open(&mut &frame[..]).map_err(broken)?;
+            decode::<RpcResponse>(&message.ok_or(ErrorKind::InvalidData)?)
+        });
+        match answer.await?? {
+            RpcResponse::Done => Ok(self.stream),
+            RpcResponse::Refused(why) => Err(io::Error::other(why)),
+            _ => Err(ErrorKind::PermissionDenied.into()),
+        }
+    }
 }
 
 /// The server's side of an authenticated connection.
@@ -137,6 +167,11 @@ impl RpcServerConnection {
             )))
             .await?;
         }
+    }
+
+    /// The connection without its session, for a relay.
+    pub(crate) fn into_stream(self) -> TcpStream {
+        self.stream
     }
 
     pub(crate) async fn respond(&mut self, response: &RpcResponse) -> io::Result<()> {
@@ -233,7 +268,8 @@ mod tests {
     async fn a_member_is_answered() {
         let (at, served) = listen().await;
         let peer = identity(2).exchange_public();
-        let answer = ask(&identity(1), TAG, &peer, at, &RpcRequest::Ping).await.unwrap();
+        let connection = RpcClientConnection::connect(&identity(1), RpcProof::Member(TAG, &peer), at).await.unwrap();
+        let answer = connection.ask(&RpcRequest::Ping).await.unwrap();
         assert_eq!(answer, RpcResponse::Done);
         assert_eq!(served.await.unwrap().unwrap(), Some(RpcRequest::Ping));
     }

@@ -34,6 +34,17 @@ pub fn follow(netlink: &Netlink, before: &HostUnderlay, advertise: Option<&str>)
     select(netlink, &VtepSelection { advertise, public: None, last: Some(before), peers: &[] })
 }
 
+/// The addresses at which a neighbour in a LAN may reach this host, beginning with `first`. Other bridges than that of
+/// `first` are taken for a container engine's.
+pub(crate) fn lan_addresses(netlink: &Netlink, first: IpAddr) -> Result<Vec<IpAddr>, Error> {
+    let mut links = netlink.links()?;
+    links.retain(|link| link.carrier && !link.dead_end && !link.bridge && link.name != HOST_TAP_NAME);
+    let addresses = netlink.addresses()?;
+    let on_lan = addresses.iter().filter(|a| a.global && links.iter().any(|link| link.index == a.index));
+    let others = on_lan.map(|a| a.net.addr()).filter(|ip| *ip != first && ip.is_ipv4() == first.is_ipv4());
+    Ok(std::iter::once(first).filter(|ip| !ip.is_loopback()).chain(others).collect())
+}
+
 /// The source address that the kernel chooses for a destination. Sends nothing.
 pub(crate) fn source_towards(to: SocketAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };

@@ -1,14 +1,14 @@
 //! Hosts behind NAT, beside a public host of a release.
 
 use crate::common::cluster::container;
-use crate::common::host::Host;
+use crate::common::host::{AUTOMATIC, Host};
 use crate::common::internet::{Internet, NatKind};
-use crate::common::lab::{Family, wait_network};
+use crate::common::lab::{Family, wait_members, wait_network};
 use crate::common::problems::wait_named;
-use crate::common::tool;
+use crate::common::{tool, wait_until};
 use crate::{for_each_release, released};
 
-for_each_release!(forwarded_ports_work_and_a_missing_option_is_named);
+for_each_release!(forwarded_ports_work_and_a_missing_option_is_named, hidden_hosts_and_releases_exclude_each_other);
 
 fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     need!(tool("nft"));
@@ -27,4 +27,38 @@ fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     let joined = untold.try_line(&format!("cluster join --token {} {}", old.token(), old.vtep));
     assert!(joined.ok() && joined.err.contains("behind NAT"), "{joined:?}");
     wait_named(&untold, "behind NAT");
+}
+
+fn hidden_hosts_and_releases_exclude_each_other(version: &str) {
+    need!(tool("nft"));
+    let program = released!(version);
+    let internet = Internet::new(Family::V4);
+    let old = Host::start_program(&program, internet.site(1), internet.address(1, 2), &[], None);
+    let mut server = internet.host(2);
+    server.join(&old);
+    wait_members(&[&old, &server]);
+    let router = internet.router(3, NatKind::Home);
+    let home = router.host(2, &["--behind-nat"]);
+    let refusal = |host: &Host, member: &Host| {
+        let joined = host.try_line(&format!("cluster join --token {} {}", member.token(), member.vtep));
+        assert!(!joined.ok(), "{joined:?}");
+        joined.err
+    };
+    let named = format!("upgrade {}", old.ns.name());
+    assert!(refusal(&home, &old).contains(&format!("upgrade {}", old.vtep)));
+    assert!(refusal(&home, &server).contains(&named));
+
+    server.terminate();
+    let public = std::mem::replace(&mut server.vtep, AUTOMATIC);
+    server.arguments = vec!["--behind-nat".to_owned()];
+    server.start_again();
+    wait_until("the daemon refuses to start", || server.has_ended());
+    assert!(server.log().contains(&named), "{}", server.log());
+
+    (server.vtep, server.arguments) = (public, Vec::new());
+    server.restart();
+    wait_members(&[&old, &server]);
+    old.ok("cluster leave");
+    home.join(&server);
+    assert!(refusal(&old, &server).contains("install 0.3 here"));
 }

@@ -33,6 +33,8 @@ impl Release {
     pub(crate) const WITH_EDITS: Release = Release(0, 3);
     /// The first release whose nodes give no new flows to the backends of drained nodes.
     pub(crate) const WITH_NODE_DRAIN: Release = Release(0, 3);
+    /// The first release whose nodes reach hidden hosts, and relay for them.
+    pub(crate) const WITH_HIDDEN_HOSTS: Release = Release(0, 3);
     /// The first release whose nodes obey rules.
     pub(crate) const WITH_POLICY: Release = Release(0, 3);
     /// The first release whose nodes obey lists of keys instead of tombstones, give each member a share of the

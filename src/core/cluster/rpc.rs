@@ -158,6 +158,15 @@ pub enum RpcRequest {
         /// As in [`RpcRequest::GroupDigests`].
         behind: Option<Box<EntryKey>>,
     },
+    /// A hidden host leaves this connection at a relay, for a later [`RpcRequest::Through`]. After
+    /// [`RpcResponse::Done`], the next bytes are a caller's handshake. From version 0.3 on.
+    Park {
+        /// The port of the sender's control address, which tells the starts of a node apart.
+        port: u16,
+    },
+    /// Asks a relay for a parked connection of a hidden host. After [`RpcResponse::Done`], the relay copies bytes
+    /// between the two connections. From version 0.3 on.
+    Through { node: NodeId, port: u16 },
 }
 
 impl RpcRequest {
@@ -180,6 +189,8 @@ impl RpcRequest {
             RpcRequest::Events { .. } => "a request for events",
             RpcRequest::Routes => "a question for routes",
             RpcRequest::Question(_) => "a question about traffic",
+            RpcRequest::Park { .. } => "a request to park a connection",
+            RpcRequest::Through { .. } => "a request for a parked connection",
         }
     }
 
@@ -202,6 +213,8 @@ impl RpcRequest {
                 | RpcRequest::Events { .. }
                 | RpcRequest::Routes
                 | RpcRequest::Question(_)
+                | RpcRequest::Park { .. }
+                | RpcRequest::Through { .. }
         )
     }
 }

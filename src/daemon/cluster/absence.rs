@@ -63,8 +63,9 @@ impl Control {
                 return Err(Error::conflict("this host has no token of its cluster"));
             };
             let newcomer = state.cluster.newcomer()?.clone();
-            let own = state.host.machine.own().control;
-            let hosts = state.nodes().map(|node| node.control).filter(|at| *at != own);
+            let machine = &state.host.machine;
+            let hosts = machine.public_members().filter_map(|id| Some(machine.replica().node(&id)?.control));
+            let hosts = hosts.filter(|at| *at != machine.own().control);
             (token, newcomer, hosts.map(|at| at.to_string()).collect::<Vec<_>>())
         };
         let entries = self.ask_to_join(&hosts, &token, &newcomer.identity())?;

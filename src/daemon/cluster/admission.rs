@@ -10,8 +10,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::causes;
-use crate::core::cluster::entry::NodeBody;
+use crate::core::cluster::entry::{NodeBody, NodeId};
+use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::RpcResponse;
+use crate::core::hidden::is_hidden;
 use crate::daemon::peer_query::UnderlayAnswer;
 
 /// How long the member tries to connect to a newcomer: time for two SYNs, and far less than the newcomer waits.
@@ -21,10 +23,14 @@ const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const UNREACHED: &str = "it cannot reach the advertised address";
 
 /// On the member `own`: fails if it cannot reach the address that a newcomer advertises, who connects from `source`.
-pub(super) async fn check_newcomer(own: &NodeBody, new: &NodeBody, source: IpAddr) -> Result<(), String> {
+pub(super) async fn check_newcomer(
+    own: &NodeBody,
+    (id, new): (&NodeId, &NodeBody),
+    source: IpAddr,
+) -> Result<(), String> {
     check_family(new.vtep, own.vtep)?;
     // A source address alone proves nothing: routed and multi-homed hosts connect from another one.
-    if source == new.control.ip() {
+    if source == new.control.ip() || is_hidden(id, new.vtep) {
         return Ok(());
     }
     let connected = timeout(CALL_BACK_TIMEOUT, TcpStream::connect(new.control)).await;
@@ -44,6 +50,15 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
         "this host advertises {newcomer} and the member {member}, but the hosts of a cluster need addresses of one \
          family: start this daemon with an {family} address for --advertise"
     ))
+}
+
+/// On a hidden newcomer: why a member that does not know the question about the underlay cannot admit it.
+pub(super) fn too_old_for_hidden_host(host: &str) -> String {
+    format!(
+        "it runs vxmesh 0.2 or older, and --behind-nat needs {} or later on all members: upgrade {host}, and the \
+         others that `vxmesh node ls` there shows",
+        Release::WITH_HIDDEN_HOSTS
+    )
 }
 
 /// On the newcomer: fails if the member at `at` has answered with another data port. Earlier versions do not tell.

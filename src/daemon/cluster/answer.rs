@@ -74,7 +74,7 @@ impl Control {
         };
         // A member that joins again adds its admission, and `status` tells of its address.
         if let ([SignedEntry { body: Some(EntryBody::Node(new)), .. }], true) = (&entries[..], admits)
-            && let Err(why) = admission::check_newcomer(&own, new, source).await
+            && let Err(why) = admission::check_newcomer(&own, (&newcomer, new), source).await
         {
             return RpcResponse::Refused(why);
         }

@@ -111,7 +111,7 @@ async fn attempt(control: &Arc<Control>, fleet: &AutoJoinConfig, round: u32) -> 
 /// The answer of a host, or a few words on why there is none.
 async fn ask(control: &Control, token: &JoinToken, host: &str, lookups: &Semaphore) -> Result<BootstrapAnswer, String> {
     let own = control.lock().host.machine.own().clone();
-    let (name, port) = (host.to_owned(), own.control.port());
+    let (name, port) = (host.to_owned(), control.options.gossip_port);
     let permit = lookups.acquire().await;
     let found = blocking(move || resolve(&name, port).map_err(Error::Failed)).await;
     drop(permit);

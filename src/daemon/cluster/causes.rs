@@ -23,6 +23,7 @@ pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
         // These are about members that are down.
         UnreachableCause::OtherInterface(_)
         | UnreachableCause::CallsFrom(_)
+        | UnreachableCause::NotParked
         | UnreachableCause::Refuses
         | UnreachableCause::Disowns
             if machine.is_up(id) =>
@@ -63,7 +64,8 @@ pub(super) fn sentence(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody
         UnreachableCause::Translated { local, seen } => format!("node {name} {}", translated(own, *local, *seen)),
         UnreachableCause::MaybeTranslated => format!(
             "node {name} answers by TCP but not by UDP, and has a public address while this host advertises the \
-             private {}: if this host is behind NAT, {}; otherwise open UDP {} in both directions",
+             private {}: if this host is behind NAT, {} (--behind-nat needs 0.3 on all members); otherwise open UDP \
+             {} in both directions",
             own.vtep,
             nat_remedy("this", "PUBLIC-ADDRESS", own.vtep),
             own.control.port()
@@ -76,6 +78,14 @@ pub(super) fn sentence(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody
                  open the port in both directions, in firewalls and security groups"
             )
         }
+        UnreachableCause::LinkBlocked => format!(
+            "UDP {data_port} between {me} and {name} does not pass, although TCP does, and frames of a host behind NAT \
+             need it: let UDP out at its router, and open UDP {data_port} at the public members"
+        ),
+        UnreachableCause::NotParked => format!(
+            "node {name} runs behind NAT, but keeps no connection to a relay, so it takes no requests: see \
+             `vxmesh status` there"
+        ),
         UnreachableCause::OtherDataPort(port) => format!(
             "node {name} has the data port {port} and this host {data_port}, so their containers cannot reach each \
              other: start all daemons with the same --data-port"
@@ -108,7 +118,10 @@ pub(super) fn translated(own: &NodeBody, local: IpAddr, seen: IpAddr) -> String 
 
 /// The options for a host behind NAT. `whose` daemon it is: "this" or "its".
 fn nat_remedy(whose: &str, public: impl Display, local: IpAddr) -> String {
-    format!("forward the daemon's ports to it, and start {whose} daemon with --advertise {public} --listen {local}")
+    format!(
+        "start {whose} daemon with --behind-nat, or with --advertise {public} --listen {local} if the ports are \
+         forwarded to it"
+    )
 }
 
 /// What to do about a host that connects from `source`, and is not reached at its advertised address.

@@ -19,6 +19,7 @@ use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::{ClusterState, ProbeDirection};
+use crate::core::hidden::is_hidden;
 use crate::core::pmtu::{self, PathStatus};
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
@@ -148,10 +149,12 @@ impl Control {
             let Some(peer) = machine.replica().node(&id).cloned() else { return };
             (machine.own().clone(), peer, caller(&state, at, &id))
         };
-        let cause = if own.vtep.is_ipv4() == peer.vtep.is_ipv4() {
-            self.find_cause(&id, &own, &peer, caller).await
-        } else {
+        let cause = if own.vtep.is_ipv4() != peer.vtep.is_ipv4() {
             UnreachableCause::OtherFamily
+        } else if self.options.behind_nat || is_hidden(&id, peer.vtep) {
+            self.find_cause_with_hidden_host(&id, &peer, caller.is_some()).await
+        } else {
+            self.find_cause(&id, &own, &peer, caller).await
         };
         let data_path_failed = matches!(cause, UnreachableCause::None | UnreachableCause::NoAnswer)
             && self.confirm_data_path_fails(&id, own.mtu.min(peer.mtu)).await;
@@ -208,6 +211,27 @@ impl Control {
                 self.other_interface(peer).await.unwrap_or(guess)
             }
         }
+    }
+
+    /// As [`Control::find_cause`], if one of the two is hidden: all datagrams take their link, and the source address
+    /// of a request may be a relay's.
+    async fn find_cause_with_hidden_host(&self, id: &NodeId, peer: &NodeBody, has_called: bool) -> UnreachableCause {
+        for _ in 0..DIAGNOSIS_ROUNDS {
+            match self.ask_within(peer, &RpcRequest::Ping, DIAGNOSIS_TCP_TIMEOUT).await {
+                Some(RpcResponse::Done) => {}
+                Some(RpcResponse::Removed(_)) => return UnreachableCause::Disowns,
+                Some(_) => return UnreachableCause::Refuses,
+                None if !has_called => return UnreachableCause::NoAnswer,
+                None if is_hidden(id, peer.vtep) => return UnreachableCause::NotParked,
+                None => return UnreachableCause::CallsFrom(peer.vtep),
+            }
+            if self.passes(id, ProbeDirection::Control, 0).await {
+                return UnreachableCause::None;
+            }
+        }
+        let port = self.ask_underlay(peer, false).await.map(|answer| answer.data_port);
+        let other = port.filter(|port| *port != self.options.data_port);
+        other.map_or(UnreachableCause::LinkBlocked, UnreachableCause::OtherDataPort)
     }
 
     /// Whether the member's answer shows NAT that this host's options do not allow for.

@@ -7,13 +7,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::AbortHandle;
 
-use super::absence;
-use crate::core::cluster::rpc::RpcResponse;
+use super::{absence, relay};
+use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::ClusterOutput;
 use crate::daemon::Control;
 use crate::dataplane;
@@ -32,11 +34,11 @@ const GOSSIP_RECEIVE_BATCH: usize = 64;
 /// The longest datagram that is read; ours are far shorter.
 const GOSSIP_RECEIVE_BUFFER_LEN: usize = 1 << 16;
 
-/// The control port's sockets.
-#[derive(Debug)]
+/// The control port's sockets. A hidden host has none.
+#[derive(Debug, Default)]
 pub(in crate::daemon) struct ControlSockets {
-    udp: UdpSocket,
-    tcp: TcpListener,
+    udp: Option<UdpSocket>,
+    tcp: Option<TcpListener>,
 }
 
 impl ControlSockets {
@@ -48,7 +50,7 @@ impl ControlSockets {
             tcp.bind(&at.into())?;
             tcp.listen(CONTROL_LISTEN_BACKLOG)?;
             let tcp = TcpListener::from_std(tcp.into())?;
-            Ok::<_, io::Error>(ControlSockets { udp: datagrams(at)?, tcp })
+            Ok::<_, io::Error>(ControlSockets { udp: Some(datagrams(at)?), tcp: Some(tcp) })
         };
         bind().map_err(failed(format!(
             "cannot bind the control port at {at}; end the other daemon, or give another --gossip-port"
@@ -74,21 +76,20 @@ fn unbound(at: SocketAddr, kind: Type) -> io::Result<Socket> {
 /// Runs until the runtime ends.
 pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSockets) {
     let mut probes = control.dataplane.probes();
-    let callers = Arc::new(Semaphore::new(MAX_INBOUND_RPC_CONNECTIONS));
-    let mut acceptor = RpcAcceptor { handshakes: VecDeque::new(), callers };
+    let mut acceptor = RpcAcceptor::new();
     let mut buffer = vec![0; GOSSIP_RECEIVE_BUFFER_LEN];
     loop {
         let due = dispatch(&control, &sockets);
         tokio::select! {
-            ready = sockets.udp.readable() => {
-                if ready.is_ok() {
-                    receive(&control, &sockets.udp, &mut buffer);
+            Some(ready) = OptionFuture::from(sockets.udp.as_ref().map(UdpSocket::readable)) => {
+                if let (Ok(()), Some(udp)) = (ready, &sockets.udp) {
+                    receive(&control, udp, &mut buffer);
                 }
             }
             Some(mut probe) = probes.recv() => {
                 control.with_machine(|machine, now| machine.datagram(now, &mut probe));
             }
-            accepted = sockets.tcp.accept() => match accepted {
+            Some(accepted) = OptionFuture::from(sockets.tcp.as_ref().map(TcpListener::accept)) => match accepted {
                 Ok((stream, from)) => acceptor.meet(&control, stream, from),
                 // Most likely EMFILE or ENFILE. The listener stays readable, so back off instead of spinning.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -108,12 +109,14 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
             ClusterOutput::Probe { vtep, bytes } if control.dataplane.send_in_link(vtep, &bytes, true) => {}
             // A datagram that cannot be sent now is lost.
             ClusterOutput::Datagram { to, bytes } => {
-                let sent = sockets.udp.try_send_to(&bytes, to);
+                let sent = sockets.udp.as_ref().map(|udp| udp.try_send_to(&bytes, to));
                 tracing::trace!(%to, ?sent, "gossip datagram");
             }
             ClusterOutput::Probe { vtep, bytes } => {
                 let probe = [&[sealed::PROBE], &*bytes].concat();
-                control.dataplane.send_probe(vtep, &probe, &socket2::SockRef::from(&sockets.udp));
+                if let Some(udp) = &sockets.udp {
+                    control.dataplane.send_probe(vtep, &probe, &socket2::SockRef::from(udp));
+                }
             }
             ClusterOutput::Pong(nonce) => control.answered_ping(nonce),
             // A request with entries may reveal state that this host could not store.
@@ -143,6 +146,7 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
             ClusterOutput::Visible => control.change_nowait(|state| {
                 state.host.show_nodes(control.now());
                 state.cluster.logged.expect_news();
+                control.relays_changed.notify_one();
             }),
             ClusterOutput::PathMtu { vtep, mtu } => control.change_nowait(|state| {
                 state.host.tables.set_path_mtu(vtep, mtu);
@@ -162,13 +166,17 @@ fn receive(control: &Control, udp: &UdpSocket, buffer: &mut [u8]) {
 }
 
 /// Runs the Noise handshake on inbound connections.
-struct RpcAcceptor {
+pub(super) struct RpcAcceptor {
     handshakes: VecDeque<AbortHandle>,
     callers: Arc<Semaphore>,
 }
 
 impl RpcAcceptor {
-    fn meet(&mut self, control: &Arc<Control>, stream: TcpStream, from: SocketAddr) {
+    pub(super) fn new() -> RpcAcceptor {
+        RpcAcceptor { handshakes: VecDeque::new(), callers: Arc::new(Semaphore::new(MAX_INBOUND_RPC_CONNECTIONS)) }
+    }
+
+    pub(super) fn meet(&mut self, control: &Arc<Control>, stream: TcpStream, from: SocketAddr) {
         self.handshakes.retain(|task| !task.is_finished());
         if self.handshakes.len() >= MAX_INBOUND_HANDSHAKES
             && let Some(oldest) = self.handshakes.pop_front()
@@ -204,18 +212,34 @@ async fn authenticate(control: &Control, stream: TcpStream) -> io::Result<RpcSer
     RpcServerConnection::accept(stream, &control.identity(), token.tag(), &token, is_known).await
 }
 
-async fn serve(control: Arc<Control>, mut caller: RpcServerConnection, source: IpAddr, _permit: OwnedSemaphorePermit) {
-    if serve_requests(&control, &mut caller, source).await.is_err() {
-        control.count_refused_connection();
+async fn serve(control: Arc<Control>, mut caller: RpcServerConnection, source: IpAddr, permit: OwnedSemaphorePermit) {
+    let served = serve_requests(&control, &mut caller, source).await;
+    // Relaying has bounds of its own.
+    drop(permit);
+    match served {
+        Ok(Some((peer, request))) => relay::serve(&control, caller, (peer, source), &request).await,
+        Ok(None) => {}
+        Err(_) => control.count_refused_connection(),
     }
 }
 
-async fn serve_requests(control: &Arc<Control>, caller: &mut RpcServerConnection, source: IpAddr) -> io::Result<()> {
+/// Answers requests. Ends early with a member's request for a relay, which takes the whole connection.
+async fn serve_requests(
+    control: &Arc<Control>,
+    caller: &mut RpcServerConnection,
+    source: IpAddr,
+) -> io::Result<Option<(NodeId, RpcRequest)>> {
     let exchange = caller.exchange();
     while let Some(request) = caller.request().await? {
         let response = match caller.by_token {
             true => control.admit(exchange, source, request).await,
             false => match control.peer_by_exchange(&exchange) {
+                Some(peer) if matches!(request, RpcRequest::Park { .. } | RpcRequest::Through { .. }) => {
+                    match control.answer(peer, source, request.clone()).await {
+                        RpcResponse::Done => return Ok(Some((peer, request))),
+                        refusal => refusal,
+                    }
+                }
                 Some(peer) => control.answer(peer, source, request).await,
                 None => return Err(io::ErrorKind::PermissionDenied.into()),
             },
@@ -225,5 +249,5 @@ async fn serve_requests(control: &Arc<Control>, caller: &mut RpcServerConnection
             return Err(io::ErrorKind::PermissionDenied.into());
         }
     }
-    Ok(())
+    Ok(None)
 }

@@ -9,6 +9,7 @@ use crate::core::cluster::entry::{IpamResource, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
+use crate::core::hidden::{hidden_name, hide};
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
@@ -51,7 +52,7 @@ impl Control {
             let state = self.lock();
             (state.cluster.identity.clone(), state.host.machine.join_request())
         };
-        let entries = self.ask_each_to_join(hosts, token, &identity, &query)?;
+        let entries = self.ask_each_to_join(hosts, token, &identity, &|_| query.clone())?;
         let me = self.lock().host.machine.me();
         // Entries are never refused.
         let _ = self.with_machine(|machine, now| machine.absorb(now, me, RpcResponse::Entries(entries)));
@@ -65,7 +66,12 @@ impl Control {
         token: &JoinToken,
         identity: &NodeIdentity,
     ) -> Result<Vec<SignedEntry>, Error> {
-        let query = RpcRequest::to_join(identity, self.lock().host.machine.own());
+        let own = self.lock().host.machine.own().clone();
+        // A hidden host takes the member's family.
+        let query = |member: IpAddr| match self.options.behind_nat {
+            true => RpcRequest::to_join(identity, &hide(own.clone(), &identity.id(), member)),
+            false => RpcRequest::to_join(identity, &own),
+        };
         self.ask_each_to_join(hosts, token, identity, &query)
     }
 
@@ -74,7 +80,7 @@ impl Control {
         hosts: &[String],
         token: &JoinToken,
         identity: &NodeIdentity,
-        query: &RpcRequest,
+        query: &dyn Fn(IpAddr) -> RpcRequest,
     ) -> Result<Vec<SignedEntry>, Error> {
         let (vtep, no_address) = {
             let state = self.lock();
@@ -83,7 +89,7 @@ impl Control {
         if let Some(why) = no_address {
             return Err(Error::conflict(format!("no cluster was joined, because {why}")));
         }
-        let mut problems = Vec::new();
+        let (mut problems, is_hidden) = (Vec::new(), self.options.behind_nat);
         for host in hosts {
             let mut addresses = match resolve(host, self.options.gossip_port) {
                 Ok(addresses) => addresses,
@@ -97,17 +103,24 @@ impl Control {
             let mut problem = None;
             for at in addresses {
                 let refused = |why| Error::conflict(format!("{host} did not admit this host: {why}"));
-                let ask = |request| self.runtime.block_on(peer_rpc::join(identity, token, at, request));
-                let underlay = PeerQuery::underlay(false);
+                let ask = |request: &RpcRequest| self.runtime.block_on(peer_rpc::join(identity, token, at, request));
+                let (underlay, query) = (PeerQuery::underlay(false), &query(at.ip()));
+                let vtep = if is_hidden { hidden_name(&identity.id(), at.ip()) } else { vtep };
+                let too_old = || refused(admission::too_old_for_hidden_host(host));
                 let mut seen = None;
                 let answer = match ask(&underlay) {
+                    Ok(RpcResponse::Refused(_)) if is_hidden => return Err(too_old()),
                     Ok(answer) => {
                         seen = UnderlayAnswer::of(&answer).and_then(|answer| answer.source);
                         admission::check_family(vtep, at.ip()).map_err(refused)?;
                         admission::check_data_port(self.options.data_port, at, &answer).map_err(refused)?;
                         ask(query)
                     }
-                    // Version 0.1 hangs up on the question.
+                    // Version 0.1 hangs up on the question, as every version does on a wrong token.
+                    Err(e) if is_hang_up(&e) && is_hidden => match ask(&RpcRequest::Ping) {
+                        Ok(_) => return Err(too_old()),
+                        unanswered => unanswered,
+                    },
                     Err(e) if is_hang_up(&e) && at.is_ipv4() == vtep.is_ipv4() => ask(query),
                     Err(e) => Err(e),
                 };

@@ -8,6 +8,8 @@
 //! | `peer_queries` | other hosts' queries about traffic |
 //! | `identity` | this host's identity, and its keys |
 //! | `driver` | the control port's sockets |
+//! | `parking`, `relay` | requests to a host behind NAT: it parks connections, and a public member passes callers on |
+//! | `nat` | hosts behind NAT as the API shows them |
 //! | `catch_up` | anti-entropy on demand, for networks and services that others have just written |
 //! | `allocation` | asks other hosts for the address ranges that an allocation needs |
 //! | `duplicates` | duplicate identities, addresses and names, and the response to clones |
@@ -35,11 +37,14 @@ pub(super) mod driver;
 mod duplicates;
 mod identity;
 mod join;
+pub(super) mod nat;
 mod one_way;
+pub(super) mod parking;
 mod peer_queries;
 mod ping;
 pub(super) mod problems;
 mod quorum;
+mod relay;
 mod routes;
 pub(super) mod verbs;
 pub(super) mod view;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::nat;
 use super::verbs::find_node;
 use super::view::micros;
 use crate::api;
@@ -13,7 +14,8 @@ use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::state::ProbeDirection;
 use crate::core::pmtu::COMMON_PATH_MTUS;
 use crate::daemon::Control;
-use crate::host::error::{Error, failed};
+use crate::daemon::seal::view::SessionViews;
+use crate::host::error::{Error, blocking, failed};
 use crate::host::ping::ping;
 
 /// Consecutive lost probes after which a path counts as closed.
@@ -38,7 +40,9 @@ impl Control {
         };
         let [control_tcp, control_udp, data_there, data_back] =
             [control_tcp, control_udp, data_there, data_back].map(|time| time.map(micros));
+        let path = self.path_to(&id).await;
         Ok(api::Ping {
+            path,
             node: name,
             vtep: node.vtep,
             control_port: node.control.port(),
@@ -54,6 +58,15 @@ impl Control {
             packet,
             packet_limit: limit,
         })
+    }
+
+    /// The way of the frames, if one of the two hosts is hidden.
+    async fn path_to(&self, id: &NodeId) -> Option<api::NatPath> {
+        nat::path(&self.lock(), id, None)?;
+        let dataplane = self.dataplane.clone();
+        let reports = blocking(move || Ok(dataplane.sessions())).await.unwrap_or_default();
+        let state = self.lock();
+        nat::path(&state, id, SessionViews::new(&reports, &state).path_to(id))
     }
 
     /// Pings an endpoint as any process on this host can. Blocks for some seconds if there is no answer.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{causes, duplicates, quorum};
+use super::{causes, duplicates, nat, quorum};
 use crate::api;
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, NodeId};
@@ -29,6 +29,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
     problems.extend(ActiveProblem::about("cluster", left_out(machine)));
     problems.extend(ActiveProblem::about("limit", machine.replica().room_warnings()));
     problems.extend(too_old(machine));
+    problems.extend(nat::problems(control, state));
     problems.extend(diagnosed(state, control.options.data_port));
     problems.extend(silent(state, control.now()));
     problems.extend(ActiveProblem::about("cluster", quorum::warning(state, control.now())));
@@ -124,6 +125,7 @@ fn silent(state: &DaemonState, now: Now) -> Vec<ActiveProblem> {
         true => ", run `vxmesh cluster join` with its new address if it has one",
         false => "",
     };
+    let has_relay = machine.public_members().any(|id| id == machine.me() || machine.is_up(&id));
     let sentence = |id, name: &str| {
         let silent = format!("node {name} does not answer, and its containers are out of reach");
         let port = machine.replica().node(&id).unwrap_or(machine.own()).control.port();
@@ -141,6 +143,15 @@ fn silent(state: &DaemonState, now: Now) -> Vec<ActiveProblem> {
             ),
             // A description that has not arrived cannot be tested.
             None if causes::of(state, &id) == UnreachableCause::None && machine.replica().node(&id).is_some() => silent,
+            // Its silence says nothing about the host, so no removal is advised.
+            None if machine.is_hidden(&id) && !has_relay => {
+                format!("{silent}: it is behind NAT, and no public member answers that could relay")
+            }
+            None if machine.is_hidden(&id) => format!(
+                "{silent}: start its daemon, and see that it reaches the public members; only if the host is lost for \
+                 good, remove it with {}",
+                quorum::removal_command(machine, now, name)
+            ),
             None => format!(
                 "{silent}: start its daemon{moved}, and open TCP and UDP {port}; only if the host is lost for good, \
                  remove it with {}",

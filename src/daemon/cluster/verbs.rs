@@ -56,7 +56,18 @@ impl Control {
             return Err(Error::Failed("this host's cluster has no token: rotate it".to_owned()));
         };
         let token = token.reveal().to_string();
-        Ok(api::Token { token, address: state.host.machine.own().control })
+        let machine = &state.host.machine;
+        if !self.options.behind_nat {
+            return Ok(api::Token { token, address: machine.own().control });
+        }
+        let relay = machine.relays_for(self.now(), state.vtep()).first().and_then(|relay| machine.contact(relay));
+        let (_, address) = relay.ok_or_else(|| {
+            Error::conflict(
+                "nobody can join this host, because it is behind NAT: run `vxmesh cluster token` on a host with a \
+                 public address, and join from here",
+            )
+        })?;
+        Ok(api::Token { token, address })
     }
 
     /// Gives the cluster a new key for its control traffic.
@@ -72,6 +83,9 @@ impl Control {
 
     /// Leaves the cluster. Afterwards, this host has a new identity, and a cluster of its own.
     pub fn cluster_leave(&self, request: &api::ClusterLeave) -> Result<(), Error> {
+        if !request.force {
+            check_not_the_last_relay(&self.lock())?;
+        }
         let mut departure = self.change_nowait(|state| LeaveAttempt::begin(&mut state.host, self.now()))?;
         loop {
             let next = departure.next(&self.lock().host);
@@ -153,6 +167,19 @@ impl Control {
             Ok(Ok(Err(why))) => Err(Error::conflict(format!("nothing was removed: {why}"))),
             _ => Err(Error::Failed("the members did not agree in time: try again".to_owned())),
         }
+    }
+}
+
+/// Fails if hidden hosts would lose each other without this one.
+fn check_not_the_last_relay(state: &DaemonState) -> Result<(), Error> {
+    let machine = &state.host.machine;
+    let hidden = machine.replica().others().filter(|id| machine.is_hidden(id)).count();
+    match hidden > 1 && machine.removed_by().is_none() && machine.public_members().eq([machine.me()]) {
+        true => Err(Error::conflict(format!(
+            "this is the last public member, and the {hidden} hosts behind NAT need one to reach each other: let \
+             another public host join first, or give --force"
+        ))),
+        false => Ok(()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use super::nat;
 use crate::api;
 use crate::core::Now;
 use crate::core::cluster::allocate;
@@ -69,6 +70,8 @@ pub(super) fn node(state: &DaemonState, now: Now, sessions: &SessionViews, id: N
         votes: machine.voters().contains(&id),
         endpoints: machine.endpoints_at(id).count(),
         drained: state.host.is_drained(id),
+        behind_nat: machine.is_hidden(&id),
+        path: nat::path(state, &id, sessions.path_to(&id)),
         path_mtu: machine.path_mtu(&id),
         data: machine.data_path(&id).map(|path| data_path(&path, now)),
         seal: sessions.with(&id),

@@ -170,6 +170,16 @@ impl IngressTrace<'_> {
                     add(StepResult::Ok, format!("{port} is open at {places}"), None);
                 }
             }
+            let is_hidden = {
+                let machine = &control.lock().host.machine;
+                machine.is_hidden(&host.node.unwrap_or(machine.me()))
+            };
+            // Its private address may be another machine's where the caller is.
+            if is_hidden {
+                let found = "the host is behind NAT, so only clients in its own network reach it".to_owned();
+                steps.add("connect", &host.name, StepResult::Untried, found, None);
+                continue;
+            }
             host.addresses.retain(|ip| is_reachable_from_outside(*ip));
             entries.push(host);
         }

@@ -64,7 +64,9 @@ fn judge(ping: &api::Ping, here: &str, lack_of_session: Option<&str>) -> (StepRe
         return (StepResult::Failed, format!("no encrypted session with {node}"), Some(problem));
     }
     let size = ping.packet.map_or("no".to_owned(), |size| size.to_string());
-    let found = format!("to {node} and back in {:.1} ms, {size} of {} bytes", time as f64 / 1000.0, ping.packet_limit);
+    let mut found =
+        format!("to {node} and back in {:.1} ms, {size} of {} bytes", time as f64 / 1000.0, ping.packet_limit);
+    found.extend(ping.path.as_ref().map(|path| format!("; {path}")));
     (if advice.is_some() { StepResult::Impaired } else { StepResult::Ok }, found, advice)
 }
 

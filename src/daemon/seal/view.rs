@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api;
 use crate::core::cluster::entry::NodeId;
-use crate::core::seal::SessionReport;
+use crate::core::seal::{PeerPath, SessionReport};
 use crate::core::tables::{EndpointLocation, Id, NetworkRecord, Tables};
 use crate::daemon::state::{ActiveProblem, DaemonState};
 use crate::host::ciphers::CipherRanking;
 
-/// The sessions with other hosts.
-pub(in crate::daemon) struct SessionViews(BTreeMap<NodeId, api::Session>);
+/// The sessions with other hosts, and their paths if NAT is involved.
+pub(in crate::daemon) struct SessionViews(BTreeMap<NodeId, api::Session>, BTreeMap<NodeId, api::NatPath>);
 
 impl SessionViews {
     /// The sessions that the data plane has reported.
@@ -30,7 +30,13 @@ impl SessionViews {
             (node, session(report, name(&node), wanted(&node)))
         });
         // Omit sessions with nothing to report, of which a large cluster has many.
-        SessionViews(sessions.filter(|(_, session)| is_of_interest(session)).collect())
+        let paths = reports.iter().filter_map(|report| Some((report.node, path(report, &name)?)));
+        SessionViews(sessions.filter(|(_, session)| is_of_interest(session)).collect(), paths.collect())
+    }
+
+    /// The path to a host, if one of the two is hidden.
+    pub(in crate::daemon) fn path_to(&self, node: &NodeId) -> Option<&api::NatPath> {
+        self.1.get(node)
     }
 
     /// The session with a host, if there is something to report.
@@ -66,6 +72,15 @@ fn session(report: &SessionReport, node: String, wanted: bool) -> api::Session {
         drops: report.drops.iter().map(|(reason, n)| ((*reason).to_owned(), *n)).collect(),
         trouble: report.trouble.clone(),
     }
+}
+
+fn path(report: &SessionReport, name: impl Fn(&NodeId) -> String) -> Option<api::NatPath> {
+    let (address, relay, reason, explanation) = match report.path.as_ref()? {
+        PeerPath::Direct(address) => (Some(*address), None, None, None),
+        PeerPath::Relayed { relay, why } => (None, Some(name(relay)), Some(why.name()), Some(why.explain().to_owned())),
+        PeerPath::Unreachable => (None, None, Some("unreachable"), report.trouble.clone()),
+    };
+    Some(api::NatPath { address, relay, reason: reason.map(str::to_owned), explanation })
 }
 
 fn is_of_interest(s: &api::Session) -> bool {

@@ -14,16 +14,20 @@ use tokio::sync::oneshot;
 use super::cluster_log::LoggedCluster;
 use super::diagnoses::PeerDiagnoses;
 use crate::core::Now;
-use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody, SignedEntry};
+use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody, NodeId, SignedEntry};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::ClusterTag;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use crate::core::hidden::{hide, is_hidden};
 use crate::core::node::Attachment;
 use crate::core::stats::traffic::TrafficTotals;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
 use crate::host::underlay::HostUnderlay;
+
+/// Above the ports that vxmesh and Swarm use, so that nobody takes a hidden host's for one of those.
+const FIRST_HIDDEN_PORT: u16 = 10_000;
 
 /// This host's identity, and the callers that wait for other hosts. Under the state's lock.
 #[derive(Debug)]
@@ -58,6 +62,13 @@ impl ClusterRuntime {
     ) -> Result<(ClusterRuntime, ClusterState), Error> {
         stored_identity.generation += 1;
         let identity = NodeIdentity::from_seed(&stored_identity.seed);
+        let node = match node.vtep.is_unspecified() {
+            true => {
+                let family = family_of_others(&entries, &identity.id()).unwrap_or(node.vtep);
+                hide(node, &identity.id(), family)
+            }
+            false => node,
+        };
         let start = ClusterStart { identity, origin, node, generation: stored_identity.generation, entries };
         let mut machine = ClusterState::new(now, start, random()?, random()?);
         machine.stored(now, EntryVersion::default());
@@ -83,6 +94,15 @@ impl ClusterRuntime {
         self.removals.push_back(tell);
         told
     }
+}
+
+/// An address of another node. A host behind NAT often has both families, and takes the cluster's.
+fn family_of_others(entries: &[SignedEntry], me: &NodeId) -> Option<IpAddr> {
+    let others = entries.iter().filter_map(|entry| match &entry.body {
+        Some(EntryBody::Node(node)) if entry.author != *me => Some((is_hidden(&entry.author, node.vtep), node.vtep)),
+        _ => None,
+    });
+    others.min().map(|(_, vtep)| vtep)
 }
 
 /// Random bytes. Two VMs cloned from one memory image can get the same bytes from their kernels for a minute, so the
@@ -162,7 +182,20 @@ impl ClusterRuntime {
             return ClusterRuntime::start_unused(&entries, node, now);
         }
         stored_identity.machine = machine;
-        ClusterRuntime::start(stored_identity, IdentityOrigin::Disk { same_machine }, entries, node, now)
+        let me = stored_identity.identity().id();
+        let was_hidden = entries.iter().any(|entry| {
+            matches!(&entry.body, Some(EntryBody::Node(node)) if entry.author == me && is_hidden(&me, node.vtep))
+        });
+        let started =
+            ClusterRuntime::start(stored_identity, IdentityOrigin::Disk { same_machine }, entries, node, now)?;
+        // A host that is hidden already must go on, or it would never hear that a downgraded member is well again.
+        if options.behind_nat && !was_hidden && started.1.removed_by().is_none() {
+            started.1.check_level_for_hidden_host().map_err(|why| {
+                let hint = "this host hears of an upgrade while it runs without the option";
+                Error::invalid(format!("{why}; {hint}")).of_setup()
+            })?;
+        }
+        Ok(started)
     }
 
     /// Replaces an unused node (see [`is_unused`]) with a new one. The address pools stay.
@@ -198,13 +231,19 @@ pub(in crate::daemon) fn is_unused(entries: &[SignedEntry]) -> bool {
     members < 2 && !entries.iter().any(of_use)
 }
 
-/// This host's [`NodeBody`], with a random number for this start of the daemon.
+/// This host's [`NodeBody`], with a random number for this start of the daemon. The name of a hidden host follows from
+/// the node's id, so its address is unspecified until [`ClusterRuntime::start`].
 pub(in crate::daemon) fn describe(options: &DaemonOptions, underlay: &HostUnderlay) -> Result<NodeBody, Error> {
-    let vtep = options.public_address().unwrap_or(underlay.vtep);
+    let vtep = options.public_address().unwrap_or(options.bound_address(underlay.vtep));
+    let port = match options.behind_nat {
+        // Nothing binds it. Clone detection tells starts apart by their control addresses, and copies have one name.
+        true => FIRST_HIDDEN_PORT + u16::from_ne_bytes(random()?) % (u16::MAX - FIRST_HIDDEN_PORT),
+        false => options.gossip_port,
+    };
     Ok(NodeBody {
         name: options.name.clone(),
         vtep,
-        control: SocketAddr::new(vtep, options.gossip_port),
+        control: SocketAddr::new(vtep, port),
         mtu: underlay.mtu,
         program: env!("CARGO_PKG_VERSION").to_owned(),
         start: u64::from_ne_bytes(random()?),

@@ -28,6 +28,10 @@ pub(in crate::daemon) enum UnreachableCause {
     MaybeTranslated,
     /// TCP passes, and UDP to the gossip port does not, in at least one direction.
     GossipBlocked,
+    /// One of the two is hidden. Requests pass, and the datagrams of their link do not.
+    LinkBlocked,
+    /// The member is hidden and calls this host, but its relays have no connection to it.
+    NotParked,
     /// The member has this `--data-port`, and this host another.
     OtherDataPort(u16),
     /// The member's daemon refuses requests: it is starting, or was removed.
@@ -48,10 +52,19 @@ pub(in crate::daemon) struct PeerDiagnosis {
     pub(in crate::daemon) data_path_failed: bool,
 }
 
+/// Why a relay has no connection of this hidden host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::daemon) struct ParkingFailure {
+    pub(in crate::daemon) since: Now,
+    pub(in crate::daemon) why: String,
+}
+
 /// What is known about each member.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct PeerDiagnoses {
     pub(in crate::daemon) latest: BTreeMap<NodeId, PeerDiagnosis>,
+    /// The relays at which this hidden host parks connections, and how the last attempt at each has ended.
+    pub(in crate::daemon) relays: BTreeMap<NodeId, Result<(), ParkingFailure>>,
     /// The source address and the time of each member's last request.
     pub(in crate::daemon) callers: BTreeMap<NodeId, (IpAddr, Now)>,
 }

@@ -5,6 +5,7 @@
 //! | `mod` | [`DaemonShared`], and the state under its lock |
 //! | `cluster` | this host's identity, and the callers that wait for other hosts |
 //! | `diagnoses` | why this host and other members do not reach each other |
+//! | `parked` | the connections that hidden hosts keep at this relay |
 //! | `journal` | changes that wait for the disk, and their rollback |
 //! | `cluster_log`, `problems`, `sessions` | what the log and `status` have named |
 //!
@@ -14,6 +15,7 @@ mod cluster;
 mod cluster_log;
 mod diagnoses;
 mod journal;
+mod parked;
 mod problems;
 mod sessions;
 
@@ -30,8 +32,9 @@ use tokio::sync::Notify;
 pub(super) use self::cluster::{
     BootstrapWait, ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, random,
 };
-pub(super) use self::diagnoses::{PeerDiagnosis, UnreachableCause};
+pub(super) use self::diagnoses::{ParkingFailure, PeerDiagnosis, UnreachableCause};
 pub(super) use self::journal::{Journal, JournalBatch, JournalProgress, JournalUndo, JournalWriter};
+pub(super) use self::parked::{PARKED_PER_START, ParkedConnections};
 pub(super) use self::problems::{ActiveProblem, ProblemTracker};
 pub(super) use self::sessions::LastPeerConfig;
 use crate::core::Now;
@@ -43,6 +46,7 @@ use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
 use crate::host::config::{DaemonOptions, LogLevel};
+use crate::host::descriptors;
 use crate::host::dns::DnsServer;
 use crate::host::error::Error;
 use crate::host::netns::Namespace;
@@ -79,6 +83,10 @@ pub struct DaemonShared {
     pub(super) engine_changed: Notify,
     /// Wakes the task that keeps names for connections, after the tables have changed.
     pub(super) names_changed: Notify,
+    /// Wakes the task that parks a hidden host's connections, after members have come or gone.
+    pub(super) relays_changed: Notify,
+    /// The connections that hidden hosts keep here.
+    pub(super) parked: ParkedConnections,
     state: Mutex<DaemonState>,
 }
 
@@ -227,6 +235,8 @@ impl DaemonShared {
             edge_changed: Notify::new(),
             engine_changed: Notify::new(),
             names_changed: Notify::new(),
+            relays_changed: Notify::new(),
+            parked: ParkedConnections::new(descriptors::inherited_limit()),
             state: Mutex::new(state),
         })
     }

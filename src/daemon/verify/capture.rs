@@ -36,10 +36,11 @@ pub(super) struct UnderlayCapture {
 
 impl UnderlayCapture {
     /// Starts a capture in the calling thread's namespace. Keeps UDP payloads between the addresses
-    /// of `here` and `there`, to one of their ports, if `keep` says so.
+    /// of `here` and `there`, to one of their ports, if `keep` says so. Without `there`, all from and to the port of
+    /// `here` count.
     pub(super) fn start(
         here: SocketAddr,
-        there: SocketAddr,
+        there: Option<SocketAddr>,
         keep: impl Fn(&[u8]) -> bool + Send + 'static,
     ) -> io::Result<UnderlayCapture> {
         // SOCK_DGRAM strips the link-layer header, so packets start with the IP header on any link: see packet(7).
@@ -83,7 +84,7 @@ impl UnderlayCapture {
 }
 
 /// The UDP payload of an IP packet between two hosts.
-fn between(packet: &[u8], here: SocketAddr, there: SocketAddr) -> Option<CapturedPayload> {
+fn between(packet: &[u8], here: SocketAddr, there: Option<SocketAddr>) -> Option<CapturedPayload> {
     let (source, destination, udp): (IpAddr, IpAddr, &[u8]) = match packet.first()? >> 4 {
         4 => {
             let ip = Ipv4Packet::new_checked(packet).ok()?;
@@ -99,9 +100,10 @@ fn between(packet: &[u8], here: SocketAddr, there: SocketAddr) -> Option<Capture
     };
     let udp = UdpPacket::new_checked(udp).ok()?;
     let to = SocketAddr::new(destination, udp.dst_port());
-    let inbound = match (source, to) {
-        (from, to) if from == here.ip() && to == there => false,
-        (from, to) if from == there.ip() && to == here => true,
+    let inbound = match there {
+        Some(there) if source == here.ip() && to == there => false,
+        Some(there) if source == there.ip() && to == here => true,
+        None if [udp.src_port(), to.port()].contains(&here.port()) => to == here,
         _ => return None,
     };
     Some(CapturedPayload { inbound, bytes: udp.payload().to_vec() })

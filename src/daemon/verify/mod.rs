@@ -19,6 +19,7 @@ use self::capture::UnderlayCapture;
 use super::state::random;
 use super::{Control, cluster};
 use crate::api::{Check, PeerVerification, Verification, Verify};
+use crate::core::cluster::entry::NodeId;
 use crate::core::stats::drops::DropReason;
 use crate::host::error::{Error, failed};
 use crate::wire::mac::Mac;
@@ -88,10 +89,16 @@ impl Control {
         let vtep = self.lock().underlay.vtep;
         let here = SocketAddr::new(vtep, self.options.data_port);
         let there = SocketAddr::new(subject.to, self.options.data_port);
+        let has_nat = {
+            let machine = &self.lock().host.machine;
+            let is_there = |id: &NodeId| machine.replica().node(id).is_some_and(|node| node.vtep == subject.to);
+            self.options.behind_nat || machine.replica().others().any(|id| is_there(&id) && machine.is_hidden(&id))
+        };
         let marks = FrameMarks::new()?;
         let known = marks.clone();
-        let capture = UnderlayCapture::start(here, there, move |bytes| known.concerns(bytes))
-            .map_err(failed("cannot open a packet socket on the underlay (is CAP_NET_RAW missing?)"))?;
+        let capture =
+            UnderlayCapture::start(here, Some(there).filter(|_| !has_nat), move |bytes| known.concerns(bytes))
+                .map_err(failed("cannot open a packet socket on the underlay (is CAP_NET_RAW missing?)"))?;
         let socket = UdpSocket::bind((vtep, 0)).map_err(failed(format!("cannot bind a UDP socket to {vtep}")))?;
         let heard = self.dataplane.hear();
         let mut trial = VerifyRun { control: self, subject, heard, socket, fences: BTreeSet::new() };
@@ -108,12 +115,19 @@ impl Control {
         // arrived.
         trial.fence()?;
         let all = |n: usize| n >= VERIFY_FRAMES;
+        let came_back = check(
+            "frames go and come back",
+            answered == VERIFY_FRAMES,
+            format!("{answered} of {VERIFY_FRAMES} came back"),
+        );
+        if has_nat {
+            // A relay's datagrams have other sizes, and a router would drop what another socket sends.
+            let found =
+                format!("{clear} datagrams with a plaintext frame; replays and forgeries are not tried behind NAT");
+            return Ok(vec![came_back, check("the underlay shows no clear byte", clear == 0, found)]);
+        }
         Ok(vec![
-            check(
-                "frames go and come back",
-                answered == VERIFY_FRAMES,
-                format!("{answered} of {VERIFY_FRAMES} came back"),
-            ),
+            came_back,
             check(
                 "the underlay shows no clear byte",
                 clear == 0 && all(out.len()) && all(back.len()),

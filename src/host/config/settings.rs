@@ -30,6 +30,11 @@ pub struct DaemonSettings {
     /// Bind this address or interface, to which a cloud or a router forwards the address of --advertise (1:1 NAT)
     #[arg(long, value_name = "IP|IFACE")]
     pub listen: Option<String>,
+    /// Take part from behind a NAT router, without any open port; all traffic is encrypted. The cluster needs a member
+    /// without this option
+    #[arg(long, value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub behind_nat: Option<bool>,
     /// The UDP port of VXLAN, here and at every peer [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub data_port: Option<u16>,
@@ -110,6 +115,7 @@ impl DaemonSettings {
             name: self.name.or(below.name),
             advertise: self.advertise.or(below.advertise),
             listen: self.listen.or(below.listen),
+            behind_nat: self.behind_nat.or(below.behind_nat),
             data_port: self.data_port.or(below.data_port),
             gossip_port: self.gossip_port.or(below.gossip_port),
             offload: self.offload.or(below.offload),

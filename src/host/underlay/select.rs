@@ -67,7 +67,7 @@ const LISTEN: AddressOption = AddressOption { flag: "--listen", purpose: "to lis
 pub(crate) struct VtepSelection<'a> {
     /// `--advertise`, or `--listen` if there is a `public` address: an address or an interface.
     pub(crate) advertise: Option<&'a str>,
-    /// The address that NAT makes of the chosen one.
+    /// What other hosts know in place of the chosen address: that of 1:1 NAT, or a hidden host's name.
     pub(crate) public: Option<IpAddr>,
     /// The underlay so far, also from before a restart.
     pub(crate) last: Option<&'a HostUnderlay>,
@@ -78,6 +78,12 @@ pub(crate) struct VtepSelection<'a> {
 impl VtepSelection<'_> {
     fn option(&self) -> AddressOption {
         if self.public.is_some() { LISTEN } else { ADVERTISE }
+    }
+
+    /// A remedy by an option. A hidden host has none.
+    fn or_give(&self, what: &str) -> String {
+        let is_hidden = self.public.is_some() && self.advertise.is_none();
+        if is_hidden { String::new() } else { format!(", or give {what}") }
     }
 
     /// Whether the address must be IPv6, or must not. A host keeps the family that it shares with peers: at boot, SLAAC
@@ -139,9 +145,9 @@ impl InterfaceSnapshot {
         if !link.carrier && !selection.peers.is_empty() {
             return Err(Error::conflict(format!(
                 "interface {} with this host's address {vtep} is down or has no carrier: \
-                 connect it, or give another {}",
+                 connect it{}",
                 link.name,
-                selection.option().flag
+                selection.or_give(&format!("another {}", selection.option().flag))
             )));
         }
         let last_mtu = selection.last.map(|last| u32::from(last.mtu));
@@ -231,8 +237,9 @@ impl InterfaceSnapshot {
         best.filter(|a| self.has_carrier(a.index)).or(connected).or(best).or(last).ok_or_else(|| {
             Error::conflict(format!(
                 "this host has no {}default route whose interface has a stable address: \
-                 connect it to a network, or give --advertise with an address or an interface",
-                selection.family()
+                 connect it to a network{}",
+                selection.family(),
+                selection.or_give("--advertise with an address or an interface")
             ))
         })
     }

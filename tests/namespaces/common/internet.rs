@@ -11,6 +11,16 @@ use super::netns::Netns;
 pub(crate) enum NatKind {
     /// 1:1: everything goes to the host with the number 2.
     Cloud,
+    /// One outer port for all peers. Everybody may send to it, once the host has sent. IPv4 only.
+    Cone,
+    /// One outer port for all peers. Only those may send to it to which the host has sent.
+    Home,
+    /// As `Home` without a firewall: a datagram that comes too early takes the port away.
+    Careless,
+    /// A random outer port for each peer.
+    Symmetric,
+    /// As `Home`, and no UDP passes.
+    TcpOnly,
 }
 
 /// Routes between sites, and drops packets to private addresses.
@@ -80,6 +90,14 @@ impl Internet {
         router.translate(kind);
         router
     }
+
+    /// Gives a router another public address, as providers do. The kernel forgets all mappings.
+    pub(crate) fn readdress(&self, router: &mut Router, site: u8) {
+        router.ns.ip(&format!("addr del {}/{} dev {UNDERLAY}", router.public, self.family.prefix()));
+        router.public = self.address(site, 3);
+        add_address(&router.ns, self.family, router.public, UNDERLAY);
+        router.ns.ip(&format!("route replace default via {}", self.address(site, 1)));
+    }
 }
 
 impl Router {
@@ -91,16 +109,31 @@ impl Router {
     }
 
     fn translate(&self, kind: NatKind) {
-        let family = if self.family == Family::V4 { "ip" } else { "ip6" };
-        let inbound = match kind {
-            NatKind::Cloud => format!("iif {UNDERLAY} dnat to {}", self.private(2)),
-        };
+        let (family, address) = if self.family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
+        let (mut inbound, mut outbound, mut input, mut forward) = (String::new(), "", "ct state new drop", "");
+        match kind {
+            NatKind::Cloud => inbound = format!("iif {UNDERLAY} dnat to {}", self.private(2)),
+            NatKind::Cone => {
+                forward = "iif lan meta l4proto udp update @open { udp sport : ip saddr }";
+                inbound = format!("iif {UNDERLAY} dnat to udp dport map @open");
+            }
+            NatKind::Home => {}
+            NatKind::Careless => input = "accept",
+            NatKind::Symmetric => outbound = "fully-random",
+            NatKind::TcpOnly => forward = "meta l4proto udp drop",
+        }
         let rules = format!(
             "flush ruleset
             table {family} nat {{
+                map open {{ type inet_service : {address}; flags dynamic, timeout; timeout 2m; }}
                 chain pre {{ type nat hook prerouting priority -100; {inbound}
                 }}
-                chain post {{ type nat hook postrouting priority 100; oif {UNDERLAY} masquerade
+                chain post {{ type nat hook postrouting priority 100; oif {UNDERLAY} masquerade {outbound}
+                }}
+                chain input {{ type filter hook input priority 0; iif {UNDERLAY} {input}
+                }}
+                chain forward {{ type filter hook forward priority 0; {forward}
+                    iif {UNDERLAY} ct state new ct status ! dnat drop
                 }}
             }}\n"
         );
@@ -123,6 +156,13 @@ impl Router {
         let ns = Netns::new("behind");
         self.connect(&ns, UNDERLAY, number);
         Host::start(ns, AUTOMATIC, arguments)
+    }
+
+    /// A host with `--behind-nat` that has joined `member`.
+    pub(crate) fn hidden_member(&self, number: u8, member: &Host) -> Host {
+        let host = self.host(number, &["--behind-nat"]);
+        host.join(member);
+        host
     }
 
     /// The host to which a [`NatKind::Cloud`] forwards, with the options for that.

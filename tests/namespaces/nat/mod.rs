@@ -1,10 +1,14 @@
 //! Hosts behind real NAT routers.
 
 mod forwarded;
+mod hidden;
+mod long;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
+
+use vxmesh::api::NatPath;
 
 use crate::common::cluster::Container;
 use crate::common::host::Host;
@@ -23,6 +27,12 @@ fn restart_with(host: &mut Host, arguments: &[&str]) {
     host.terminate();
     host.arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
     host.restart();
+}
+
+/// The way of the frames from one host to another.
+fn path(from: &Host, to: &Host) -> NatPath {
+    let node = from.nodes().into_iter().find(|node| node.name == to.ns.name());
+    node.and_then(|node| node.path).unwrap_or_default()
 }
 
 fn wait_ok(hosts: &[&Host]) {

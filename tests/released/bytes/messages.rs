@@ -53,6 +53,8 @@ fn requests() -> Vec<Sample> {
         Routes: Request::Routes,
         GroupDigests: Request::GroupDigests { digests: vec![0, u64::MAX], behind: Some(Box::new(EntryKey::Token)) },
         BucketKeys: Request::BucketKeys { buckets: [1, 4095].into(), behind: None },
+        Park: Request::Park { port: 40_000 },
+        Through: Request::Through { node: signed().author, port: 40_000 },
         Question: Request::Question("\"traffic\"".to_owned()),
     })
 }

@@ -6,6 +6,7 @@ use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, MemberBody,
 use crate::core::cluster::owned::{OwnedRanges, RangeRequest};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::voting::RemovalReason;
+use crate::core::hidden::is_hidden;
 
 impl ClusterState {
     /// Answers a request that `peer` has sent over a connection.
@@ -74,6 +75,8 @@ impl ClusterState {
             // The caller detaches interfaces, and reports events, routes and traffic.
             RpcRequest::Detach { .. } | RpcRequest::Events { .. } | RpcRequest::Routes => {}
             RpcRequest::Question(_) | RpcRequest::Ping => {}
+            // The caller has the connections.
+            RpcRequest::Park { .. } | RpcRequest::Through { .. } => {}
         }
         Ok(RpcResponse::Done)
     }
@@ -159,6 +162,9 @@ impl ClusterState {
         }
         if admissions.is_empty() {
             self.check_release(node)?;
+            if is_hidden(&newcomer, node.vtep) {
+                self.check_level_for_hidden_host()?;
+            }
             self.check_free(now, newcomer, node, copy_of)?;
             self.local.replica.write(EntryKey::Member(newcomer), Some(EntryBody::Member(MemberBody { exchange })));
         } else if admissions.iter().any(|e| e.key == EntryKey::Member(newcomer) && self.local.replica.is_forgotten(e)) {

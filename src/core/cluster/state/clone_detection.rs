@@ -26,6 +26,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, EntryKey, NodeBody, NodeId};
 use crate::core::cluster::rpc::{DaemonStart, RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::hidden::{hide, is_hidden};
 
 /// How many members are asked in parallel. All clones ask the same ones, and so find each other.
 const CLONE_CHECK_FAN_OUT: usize = 16;
@@ -254,7 +255,11 @@ impl CloneDetector {
         copy.next = now + CLONE_CHECK_RETRY_INTERVAL;
         copy.asked += 1;
         let nth = copy.asked - 1;
-        let request = RpcRequest::to_join(&NodeIdentity::from_seed(&copy.seed.0), &local.own);
+        let (identity, mut node) = (NodeIdentity::from_seed(&copy.seed.0), local.own.clone());
+        if is_hidden(&local.me(), node.vtep) {
+            node = hide(node, &identity.id(), local.own.vtep);
+        }
+        let request = RpcRequest::to_join(&identity, &node);
         let members = whom_to_ask(local);
         if let Some(to) = members.get(nth % members.len().max(1)) {
             local.call(*to, CallPurpose::Admission, request);
@@ -349,6 +354,8 @@ fn whom_to_ask(local: &ClusterContext) -> Vec<NodeId> {
     let mut others: Vec<NodeId> = local.replica.others().collect();
     let first = others.partition_point(|id| *id < me);
     others.rotate_left(first);
+    // Hidden hosts are often off, and answer only through the others.
+    others.sort_by_key(|id| local.replica.node(id).is_some_and(|node| is_hidden(id, node.vtep)));
     others.truncate(CLONE_CHECK_FAN_OUT);
     others
 }

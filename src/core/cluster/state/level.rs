@@ -24,7 +24,24 @@ impl ClusterState {
             true => Release::WITH_EXTENSIONS,
             false => Release::FIRST,
         };
-        lowest.unwrap_or(Release::FIRST).max(needed)
+        let level = lowest.unwrap_or(Release::FIRST).max(needed);
+        // Only a downgrade gets a member below this.
+        let has_hidden = || self.local.replica.members().any(|id| self.is_hidden(&id));
+        if level < Release::WITH_HIDDEN_HOSTS && has_hidden() { Release::WITH_HIDDEN_HOSTS } else { level }
+    }
+
+    /// Fails if another member could not reach a hidden host.
+    pub(crate) fn check_level_for_hidden_host(&self) -> Result<(), String> {
+        let described = self.local.replica.others().filter(|id| self.local.replica.node(id).is_some());
+        let old: BTreeSet<NodeId> = described.filter(|id| self.release_of(id) < Release::WITH_HIDDEN_HOSTS).collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+        Err(format!(
+            "--behind-nat needs vxmesh {} or later on all members: upgrade {}",
+            Release::WITH_HIDDEN_HOSTS,
+            self.local.names_of(&old)
+        ))
     }
 
     /// The members that run an earlier release than this node.

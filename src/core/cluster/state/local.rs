@@ -142,7 +142,8 @@ impl ClusterContext {
             return Err("this host is not a member of the cluster".into());
         }
         match request {
-            RpcRequest::Start(_) => Ok(()),
+            // The starts of hidden hosts find each other through relays.
+            RpcRequest::Start(_) | RpcRequest::Park { .. } | RpcRequest::Through { .. } => Ok(()),
             _ if !self.takes_part => Err("this host is starting".into()),
             _ if request.is_without_entries() => Ok(()),
             _ => self.check_disk(),

@@ -34,6 +34,7 @@
 //! | `sync` | gossip and anti-entropy |
 //! | `addresses` | VTEP address conflicts, and the state of the data paths |
 //! | `endpoints` | the endpoints of one node, or of one network |
+//! | `hidden_hosts` | which members are behind NAT, and their relays |
 //! | `level` | the lowest release among the members, and what waits for it |
 //! | `mod` | the state, [`ClusterState`] |
 //!
@@ -64,6 +65,7 @@ mod echoes;
 mod endpoints;
 mod extensions;
 mod handover;
+mod hidden_hosts;
 mod history;
 mod io;
 mod key_rotation;

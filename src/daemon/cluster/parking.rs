@@ -1,0 +1,125 @@
+//! A hidden host accepts no connection, so it keeps some open to its relays, on which other members' requests arrive.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::driver::RpcAcceptor;
+use super::relay::keep_alive;
+use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::rpc::RpcRequest;
+use crate::daemon::Control;
+use crate::daemon::rpc::RELAYS_PER_HOST;
+use crate::daemon::state::{PARKED_PER_START, ParkingFailure, locked};
+
+/// How often the choice of relays is reviewed without a cause, and a relay closes what hidden hosts have closed.
+const PARKING_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Shorter than the time after which any router forgets a TCP connection.
+const PARKED_KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const MIN_PARKING_BACKOFF: Duration = Duration::from_millis(50);
+/// Short, because a relay that has restarted cannot reach this host before it parks again.
+const MAX_PARKING_BACKOFF: Duration = Duration::from_secs(2);
+
+/// All that parked connections depend on. After a change they may lead nowhere, and only a keepalive would tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ParkingPlace {
+    relay: NodeId,
+    relay_control: SocketAddr,
+    own_control: SocketAddr,
+    local: IpAddr,
+}
+
+/// Runs until the runtime ends.
+pub(in crate::daemon) async fn run(control: Arc<Control>) {
+    let acceptor = Arc::new(Mutex::new(RpcAcceptor::new()));
+    // Dropping a set ends its tasks, and closes their connections.
+    let mut parking: BTreeMap<NodeId, (ParkingPlace, JoinSet<()>)> = BTreeMap::new();
+    let mut seen = control.dataplane.seen_address();
+    let mut public = None;
+    loop {
+        let wanted = review(&control);
+        parking.retain(|_, (place, _)| wanted.contains(place));
+        for place in wanted {
+            parking.entry(place.relay).or_insert_with(|| {
+                let slots = (0..PARKED_PER_START).map(|_| keep_parked(control.clone(), place, acceptor.clone()));
+                (place, slots.collect())
+            });
+        }
+        tokio::select! {
+            () = sleep(PARKING_REVIEW_INTERVAL) => {}
+            () = control.relays_changed.notified() => {}
+            Ok(()) = seen.changed() => {
+                // Another public address or port: the router has forgotten its mappings.
+                let now: Option<SocketAddr> = *seen.borrow_and_update();
+                if now.is_some() && std::mem::replace(&mut public, now).is_some() {
+                    parking.clear();
+                }
+            }
+        }
+    }
+}
+
+/// Where this host should park. On a public host, sweeps the connections of others instead.
+fn review(control: &Control) -> Vec<ParkingPlace> {
+    let state = &mut *control.lock();
+    let machine = &state.host.machine;
+    control.parked.sweep(|node| machine.replica().is_member(node));
+    if !control.options.behind_nat || machine.removed_by().is_some() {
+        return Vec::new();
+    }
+    let (own_control, local) = (machine.own().control, state.underlay.vtep);
+    let relays = machine.relays_for(control.now(), own_control.ip()).into_iter().take(RELAYS_PER_HOST);
+    let place = |relay| Some(ParkingPlace { relay, relay_control: machine.contact(&relay)?.1, own_control, local });
+    let places: Vec<ParkingPlace> = relays.filter_map(place).collect();
+    state.cluster.diagnoses.relays.retain(|relay, _| places.iter().any(|place| place.relay == *relay));
+    places
+}
+
+/// Keeps one connection parked, and replaces it when a caller has taken it.
+async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<Mutex<RpcAcceptor>>) {
+    let (mut backoff, mut was_lost) = (MIN_PARKING_BACKOFF, false);
+    loop {
+        let (begun, parked) = (Instant::now(), park(&control, &place).await);
+        note(&control, &place.relay, parked.as_ref().map(drop));
+        if let Ok(stream) = parked {
+            if was_lost {
+                // A relay that has restarted knows no way to this host.
+                control.dataplane.reconnect(place.relay_control.ip());
+            }
+            if let Ok(1..) = stream.peek(&mut [0]).await {
+                locked(&acceptor).meet(&control, stream, place.relay_control);
+                (backoff, was_lost) = (MIN_PARKING_BACKOFF, false);
+                continue;
+            }
+            if begun.elapsed() > MAX_PARKING_BACKOFF {
+                backoff = MIN_PARKING_BACKOFF;
+            }
+        }
+        was_lost = true;
+        sleep(backoff).await;
+        backoff = (2 * backoff).min(MAX_PARKING_BACKOFF);
+    }
+}
+
+async fn park(control: &Control, place: &ParkingPlace) -> io::Result<TcpStream> {
+    let stream = control.ask_relay(&place.relay, &RpcRequest::Park { port: place.own_control.port() }).await?;
+    keep_alive(&stream, PARKED_KEEPALIVE_IDLE)?;
+    Ok(stream)
+}
+
+/// Keeps the outcome of an attempt for `status`.
+fn note(control: &Control, relay: &NodeId, outcome: Result<(), &io::Error>) {
+    let relays = &mut control.lock().cluster.diagnoses.relays;
+    let since = relays.get(relay).and_then(|last| last.as_ref().err()).map_or(control.now(), |failure| failure.since);
+    let why = |e: &io::Error| match e.kind() {
+        ErrorKind::TimedOut => "TCP gets no answer".to_owned(),
+        _ => e.to_string(),
+    };
+    relays.insert(*relay, outcome.map_err(|e| ParkingFailure { since, why: why(e) }));
+}

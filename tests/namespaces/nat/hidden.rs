@@ -1,0 +1,100 @@
+//! Hosts with `--behind-nat`.
+
+use std::net::TcpListener;
+
+use super::{assert_leads_to, can_run, path, restart_with, try_join, wait_ok};
+use crate::common::cluster::{all_ping, container};
+use crate::common::host::AUTOMATIC;
+use crate::common::internet::{Internet, NatKind};
+use crate::common::lab::{Family, UNDERLAY, wait_members, wait_network};
+use crate::common::problems::wait_named;
+use crate::common::transfer::transfer;
+use crate::common::wait_until;
+
+#[test]
+fn two_homes_with_one_private_address_work_through_a_server() {
+    need!(can_run());
+    let internet = Internet::new(Family::V4);
+    let server = internet.host(1);
+    let routers = [(2, NatKind::Home), (3, NatKind::Symmetric)].map(|(site, kind)| internet.router(site, kind));
+    let mut home = routers[0].host(2, &[]);
+    assert!(try_join(&home, &server).err.contains("start this daemon with --behind-nat"));
+    restart_with(&mut home, &["--behind-nat"]);
+    assert!(home.try_line("cluster token").err.contains("nobody can join this host"));
+    let joined = try_join(&home, &server);
+    assert!(joined.ok() && !joined.err.contains("does not"), "{joined:?}");
+    assert!(home.ok("cluster token").contains(&server.vtep.to_string()));
+    let other = routers[1].hidden_member(2, &server);
+    wait_members(&[&server, &home, &other]);
+    assert!(!home.ns.run("ss -Hlntu").contains(":7946"), "a hidden host has no control port");
+
+    // The VNI comes from the server, and the other's address from the first home.
+    home.ok("network create app --subnet 10.1.0.0/24");
+    wait_network("app", &[&server, &other]);
+    let web = container(&home, "app", "");
+    let [client, spare] = [(), ()].map(|()| container(&other, "app", ""));
+    all_ping(&[&web, &client]);
+    transfer(&client.ns, &web.ns, web.ip, 2 << 20);
+    home.ok(&format!("detach {}", spare.name()));
+
+    // The recipe of docs/nat.md.
+    server.ok("service create web --network app --publish 8080:80");
+    wait_until("the service is known at home", || home.try_line("service inspect web").ok());
+    let backend = container(&home, "app", "--service web");
+    assert_leads_to(&internet.site(4), (server.vtep, 8080).into(), &backend);
+
+    let (server_name, other_name) = (server.ns.name(), other.ns.name());
+    assert_eq!(path(&server, &home).address.map(|at| at.ip()), Some(routers[0].public));
+    let relayed = path(&home, &other);
+    assert!(relayed.relay.as_deref() == Some(server_name) && relayed.explanation.is_some(), "{relayed:?}");
+    let _listener = client.ns.bind(|| TcpListener::bind((client.ip, 80)));
+    let explain = format!("explain {} {}:80", web.name(), client.ip);
+    for line in ["node ls", &format!("ping {other_name}"), &explain] {
+        let said = home.try_line(line);
+        assert!(said.ok() && said.out.contains(&format!("via {server_name}")), "{line}: {said:?}");
+    }
+    let nat = home.status().underlay.behind_nat.unwrap();
+    assert_eq!((nat.public_address.map(|at| at.ip()), nat.relays), (Some(routers[0].public), vec![server_name.into()]));
+    assert!(home.try_line("vtep add app 192.0.2.9").err.contains("behind NAT"));
+    assert!(server.try_line("cluster leave").err.contains("last public member"));
+    wait_ok(&[&server, &home, &other]);
+}
+
+#[test]
+fn a_hidden_host_takes_the_clusters_family_and_verifies_its_encryption() {
+    need!(can_run());
+    let internet = Internet::new(Family::V6);
+    let (server, router) = (internet.host(1), internet.router(2, NatKind::Home));
+    let mut home = router.host(2, &["--behind-nat"]);
+    // Alone, a host prefers IPv4.
+    home.ns.address("192.168.1.2/24", UNDERLAY);
+    home.ns.ip("route add default via 192.168.1.1");
+    restart_with(&mut home, &["--behind-nat"]);
+    assert!(home.status().underlay.vtep.is_ipv4());
+    home.join(&server);
+    server.ok("network create app --opt encrypted");
+    wait_network("app", &[&home]);
+    let [here, there] = [&server, &home].map(|host| container(host, "app", ""));
+    all_ping(&[&here, &there]);
+    for host in [&server, &home] {
+        assert!(host.ok("network verify app").contains("not tried behind NAT"));
+    }
+    server.ok(&format!("detach {}", there.name()));
+}
+
+#[test]
+fn blocked_udp_and_the_lack_of_a_public_member_are_named() {
+    need!(can_run());
+    let internet = Internet::new(Family::V4);
+    let (mut server, router) = (internet.host(1), internet.router(2, NatKind::TcpOnly));
+    let home = router.host(2, &["--behind-nat"]);
+    let joined = try_join(&home, &server);
+    assert!(joined.ok() && joined.err.contains("let UDP out"), "{joined:?}");
+    for host in [&home, &server] {
+        wait_named(host, "let UDP out");
+        assert!(host.status().problems.iter().all(|problem| !problem.what.contains("node rm")));
+    }
+    server.vtep = AUTOMATIC;
+    restart_with(&mut server, &["--behind-nat"]);
+    wait_named(&server, "all members are behind NAT");
+}
