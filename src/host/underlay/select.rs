@@ -246,7 +246,10 @@ impl InterfaceSnapshot {
 
     /// The address so far, if the host has it. One that is deprecated while in use is better than none.
     fn last_address(&self, selection: &VtepSelection) -> Option<&KernelAddress> {
-        let address = self.address(selection.last?.vtep).filter(|a| a.global)?;
+        // A hidden host takes its cluster's family when it joins.
+        let last = selection.last?.vtep;
+        let fits = selection.public.is_none_or(|public| public.is_ipv6() == last.is_ipv6());
+        let address = self.address(last).filter(|a| a.global && fits)?;
         let in_use = selection.is_running() && !address.flags.contains(Flags::Tentative);
         (in_use || self.is_stable(address, selection)).then_some(address)
     }
