@@ -54,6 +54,7 @@ fn main() -> io::Result<()> {
     seed("frame", "arp", &arp())?;
     names()?;
     tls()?;
+    link_messages()?;
     balance()?;
     containers::switch()?;
     members::extensions()?;
@@ -317,6 +318,22 @@ fn seed(target: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
     let folder = format!("seeds/{target}");
     fs::create_dir_all(&folder)?;
     fs::write(format!("{folder}/{name}"), bytes)
+}
+
+/// One message of each kind, directly from a public host and through a relay from a hidden one.
+fn link_messages() -> io::Result<()> {
+    let messages: [&[u8]; 7] = [
+        &[1, 4, 5],
+        &[2, 240, 32, 32, 32, 4, 5],
+        &[3, 240, 32, 32, 32, 4, 5],
+        &[4, 9, 9, 9, 9, 9, 9, 9, 9, 192, 0, 2, 7, 1, 2],
+        &[5, 2, 192, 0, 2, 7, 1, 2],
+        &[6, 1, 9, 9, 9, 9, 9, 9, 9, 9],
+        &[7; 42],
+    ];
+    let all: Vec<u8> = messages.iter().flat_map(|message| [&[message.len() as u8][..], message].concat()).collect();
+    seed("link_message", "direct", &[&[2], &all[..]].concat())?;
+    seed("link_message", "relayed", &[&[14], &all[..]].concat())
 }
 
 /// A ClientHello in one record, and in several.

@@ -217,8 +217,9 @@ impl NatPath {
         let offer_at = now + OFFER_DELAY_AFTER_MOVE;
         if self.wants_direct() {
             self.punch = HolePunch::new(offer_at, RelayReason::Idle);
-        } else if is_other_ip {
-            self.leave_direct(offer_at, RelayReason::Punching);
+        } else if is_other_ip && self.leave_direct(offer_at, RelayReason::Punching) {
+            // Only the offer stops the peer from sending to the old address.
+            self.punch.has_traffic = true;
         }
     }
 
