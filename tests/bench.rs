@@ -32,7 +32,7 @@ fn measures_and_leaves_nothing() {
     let output = bench(&directory)
         .args(["--quick", "--row", "tcp-1-segmenting", "--row", "local-udp-64", "--row", "rr-udp"])
         .args(["--row", "tcp-1-cpu", "--row", "neighbour-udp-flood"])
-        .args(["--row", "edges-out-connect", "--row", "edges-in-rr"])
+        .args(["--row", "relay-tcp-1", "--row", "edges-out-connect", "--row", "edges-in-rr"])
         .args(["--format", "json", "--plot"])
         .arg(&plot)
         .output()
@@ -47,9 +47,9 @@ fn measures_and_leaves_nothing() {
     assert!(report["machine"]["cores"].as_u64().unwrap() > 0);
     let rows = report["rows"].as_array().unwrap();
     let ids: Vec<&str> = rows.iter().map(|row| row["id"].as_str().unwrap()).collect();
-    let asked = ["tcp-1-cpu", "tcp-1-segmenting", "local-udp-64", "rr-udp", "neighbour-udp-flood"];
-    assert_eq!(ids[..5], asked);
-    assert_eq!(ids[5..], ["edges-out-connect", "edges-in-rr"]);
+    let asked = ["tcp-1-cpu", "tcp-1-segmenting", "local-udp-64", "rr-udp", "relay-tcp-1", "neighbour-udp-flood"];
+    assert_eq!(ids[..6], asked);
+    assert_eq!(ids[6..], ["edges-out-connect", "edges-in-rr"]);
     for row in rows {
         let lanes = row["lanes"].as_array().unwrap();
         let subject = lanes.iter().find(|lane| lane["lane"] == row["subject"]).unwrap();
@@ -60,7 +60,7 @@ fn measures_and_leaves_nothing() {
         }
     }
     assert!(rows[3]["lanes"][0]["details"]["p99_us"].as_f64().unwrap() > 0.0);
-    let attacked = &rows[4]["lanes"][0]["details"];
+    let attacked = &rows[5]["lanes"][0]["details"];
     for detail in ["silence_ms", "attack_per_second"] {
         assert!(attacked[detail].as_f64().unwrap() > 0.0, "{attacked}");
     }

@@ -198,6 +198,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
         workers: descriptors::affordable_workers(options.workers),
     };
     let (dataplane, events) = Dataplane::start(config, plan.clone()).map_err(|e| Error::Failed(e.to_string()))?;
+    dataplane.set_relay_limit(options.relay_limit);
     let held = fd_store::take(&options.data_dir);
     let shared = DaemonShared::open(options, own, underlay, store, (dataplane, plan), tables)?;
     shared.lock().problems.address = no_address;

@@ -24,6 +24,8 @@ use ipnet::IpNet;
 
 use super::error::{Error, failed};
 use crate::api::DEFAULT_SOCKET;
+use crate::core::limits::bandwidth::BitRate;
+use crate::core::limits::relay::DEFAULT_RELAY_LIMIT;
 use crate::wire::vxlan;
 pub(crate) use diagnostics::{invisible_character, most_similar};
 pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMode, RemoteCapture};
@@ -103,6 +105,8 @@ pub struct DaemonOptions {
     pub flow_log: Option<PathBuf>,
     /// Which frames other hosts may capture.
     pub remote_capture: RemoteCapture,
+    /// The most that this host relays between hidden hosts.
+    pub relay_limit: BitRate,
     pub fleet: Option<AutoJoinConfig>,
     /// How long a host may stay away before the others remove it.
     pub forget_after: Option<Duration>,
@@ -145,6 +149,7 @@ impl DaemonOptions {
             container_metrics,
             flow_log,
             remote_capture,
+            relay_limit,
             fleet,
             forget_after,
         } = new;
@@ -169,6 +174,7 @@ impl DaemonOptions {
             ("container-metrics", *container_metrics != self.container_metrics),
             ("flow-log", *flow_log != self.flow_log),
             ("remote-capture", *remote_capture != self.remote_capture),
+            ("relay-limit", *relay_limit != self.relay_limit),
             ("forget-after", *forget_after != self.forget_after),
             ("join", join(fleet) != join(&self.fleet)),
             ("token-file", token_file(fleet) != token_file(&self.fleet)),
@@ -231,6 +237,8 @@ impl DaemonSettings {
             container_metrics: with_metrics(self.container_metrics.unwrap_or_default())?,
             flow_log: self.flow_log,
             remote_capture: self.remote_capture.unwrap_or_default(),
+            relay_limit: (self.relay_limit.as_deref().map_or(DEFAULT_RELAY_LIMIT.try_into(), str::parse))
+                .map_err(|why| Error::invalid(format!("relay-limit: {why}")))?,
             fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
             forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,
         })

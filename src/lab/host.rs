@@ -69,10 +69,12 @@ impl LabHost {
         let start = Instant::now();
         let log = File::options().create(true).append(true).open(self.log_path())?;
         let mut daemon = Command::new(&self.guard.binary);
+        let is_hidden = self.flags.iter().any(|flag| flag == "--behind-nat");
         daemon
             .arg0("vxmesh")
             .arg("daemon")
-            .args(["--name", &self.name, "--advertise", &self.site.vtep.to_string()])
+            .args(["--name", &self.name])
+            .args((!is_hidden).then(|| format!("--advertise={}", self.site.vtep)))
             .arg("--data-dir")
             .arg(self.directory.join("data"))
             .arg("--socket")

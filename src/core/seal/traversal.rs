@@ -193,7 +193,8 @@ impl NatTraversal {
         let is_telling = path.is_own_relay || path.is_silent;
         let before = path.seen.replace(seen);
         let before = before.filter(|before| before.ip() != seen.ip() || (*before != seen && is_telling));
-        if before.is_some() || self.seen.is_none() {
+        let is_only = links.all.iter().filter_map(|link| link.nat.as_ref()?.seen).count() == 1;
+        if before.is_some() || (is_only && self.seen != Some(seen)) {
             (self.seen, self.moves) = (Some(seen), self.moves + 1);
         }
         let Some(before) = before else { return };

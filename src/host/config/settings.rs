@@ -82,6 +82,9 @@ pub struct DaemonSettings {
     /// The networks whose frames root on other hosts may capture here [default: plain]
     #[arg(long, value_enum, value_name = "NETWORKS")]
     pub remote_capture: Option<RemoteCapture>,
+    /// The most that this host relays between hosts behind NAT, such as 100mbit [default: 10gbit]
+    #[arg(long, value_name = "RATE")]
+    pub relay_limit: Option<String>,
     /// How to write the log: for people, or as one JSON object a line [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
@@ -127,6 +130,7 @@ impl DaemonSettings {
             container_metrics: self.container_metrics.or(below.container_metrics),
             flow_log: self.flow_log.or(below.flow_log),
             remote_capture: self.remote_capture.or(below.remote_capture),
+            relay_limit: self.relay_limit.or(below.relay_limit),
             join: self.join.or(below.join),
             token_file: self.token_file.or(below.token_file),
             forget_after: self.forget_after.or(below.forget_after),

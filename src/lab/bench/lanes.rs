@@ -70,6 +70,8 @@ pub enum BenchLaneKind {
     VxmeshPublishedAfar,
     /// As [`BenchLaneKind::Vxmesh`] on an encrypted network, with the cipher that the hosts choose.
     VxmeshEncrypted,
+    /// Two hosts with `--behind-nat` and no direct path, and a third that relays.
+    VxmeshRelayed,
     /// Two hosts with the kernel's WireGuard.
     Wireguard,
     /// The same with wireguard-go.
@@ -111,6 +113,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::VxmeshPublished => "vxmesh, published port",
             BenchLaneKind::VxmeshPublishedAfar => "vxmesh, port of another host",
             BenchLaneKind::VxmeshEncrypted => "vxmesh, encrypted",
+            BenchLaneKind::VxmeshRelayed => "vxmesh, through a relay",
             BenchLaneKind::Wireguard => "kernel WireGuard",
             BenchLaneKind::WireguardGo => "wireguard-go",
             BenchLaneKind::Gotatun => "GotaTun",

@@ -1,5 +1,6 @@
 //! Lanes through vxmesh daemons.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -14,7 +15,7 @@ use crate::lab::cleanup::LabGuard;
 use crate::lab::host::LabHost;
 use crate::lab::link;
 use crate::lab::noisy_neighbour::{NoisyTenant, TenantContainer};
-use crate::lab::underlay::LabUnderlay;
+use crate::lab::underlay::{LabUnderlay, UnderlaySite};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
@@ -51,6 +52,30 @@ pub(super) fn two_hosts(
     let from = container(&hosts[0], 11)?;
     let to = vec![container(&hosts[1], 21)?, container(&hosts[1], 22)?];
     await_all(&hosts)?;
+    Ok(lane(from, to, hosts, underlay))
+}
+
+/// As [`two_hosts`], on two hidden hosts that reach each other only through the first of three sites.
+pub(super) fn through_a_relay(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
+    let [_, a, b] = &underlay.sites[..] else { bail!("a relay needs three sites") };
+    if a.ifname == "lo" {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, "hosts behind NAT need veth pairs").into());
+    }
+    let mut hosts = start(&underlay, 1, &["--relay-limit", "1tbit"], LaneEncryption::Encrypted, guard)?;
+    for (own, other) in [(a, b), (b, a)] {
+        // Nobody has this MAC, so hole punching fails.
+        link::add_neighbour(&own.namespace, own.ifname, other.vtep, Mac([2, 0, 0, 0, 0, 1]))?;
+        let host = start_host(own, &["--behind-nat"], guard)?;
+        host.join(&hosts[0])?;
+        host.await_status(|s| s.networks == 1)?;
+        hosts.push(host);
+    }
+    let from = container(&hosts[1], 11)?;
+    let to = vec![container(&hosts[2], 21)?, container(&hosts[2], 22)?];
+    await_all(&hosts[1..])?;
+    for host in &hosts[1..] {
+        host.await_status(|s| s.encrypted.sessions.iter().filter(|session| session.cipher.is_some()).count() == 2)?;
+    }
     Ok(lane(from, to, hosts, underlay))
 }
 
@@ -157,18 +182,20 @@ pub(super) fn start(
     secrecy: LaneEncryption,
     guard: &LabGuard,
 ) -> anyhow::Result<Vec<LabHost>> {
-    // All hosts of all lanes share one directory.
-    static NUMBER: AtomicU32 = AtomicU32::new(1);
-    let mut hosts = Vec::new();
-    for site in &underlay.sites[..count] {
-        let name = format!("host-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
-        let mut host = LabHost::new(&name, site.clone(), guard)?;
-        host.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-        host.start().with_context(|| host.log_tail(5).join("\n"))?;
-        hosts.push(host);
-    }
+    let hosts = underlay.sites[..count].iter().map(|site| start_host(site, flags, guard));
+    let hosts = hosts.collect::<anyhow::Result<Vec<_>>>()?;
     create_network(&hosts[0], BENCH_NETWORK, 77, (secrecy == LaneEncryption::Encrypted).then_some("encrypted"))?;
     Ok(hosts)
+}
+
+fn start_host(site: &UnderlaySite, flags: &[&str], guard: &LabGuard) -> anyhow::Result<LabHost> {
+    // All hosts of all lanes share one directory.
+    static NUMBER: AtomicU32 = AtomicU32::new(1);
+    let name = format!("host-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
+    let mut host = LabHost::new(&name, site.clone(), guard)?;
+    host.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+    host.start().with_context(|| host.log_tail(5).join("\n"))?;
+    Ok(host)
 }
 
 /// Makes a network of 10.`second`.0.0/16.

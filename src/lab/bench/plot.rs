@@ -150,6 +150,7 @@ fn colour(kind: BenchLaneKind) -> &'static str {
         BenchLaneKind::VxmeshAes
         | BenchLaneKind::VxmeshChacha
         | BenchLaneKind::VxmeshEncrypted
+        | BenchLaneKind::VxmeshRelayed
         | BenchLaneKind::OneWorkerAes
         | BenchLaneKind::TwoWorkersAes => "#1e8449",
         _ if kind.is_ours() => "#2e86c1",

@@ -7,7 +7,7 @@ use super::lanes::BenchLaneKind::{
     self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker, OneWorkerAes, Slirp4netns,
     TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded, VxmeshCutOff,
     VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
-    VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
+    VxmeshRelayed, VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
 };
 use super::lanes::UnderlayOffload::{self, Segmenting, Whole};
 use super::load::connect::ConnectionPayload;
@@ -189,7 +189,7 @@ impl BenchRow {
         match self.kinds {
             // Ratios are for values of which more is better.
             _ if matches!(self.load, BenchLoad::BulkCpu | BenchLoad::LoadedPing) => None,
-            [first @ (Vxmesh | OneWorker), _, ..] => Some(*first),
+            [first @ (Vxmesh | OneWorker | VxmeshEncrypted), _, ..] => Some(*first),
             kinds => kinds.iter().copied().find(|kind| !kind.is_ours() && *kind != Veth),
         }
     }
@@ -291,6 +291,9 @@ pub static BENCH_ROWS: &[BenchRow] = &[
     BenchRow::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", BenchLoad::BulkCpu).on(VPN_LANES),
     BenchRow::new("encrypted-requests", "request/response, TCP, beside other encrypted tunnels", BenchLoad::EchoTcp)
         .on(VPN_LANES),
+    BenchRow::new("relay-tcp-1", "TCP, 1 stream, through a relay beside direct and encrypted", ONE_STREAM)
+        .on(&[VxmeshEncrypted, VxmeshRelayed])
+        .ratio(0.40, 0.50),
     BenchRow::new("vip-tcp-1", "TCP, 1 stream, through a virtual IP beside direct", ONE_STREAM)
         .on(VIP_LANES)
         .ratio(0.95, 1.0),

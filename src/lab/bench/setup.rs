@@ -48,6 +48,7 @@ pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard
         BenchLaneKind::VxmeshPublished => edges::mesh::published(underlay(wire)?, 1, guard),
         BenchLaneKind::VxmeshPublishedAfar => edges::mesh::published(underlay(wire)?, 2, guard),
         BenchLaneKind::VxmeshEncrypted => mesh::two_hosts(underlay(wire)?, &[], Encrypted, guard),
+        BenchLaneKind::VxmeshRelayed => mesh::through_a_relay(underlay_of(3, wire)?, guard),
         BenchLaneKind::Wireguard => wireguard(None),
         BenchLaneKind::WireguardGo => wireguard(Some("wireguard-go")),
         BenchLaneKind::Gotatun => wireguard(Some("gotatun")),
@@ -59,7 +60,11 @@ pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard
 
 /// Two connected hosts.
 fn underlay(wire: UnderlayOffload) -> io::Result<LabUnderlay> {
-    let underlay = LabUnderlay::new(2, 1500)?;
+    underlay_of(2, wire)
+}
+
+fn underlay_of(hosts: u8, wire: UnderlayOffload) -> io::Result<LabUnderlay> {
+    let underlay = LabUnderlay::new(hosts, 1500)?;
     for site in &underlay.sites {
         set_offloads(&site.namespace, site.ifname, wire)?;
     }

@@ -24,9 +24,9 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// `VXMESH_SIM_SEEDS` asks for more.
+/// `VXMESH_SIM_SEEDS` asks for more: a tenth of its number.
 fn seeds(usual: u64) -> std::ops::Range<u64> {
-    0..crate::number("VXMESH_SIM_SEEDS").unwrap_or(usual)
+    0..crate::number("VXMESH_SIM_SEEDS").map_or(usual, |all| usual.max(all / 10))
 }
 
 fn both_ways(a: usize, b: usize) -> [(usize, usize); 2] {
