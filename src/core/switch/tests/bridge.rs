@@ -177,6 +177,22 @@ fn vteps_are_admitted_by_network() {
 }
 
 #[test]
+fn frames_from_and_to_a_hidden_host_are_sealed_on_a_plain_network() {
+    use crate::core::hidden::HiddenHosts;
+    let name = IpAddr::from([240, 1, 2, 3]);
+    for (is_own, vtep, is_sealed) in [(false, name, true), (false, member(), false), (true, member(), true)] {
+        let mut spec = spec();
+        spec.remotes[0].vtep = vtep;
+        let plan = plan(spec).with_hidden(Arc::new(HiddenHosts { is_own, names: [name].into(), public: [].into() }));
+        let (right, wrong) = if is_sealed { (Encap::Sealed, Encap::Plain) } else { (Encap::Plain, Encap::Sealed) };
+        assert_eq!(Encap::Plain.towards(&plan, vtep), right);
+        assert!(Switch::admit(&plan, vtep, vni(VNI), wrong).is_err());
+        let admission = Switch::admit(&plan, vtep, vni(VNI), right).unwrap();
+        assert!(admission.covers(vtep, vni(VNI), right) && !admission.covers(vtep, vni(VNI), wrong));
+    }
+}
+
+#[test]
 fn frames_come_as_their_network_wants_them() {
     let encrypted = NetworkPlanSpec { encrypted: Some(Arc::default()), ..spec() };
     for (spec, right, wrong, reason) in [
