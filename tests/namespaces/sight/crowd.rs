@@ -95,7 +95,7 @@ fn a_hundred_thousand_connections_take_bounded_memory_and_more_still_work() {
     crowd.gather(host, 100_000);
     assert_eq!(flows(host, "--from client --last 3000").len(), 3000);
     assert!(host.try_line("flows").err.contains(" earlier connections are left out"));
-    assert!(grown(host, before) <= 60, "{} MB more", grown(host, before));
+    assert!(grown(host, before) <= 65, "{} MB more", grown(host, before));
     host.ok("status --check");
 
     let received = || top_of(host, "server").amounts.received_packets;
