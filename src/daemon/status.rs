@@ -34,11 +34,12 @@ impl Control {
             underlay: api::Underlay {
                 vtep: state.vtep(),
                 local_address: Some(state.underlay.vtep).filter(|local| *local != state.vtep()),
+                behind_nat: cluster::nat::status(self, state),
                 interface: state.underlay.interface.clone(),
                 mtu: state.underlay.mtu,
                 port: self.options.data_port,
             },
-            offload: offload(self, state),
+            offload: self.mark_needs_root(offload(self, state)),
             workers: self.dataplane.workers().into_iter().map(worker).collect(),
             cluster: cluster::view::state(state, self.now()),
             encrypted: seal::view::encrypted(&self.ability, state, &sessions),
