@@ -3,6 +3,7 @@
 mod forwarded;
 mod hidden;
 mod long;
+mod relayed;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
