@@ -16,7 +16,7 @@ mod load;
 mod settings;
 mod workers;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -24,6 +24,8 @@ use ipnet::IpNet;
 
 use super::error::{Error, failed};
 use crate::api::DEFAULT_SOCKET;
+use crate::core::limits::bandwidth::BitRate;
+use crate::core::limits::relay::DEFAULT_RELAY_LIMIT;
 use crate::wire::vxlan;
 pub(crate) use diagnostics::{invisible_character, most_similar};
 pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMode, RemoteCapture};
@@ -71,6 +73,8 @@ pub struct DaemonOptions {
     pub advertise: Option<String>,
     /// The address or interface that is bound if `advertise` is an address that NAT translates.
     pub listen: Option<String>,
+    /// Whether this host is hidden: it accepts nothing unasked, and its VTEP is a name.
+    pub behind_nat: bool,
     /// The VXLAN port, here and at every peer.
     pub data_port: u16,
     /// The port of this host for gossip and RPCs, UDP and TCP.
@@ -103,6 +107,8 @@ pub struct DaemonOptions {
     pub flow_log: Option<PathBuf>,
     /// Which frames other hosts may capture.
     pub remote_capture: RemoteCapture,
+    /// The most that this host relays between hidden hosts.
+    pub relay_limit: BitRate,
     pub fleet: Option<AutoJoinConfig>,
     /// How long a host may stay away before the others remove it.
     pub forget_after: Option<Duration>,
@@ -112,6 +118,15 @@ impl DaemonOptions {
     /// The advertised address, if it is a router's or a cloud's, and not the one that is bound.
     pub(crate) fn public_address(&self) -> Option<IpAddr> {
         self.listen.as_ref().and(self.advertise.as_ref())?.parse().ok()
+    }
+
+    /// What the daemon binds on a host with this address. A hidden host follows no interface.
+    pub(crate) fn bound_address(&self, local: IpAddr) -> IpAddr {
+        match local {
+            _ if !self.behind_nat => local,
+            IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        }
     }
 
     /// The address or interface to bind, if one is named.
@@ -132,6 +147,7 @@ impl DaemonOptions {
             name,
             advertise,
             listen,
+            behind_nat,
             data_port,
             gossip_port,
             offload,
@@ -145,6 +161,7 @@ impl DaemonOptions {
             container_metrics,
             flow_log,
             remote_capture,
+            relay_limit,
             fleet,
             forget_after,
         } = new;
@@ -156,6 +173,7 @@ impl DaemonOptions {
             ("name", *name != self.name),
             ("advertise", *advertise != self.advertise),
             ("listen", *listen != self.listen),
+            ("behind-nat", *behind_nat != self.behind_nat),
             ("data-port", *data_port != self.data_port),
             ("gossip-port", *gossip_port != self.gossip_port),
             ("offload", *offload != self.offload),
@@ -169,6 +187,7 @@ impl DaemonOptions {
             ("container-metrics", *container_metrics != self.container_metrics),
             ("flow-log", *flow_log != self.flow_log),
             ("remote-capture", *remote_capture != self.remote_capture),
+            ("relay-limit", *relay_limit != self.relay_limit),
             ("forget-after", *forget_after != self.forget_after),
             ("join", join(fleet) != join(&self.fleet)),
             ("token-file", token_file(fleet) != token_file(&self.fleet)),
@@ -205,6 +224,14 @@ impl DaemonSettings {
                 "the data port and the gossip port are both {data_port}: give one of them another"
             )));
         }
+        let behind_nat = self.behind_nat.unwrap_or_default();
+        let named = [("advertise", &self.advertise), ("listen", &self.listen)];
+        if let Some((key, _)) = named.iter().find(|(_, value)| behind_nat && value.is_some()) {
+            return Err(Error::invalid(format!(
+                "a host with --behind-nat has no address that others use: leave out --{key}, also in the \
+                 configuration file, or leave out --behind-nat if ports are forwarded to this host"
+            )));
+        }
         if let Some(listen) = &self.listen {
             check_listen(listen, self.advertise.as_deref())?;
         }
@@ -214,6 +241,7 @@ impl DaemonSettings {
             name,
             advertise: self.advertise,
             listen: self.listen,
+            behind_nat,
             data_port,
             gossip_port,
             offload: self.offload.unwrap_or_default(),
@@ -231,6 +259,8 @@ impl DaemonSettings {
             container_metrics: with_metrics(self.container_metrics.unwrap_or_default())?,
             flow_log: self.flow_log,
             remote_capture: self.remote_capture.unwrap_or_default(),
+            relay_limit: (self.relay_limit.as_deref().map_or(DEFAULT_RELAY_LIMIT.try_into(), str::parse))
+                .map_err(|why| Error::invalid(format!("relay-limit: {why}")))?,
             fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
             forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,
         })
@@ -337,6 +367,7 @@ mod tests {
         assert_eq!((cloud.public_address(), cloud.local_address()), ("2001:db8::7".parse().ok(), Some("eth0")));
         assert_eq!(options("advertise = '192.0.2.7'").unwrap().public_address(), None);
         for (text, words) in [
+            ("behind-nat = true\nadvertise = 'eth0'", "leave out --advertise"),
             ("listen = 'eth0'", "give only --advertise eth0"),
             ("listen = 'eth0'\nadvertise = 'eth1'", "\"eth1\" is none"),
             ("listen = 'eth0'\nadvertise = '0.0.0.0'", "\"0.0.0.0\" is none"),

@@ -30,6 +30,11 @@ pub struct DaemonSettings {
     /// Bind this address or interface, to which a cloud or a router forwards the address of --advertise (1:1 NAT)
     #[arg(long, value_name = "IP|IFACE")]
     pub listen: Option<String>,
+    /// Take part from behind a NAT router, without any open port; all traffic is encrypted. The cluster needs a member
+    /// without this option
+    #[arg(long, value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub behind_nat: Option<bool>,
     /// The UDP port of VXLAN, here and at every peer [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub data_port: Option<u16>,
@@ -82,6 +87,9 @@ pub struct DaemonSettings {
     /// The networks whose frames root on other hosts may capture here [default: plain]
     #[arg(long, value_enum, value_name = "NETWORKS")]
     pub remote_capture: Option<RemoteCapture>,
+    /// The most that this host relays between hosts behind NAT, such as 100mbit [default: 10gbit]
+    #[arg(long, value_name = "RATE")]
+    pub relay_limit: Option<String>,
     /// How to write the log: for people, or as one JSON object a line [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
@@ -110,6 +118,7 @@ impl DaemonSettings {
             name: self.name.or(below.name),
             advertise: self.advertise.or(below.advertise),
             listen: self.listen.or(below.listen),
+            behind_nat: self.behind_nat.or(below.behind_nat),
             data_port: self.data_port.or(below.data_port),
             gossip_port: self.gossip_port.or(below.gossip_port),
             offload: self.offload.or(below.offload),
@@ -127,6 +136,7 @@ impl DaemonSettings {
             container_metrics: self.container_metrics.or(below.container_metrics),
             flow_log: self.flow_log.or(below.flow_log),
             remote_capture: self.remote_capture.or(below.remote_capture),
+            relay_limit: self.relay_limit.or(below.relay_limit),
             join: self.join.or(below.join),
             token_file: self.token_file.or(below.token_file),
             forget_after: self.forget_after.or(below.forget_after),
