@@ -41,7 +41,13 @@ pub(crate) async fn join(
     at: SocketAddr,
     request: &RpcRequest,
 ) -> io::Result<RpcResponse> {
-    RpcClientConnection::connect(me, RpcProof::Token(token), at).await?.ask(request).await
+    let (proof, stream) = (RpcProof::Token(token), timeout(RPC_HANDSHAKE_TIMEOUT, TcpStream::connect(at)).await??);
+    let connection = match RpcClientConnection::over(me, proof, stream).await {
+        // When a whole fleet joins at once, a small member cannot finish all handshakes in time.
+        Err(e) if e.kind() == ErrorKind::TimedOut => RpcClientConnection::connect(me, proof, at).await,
+        connected => connected,
+    };
+    connection?.ask(request).await
 }
 
 /// The caller's side of an authenticated connection.
@@ -286,6 +292,18 @@ mod tests {
         stream.read_to_end(&mut answer).await.unwrap();
         assert!(answer.is_empty(), "{answer:?}");
         assert_eq!(served.await.unwrap().unwrap_err().kind(), ErrorKind::PermissionDenied);
+    }
+
+    #[tokio::test]
+    async fn a_join_is_tried_again_if_the_member_is_too_busy() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let _ignored = listener.accept().await?;
+            serve(listener).await
+        });
+        let answer = join(&identity(3), &JoinToken::new([7; 32], TAG), at, &RpcRequest::Ping).await;
+        assert_eq!(answer.unwrap(), RpcResponse::Done);
     }
 
     #[tokio::test]
