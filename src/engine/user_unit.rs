@@ -110,6 +110,7 @@ mod tests {
         assert!(text.starts_with(USER_UNIT_MARKER));
         assert!(text.contains("\nExecStart=\"/home/a b/100%%/vxmesh\" daemon\n"), "{text}");
         assert!(text.contains("\nEnvironment=\"PATH=/opt/\\\"p\\\":/bin\"\n"), "{text}");
-        assert!(!unit_text(Path::new("/usr/bin/vxmesh"), None).contains(['@', '"']));
+        let plain = unit_text(Path::new("/usr/bin/vxmesh"), None);
+        assert!(!plain.contains('@') && !plain.contains("Environment="), "{plain}");
     }
 }
