@@ -57,12 +57,15 @@ pub(super) fn two_hosts(
 
 /// As [`two_hosts`], on two hidden hosts that reach each other only through the first of three sites.
 pub(super) fn through_a_relay(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<BenchLane> {
-    let [_, a, b] = &underlay.sites[..] else { bail!("a relay needs three sites") };
+    let [relay, a, b] = &underlay.sites[..] else { bail!("a relay needs three sites") };
+    let IpAddr::V4(gateway) = relay.vtep else { bail!("the relay's address is not an IPv4 address") };
     if a.ifname == "lo" {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "hosts behind NAT need veth pairs").into());
     }
     let mut hosts = start(&underlay, 1, &["--relay-limit", "1tbit"], LaneEncryption::Encrypted, guard)?;
     for (own, other) in [(a, b), (b, a)] {
+        // A hidden host takes its address from the default route.
+        link::add_gateway(&own.namespace, gateway)?;
         // Nobody has this MAC, so hole punching fails.
         link::add_neighbour(&own.namespace, own.ifname, other.vtep, Mac([2, 0, 0, 0, 0, 1]))?;
         let host = start_host(own, &["--behind-nat"], guard)?;
