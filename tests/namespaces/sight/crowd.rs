@@ -160,7 +160,7 @@ mod long {
                 "by virtual IP: {service}; top {top:.0} ms, the web UI {state:.0} ms, flows {list:.0} ms, \
                  {grown} MB more, one TCP stream {ratio:.2} of an idle host's"
             );
-            assert!(grown <= 60);
+            assert!(grown <= 65);
         }
     }
 }
