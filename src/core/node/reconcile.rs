@@ -11,8 +11,8 @@ use super::{DirtyRecords, EndpointOwner, NodePresence, NodeState, UndoLog, edits
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, ExtensionKey, IpamResource, NodeId};
 use crate::core::cluster::extensions::ExtensionContent;
+use crate::core::cluster::hidden_names::hidden_hosts;
 use crate::core::cluster::release::Release;
-use crate::core::hidden::HiddenHosts;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
 
 const KEYS_PER_PIECE: usize = 1024;
@@ -108,7 +108,7 @@ impl NodeState {
         let able = nodes.filter(|node| Release::of(&node.program) >= Release::WITH_PARTIAL_CHECKSUMS);
         self.stale |= self.tables.set_partial_checksums(able.map(|node| node.vtep).collect());
         let vteps: Vec<_> = replica.members().filter_map(|id| Some((id, replica.node(&id)?.vtep))).collect();
-        self.stale |= self.tables.set_hidden(HiddenHosts::of(replica.me(), vteps.into_iter()));
+        self.stale |= self.tables.set_hidden(hidden_hosts(replica.me(), &vteps));
         // Not by the level: a newcomer counts as version 0.1 there, until its description arrives.
         let mut nodes = replica.members().filter_map(|id| replica.node(&id));
         let isolates = nodes.all(|node| Release::of(&node.program) >= Release::WITH_ISOLATED_INGRESS);

@@ -14,7 +14,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::wire::sealed::{HEADROOM, TAG};
+use crate::core::hidden::relay_overhead;
 use crate::wire::vxlan::Vni;
 
 const KIND_GOSSIP: u8 = 1;
@@ -31,20 +31,12 @@ const FLAG_SYMMETRIC: u8 = 2;
 /// The most addresses in one offer: four local ones, and two at which public members see the host.
 pub(super) const MAX_CANDIDATES: usize = 6;
 
-/// Bytes that a link adds to a gossip datagram.
-pub const LINK_GOSSIP_OVERHEAD: usize = HEADROOM + 1 + TAG;
-
 /// Proves that a reply belongs to an echo on the same path.
 pub(super) type EchoToken = [u8; 8];
 
 /// The VNI of messages.
 pub fn message_vni() -> Vni {
     Vni::new(0).expect("0 fits 24 bits")
-}
-
-/// Bytes that the way through a relay adds to a datagram: 39, or 51 with IPv6.
-pub fn relay_overhead(family: IpAddr) -> usize {
-    HEADROOM + 1 + address_len(family) + TAG
 }
 
 /// The addresses at which a hidden host may be reached, for hole punching.

@@ -61,7 +61,7 @@ use self::keys::{OpenedStats, SealedStats};
 pub use self::keys::{SealedRoute, opener};
 use self::links::Links;
 pub use self::links::{SealDatagram, SendMode};
-pub use self::message::{CandidateOffer, LINK_GOSSIP_OVERHEAD, LinkMessage, message_vni, relay_overhead};
+pub use self::message::{CandidateOffer, LinkMessage, message_vni};
 use self::noise::{
     HANDSHAKE_MAC_LEN, HandshakeInitiator, INITIATION_MAC1, InitiationPayload, InitiationStamp, StaticKeyPair,
 };
@@ -77,9 +77,9 @@ pub use self::shard_sessions::{MessageVerdict, SealLayout, ShardSessions};
 use self::traversal::NatTraversal;
 use super::Now;
 use super::cluster::entry::{ClusterSecret, NodeId};
+use super::cluster::hidden_names::is_hidden;
 use super::cluster::secret::derive;
 use super::collections::map::{SeededMap, map};
-use super::hidden::is_hidden;
 use super::shard::ShardId;
 use super::stats::drops::DropReason;
 use crate::wire::sealed::Header;

@@ -14,8 +14,9 @@ use super::peer::{PeerSessions, SealPeer};
 use super::punch::{PunchStep, RelayReason};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::hidden_names::{is_hidden, relay_rank};
 use crate::core::cluster::secret::derive;
-use crate::core::hidden::{is_hidden, is_in_name_range, relay_rank};
+use crate::core::hidden::is_in_name_range;
 
 /// A hidden host checks its links with so many public members often, and public hosts call it through them.
 const RELAYS_PER_HOST: usize = 2;
@@ -39,7 +40,7 @@ pub(super) fn want_links(is_own_hidden: bool, peers: &mut [SealPeer]) {
     }
 }
 
-/// The VTEPs of relays in the order of [`rank_relays`](crate::core::hidden::rank_relays).
+/// The VTEPs of relays in the order of [`rank_relays`](crate::core::cluster::hidden_names::rank_relays).
 fn ranked(name: IpAddr, relays: impl Iterator<Item = (NodeId, IpAddr)>) -> impl Iterator<Item = IpAddr> {
     let mut all: Vec<_> = relays.map(|(node, vtep)| (relay_rank(name, &node), vtep)).collect();
     all.sort_unstable();

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use super::network::smallest_mtu;
 use super::{Id, NetworkRecord, Tables};
-use crate::core::hidden::HiddenHosts;
-use crate::core::seal::relay_overhead;
+use crate::core::hidden::{HiddenHosts, relay_overhead};
 
 impl Tables {
     /// Sets the path MTU to another VTEP, in bytes of underlay packet; `None` if it is unknown. The

@@ -16,10 +16,10 @@ use super::causes;
 use crate::api;
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeBody, NodeId};
+use crate::core::cluster::hidden_names::is_hidden;
 use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::{ClusterState, ProbeDirection};
-use crate::core::hidden::is_hidden;
 use crate::core::pmtu::{self, PathStatus};
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
@@ -244,14 +244,6 @@ impl Control {
         let (control, to) = (self.clone(), peer.control);
         let local = blocking(move || Ok(control.translated_address(to, seen))).await.ok()??;
         Some(UnreachableCause::Translated { local, seen })
-    }
-
-    /// This host's bound address, if a connection to `to` has left from it, and has arrived from `seen` instead of the
-    /// advertised address. Routed and multi-homed hosts connect from another address, which says nothing. Blocks.
-    pub(super) fn translated_address(&self, to: SocketAddr, seen: IpAddr) -> Option<IpAddr> {
-        let source = self.own.run(|| Ok(underlay::source_towards(to))).ok()??;
-        let state = self.lock();
-        (source == state.underlay.vtep && seen != state.vtep()).then_some(source)
     }
 
     /// The regular probes go on failing for some seconds after any outage has ended.

@@ -6,18 +6,26 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use super::{admission, causes};
 use crate::api;
 use crate::core::cluster::entry::{IpamResource, SignedEntry};
+use crate::core::cluster::hidden_names::{hidden_name, hide};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
-use crate::core::hidden::{hidden_name, hide};
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
-use crate::host::peer_rpc;
+use crate::host::{peer_rpc, underlay};
 
 impl Control {
+    /// This host's bound address, if a connection to `to` has left from it, and has arrived from `seen` instead of the
+    /// advertised address. Routed and multi-homed hosts connect from another address, which says nothing. Blocks.
+    pub(super) fn translated_address(&self, to: SocketAddr, seen: IpAddr) -> Option<IpAddr> {
+        let source = self.own.run(|| Ok(underlay::source_towards(to))).ok()??;
+        let state = self.lock();
+        (source == state.underlay.vtep && seen != state.vtep()).then_some(source)
+    }
+
     /// Joins a cluster, or does nothing if this host belongs to the cluster already. Fails if this
     /// host has networks.
     pub fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {

@@ -8,9 +8,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use router::NatKind::{self, Careless, Cloud, Cone, Home, Symmetric, TcpOnly};
-use vxmesh::core::seal::{
-    CandidateOffer, LINK_GOSSIP_OVERHEAD, LinkMessage, PeerPath, RelayReason, message_vni, relay_overhead,
-};
+use vxmesh::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
+use vxmesh::core::seal::{CandidateOffer, LinkMessage, PeerPath, RelayReason, message_vni};
 use vxmesh::wire::vxlan::{PORT, Vni};
 use world::NatWorld;
 
@@ -111,7 +110,7 @@ fn frames_go_on_after_a_new_public_address_or_another_network() {
             // The host that has moved need not send anything itself.
             let flows: &[_] = if step < 2 { &[(b, a), (0, a), (1, a), (2, a)] } else { &[(a, b), (b, a), (a, 0)] };
             let gap = world.longest_gap(flows, seconds(8));
-            assert!(gap <= seconds(3), "seed {seed}, step {step}: {gap:?}");
+            assert!(gap <= RECOVERY, "seed {seed}, step {step}: {gap:?}");
             // Datagrams that the host has sent before it knew of its move take a careless router's port for 30 s.
             assert!(is_direct(&mut world, a, b) == was_direct || kinds[1] == Careless, "seed {seed}, step {step}");
             let (news, address) = (world.hosts[a].seen.clone(), world.router_of(a).address);

@@ -14,10 +14,10 @@ use super::echoes::PathEchoes;
 use super::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::cluster::hidden_names::is_hidden;
 use crate::core::cluster::secret::envelope;
-use crate::core::hidden::is_hidden;
+use crate::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use crate::core::pmtu::{self, PathStatus, PmtuProber};
-use crate::core::seal::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use crate::core::tables::Id;
 
 /// The time between a change and the next choice of hosts to probe.
