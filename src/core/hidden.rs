@@ -21,7 +21,8 @@ pub fn relay_overhead(family: IpAddr) -> usize {
     LINK_GOSSIP_OVERHEAD + if family.is_ipv4() { 4 } else { 16 }
 }
 
-/// Whether an address can be a name. Only the node's id makes it sure: some sites give their hosts addresses of 240.0.0.0/4.
+/// Whether an address can be a name. Only the node's id makes it sure: some sites give their hosts addresses of
+/// 240.0.0.0/4.
 #[inline]
 pub fn is_in_name_range(address: IpAddr) -> bool {
     match address {

@@ -14,7 +14,7 @@
 //! | [`connections`] | accounting: what each connection of a container has carried, and its outcome |
 //! | [`policy`] | rules: which connections a container may begin and accept |
 //! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
-//! | [`hidden`] | the names of hosts behind NAT |
+//! | [`hidden`] | which hosts are behind NAT, and what their links add to a datagram |
 //! | [`pmtu`] | path MTU discovery |
 //! | `probe` | what a TAP has seen of the connections of `vxmesh explain` |
 //! | [`shard`] | which worker carries whose frames |
