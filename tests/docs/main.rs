@@ -48,7 +48,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("docs/metrics.md", 2),
     ("docs/nas.md", 1),
     // tests/namespaces/nat has the routers.
-    ("docs/nat.md", 3),
+    ("docs/nat.md", 4),
     ("docs/simulation.md", 2),
     ("docs/traffic.md", 1),
     ("docs/upgrades.md", 2),
