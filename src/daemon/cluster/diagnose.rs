@@ -4,7 +4,7 @@
 //! another data port, a wrong address and a dead host all look alike to them, so such members are tested port by port.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
