@@ -23,7 +23,7 @@ pub struct LabUnderlay {
     /// Largest IP packet, in bytes.
     pub mtu: u32,
     /// Holds the bridge, if there is one.
-    _wire: Option<Namespace>,
+    pub(super) wire: Option<Namespace>,
 }
 
 /// A host's namespace and address in the underlay.
@@ -63,7 +63,7 @@ impl LabUnderlay {
         for site in &sites {
             site.add_address(site.vtep, 24)?;
         }
-        Ok(LabUnderlay { sites, kind, mtu, _wire: wire })
+        Ok(LabUnderlay { sites, kind, mtu, wire })
     }
 
     fn loopback(hosts: u8, mtu: u32) -> io::Result<LabUnderlay> {
@@ -77,7 +77,7 @@ impl LabUnderlay {
             sites.push(site);
         }
         let kind = "one loopback interface, since this kernel has no veth";
-        Ok(LabUnderlay { sites, kind, mtu, _wire: None })
+        Ok(LabUnderlay { sites, kind, mtu, wire: None })
     }
 }
 

@@ -172,7 +172,7 @@ pub(super) fn idle(underlay: LabUnderlay, guard: &LabGuard) -> anyhow::Result<Be
 }
 
 pub(super) fn lane(from: LoadEndpoint, to: Vec<LoadEndpoint>, daemons: Vec<LabHost>, under: LabUnderlay) -> BenchLane {
-    let held = under.sites.into_iter().map(|site| site.namespace).collect();
+    let held = under.sites.into_iter().map(|site| site.namespace).chain(under.wire.map(Into::into)).collect();
     BenchLane { daemons, ..BenchLane::new(from.namespace.into(), to, held) }
 }
 
