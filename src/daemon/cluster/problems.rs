@@ -264,7 +264,9 @@ fn blocked_data_ports(state: &DaemonState, port: u16) -> Vec<ActiveProblem> {
 }
 
 fn path_mtu_problems(machine: &ClusterState) -> Vec<ActiveProblem> {
-    let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow);
+    // PPPoE and mobile networks are narrow by design, and their users can repair nothing.
+    let has_nat = |id: &NodeId| machine.is_hidden(id) || machine.is_hidden(&machine.me());
+    let is_narrow = |id: &NodeId| machine.data_path(id).is_some_and(|path| path.is_narrow) && !has_nat(id);
     let sentence = |_, name: &str| {
         format!(
             "large packets do not arrive at {name}, and containers use smaller ones: `vxmesh ping {name}` shows the \

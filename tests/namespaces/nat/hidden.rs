@@ -83,6 +83,24 @@ fn a_hidden_host_takes_the_clusters_family_and_verifies_its_encryption() {
 }
 
 #[test]
+fn a_home_on_pppoe_is_no_problem() {
+    need!(can_run());
+    let internet = Internet::new(Family::V4);
+    let (server, router) = (internet.host(1), internet.router(2, NatKind::Home));
+    router.ns.ip(&format!("link set {UNDERLAY} mtu 1480"));
+    let home = router.hidden_member(2, &server);
+    let is_narrow = |node: &vxmesh::api::Node| node.path_mtu.is_some_and(|mtu| mtu < 1500);
+    wait_until("both know the path's MTU", || [&server, &home].iter().all(|host| host.nodes().iter().any(is_narrow)));
+    server.ok("network create app");
+    wait_network("app", &[&home]);
+    let [here, there] = [&server, &home].map(|host| container(host, "app", ""));
+    all_ping(&[&here, &there]);
+    transfer(&here.ns, &there.ns, there.ip, 1 << 20);
+    transfer(&there.ns, &here.ns, here.ip, 1 << 20);
+    wait_ok(&[&server, &home]);
+}
+
+#[test]
 fn blocked_udp_and_the_lack_of_a_public_member_are_named() {
     need!(can_run());
     let internet = Internet::new(Family::V4);
