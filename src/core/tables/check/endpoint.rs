@@ -66,7 +66,7 @@ impl Tables {
         let mut services = self.services().filter(|s| s.is_on(&net.id));
         match services.find(|s| s.is_called(name) || (own && s.has_alias(name))) {
             Some(service) => Err(Refusal::Conflict(format!(
-                "{name} is a name of service {} on network {}: choose another, or attach with --service {}",
+                "{name} is a name of service {} on network {}: choose another, also for a backend (--service {})",
                 service.name, net.name, service.name
             ))),
             None => Ok(()),
