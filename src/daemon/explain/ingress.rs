@@ -194,12 +194,14 @@ impl IngressTrace<'_> {
     async fn call_back(self, own: Option<&EntryHost>) -> Option<Result<Explanation, String>> {
         let IngressTrace { control, port, protocol } = self;
         let query = ProbeQuery::CallBack { port, protocol, addresses: own?.addresses.clone() };
-        let up: Vec<NodeId> = {
+        let up: Vec<(NodeId, bool)> = {
             let machine = &control.lock().host.machine;
-            machine.replica().others().filter(|node| machine.down_since(node).is_none()).collect()
+            let up = machine.replica().others().filter(|node| machine.down_since(node).is_none());
+            up.map(|node| (node, machine.is_hidden(&node))).collect()
         };
-        Some(match up.into_iter().min_by_key(|node| control.too_old_for_probes(node).is_some()) {
-            Some(node) => control.ask_about_probes(Some(node), query).await,
+        let rank = |(node, is_hidden): &(NodeId, bool)| (control.too_old_for_probes(node).is_some(), *is_hidden);
+        Some(match up.into_iter().min_by_key(rank) {
+            Some((node, _)) => control.ask_about_probes(Some(node), query).await,
             None => Err("no other host is there to call it".to_owned()),
         })
     }
@@ -226,7 +228,13 @@ impl IngressTrace<'_> {
                     .extend(vec![PlannedCall { to, path, targets, is_doubted: false, has_more_targets }; repeats]);
             }
         }
-        let survey = Survey::run(self.control, None, plan).await;
+        let mut survey = Survey::run(self.control, None, plan).await;
+        // A TAP knows the calls by their source address and port, so it may have seen them unawares.
+        if self.control.options.behind_nat || self.control.options.public_address().is_some() {
+            for target in survey.targets.iter_mut().filter(|it| it.seen.as_ref().is_ok_and(|seen| seen.is_empty())) {
+                target.seen = Err(format!("NAT changes the source of the calls of host {here}"));
+            }
+        }
         let mut faulty = BTreeSet::new();
         for targets in by_family.into_values() {
             faulty.extend(servers::judge(&mut steps, &survey, targets));

@@ -42,6 +42,11 @@ fn two_homes_with_one_private_address_work_through_a_server() {
     wait_until("the service is known at home", || home.try_line("service inspect web").ok());
     let backend = container(&home, "app", "--service web");
     assert_leads_to(&internet.site(4), (server.vtep, 8080).into(), &backend);
+    let _web_server = backend.ns.bind(|| TcpListener::bind((backend.ip, 80)));
+    for host in [&server, &other] {
+        let said = host.try_line("explain --from-outside :8080");
+        assert!(said.ok() && said.out.contains("8080 accepts the connection, but"), "{said:?}");
+    }
 
     let (server_name, other_name) = (server.ns.name(), other.ns.name());
     assert_eq!(path(&server, &home).address.map(|at| at.ip()), Some(routers[0].public));
