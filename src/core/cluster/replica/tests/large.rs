@@ -99,5 +99,5 @@ fn rumours_fit_their_datagram_and_end() {
     assert_eq!(pushed, [endpoint_key(1, 99)]);
     assert!(rounds < 12, "several datagrams a round");
     assert_eq!(told.len(), 43, "40 endpoints, the member, the node and the first decision");
-    assert!(told.values().all(|n| *n == 12), "four for each digit of 100: {told:?}");
+    assert!(told.values().all(|n| *n == 15), "five rounds for 100 hosts: {told:?}");
 }
