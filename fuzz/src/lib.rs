@@ -13,11 +13,12 @@ macro_rules! released_names {
 }
 
 #[path = "../../src/api/mod.rs"]
+#[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod api;
 #[path = "../../src/core/balance/testing.rs"]
 pub mod balance;
 #[path = "../../src/core/mod.rs"]
-#[allow(dead_code, reason = "the daemon, which is not compiled here, uses the rest")]
+#[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod core;
 pub mod edge;
 pub mod explain;
