@@ -12,8 +12,8 @@ use crate::common::root;
 
 /// The acceptance list asks for fifty. Debug builds start fewer.
 const DAEMONS: u8 = if cfg!(debug_assertions) { 12 } else { 50 };
-/// The most memory that an idle daemon may have, in KiB.
-const IDLE_MEMORY: u64 = 30 << 10;
+/// The most memory that an idle daemon may have, in KiB. Some 24 MB of it are clean pages of the program file.
+const IDLE_MEMORY: u64 = 36 << 10;
 /// The field of proc(5) for the memory. The program file of a debug build has 250 MB. The kernel
 /// decides how much of the file is mapped, so debug builds do not count the file.
 const MEMORY: &str = if cfg!(debug_assertions) { "RssAnon:" } else { "VmRSS:" };

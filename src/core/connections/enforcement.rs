@@ -25,7 +25,7 @@ const REPLAN_REVIEW_DELAY: Duration = Duration::from_secs(1);
 
 impl ConnectionTable {
     /// Applies a new plan. From now on, no packet passes by an earlier verdict. Idle connections follow with the next
-    /// [`ConnectionTable::review`].
+    /// review.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
         let ConnectionTable { accounts, policy, .. } = self;
         policy.next_epoch();
