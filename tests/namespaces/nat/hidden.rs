@@ -94,12 +94,12 @@ fn a_home_on_pppoe_is_no_problem() {
     let (server, router) = (internet.host(1), internet.router(2, NatKind::Home));
     router.ns.ip(&format!("link set {UNDERLAY} mtu 1480"));
     let home = router.hidden_member(2, &server);
-    let is_narrow = |node: &vxmesh::api::Node| node.path_mtu.is_some_and(|mtu| mtu < 1500);
-    wait_until("both know the path's MTU", || [&server, &home].iter().all(|host| host.nodes().iter().any(is_narrow)));
     server.ok("network create app");
     wait_network("app", &[&home]);
     let [here, there] = [&server, &home].map(|host| container(host, "app", ""));
     all_ping(&[&here, &there]);
+    let is_narrow = |node: &vxmesh::api::Node| node.path_mtu.is_some_and(|mtu| mtu < 1500);
+    wait_until("both know the path's MTU", || [&server, &home].iter().all(|host| host.nodes().iter().any(is_narrow)));
     transfer(&here.ns, &there.ns, there.ip, 1 << 20);
     transfer(&there.ns, &here.ns, here.ip, 1 << 20);
     wait_ok(&[&server, &home]);
