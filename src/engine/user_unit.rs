@@ -83,8 +83,8 @@ fn search_path() -> Option<String> {
 
 fn unit_text(program: &Path, search_path: Option<&str>) -> String {
     let environment = search_path.map(|path| format!("Environment={}\n", quoted(&format!("PATH={path}"))));
-    let text = USER_UNIT_TEMPLATE.replace("@ENVIRONMENT@", &environment.unwrap_or_default());
-    text.replace("@PROGRAM@", &quoted(&program.to_string_lossy()))
+    let start = format!("{}ExecStart={}", environment.unwrap_or_default(), quoted(&program.to_string_lossy()));
+    USER_UNIT_TEMPLATE.replace("ExecStart=/usr/bin/vxmesh", &start)
 }
 
 /// One word of a unit file (systemd.syntax(7)), without specifiers.
@@ -111,6 +111,6 @@ mod tests {
         assert!(text.contains("\nExecStart=\"/home/a b/100%%/vxmesh\" daemon\n"), "{text}");
         assert!(text.contains("\nEnvironment=\"PATH=/opt/\\\"p\\\":/bin\"\n"), "{text}");
         let plain = unit_text(Path::new("/usr/bin/vxmesh"), None);
-        assert!(!plain.contains('@') && !plain.contains("Environment="), "{plain}");
+        assert!(!plain.contains("Environment="), "{plain}");
     }
 }
