@@ -10,15 +10,13 @@ use tokio::time::sleep;
 
 use super::state::DaemonShared;
 use crate::core::cluster::entry::{NodeId, SignedEntry};
-use crate::core::cluster::hidden_names::is_hidden;
+use crate::core::cluster::hidden_names::{RELAYS_PER_HOST, is_hidden};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::hidden::is_in_name_range;
 use crate::host::peer_rpc::{RpcClientConnection, RpcProof};
 
-/// At how many public members a hidden host parks connections.
-pub(super) const RELAYS_PER_HOST: usize = 2;
 /// The time between attempts at two relays.
 const RELAY_ATTEMPT_DELAY: Duration = Duration::from_millis(400);
 

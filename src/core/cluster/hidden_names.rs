@@ -5,6 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::entry::{NodeBody, NodeId};
 use crate::core::hidden::{HiddenHosts, NAME_PREFIX_V4, NAME_PREFIX_V6};
 
+/// Through how many public members a hidden host is called. It checks its links with them often, and parks connections
+/// there.
+pub(crate) const RELAYS_PER_HOST: usize = 2;
+
 /// The name of a node, in the address family of `family`.
 pub fn hidden_name(node: &NodeId, family: IpAddr) -> IpAddr {
     let bits = u64::from_be_bytes(std::array::from_fn(|n| node.0[n]));

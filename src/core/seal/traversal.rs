@@ -14,12 +14,10 @@ use super::peer::{PeerSessions, SealPeer};
 use super::punch::{PunchStep, RelayReason};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::hidden_names::{is_hidden, relay_rank};
+use crate::core::cluster::hidden_names::{RELAYS_PER_HOST, is_hidden, relay_rank};
 use crate::core::cluster::secret::derive;
 use crate::core::hidden::is_in_name_range;
 
-/// A hidden host checks its links with so many public members often, and public hosts call it through them.
-const RELAYS_PER_HOST: usize = 2;
 const MAX_LOCAL_CANDIDATES: usize = 4;
 /// Gossip datagrams that wait for the daemon, and as many that wait for a link's first handshake.
 const MAX_QUEUED_GOSSIP: usize = 256;

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 use super::driver::RpcAcceptor;
 use super::relay::keep_alive;
 use crate::core::cluster::entry::NodeId;
+use crate::core::cluster::hidden_names::RELAYS_PER_HOST;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::daemon::Control;
-use crate::daemon::rpc::RELAYS_PER_HOST;
 use crate::daemon::state::{PARKED_PER_START, ParkingFailure, locked};
 
 /// How often the choice of relays is reviewed without a cause, and a relay closes what hidden hosts have closed.
