@@ -150,6 +150,10 @@ pub struct ClusterState {
     next_seek: Now,
     /// Nodes to sync with before any random one.
     sync_soon: VecDeque<NodeId>,
+    /// The sender of the latest datagram.
+    last_heard: Option<NodeId>,
+    /// Whether the next sync is with `last_heard`: after a start, and after a failed sync.
+    needs_live_peer: bool,
     /// The member from which a sync is bringing many entries, and until when that counts without more of them.
     catching_up: Option<(NodeId, Now)>,
     /// Members whose entries differed from this node's in the last sync, and when.

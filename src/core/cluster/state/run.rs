@@ -39,6 +39,8 @@ impl ClusterState {
             next_seek: now,
             next_stir: now,
             sync_soon: VecDeque::new(),
+            last_heard: None,
+            needs_live_peer: true,
             catching_up: None,
             differing: BTreeMap::new(),
             next_silence: None,
@@ -104,6 +106,7 @@ impl ClusterState {
             return self.refuse_datagram("not-a-member");
         }
         self.counters.datagrams += 1;
+        self.last_heard = Some(sender);
         self.local.keys.follow(key);
         match packet {
             Some(GossipPacket::Swim(bytes)) => self.local.membership.datagram(now, &bytes),

@@ -87,13 +87,17 @@ impl ClusterState {
         }
     }
 
-    /// Syncs with a node that has just come up, or with a random one that is up.
+    /// Syncs with a node that has just come up, or with a random one that is up. When many hosts stop at once, SWIM
+    /// counts them as up for a minute. So after its start, or a failed sync, a node takes one that it has just heard.
     pub(super) fn sync_with_someone(&mut self) {
         if self.local.store_failed {
             return;
         }
+        let live = self.last_heard.filter(|id| self.needs_live_peer && self.is_up(id));
+        self.needs_live_peer &= live.is_none();
+        self.sync_soon.retain(|id| Some(*id) != live);
         let anyone = || self.local.choose(self.local.up(), 1).pop();
-        if let Some(to) = self.sync_soon.pop_front().or_else(anyone) {
+        if let Some(to) = live.or_else(|| self.sync_soon.pop_front()).or_else(anyone) {
             self.local.sync(to, SyncProgress::default());
         }
     }
@@ -195,6 +199,8 @@ impl ClusterState {
         self.counters.failed_syncs += 1;
         self.catching_up.take_if(|(source, _)| *source == to);
         if self.is_up(&to) {
+            // A member that sends many datagrams, and refuses syncs, must not get all of them.
+            self.needs_live_peer |= self.last_heard != Some(to);
             let soon = self.local.jittered(SYNC_RETRY_INTERVAL);
             self.next_sync = self.next_sync.min(now + soon);
         }

@@ -46,3 +46,20 @@ fn a_member_that_answers_is_asked_though_nobody_has_told_where_it_is() {
     assert!(mesh.hosts[1].replica().node(&id(0)).is_some());
     assert_eq!(mesh.digests(0), mesh.digests(1));
 }
+
+#[test]
+fn a_new_member_gets_the_tables_at_once_although_most_members_have_just_stopped() {
+    const HOSTS: usize = 24;
+    let mut mesh = Mesh::new(HOSTS);
+    let now = mesh.now;
+    mesh.hosts[0].publish_network(now, &network(1));
+    mesh.run(3000);
+    mesh.cut.extend(1..HOSTS);
+    for new in HOSTS..HOSTS + 4 {
+        mesh.join(0, new);
+        mesh.run(1000);
+        assert_eq!(mesh.digests(new), mesh.digests(0), "host {new}");
+        mesh.cut.insert(new);
+    }
+    assert!(mesh.hosts[0].up().len() > HOSTS / 2, "the stopped members still count as up");
+}
