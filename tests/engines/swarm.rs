@@ -78,6 +78,13 @@ pub(crate) fn form(hosts: &[Host]) {
     join(hosts);
 }
 
+/// Forms a swarm that never misses a node. Swarm leaves a node `Down` for good if the node registers again just as its
+/// heartbeat expires. By default that is after 15 s, which is about what a restart of dockerd takes.
+pub(crate) fn form_for_restarts(hosts: &[Host]) {
+    hosts[0].docker(&["swarm", "init", "--advertise-addr", &hosts[0].address(), "--dispatcher-heartbeat", "1h"]);
+    join(hosts);
+}
+
 /// Lets the other hosts join the swarm of the first.
 pub(crate) fn join(hosts: &[Host]) {
     let token = hosts[0].run("docker swarm join-token --quiet worker");
@@ -167,7 +174,10 @@ fn containers_come_back_with_their_network() {
     if let Err(why) = lab::can_run() {
         return ability::skip(&why);
     }
-    let Swarm { a, mut b, .. } = Swarm::start();
+    let underlay = Underlay::new();
+    let hosts = installed(&underlay);
+    form_for_restarts(&hosts);
+    let [a, mut b] = hosts;
     a.run("docker network create -d vxmesh:swarm --attachable my-net");
     b.run("docker run -d --restart always --name old --network my-net busybox web");
     let create = "docker service create --detach --no-resolve-image --network my-net";

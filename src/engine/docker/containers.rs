@@ -44,7 +44,7 @@ impl DockerDriver {
         self.sync_containers().await?;
         self.changed.notify_one();
         let docker = self.clone();
-        tokio::spawn(async move {
+        let revival = tokio::spawn(async move {
             if let Err(e) = docker.revive().await {
                 tracing::debug!("cannot restart the containers that dockerd failed to start: {e}");
             }
@@ -52,6 +52,8 @@ impl DockerDriver {
         while let Some(event) = events.next().await {
             self.take_event(event).await;
         }
+        revival.abort();
+        self.known().stopped_containers.clear();
         Ok(())
     }
 

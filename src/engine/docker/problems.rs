@@ -68,6 +68,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
         let mut problems = docker.problems().await.unwrap_or_else(|e| unanswered(&e));
         problems.extend(docker.swarm_problems());
         problems.extend(docker.retry_labels(&mut paused).await);
+        problems.extend(docker.known().stopped_containers.values().take(MAX_NAMES_PER_PROBLEM).cloned());
         problems.extend(sockets::problems(&docker));
         let driver = docker.clone();
         problems.extend(blocking(move || driver.host_problems()).await.unwrap_or_else(|e| vec![e.to_string()]));

@@ -1,8 +1,11 @@
 //! Restarts containers that dockerd failed to restore at its start. dockerd tries once, and gives up if vxmesh is down
 //! or the swarm is slow to come up.
 
+use std::time::Duration;
+
 use hyper::Method;
 use hyper::body::Bytes;
+use tokio::time::sleep;
 
 use super::api::DockerApiError;
 use super::inspect::ContainerListItem;
@@ -10,24 +13,55 @@ use super::state::DockerDriver;
 
 /// All stopped containers: `{"status":["exited"]}`.
 const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
+/// The pause between attempts doubles up to a minute, as that of Docker's own restart policies does.
+const FIRST_REVIVAL_PAUSE: Duration = Duration::from_secs(1);
+const MAX_REVIVAL_PAUSE: Duration = Duration::from_secs(60);
 
 impl DockerDriver {
-    /// Starts the containers on our networks that dockerd was to start, and could not.
+    /// Starts the containers on our networks that dockerd was to start, and could not. Goes on for as long as one lacks
+    /// its network: after an attachment to a Swarm network has timed out, dockerd always fails the next one too.
     pub(super) async fn revive(&self) -> Result<(), DockerApiError> {
-        for ContainerListItem { id } in self.api.get::<Vec<ContainerListItem>>(EXITED_CONTAINERS_PATH).await? {
-            // Others may remove a container meanwhile.
-            let Ok(container) = self.container(&id).await else { continue };
-            let ours = container.networks().any(|id| self.find_network(id).is_some());
-            if !ours || !container.failed_to_restart() {
-                continue;
-            }
-            let name = container.name.trim_start_matches('/');
-            let start = format!("/containers/{id}/start");
-            match self.api.ask(Method::POST, &start, "", Bytes::new()).await {
-                Ok(_) => {
-                    tracing::info!("container {name} runs again; Docker could not start it before")
+        let exited = self.api.get::<Vec<ContainerListItem>>(EXITED_CONTAINERS_PATH).await?;
+        let mut stopped: Vec<String> = exited.into_iter().map(|container| container.id).collect();
+        let mut pause = FIRST_REVIVAL_PAUSE;
+        loop {
+            for id in std::mem::take(&mut stopped) {
+                match self.start_given_up(&id).await {
+                    Ok(()) => drop(self.known().stopped_containers.remove(&id)),
+                    Err(problem) => {
+                        self.known().stopped_containers.insert(id.clone(), problem);
+                        stopped.push(id);
+                    }
                 }
-                Err(e) => tracing::warn!("container {name} stays stopped; start it by hand: {e}"),
+            }
+            if stopped.is_empty() {
+                return Ok(());
+            }
+            sleep(pause).await;
+            pause = MAX_REVIVAL_PAUSE.min(2 * pause);
+        }
+    }
+
+    /// Starts a container if dockerd has given it up. Fails, with the problem, if it cannot get its network.
+    async fn start_given_up(&self, id: &str) -> Result<(), String> {
+        // Others may remove or start a container meanwhile.
+        let Ok(container) = self.container(id).await else { return Ok(()) };
+        let ours = container.networks().any(|id| self.find_network(id).is_some());
+        if !ours || !container.failed_to_restart() {
+            return Ok(());
+        }
+        let name = container.name.trim_start_matches('/');
+        match self.api.ask(Method::POST, &format!("/containers/{id}/start"), "", Bytes::new()).await {
+            Ok(_) => tracing::info!("container {name} runs again; Docker could not start it before"),
+            // Docker has no error codes. All its errors of attachments, endpoints and drivers have this word.
+            Err(DockerApiError::Refused(_, why)) if !why.contains("network") => {
+                tracing::warn!("container {name} stays stopped; start it by hand: Docker says: {why}");
+            }
+            Err(e) => {
+                return Err(format!(
+                    "container {name} is stopped, and vxmesh keeps trying to start it ({e}): mend the cause, or run \
+                     `docker update --restart no {name}`"
+                ));
             }
         }
         Ok(())

@@ -59,6 +59,8 @@ pub(super) struct DockerDriverState {
     pub(super) label_problems: BTreeMap<Id, (String, String)>,
     /// Running containers with settings among their labels, but on no network of ours: a sentence by their ids.
     pub(super) unreached_labels: BTreeMap<String, String>,
+    /// Containers that are to run, and cannot get their networks: a sentence by their ids.
+    pub(super) stopped_containers: BTreeMap<String, String>,
     /// Why sockets are missing, a sentence each.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, String>,
 }

@@ -1,6 +1,7 @@
 //! Tests that only `tests/long` runs.
 
 mod losses;
+mod restarts;
 mod tools;
 
 use crate::manual::{Context, follow, mesh, networks, overlay};
