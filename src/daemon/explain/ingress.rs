@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::calls::CallJudge;
 use super::policy::PolicyJudge;
@@ -26,6 +26,10 @@ use crate::wire::protocol::Protocol;
 const PORT_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 /// A host is called at one address of each family.
 const MAX_CALLED_ADDRESSES: usize = 2;
+/// So many calls miss a backend that is chosen at random once in millions of times.
+const MAX_CALLS_PER_BACKEND: usize = 16;
+/// No further round of calls begins after this time. A host that has asked for the calls waits 25 s.
+const MORE_CALLS_DEADLINE: Duration = Duration::from_secs(10);
 
 /// A host at which clients enter.
 #[derive(Clone, Debug)]
@@ -206,14 +210,36 @@ impl IngressTrace<'_> {
         })
     }
 
-    /// Calls the hosts from this one: each as often as there are backends, within the limit of calls.
+    /// Calls the hosts from this one: each as often as there are backends, within the limit of calls. Other clients,
+    /// weights or a hash may keep the calls from a backend, so more follow while all is well and one is left out.
     async fn call(self, backends: &PortBackends, hosts: &[EntryHost]) -> StepLog {
+        let addresses = hosts.iter().map(|host| host.addresses.len()).sum::<usize>();
+        let most = (MAX_PROBES / 2 / addresses.max(1)).clamp(1, MAX_CALLS_PER_BACKEND * backends.ready().max(1));
+        let (mut repeats, start) = (backends.ready().clamp(1, most), Instant::now());
+        loop {
+            let (mut steps, unreached) = self.call_each(backends, hosts, repeats).await;
+            if unreached.is_empty() || steps.failures().next().is_some() {
+                return steps;
+            }
+            if repeats == most || !backends.spreads_one_client || start.elapsed() > MORE_CALLS_DEADLINE {
+                steps.note("backend", StepResult::Untried, format!("no call was seen at {}", listed(unreached)));
+                return steps;
+            }
+            repeats = most.min(4 * repeats);
+        }
+    }
+
+    /// Calls each address of the hosts so many times. Also returns the ready backends that have got no call.
+    async fn call_each(
+        self,
+        backends: &PortBackends,
+        hosts: &[EntryHost],
+        repeats: usize,
+    ) -> (StepLog, BTreeSet<String>) {
         let here = &self.control.options.name;
         let mut steps = StepLog::new(here);
         let mut plan = SurveyPlan { protocol: self.protocol, ..SurveyPlan::default() };
         let mut by_family: BTreeMap<bool, Range<usize>> = BTreeMap::new();
-        let addresses = hosts.iter().map(|host| host.addresses.len()).sum::<usize>();
-        let repeats = backends.ready().min(MAX_PROBES / 2 / addresses.max(1)).max(1);
         for host in hosts {
             for ip in &host.addresses {
                 let add = || backends.add_targets(self.control, &mut steps, *ip, &mut plan.targets);
@@ -256,11 +282,7 @@ impl IngressTrace<'_> {
             own.all(|it| it.target.is_ready && it.seen.as_ref().is_ok_and(|seen| seen.is_empty()))
         };
         let names = survey.targets.iter().map(|it| &it.target.name).filter(|name| is_unreached(name));
-        let names: BTreeSet<&String> = names.collect();
-        if !names.is_empty() && steps.failures().next().is_none() {
-            steps.note("backend", StepResult::Untried, format!("no call was seen at {}", listed(names)));
-        }
-        steps
+        (steps, names.cloned().collect())
     }
 }
 

@@ -19,6 +19,8 @@ use crate::wire::protocol::Protocol;
 pub(super) struct PortBackends {
     of_services: Vec<(Vec<api::Backend>, u16)>,
     endpoints: Vec<(EndpointRecord, u16)>,
+    /// Whether the calls of one client go to several backends: there is a service without affinity.
+    pub(super) spreads_one_client: bool,
 }
 
 /// The steps `route` and `backend`. Fails if nothing publishes the port.
@@ -38,6 +40,7 @@ pub(super) fn find(
         let networks = listed(service.networks.iter().filter_map(|id| Some(&tables.get_network(id)?.name)));
         // The hosts are asked all the same: each has its own view of the backends.
         let _ = backends::report(steps, (&name, &networks), &all);
+        found.spreads_one_client |= service.affinity.is_none();
         found.of_services.push((all, published.target));
     }
     let away: Vec<_> = state.host.away_endpoints(control.now()).map(|(_, endpoint)| endpoint).collect();

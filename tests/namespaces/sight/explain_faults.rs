@@ -4,6 +4,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 
+use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use vxmesh::api::{Explanation, StepResult};
 
@@ -155,12 +156,30 @@ fn each_backend_and_each_host_of_a_published_port_is_called() {
     firewall(&backends[9], "input", &["tcp dport 81 drop"]);
     firewall(&hosts[0].ns, "input", &["iifname != lo tcp dport 8082 drop"]);
     let walled = "a firewall in shop-9 drops port 81/tcp";
+    // Alone, because other calls at host-b would take turns of its round robin.
+    fails("host-b:8081", walled);
     thread::scope(|scope| {
         scope.spawn(|| lab.fails("web shop:81", "connect", walled));
-        scope.spawn(|| fails("host-b:8081", walled));
         let told = fails(":8082", "called from host host-b: open the port in the firewall of host-a");
         assert_eq!(rows(&told, "connect"), [("host-b", StepResult::Ok), ("host-a", StepResult::Failed)]);
     });
+}
+
+/// A hash, like other clients among round robin, keeps some of the first calls from a backend.
+#[test]
+fn a_published_port_is_called_until_each_backend_is_reached() {
+    need!(root());
+    let lab = Lab::new("");
+    let hosts = &lab.hosts;
+    hosts[0].ok("service create shop --network red --scheduler maglev --publish 8080:80");
+    let backends: Vec<Netns> =
+        (0..10).map(|n| named(hosts, 0, "red", &format!("shop-{n}"), "--service shop")).collect();
+    let _servers: Vec<_> = backends.iter().map(|ns| listen(ns, 80)).collect();
+    let outside = || explain(&hosts[0], "--from-outside host-b:8080");
+    let known = || hosts[1].api("GET", "/v1/services/shop", &Value::Null).body["backends"].as_array().map(Vec::len);
+    wait_until("host-b leads the port to all", || known() == Some(10) && outside().problem.is_none());
+    let told = outside();
+    assert!(told.steps.iter().all(|row| row.result == StepResult::Ok), "{told:#?}");
 }
 
 #[test]
