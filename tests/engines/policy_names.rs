@@ -44,7 +44,7 @@ fn dockers_resolver_leads_around_no_rule() {
     host.run("docker network create -d vxmesh --ipam-driver vxmesh plain");
     host.run(&format!("docker run --rm --network plain --label vxmesh.allow=a.test busybox sh -c '{first}'"));
 
-    // Started without a rule, the container would get Docker's bridge as its way out.
+    // Started without a rule, the container would get Docker's bridge for its egress.
     host.run("docker run --detach --name box --network agents busybox sleep 1000; vxmesh policy rm agents a.test");
     let dig = |question: &str| format!("{INSIDE} dig +short +tries=1 +time=1 @127.0.0.11 {question} | grep ^203");
     let finds = |question: &str| wait_until(question, || succeeds(&dig(question)));

@@ -1,5 +1,5 @@
 //! Real package managers in a container that may reach only the names of the manual's recipes. The servers are the
-//! test's own, in a namespace without a way out.
+//! test's own, in a namespace without egress.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
