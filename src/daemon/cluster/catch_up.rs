@@ -92,7 +92,7 @@ impl Control {
     }
 
     /// The members to ask, beginning with the next higher id than this host's. In a large cluster,
-    /// each host therefore asks others.
+    /// each host therefore asks others. A host that has just joined does not know yet who is up, but for its admitter.
     fn whom_to_ask(&self) -> Vec<NodeId> {
         let state = self.lock();
         let machine = &state.host.machine;
@@ -101,6 +101,10 @@ impl Control {
         others.retain(|id| machine.is_visible(now, id));
         let first = others.partition_point(|id| *id < me);
         others.rotate_left(first);
+        if machine.counters().syncs == 0 {
+            let admitter = machine.replica().admission(me).nth(1);
+            others.sort_by_key(|id| Some(*id) != admitter);
+        }
         others.truncate(CATCH_UP_FAN_OUT);
         others
     }

@@ -55,9 +55,14 @@ fn a_new_member_gets_the_tables_at_once_although_most_members_have_just_stopped(
     mesh.hosts[0].publish_network(now, &network(1));
     mesh.run(3000);
     mesh.cut.extend(1..HOSTS);
-    for new in HOSTS..HOSTS + 4 {
+    for new in HOSTS..HOSTS + 8 {
+        // The first datagrams of the admitting host arrive before its answer.
+        mesh.cut.insert(new);
         mesh.join(0, new);
-        mesh.run(1000);
+        mesh.drain();
+        mesh.cut.remove(&new);
+        mesh.restart(new);
+        mesh.run(400);
         assert_eq!(mesh.digests(new), mesh.digests(0), "host {new}");
         mesh.cut.insert(new);
     }
