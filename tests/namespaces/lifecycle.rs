@@ -210,11 +210,26 @@ fn status_number(status: &str, name: &str) -> usize {
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// An item of the acceptance list. The first 400 containers may fill caches: the events, the
-/// allocator's arenas, the database's pages. Idle threads of a pool may take some seconds to end.
 #[test]
-fn a_thousand_containers_leave_nothing() {
+fn two_hundred_containers_leave_nothing() {
     need!(root());
+    check_nothing_is_left(200);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_thousand_containers_leave_nothing() {
+        need!(root());
+        check_nothing_is_left(1000);
+    }
+}
+
+/// The first 400 containers may fill caches: the events, the allocator's arenas, the database's pages. Idle threads of
+/// a pool may take some seconds to end.
+fn check_nothing_is_left(containers: usize) {
     let host = one_host();
     host.ok("network create red --subnet 10.1.0.0/24 --subnet fd01::/64");
     let container = Netns::new("box");
@@ -228,7 +243,7 @@ fn a_thousand_containers_leave_nothing() {
     };
     (0..400).for_each(cycle);
     let before = Holdings::of(&host);
-    (0..1000).for_each(cycle);
+    (0..containers).for_each(cycle);
     let after = || Holdings::of(&host);
     let level = holds_within(Duration::from_secs(30), || {
         let after = after();

@@ -7,12 +7,15 @@ use crate::sim::scenario::{state, storm};
 use crate::sim::work::Command;
 use crate::sim::world::World;
 
-/// Without optimization, a hundred hosts take a minute to meet. Forty are more than the founder has ranges for.
-const HOSTS: usize = if cfg!(debug_assertions) { 40 } else { 100 };
+/// More than the founder has ranges for.
+const HOSTS: usize = 40;
 
 #[test]
 fn of_hosts_that_attach_at_once_all_succeed() {
-    let hosts = crate::number("VXMESH_SIM_NODES").map_or(HOSTS, |hosts| hosts as usize);
+    check(crate::number("VXMESH_SIM_NODES").map_or(HOSTS, |hosts| hosts as usize));
+}
+
+pub(crate) fn check(hosts: usize) {
     let mut world = World::new(hosts, 1);
     storm(&mut world).unwrap();
     let (step, limit) = (Duration::from_millis(100), Duration::from_secs(60));

@@ -79,9 +79,6 @@ fn small_clusters_stay_whole_whatever_happens() {
 #[test]
 fn large_clusters_stay_whole_whatever_happens() {
     all(0..2, |_| trouble(32, 20, 1));
-    if !cfg!(debug_assertions) {
-        all(0..1, |_| trouble(100, 20, 1));
-    }
 }
 
 /// Runs the seed of `VXMESH_SIM_SEED`, or a default seed, twice. Both runs must be equal, byte by
@@ -170,7 +167,10 @@ fn a_cluster_with_many_endpoints_converges_at_a_bounded_cost() {
 
 #[test]
 fn news_and_deaths_are_known_in_time() {
-    let hosts = if cfg!(debug_assertions) { 10 } else { 100 };
+    check_times(if cfg!(debug_assertions) { 10 } else { 32 });
+}
+
+fn check_times(hosts: usize) {
     let figures = measure(hosts, 1, 16).unwrap();
     print!("{}{}", Figures::HEAD, figures.row());
     assert!(seconds(&figures.known, 50) <= 1.0, "{}", figures.row());
@@ -180,4 +180,27 @@ fn news_and_deaths_are_known_in_time() {
     assert!(seconds(&figures.first, 99) <= 5.0, "{}", figures.row());
     assert!(seconds(&figures.all, 90) <= 5.0, "{}", figures.row());
     assert!(seconds(&figures.healed, 99) <= 30.0, "{}", figures.row());
+}
+
+/// Each of these takes a minute or two of CPU time.
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_hundred_hosts_stay_whole_whatever_happens() {
+        all(0..1, |_| trouble(100, 20, 1));
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn news_and_deaths_are_known_in_time_among_a_hundred_hosts() {
+        check_times(100);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn of_a_hundred_hosts_that_attach_at_once_all_succeed() {
+        attach_at_once::check(100);
+    }
 }
