@@ -7,7 +7,7 @@ use crate::common::host::Host;
 use crate::common::lab::one_host;
 use crate::common::netns::Netns;
 use crate::common::problems::{wait_named, wait_over};
-use crate::common::{root, wait_until};
+use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 #[test]
 fn a_host_that_is_down_is_a_problem_until_it_is_back() {
@@ -114,6 +114,16 @@ fn a_closed_data_port_is_a_problem_on_both_hosts() {
         }
         assert!(pair.hosts[0].ok(&format!("ping {second}")).contains("1500 of 1500 bytes"));
     }
+}
+
+#[test]
+fn the_firewall_is_not_the_only_suspect_if_tcp_gets_no_answer_either() {
+    need!(root());
+    let pair = Pair::new("");
+    pair.fabric.pass_only_gossip();
+    let remedy = "TCP gets no answer either, so see that the other daemon runs";
+    let is_named = || pair.hosts[0].status().problems.iter().any(|problem| problem.what.contains(remedy));
+    assert!(holds_within(CONVERGENCE_WAIT, is_named), "{:?}", pair.hosts[0].status().problems);
 }
 
 #[test]

@@ -249,9 +249,14 @@ fn blocked_data_ports(state: &DaemonState, port: u16) -> Vec<ActiveProblem> {
             true => ", and see that both daemons have the same --data-port",
             false => "",
         };
+        // When many hosts stop at once, the failure detector takes a while to reach each of them.
+        let stopped = match causes::of(state, &id) {
+            UnreachableCause::NoAnswer => "TCP gets no answer either, so see that the other daemon runs, and ",
+            _ => "",
+        };
         format!(
-            "UDP {port} from {from} to {to} does not arrive, and their containers cannot reach each other: open the \
-             port in firewalls and security groups{unknown}"
+            "UDP {port} from {from} to {to} does not arrive, and their containers cannot reach each other: \
+             {stopped}open the port in firewalls and security groups{unknown}"
         )
     };
     let there = with(|path| matches!(path.standing, PathStatus::Silent(_)));

@@ -111,6 +111,11 @@ impl Fabric {
         self.rules(&format!("oifname \"p{to}\" udp dport 4789 @th,64,8 != {probe} drop"));
     }
 
+    /// Lets only gossip pass. Hosts then look like those that have stopped, and still count as up.
+    pub(crate) fn pass_only_gossip(&self) {
+        self.rules("udp dport 4789 drop\ntcp dport 7946 drop");
+    }
+
     /// Closes the ports of control traffic.
     pub(crate) fn close_control(&self) {
         self.rules("udp dport 7946 drop\ntcp dport 7946 drop");
