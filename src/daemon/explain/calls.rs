@@ -14,6 +14,14 @@ use crate::wire::protocol::Protocol;
 /// What was found, and the remedy. Without a remedy, it is unknown whether the call has failed.
 type CallFinding = (String, Option<String>);
 
+/// The remedy for packets that get lost between two hosts, or within one.
+fn drop_counters(one: &str, other: &str) -> String {
+    match one == other {
+        true => format!("`vxmesh status --all` on {one} counts what it drops"),
+        false => format!("`vxmesh status --all` on {one} and {other} counts what they drop"),
+    }
+}
+
 /// The calls of one client.
 pub(super) struct CallJudge<'a> {
     pub(super) survey: &'a Survey,
@@ -132,8 +140,7 @@ impl CallJudge<'_> {
         match (seen.answer, misrouted) {
             (Some(ProbeAnswer::Accept), _) => {
                 let other = if let CallPath::Ingress(entry) = &call.plan.path { entry } else { self.here };
-                let remedy = format!("`vxmesh status --all` on {host} and {other} counts what they drop");
-                (format!("{name} answers, but the answer does not reach {client}"), Some(remedy))
+                (format!("{name} answers, but the answer does not reach {client}"), Some(drop_counters(host, other)))
             }
             (Some(_), _) => {
                 let may_be_v6_only = observed.listeners.iter().flatten().any(|socket| {
@@ -199,7 +206,7 @@ impl CallJudge<'_> {
                 let (name, host) = (&first.target.name, &first.target.host);
                 let place = if others.is_empty() { name.as_str() } else { "any backend" };
                 let found = format!("{} leaves {client}, but does not arrive at {place}", self.packet());
-                return (found, Some(format!("`vxmesh status --all` on {here} and {host} counts what they drop")));
+                return (found, Some(drop_counters(here, host)));
             }
             (_, None, []) => match (self.survey.shortage, &call.outcome) {
                 (Some(lack), ProbeOutcome::Silent) => (

@@ -200,8 +200,7 @@ impl IngressTrace<'_> {
         let query = ProbeQuery::CallBack { port, protocol, addresses: own?.addresses.clone() };
         let up: Vec<(NodeId, bool)> = {
             let machine = &control.lock().host.machine;
-            let up = machine.replica().others().filter(|node| machine.down_since(node).is_none());
-            up.map(|node| (node, machine.is_hidden(&node))).collect()
+            machine.up().into_iter().map(|node| (node, machine.is_hidden(&node))).collect()
         };
         let rank = |(node, is_hidden): &(NodeId, bool)| (control.too_old_for_probes(node).is_some(), *is_hidden);
         Some(match up.into_iter().min_by_key(rank) {

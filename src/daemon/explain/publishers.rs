@@ -116,5 +116,5 @@ pub(super) fn is_port_of_a_host(control: &Control, to: SocketAddr) -> Option<boo
         && (host.tables.services().any(|it| has_it(&it.published))
             || host.tables.endpoints().any(|it| has_it(&it.published))
             || host.away_endpoints(control.now()).any(|(_, it)| has_it(&it.published)));
-    is_published.then(|| hosts.iter().any(|id| host.machine.down_since(id).is_some()))
+    is_published.then(|| hosts.iter().any(|id| !host.machine.is_up(id)))
 }

@@ -4,12 +4,15 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 
+use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use vxmesh::api::{Explanation, StepResult};
 
 use super::explain::{Lab, check, explain};
 use super::{at, named};
+use crate::common::fabric::Fabric;
+use crate::common::host::Host;
 use crate::common::lab::one_host;
 use crate::common::netns::Netns;
 use crate::common::{SHORT_WAIT, root, tool, wait_until};
@@ -180,6 +183,39 @@ fn a_published_port_is_called_until_each_backend_is_reached() {
     wait_until("host-b leads the port to all", || known() == Some(10) && outside().problem.is_none());
     let told = outside();
     assert!(told.steps.iter().all(|row| row.result == StepResult::Ok), "{told:#?}");
+}
+
+/// The failure detector never declares such a host down.
+#[test]
+fn a_host_that_has_not_answered_since_the_start_counts_as_down() {
+    need!(root());
+    let fabric = Fabric::new();
+    let mut hosts: [Host; 3] = fabric.cluster();
+    hosts[0].ok("network create red --subnet 10.1.0.0/24");
+    hosts[0].ok("service create solo --network red --publish mode=host,published=8083,target=80");
+    wait_until("the service is known", || hosts.iter().all(|host| host.try_line("service inspect solo").ok()));
+    // Hosts are asked in the order of their ids.
+    let id_of = |host: &Host| host.nodes().into_iter().find(|node| node.name == host.ns.name()).unwrap().id;
+    let silent = (1..3).min_by_key(|at| id_of(&hosts[*at])).unwrap();
+    let web = named(&hosts, 0, "red", "web", "--publish 8080:80");
+    let solo = named(&hosts, silent, "red", "solo-1", "--service solo");
+    let _servers = [&web, &solo].map(|ns| listen(ns, 80));
+    let connect = |host: &Host, line: &str| -> Vec<StepResult> {
+        rows(&explain(host, line), "connect").into_iter().map(|(_, result)| result).collect()
+    };
+    let to_solo = format!("web {}:8083", Fabric::vtep(silent as u8 + 1));
+    wait_until("the port answers", || connect(&hosts[0], &to_solo) == [StepResult::Ok]);
+
+    // Its edge process goes on accepting.
+    kill(hosts[silent].pid(), Signal::SIGSTOP).unwrap();
+    wait_until("the others miss it", || [0, 3 - silent].iter().all(|at| hosts[*at].status().cluster.up == 2));
+    hosts[0].kill_9();
+    hosts[0].restart();
+    wait_until("the third host is up", || hosts[0].status().cluster.up == 2);
+    wait_until("the accept proves nothing", || connect(&hosts[0], &to_solo) == [StepResult::Untried]);
+    let from_outside = format!("--from-outside {}:8080", hosts[0].ns.name());
+    wait_until("the third host calls", || connect(&hosts[0], &from_outside) == [StepResult::Ok]);
+    hosts[silent].kill_9();
 }
 
 #[test]
