@@ -167,11 +167,11 @@ fn a_cluster_with_many_endpoints_converges_at_a_bounded_cost() {
 
 #[test]
 fn news_and_deaths_are_known_in_time() {
-    check_times(if cfg!(debug_assertions) { 10 } else { 32 });
+    check_times(if cfg!(debug_assertions) { 10 } else { 32 }, 16);
 }
 
-fn check_times(hosts: usize) {
-    let figures = measure(hosts, 1, 16).unwrap();
+fn check_times(hosts: usize, samples: usize) {
+    let figures = measure(hosts, 1, samples).unwrap();
     print!("{}{}", Figures::HEAD, figures.row());
     assert!(seconds(&figures.known, 50) <= 1.0, "{}", figures.row());
     assert!(seconds(&figures.known, 99) <= 2.0, "{}", figures.row());
@@ -195,7 +195,8 @@ mod long {
     #[test]
     #[ignore = "tests/long runs it"]
     fn news_and_deaths_are_known_in_time_among_a_hundred_hosts() {
-        check_times(100);
+        // With fewer samples, the p99 would be the worst one.
+        check_times(100, 101);
     }
 
     #[test]
