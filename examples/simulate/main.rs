@@ -33,8 +33,8 @@ Examples:
   cargo run --release --example simulate -- --scale 1000
   # A fleet of 20 hosts, of which 5,000 are replaced
   cargo run --release --example simulate -- --replacements 5000
-  # The figures of docs/simulation.md, written anew
-  cargo run --release --example simulate -- --report docs/simulation.md")]
+  # The figures of docs/internals/simulation.md, written anew
+  cargo run --release --example simulate -- --report docs/internals/simulation.md")]
 struct Arguments {
     /// Nodes of each cluster [default: 3 to 7, depending on the seed]
     #[arg(long)]

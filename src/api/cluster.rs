@@ -99,7 +99,7 @@ pub struct Cluster {
     pub key: u32,
     /// The number of a new key, which is used as soon as all members have it.
     pub next_key: Option<u32>,
-    /// The lowest version that a member runs, such as `0.2`. See `docs/upgrades.md`.
+    /// The lowest version that a member runs, such as `0.2`. See `docs/operate/upgrades.md`.
     #[serde(default = "first_level")]
     pub level: String,
     /// All members, this host first.
@@ -222,7 +222,7 @@ pub struct ClusterState {
     pub health: u8,
     /// The number of the key in use.
     pub key: u32,
-    /// The lowest version that a member runs, such as `0.2`. See `docs/upgrades.md`.
+    /// The lowest version that a member runs, such as `0.2`. See `docs/operate/upgrades.md`.
     #[serde(default = "first_level")]
     pub level: String,
     /// Members that run an earlier version than this host.

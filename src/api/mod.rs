@@ -24,7 +24,7 @@
 //!
 //! | method and path | request | response |
 //! | --- | --- | --- |
-//! | GET /metrics | – | metrics for Prometheus; `docs/metrics.md` lists them |
+//! | GET /metrics | – | metrics for Prometheus; `docs/reference/metrics.md` lists them |
 //! | GET /v1/status | – | [`Status`] |
 //! | GET /v1/events?after={id} | – | list of this node's [`Event`]s; `after` long-polls up to 20 s for newer ones |
 //! | GET /v1/networks | – | list of [`Network`] |
@@ -357,8 +357,8 @@ pub struct Problem {
     pub what: String,
     /// The time since the problem began, in seconds.
     pub seconds: u64,
-    /// What the problem is about, such as `node`, `disk` or `limit`. `docs/monitoring.md` lists the kinds, and later
-    /// versions may add more.
+    /// What the problem is about, such as `node`, `disk` or `limit`. `docs/reference/problems.md` lists the kinds,
+    /// and later versions may add more.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub kind: String,
     /// The name of the node, network, service or endpoint, the address, or the directory. Several services are

@@ -1,7 +1,7 @@
 //! Optional kernel features, their fallbacks, and those that this process has found missing.
 //!
 //! Each feature is probed, never derived from the kernel's version: distributions backport features, and sandboxes
-//! refuse them. `status --all` and `doctor` show the list. docs/kernels.md has the same table.
+//! refuse them. `status --all` and `doctor` show the list. docs/reference/kernels.md has the same table.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn the_page_about_kernels_has_each_feature() {
-        let page = include_str!("../../docs/kernels.md");
+        let page = include_str!("../../docs/reference/kernels.md");
         for feature in KernelFeature::ALL {
             let (name, since, fallback) = (feature.name(), feature.since(), feature.fallback());
             assert!(page.contains(&format!("| `{name}` | {since} | {fallback} |")), "{name}");

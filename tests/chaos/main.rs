@@ -1,7 +1,7 @@
 //! A model test on real daemons: seeded operations on three hosts, and after each one probes of every path.
 //!
 //! What the model closes is closed. What it opens works, or `status` names a problem that explains the failure.
-//! docs/simulation.md describes the test.
+//! docs/internals/simulation.md describes the test.
 //!
 //! | file | what it has |
 //! | --- | --- |

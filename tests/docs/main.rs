@@ -9,7 +9,7 @@
 //! | `sh engine`, `ini engine` | `tests/engines/pages/` uses the block |
 //! | `sh not-run` | does not run; [`NOT_RUN`] counts these blocks |
 //! | `ini`, `json`, `powershell` | does not run |
-//! | `yaml` | does not run either; `tests/namespaces/metrics.rs` checks those of docs/metrics.md |
+//! | `yaml` | does not run either; `tests/namespaces/metrics.rs` checks those of docs/reference/metrics.md |
 //! | `text` | must be in the output of the commands before it |
 //!
 //! Each page has two hosts of its own. Those in [`OWN_TEST`] start with bare hosts, or as their
@@ -21,13 +21,13 @@
 
 #[path = "../namespaces/common/ability.rs"]
 mod ability;
+mod files;
 mod host;
 mod links;
 mod output;
 mod page;
 mod reference;
 
-use std::fs;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -38,43 +38,39 @@ use page::{Block, Kind, Page};
 /// How many blocks of each page cannot run in a test. Count a new one here.
 const NOT_RUN: &[(&str, usize)] = &[
     ("README.md", 2),
-    ("docs/cluster.md", 4),
-    ("docs/docker-compared.md", 1),
-    ("docs/fleet.md", 2),
-    // tests/packages does the same.
-    ("docs/install.md", 4),
     // Firecracker needs KVM.
-    ("docs/machines.md", 1),
-    ("docs/metrics.md", 2),
-    ("docs/nas.md", 1),
-    // tests/namespaces/nat has the routers.
-    ("docs/nat.md", 4),
-    ("docs/simulation.md", 2),
-    ("docs/traffic.md", 1),
-    ("docs/upgrades.md", 2),
-    ("docs/wsl.md", 2),
+    ("docs/engines/vms.md", 1),
+    ("docs/features/nat-traversal.md", 4),
+    ("docs/features/observability.md", 1),
+    ("docs/internals/simulation.md", 2),
+    ("docs/operate/automatic-joining.md", 2),
+    ("docs/operate/cluster.md", 4),
+    ("docs/operate/platforms.md", 3),
+    ("docs/operate/upgrades.md", 2),
+    ("docs/reference/docker-compared.md", 1),
+    ("docs/reference/metrics.md", 2),
+    // tests/packages does the same.
+    ("docs/start/install.md", 4),
 ];
 
-const OWN_TEST: [&str; 4] = ["README.md", "docs/guide.md", "docs/lab.md", "docs/troubleshooting.md"];
+const OWN_TEST: [&str; 4] =
+    ["README.md", "docs/start/guide.md", "docs/start/lab.md", "docs/operate/troubleshooting.md"];
 
 fn can_run() -> Result<(), String> {
     ability::root()?;
     ["unshare", "nsenter", "curl", "dig", "python3"].into_iter().try_for_each(ability::tool)
 }
 
-/// Returns README.md and all pages in docs/.
+/// Returns README.md and the hand-written pages in docs/.
 fn pages() -> Vec<Page> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
-    let mut names: Vec<String> = docs.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
-    names.retain(|name| name.ends_with(".md"));
-    names.push("README.md".to_owned());
-    names.sort();
-    names.iter().map(|name| Page::read(root, name)).collect()
+    let mut names = files::manual();
+    names.retain(|name| !files::is_generated(name));
+    names.insert(0, "README.md".to_owned());
+    names.iter().map(|name| page(name)).collect()
 }
 
 fn page(name: &str) -> Page {
-    pages().into_iter().find(|page| page.name == name).unwrap()
+    Page::read(Path::new(files::ROOT), name)
 }
 
 #[test]
@@ -93,7 +89,7 @@ fn the_lab_runs_and_leaves_nothing() {
     }
     let mut hosts = Hosts::new();
     let before = hosts.inventory();
-    hosts.follow(&page("docs/lab.md"), |_| true);
+    hosts.follow(&page("docs/start/lab.md"), |_| true);
     // Killed processes need a moment to end.
     let deadline = Instant::now() + Duration::from_secs(10);
     let mut left = hosts.left(&before);
@@ -129,14 +125,14 @@ fn troubleshooting_finds_a_closed_data_port() {
         return ability::skip(&why);
     }
     let mut hosts = Hosts::new();
-    hosts.follow(&page("docs/guide.md"), |block| block.section <= 1);
+    hosts.follow(&page("docs/start/guide.md"), |block| block.section <= 1);
     hosts.prepare(0, "vxmesh network create blue --subnet 10.1.0.0/24");
     for (host, name) in [(0, "web"), (1, "db")] {
         hosts.prepare(host, &format!("ip netns add {name}; vxmesh attach blue --netns {name}"));
     }
     let chain = "chain input { type filter hook input priority 0; udp dport 4789 drop; }";
     hosts.prepare(1, &format!("nft 'table ip firewall {{ {chain}; }}'"));
-    hosts.follow(&page("docs/troubleshooting.md"), |_| true);
+    hosts.follow(&page("docs/operate/troubleshooting.md"), |_| true);
 }
 
 #[test]
@@ -144,21 +140,56 @@ fn the_guide_runs() {
     if let Err(why) = can_run() {
         return ability::skip(&why);
     }
-    Hosts::new().follow(&page("docs/guide.md"), |_| true);
+    Hosts::new().follow(&page("docs/start/guide.md"), |_| true);
 }
 
-#[test]
-fn the_other_pages_run() {
+fn run_after_the_guide(name: &str) {
     if let Err(why) = can_run() {
         return ability::skip(&why);
     }
-    let guide = page("docs/guide.md");
-    let runs = |page: &Page| page.blocks.iter().any(|block| matches!(block.kind, Kind::Commands(_)));
-    for page in pages().iter().filter(|page| runs(page)) {
-        if !OWN_TEST.contains(&page.name.as_str()) {
-            let mut hosts = Hosts::new();
-            hosts.follow(&guide, |block: &Block| block.section <= 1);
-            hosts.follow(page, |_| true);
+    let mut hosts = Hosts::new();
+    hosts.follow(&page("docs/start/guide.md"), |block: &Block| block.section <= 1);
+    hosts.follow(&page(name), |_| true);
+}
+
+/// Makes a test for each page, so that the pages run side by side.
+macro_rules! pages_after_the_guide {
+    ($($test:ident: $name:literal,)*) => {
+        const AFTER_THE_GUIDE: &[&str] = &[$($name),*];
+
+        mod the_page_runs {
+            $(#[test]
+            fn $test() {
+                super::run_after_the_guide($name);
+            })*
         }
+    };
+}
+
+pages_after_the_guide! {
+    lxc: "docs/engines/lxc.md",
+    vms: "docs/engines/vms.md",
+    dns: "docs/features/dns.md",
+    egress: "docs/features/egress.md",
+    encryption: "docs/features/encryption.md",
+    load_balancing: "docs/features/load-balancing.md",
+    observability: "docs/features/observability.md",
+    policy: "docs/features/policy.md",
+    apply: "docs/operate/apply.md",
+    automatic_joining: "docs/operate/automatic-joining.md",
+    cluster: "docs/operate/cluster.md",
+    monitoring: "docs/operate/monitoring.md",
+    api: "docs/reference/api.md",
+    docker_commands: "docs/reference/docker-commands.md",
+    metrics: "docs/reference/metrics.md",
+    performance: "docs/reference/performance.md",
+}
+
+#[test]
+fn each_page_with_commands_has_a_test() {
+    let runs = |block: &Block| matches!(block.kind, Kind::Commands(_) | Kind::Retried | Kind::Failing);
+    for page in pages().iter().filter(|page| page.blocks.iter().any(runs)) {
+        let name = page.name.as_str();
+        assert!(OWN_TEST.contains(&name) || AFTER_THE_GUIDE.contains(&name), "add {name} to pages_after_the_guide!");
     }
 }

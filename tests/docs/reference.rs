@@ -103,7 +103,7 @@ fn describe(command: &Command, depth: usize, page: &mut String) {
 fn the_command_line_is_up_to_date() {
     let mut page = "# Command-line reference\n\n\
         All commands and options, as `--help` and the manual pages have them. \
-        [Docker's commands](../docker-commands.md) has filters and templates.\n\n\
+        [Docker's commands](docker-commands.md) has filters and templates.\n\n\
         The exit status is 0 for success, 1 for a failure, 2 for a wrong command line, and 78 if the daemon refuses \
         its configuration or its state.\n"
         .to_owned();
@@ -117,7 +117,7 @@ fn the_configuration_is_up_to_date_and_has_each_option_of_the_daemon() {
         The daemon reads `/etc/vxmesh/vxmesh.toml`, unless it gets `--config`, `--data-dir` or `--socket`. \
         Every key may be left out, \
         and unknown keys are refused. Each key is also an [option](cli.md#vxmesh-daemon) of that name, which \
-        overrides the file. Some keys can be [reloaded](../guide.md#reload-the-configuration).\n\n\
+        overrides the file. Some keys can be [reloaded](../start/guide.md#reload-the-configuration).\n\n\
         The value shown is the default, unless the text says what holds if the key is left out.\n\n\
         | key | |\n| --- | --- |\n"
         .to_owned();
@@ -143,7 +143,7 @@ fn the_drop_reasons_are_up_to_date() {
     let mut page = "# Drop reasons\n\n\
         Each dropped packet counts under one reason. `vxmesh status --all` lists those that have occurred, \
         `vxmesh flows` names the connection, and Prometheus has `vxmesh_drops_total`. Many drops are right: \
-        [monitoring.md](../monitoring.md#limits-and-dropped-traffic) says which become a problem in `status`.\n\n\
+        [Problems](problems.md#limits-and-dropped-traffic) says which become a problem in `status`.\n\n\
         | reason | |\n| --- | --- |\n"
         .to_owned();
     let mut reasons = DropReason::ALL.to_vec();
@@ -174,7 +174,7 @@ fn sources_in(directory: &Path) -> String {
 /// Kinds are string literals. Most stand in a constructor of `ActiveProblem`, or before a loss's threshold.
 #[test]
 fn the_kinds_of_problems_are_those_of_the_daemon() {
-    let documented = first_column("docs/monitoring.md", "Kinds of problems");
+    let documented = first_column("docs/reference/problems.md", "Kinds of problems");
     // rustfmt may put each argument on its own line.
     let source: String = sources_in(&Path::new(ROOT).join("src/daemon")).split_whitespace().collect();
     let constructors = ["ActiveProblem::of(\"", "ActiveProblem::about(\"", "ActiveProblem::few(\""].into_iter();
@@ -188,7 +188,7 @@ fn the_kinds_of_problems_are_those_of_the_daemon() {
     }
     assert!(used.len() > 30, "the source is not understood: {used:?}");
     for kind in used {
-        assert!(documented.contains(kind), "docs/monitoring.md lacks the kind {kind}");
+        assert!(documented.contains(kind), "docs/reference/problems.md lacks the kind {kind}");
     }
     for kind in documented {
         assert!(source.contains(&format!("\"{kind}\"")), "the daemon has no kind {kind}");
@@ -200,5 +200,5 @@ fn the_capabilities_are_those_of_the_unit() {
     let unit = read("dist/vxmesh.service");
     let sets = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));
     let granted: BTreeSet<String> = sets.flat_map(str::split_whitespace).map(From::from).collect();
-    assert_eq!(first_column("docs/requirements.md", "Capabilities"), granted);
+    assert_eq!(first_column("docs/reference/requirements.md", "Capabilities"), granted);
 }

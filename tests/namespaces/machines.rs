@@ -133,7 +133,7 @@ pub(crate) fn boot(host: &Netns, backend: &str, mac: &str) -> Machine {
 
 /// QEMU's option `-netdev` of this kind, as the documentation has it.
 pub(crate) fn backend(kind: &str) -> String {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/machines.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/engines/vms.md");
     let text = std::fs::read_to_string(page).unwrap();
     let mut words = text.split_whitespace().skip_while(|word| *word != "-netdev");
     words.find(|word| word.starts_with(kind)).unwrap().to_owned()

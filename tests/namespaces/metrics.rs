@@ -62,7 +62,7 @@ fn every_counter_is_there(host: &Host) {
     }
 }
 
-const DOCS: &str = include_str!("../../docs/metrics.md");
+const DOCS: &str = include_str!("../../docs/reference/metrics.md");
 const METRICS: u16 = 9105;
 
 /// Starts two hosts that Prometheus can read by TCP.
@@ -150,12 +150,12 @@ fn prometheus_reads_traffic_by_network_and_by_peer() {
     assert_eq!(value(&page, "vxmesh_service_backends_ready{service=\"web\"}"), 1);
 
     promtool(&["check", "metrics"], &page);
-    assert_eq!(documented(&page), BTreeSet::new(), "not in docs/metrics.md, or only there");
+    assert_eq!(documented(&page), BTreeSet::new(), "not in docs/reference/metrics.md, or only there");
     assert!(request(b, a, "GET /v1/status").starts_with("HTTP/1.1 404"));
     assert!(request(b, a, "POST /metrics").starts_with("HTTP/1.1 405"));
 }
 
-/// Returns the names that are either on the page or in the table of docs/metrics.md, but not in
+/// Returns the names that are either on the page or in the table of docs/reference/metrics.md, but not in
 /// both. A `*` in the table stands for any end of a name.
 fn documented(page: &str) -> BTreeSet<&str> {
     let shown = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());

@@ -1,4 +1,4 @@
-//! Prometheus metrics. `docs/metrics.md` lists them; names and labels are frozen.
+//! Prometheus metrics. `docs/reference/metrics.md` lists them; names and labels are frozen.
 
 mod containers;
 pub(super) mod listener;

@@ -1,4 +1,4 @@
-//! docs/containerd.md, with containerd and with Nomad.
+//! docs/engines/cni.md, with containerd and with Nomad.
 
 use std::path::Path;
 
@@ -61,7 +61,7 @@ fn containerd_follows_the_page() {
     }
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
-    let mut page = Reader::open("docs/containerd.md", &REPLACED);
+    let mut page = Reader::open("docs/engines/cni.md", &REPLACED);
     page.make_cluster([a, b]);
     page.run_on_each([a, b]);
     let image = CONTAINERD.replace("localhost/pod:1", "docker.io/library/busybox:latest");
@@ -87,7 +87,7 @@ fn nomad_follows_the_page() {
     let underlay = Underlay::new();
     let host = Host::without_engine(&underlay, 1);
     host.start_daemon("");
-    let mut page = Reader::open("docs/containerd.md", &REPLACED);
+    let mut page = Reader::open("docs/engines/cni.md", &REPLACED);
     // There is one host only.
     page.next();
     page.run(&host);

@@ -1,4 +1,4 @@
-//! docs/docker.md.
+//! docs/engines/docker.md.
 
 use super::{Reader, read};
 use crate::ability;
@@ -48,7 +48,7 @@ fn docker_follows_the_page() {
     if let Err(why) = lab::can_run().and_then(|()| compose()) {
         return ability::skip(&why);
     }
-    let mut page = Reader::open("docs/docker.md", &REPLACED);
+    let mut page = Reader::open("docs/engines/docker.md", &REPLACED);
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
     let installed = page.run(a);
@@ -145,9 +145,9 @@ fn without_swarm(page: &mut Reader) {
 
 #[test]
 fn the_readme_shows_commands_of_the_page() {
-    let page: String = read("docs/docker.md").blocks.into_iter().map(|block| block.text).collect();
+    let page: String = read("docs/engines/docker.md").blocks.into_iter().map(|block| block.text).collect();
     let shown = read("README.md").blocks.into_iter().find(|block| block.kind == Kind::Engine);
     for line in shown.unwrap().text.lines() {
-        assert!(page.lines().any(|other| other == line), "docs/docker.md does not have {line}");
+        assert!(page.lines().any(|other| other == line), "docs/engines/docker.md does not have {line}");
     }
 }

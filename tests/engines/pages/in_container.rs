@@ -1,4 +1,4 @@
-//! docs/in-container.md: the daemons run from the image, under Docker and under Podman.
+//! docs/operate/platforms.md: the daemons run from the image, under Docker and under Podman.
 
 use std::process::Command;
 
@@ -28,7 +28,7 @@ fn containers_talk_through_daemons_that_run_from_the_image() {
     let archive = format!("{}/vxmesh-*.oci.tar", image.path().display());
     // That directory comes first in the path of the test's hosts.
     let replaced = [("vxmesh-*.oci.tar", &*archive), ("/usr/local/bin/", "/run/bin/")];
-    let mut page = Reader::open("docs/in-container.md", &replaced);
+    let mut page = Reader::open("docs/operate/platforms.md", &replaced);
     let underlay = Underlay::new();
     let (a, b) = (&Host::start(&underlay, 1), &Host::without_engine(&underlay, 2));
     podman::prepare(b);

@@ -1,4 +1,4 @@
-//! docs/lxc.md.
+//! docs/engines/lxc.md.
 
 use super::Reader;
 use crate::ability;
@@ -83,7 +83,7 @@ fn lxc_and_systemd_nspawn_follow_the_page() {
     }
     let underlay = Underlay::new();
     let [a, b] = &Host::cluster(&underlay);
-    let mut page = Reader::open("docs/lxc.md", &[]);
+    let mut page = Reader::open("docs/engines/lxc.md", &[]);
     page.run(a);
     b.run("ip netns add visitor");
     wait_until("the network is there", || b.try_run("vxmesh attach blue --netns visitor").status.success());
@@ -96,7 +96,7 @@ fn lxc_and_systemd_nspawn_follow_the_page() {
     a.run("vxmesh detach web");
 
     // With one more option, the container finds others by name.
-    assert!(include_str!("../../../docs/lxc.md").contains(RESOLV_CONF));
+    assert!(include_str!("../../../docs/engines/lxc.md").contains(RESOLV_CONF));
     a.run(INCUS);
     a.run(&format!("{} --resolv-conf {RESOLV_CONF}", page.next().trim_end()));
     reach(b);

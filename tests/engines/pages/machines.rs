@@ -1,4 +1,4 @@
-//! docs/machines.md, with QEMU.
+//! docs/engines/vms.md, with QEMU.
 
 use std::process::Stdio;
 
@@ -30,7 +30,7 @@ fn machines_follow_the_page() {
     let underlay = Underlay::new();
     let [a, b] = &Host::cluster(&underlay);
     let disk = Disk::new();
-    let mut page = Reader::open("docs/machines.md", &[("disk.qcow2", &disk.options())]);
+    let mut page = Reader::open("docs/engines/vms.md", &[("disk.qcow2", &disk.options())]);
     page.run(a);
     b.run("ip netns add web");
     wait_until("the network is there", || b.try_run("vxmesh attach blue --netns web").status.success());

@@ -20,12 +20,12 @@ use crate::page::{Block, Kind, Page};
 
 /// The pages with blocks that only the tests here run.
 const PAGES: [&str; 6] = [
-    "docs/containerd.md",
-    "docs/docker.md",
-    "docs/in-container.md",
-    "docs/lxc.md",
-    "docs/machines.md",
-    "docs/podman.md",
+    "docs/engines/cni.md",
+    "docs/engines/docker.md",
+    "docs/engines/lxc.md",
+    "docs/engines/podman.md",
+    "docs/engines/vms.md",
+    "docs/operate/platforms.md",
 ];
 
 /// Reads a page from its beginning to its end.
@@ -105,7 +105,7 @@ fn read(name: &str) -> Page {
     page
 }
 
-/// Starts two hosts with daemons, as [installed](../../docs/install.md).
+/// Starts two hosts with daemons, as [installed](../../docs/start/install.md).
 fn hosts(underlay: &Underlay) -> [Host; 2] {
     [1, 2].map(|number| {
         let host = Host::without_engine(underlay, number);
@@ -117,9 +117,11 @@ fn hosts(underlay: &Underlay) -> [Host; 2] {
 #[test]
 fn each_page_about_an_engine_has_a_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let files = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
-    let mut names: Vec<String> = files.map(|name| format!("docs/{}", name.to_str().unwrap())).collect();
-    names.retain(|name| name.ends_with(".md"));
+    let mut names = Vec::new();
+    for directory in ["docs/start", "docs/engines", "docs/features", "docs/operate"] {
+        let files = fs::read_dir(root.join(directory)).unwrap().map(|entry| entry.unwrap().file_name());
+        names.extend(files.map(|name| format!("{directory}/{}", name.to_str().unwrap())));
+    }
     names.retain(|name| read(name).blocks.iter().any(|block| block.kind == Kind::Engine));
     names.sort();
     assert_eq!(names, PAGES);

@@ -1,4 +1,4 @@
-//! docs/podman.md, with Debian's Podman 4 and with a newer one.
+//! docs/engines/podman.md, with Debian's Podman 4 and with a newer one.
 
 use super::{Reader, hosts};
 use crate::ability;
@@ -22,7 +22,7 @@ fn open(hosts: [&Host; 2], prepare: fn(&Host)) -> Reader {
         prepare(host);
         host.run(NGINX);
     }
-    Reader::open("docs/podman.md", &REPLACED)
+    Reader::open("docs/engines/podman.md", &REPLACED)
 }
 
 /// Follows the page up to its section about more networks.

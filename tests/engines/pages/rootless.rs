@@ -1,4 +1,4 @@
-//! The section of docs/podman.md about users without root, and what such a user meets beside it.
+//! The section of docs/engines/podman.md about users without root, and what such a user meets beside it.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -56,7 +56,7 @@ fn two_users_without_root_follow_the_page() {
     a.start_session();
     thread::scope(|scope| drop([a, b].map(|user| scope.spawn(|| user.prepare_podman()))));
 
-    let mut page = Reader::open("docs/podman.md", &[]);
+    let mut page = Reader::open("docs/engines/podman.md", &[]);
     page.skip_to_last_section();
     let install = page.next();
     let installed = a.run(&install);

@@ -37,7 +37,7 @@ fn two_homes_with_one_private_address_work_through_a_server() {
     transfer(&client.ns, &web.ns, web.ip, 2 << 20);
     home.ok(&format!("detach {}", spare.name()));
 
-    // The recipe of docs/nat.md.
+    // The recipe of docs/features/nat-traversal.md.
     server.ok("service create web --network app --publish 8080:80");
     wait_until("the service is known at home", || home.try_line("service inspect web").ok());
     let backend = container(&home, "app", "--service web");

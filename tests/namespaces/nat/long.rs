@@ -12,7 +12,7 @@ use crate::common::lab::{Family, UNDERLAY, wait_members, wait_network};
 use crate::common::netns::Netns;
 use crate::common::{CONVERGENCE_WAIT, holds_within, resumed, wait_until};
 
-/// How soon frames pass again after a change, as docs/nat.md promises.
+/// How soon frames pass again after a change, as docs/features/nat-traversal.md promises.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(15);
 
 /// Creates a network, and a container on each of the hosts.

@@ -1,5 +1,5 @@
 //! The differential test of egress and published ports: the same clients and servers run behind nftables and behind
-//! vxmesh, and say what they observe. The observations must be equal, or be a row of the table in docs/outside.md.
+//! vxmesh, and say what they observe. The observations must be equal, or be a row in docs/reference/kernel-nat.md.
 //!
 //! A situation is a function that plays both ends, and returns a few words. It never waits for a timer: that
 //! something does not arrive is shown by a later marker on the same path. Most situations come from RFC 4787 (UDP),
@@ -48,8 +48,8 @@ fn programs_observe_only_the_differences_that_the_manual_lists() {
         println!("{} ({variant}): {kernel:?}, {vxmesh:?}", situation.name);
         Comparison { situation: situation.name, variant: *variant, kernel, vxmesh }
     });
-    let faults = manual::faults(include_str!("../../../docs/outside.md"), &compared.collect::<Vec<_>>());
-    assert!(faults.is_empty(), "docs/outside.md does not tell the truth:\n{}", faults.join("\n"));
+    let faults = manual::faults(include_str!("../../../docs/reference/kernel-nat.md"), &compared.collect::<Vec<_>>());
+    assert!(faults.is_empty(), "docs/reference/kernel-nat.md does not tell the truth:\n{}", faults.join("\n"));
 }
 
 /// A situation, its number, and where it is played.

@@ -31,7 +31,7 @@ const TOOLS: [(&str, &str); 4] = [
 
 /// The names in a tool's row of the manual's table.
 fn names_for(tool: &str) -> Vec<&'static str> {
-    let manual = include_str!("../../../docs/policy.md");
+    let manual = include_str!("../../../docs/features/policy.md");
     let row = manual.lines().find(|line| line.starts_with(&format!("| `{tool}"))).expect(tool);
     row.split('|').nth(2).unwrap().split('`').skip(1).step_by(2).collect()
 }

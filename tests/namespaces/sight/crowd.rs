@@ -118,7 +118,7 @@ mod long {
         values[4]
     }
 
-    /// Prints the figures of docs/measurements.md.
+    /// Prints the figures of docs/reference/performance.md.
     #[test]
     #[ignore = "tests/long runs it"]
     fn a_hundred_thousand_connections_beside_none() {
