@@ -9,13 +9,13 @@
 //! | `sh engine`, `ini engine` | `tests/engines/pages/` uses the block |
 //! | `sh not-run` | does not run; [`NOT_RUN`] counts these blocks |
 //! | `ini`, `json`, `powershell` | does not run |
-//! | `yaml` | does not run either; `tests/namespaces/metrics.rs` checks those of docs/reference/metrics.md |
+//! | `yaml` | does not run either; `tests/namespaces/metrics.rs` checks the one for Prometheus |
 //! | `text` | must be in the output of the commands before it |
 //!
 //! Each page has two hosts of its own. Those in [`OWN_TEST`] start with bare hosts, or as their
 //! test says; the other pages continue the first section of the guide.
 //!
-//! `reference` generates docs/reference/, and [`links`] follows all links.
+//! `reference` generates pages of docs/reference/, [`links`] follows all links, and [`size`] counts words.
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
@@ -40,21 +40,26 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("README.md", 2),
     // Firecracker needs KVM.
     ("docs/engines/vms.md", 1),
-    ("docs/features/nat-traversal.md", 4),
-    ("docs/features/observability.md", 1),
     ("docs/internals/simulation.md", 2),
-    ("docs/operate/automatic-joining.md", 2),
-    ("docs/operate/cluster.md", 4),
+    ("docs/operate/automatic-joining.md", 3),
+    ("docs/operate/cluster.md", 1),
+    ("docs/operate/monitoring.md", 2),
     ("docs/operate/platforms.md", 3),
     ("docs/operate/upgrades.md", 2),
+    ("docs/reference/api.md", 1),
     ("docs/reference/docker-compared.md", 1),
-    ("docs/reference/metrics.md", 2),
     // tests/packages does the same.
     ("docs/start/install.md", 4),
 ];
 
-const OWN_TEST: [&str; 4] =
-    ["README.md", "docs/start/guide.md", "docs/start/lab.md", "docs/operate/troubleshooting.md"];
+const OWN_TEST: [&str; 6] = [
+    "README.md",
+    "docs/start/guide.md",
+    "docs/start/lab.md",
+    "docs/features/nat-traversal.md",
+    "docs/operate/cluster.md",
+    "docs/operate/troubleshooting.md",
+];
 
 fn can_run() -> Result<(), String> {
     ability::root()?;
@@ -71,6 +76,15 @@ fn pages() -> Vec<Page> {
 
 fn page(name: &str) -> Page {
     Page::read(Path::new(files::ROOT), name)
+}
+
+/// Where the reader pastes the token, the test reads it from the file `token`.
+fn with_pasted_token(name: &str) -> Page {
+    let mut page = page(name);
+    for block in &mut page.blocks {
+        block.text = block.text.replace("--token - ", "<token --token - ");
+    }
+    page
 }
 
 #[test]
@@ -112,11 +126,89 @@ fn the_readme_leads_to_a_service_on_two_hosts() {
         hosts.prepare(host, "until vxmesh status; do sleep 0.1; done");
     }
     hosts.prepare(0, "vxmesh cluster token --quiet >token");
-    let mut readme = page("README.md");
-    for block in &mut readme.blocks {
-        block.text = block.text.replace("--token - ", "<token --token - ");
+    hosts.follow(&with_pasted_token("README.md"), |_| true);
+}
+
+/// Makes `host-a` a server at 203.0.113.7, and puts `host-b` at 192.168.1.2 behind a router at 203.0.113.8.
+fn server_and_home(router_rules: &str) -> Hosts {
+    let mut hosts = Hosts::new();
+    let server = "ip address flush dev eth0
+        ip address add 203.0.113.7/24 dev eth0
+        setsid vxmesh daemon --advertise eth0 2>>/var/log/vxmesh.log &
+        until vxmesh cluster token --quiet >token; do sleep 0.1; done";
+    hosts.prepare(0, server);
+    let home = "ip netns add router
+        ip link set eth0 netns router
+        ip link add eth0 type veth peer name lan netns router
+        ip -n router address add 203.0.113.8/24 dev eth0
+        ip -n router address add 192.168.1.1/24 dev lan
+        ip -n router link set eth0 up
+        ip -n router link set lan up
+        ip netns exec router sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'
+        ip address add 192.168.1.2/24 dev eth0
+        ip link set eth0 up
+        ip route add default via 192.168.1.1";
+    hosts.prepare(1, home);
+    let masquerade = "chain outwards { type nat hook postrouting priority 100; oifname eth0 masquerade; }";
+    hosts.prepare(1, &format!("ip netns exec router nft 'table ip nat {{\n{masquerade}\n{router_rules}\n}}'"));
+    hosts
+}
+
+#[test]
+fn hosts_behind_nat_join_the_server() {
+    if let Err(why) = can_run().and_then(|()| ability::tool("nft")) {
+        return ability::skip(&why);
     }
-    hosts.follow(&readme, |_| true);
+    let page = with_pasted_token("docs/features/nat-traversal.md");
+    let last = page.blocks.last().unwrap().section;
+    server_and_home("").follow(&page, |block| block.section < last);
+
+    let forward = "chain inwards { type nat hook prerouting priority -100; iifname eth0 dnat to 192.168.1.2; }";
+    let mut hosts = server_and_home(forward);
+    hosts.follow(&page, |block| block.section == last);
+    hosts.prepare(0, "until vxmesh ping host-b; do sleep 0.1; done");
+}
+
+#[test]
+fn a_dead_host_is_replaced_and_a_lost_quorum_recovered() {
+    if let Err(why) = can_run() {
+        return ability::skip(&why);
+    }
+    let mut hosts = Hosts::new();
+    hosts.follow(&page("docs/start/guide.md"), |block| block.section <= 1);
+    // A removal needs a third voter.
+    let third = "ip netns add host-c
+        ip link add to-c type veth peer name eth0 netns host-c
+        ip address add 198.51.100.1/24 dev to-c
+        ip link set to-c up
+        echo 1 >/proc/sys/net/ipv4/ip_forward
+        ip -n host-c address add 198.51.100.3/24 dev eth0
+        ip -n host-c link set eth0 up
+        ip -n host-c route add default via 198.51.100.1
+        setsid ip netns exec host-c vxmesh daemon --name host-c --data-dir /run/c --socket /run/c.sock &>/var/log/c &
+        until vxmesh --socket /run/c.sock status; do sleep 0.1; done
+        vxmesh cluster token --quiet | vxmesh --socket /run/c.sock cluster join --token - 192.0.2.1
+        until [ $(vxmesh node ls --quiet --filter role=manager | wc -l) = 3 ]; do sleep 0.1; done";
+    hosts.prepare(0, third);
+    let page = with_pasted_token("docs/operate/cluster.md");
+    let line_of = |words: &str| page.blocks.iter().find(|block| block.text.contains(words)).unwrap().line;
+    let [removal, join, recovery] = ["node rm", "cluster join", "cluster recover"].map(line_of);
+    // The host has its own PID namespace, so this finds only its own daemon.
+    let die = "kill -9 $(pidof vxmesh)";
+
+    hosts.follow(&page, |block| block.line < removal);
+    hosts.prepare(1, die);
+    hosts.follow(&page, |block| (removal..join).contains(&block.line));
+    hosts.prepare(0, "vxmesh cluster token --quiet >token");
+    hosts.prepare(1, "rm -r /var/lib/vxmesh\nsetsid vxmesh daemon 2>>/var/log/vxmesh.log &");
+    hosts.prepare(1, "until vxmesh status; do sleep 0.1; done");
+    hosts.follow(&page, |block| (join..recovery).contains(&block.line));
+    hosts.prepare(0, "until vxmesh ping host-b; do sleep 0.1; done");
+
+    hosts.prepare(1, die);
+    hosts.prepare(0, "kill -9 $(ip netns pids host-c)");
+    hosts.prepare(0, "until [ $(vxmesh node ls --quiet --filter state=up | wc -l) = 1 ]; do sleep 0.1; done");
+    hosts.follow(&page, |block| block.line >= recovery);
 }
 
 #[test]
@@ -175,13 +267,12 @@ pages_after_the_guide! {
     load_balancing: "docs/features/load-balancing.md",
     observability: "docs/features/observability.md",
     policy: "docs/features/policy.md",
+    published_ports: "docs/features/published-ports.md",
     apply: "docs/operate/apply.md",
     automatic_joining: "docs/operate/automatic-joining.md",
-    cluster: "docs/operate/cluster.md",
     monitoring: "docs/operate/monitoring.md",
     api: "docs/reference/api.md",
     docker_commands: "docs/reference/docker-commands.md",
-    metrics: "docs/reference/metrics.md",
     performance: "docs/reference/performance.md",
 }
 

@@ -63,6 +63,7 @@ fn every_counter_is_there(host: &Host) {
 }
 
 const DOCS: &str = include_str!("../../docs/reference/metrics.md");
+const MONITORING: &str = include_str!("../../docs/operate/monitoring.md");
 const METRICS: u16 = 9105;
 
 /// Starts two hosts that Prometheus can read by TCP.
@@ -175,7 +176,7 @@ fn documented(page: &str) -> BTreeSet<&str> {
 #[test]
 fn the_documented_configuration_of_prometheus_is_valid() {
     need!(tool("promtool"));
-    let block = DOCS.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
+    let block = MONITORING.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, block.replace("/usr/share/vxmesh", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))).unwrap();
     promtool(&["check", "config", file.path().to_str().unwrap()], "");

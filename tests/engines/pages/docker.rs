@@ -1,4 +1,4 @@
-//! docs/engines/docker.md.
+//! docs/engines/docker.md and docker-migration.md.
 
 use super::{Reader, read};
 use crate::ability;
@@ -61,11 +61,12 @@ fn docker_follows_the_page() {
     let driver = "docker --context default network inspect --format '{{.Driver}}' any-net";
     assert_eq!(a.run(driver), "vxmesh:swarm");
 
-    move_a_stack(&mut page, &underlay, [a, b]);
+    let mut migration = Reader::open("docs/engines/docker-migration.md", &[REPLACED[1]]);
+    move_a_stack(&mut migration, &underlay, [a, b]);
 
     // The rule closes the port of `web`, for clients of other subnets.
     a.run("iptables -I DOCKER-USER -i eth0 ! -s 198.51.100.0/24 -j DROP");
-    page.run(a);
+    migration.run(a);
     underlay.run(&format!("! curl --silent --max-time 1 http://{}:8080", a.address()));
 
     // Another dockerd.

@@ -19,8 +19,9 @@ use crate::lab::{self, Host, Underlay};
 use crate::page::{Block, Kind, Page};
 
 /// The pages with blocks that only the tests here run.
-const PAGES: [&str; 6] = [
+const PAGES: [&str; 7] = [
     "docs/engines/cni.md",
+    "docs/engines/docker-migration.md",
     "docs/engines/docker.md",
     "docs/engines/lxc.md",
     "docs/engines/podman.md",

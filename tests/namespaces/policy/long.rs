@@ -29,11 +29,15 @@ const TOOLS: [(&str, &str); 4] = [
     ),
 ];
 
-/// The names in a tool's row of the manual's table.
-fn names_for(tool: &str) -> Vec<&'static str> {
+/// The targets in a tool's row of the manual's table, such as `pypi.org:443`.
+fn targets_for(tool: &str) -> Vec<&'static str> {
     let manual = include_str!("../../../docs/features/policy.md");
     let row = manual.lines().find(|line| line.starts_with(&format!("| `{tool}"))).expect(tool);
     row.split('|').nth(2).unwrap().split('`').skip(1).step_by(2).collect()
+}
+
+fn names_for(tool: &str) -> Vec<&'static str> {
+    targets_for(tool).into_iter().map(|target| target.split_once(':').expect("a recipe names its port").0).collect()
 }
 
 /// A command without this machine's proxies, mirrors and configuration.
@@ -49,7 +53,8 @@ fn command(program: &str, directory: &Path) -> Command {
 fn package_managers_need_only_the_names_of_the_manual() {
     need!(root().and_then(|()| ["python3", "openssl", "pip", "apt-get", "git", "npm"].into_iter().try_for_each(tool)));
     let names: Vec<&str> = TOOLS.iter().flat_map(|(tool, _)| names_for(tool)).collect();
-    let sites = Sites::allowing(&names.join(" "), &[]);
+    let targets: Vec<&str> = TOOLS.iter().flat_map(|(tool, _)| targets_for(tool)).collect();
+    let sites = Sites::allowing(&targets.join(" "), &[]);
     let dir = tempfile::tempdir().unwrap();
     let script = ["-c", include_str!("registries.sh"), "sh"];
     let made = Output::of(command("sh", dir.path()).args(script).args(&names));
