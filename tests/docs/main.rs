@@ -27,6 +27,7 @@ mod links;
 mod output;
 mod page;
 mod reference;
+mod size;
 
 use std::path::Path;
 use std::thread;
