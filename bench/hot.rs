@@ -1,12 +1,10 @@
-//! Measures the time of hot functions: `cargo bench --bench hot`. See README.md.
-
-mod sealed;
-mod subjects;
+//! Measures the time of hot functions: `cargo bench -p vxmesh-bench`. See README.md.
 
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput};
-use subjects::SUBJECTS;
+use vxmesh_bench::sealed;
+use vxmesh_bench::subjects::SUBJECTS;
 
 fn main() {
     let mut criterion = Criterion::default()

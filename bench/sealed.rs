@@ -22,7 +22,7 @@ const fn subject(name: &'static str, bytes: u64, prepare: fn() -> Work) -> Subje
 }
 
 /// All subjects. `bytes` is the frame's length.
-pub(crate) const SUBJECTS: &[Subject] = &[
+pub const SUBJECTS: &[Subject] = &[
     subject("seal/chacha-portable-64", 64, || seal(Portable, ChaCha, 64)),
     subject("seal/chacha-portable-1450", 1_450, || seal(Portable, ChaCha, 1_450)),
     subject("seal/chacha-ring-64", 64, || seal(Ring, ChaCha, 64)),

@@ -23,18 +23,18 @@ use vxmesh::wire::vnet::{self, Gso, Kind, Offload};
 use vxmesh::wire::vxlan::Vni;
 
 /// One call of a hot function.
-pub(crate) type Work = Box<dyn FnMut()>;
+pub type Work = Box<dyn FnMut()>;
 
 /// A hot function with its input.
-pub(crate) struct Subject {
+pub struct Subject {
     /// `function/input`.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// Frames in one call. For cutting and joining, the frames on the wire count.
-    pub(crate) frames: u64,
+    pub frames: u64,
     /// Payload bytes that one call reads. 0 if only headers are read.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// Builds the input.
-    pub(crate) prepare: fn() -> Work,
+    pub prepare: fn() -> Work,
 }
 
 /// The largest TCP payload of one TAP read, in bytes.
@@ -55,7 +55,7 @@ const fn sum(name: &'static str, bytes: u64, prepare: fn() -> Work) -> Subject {
 }
 
 /// All subjects.
-pub(crate) const SUBJECTS: &[Subject] = &[
+pub const SUBJECTS: &[Subject] = &[
     subject("parse/udp4-64", || parse(Wire::udp4(SMALL))),
     subject("parse/udp6-64", || parse(Wire::udp6(SMALL))),
     subject("parse/tcp4-60k", || parse(Wire::tcp4(SUPER))),

@@ -24,7 +24,7 @@ fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) fn create_and_attach(client: &Client, name: String, netns: String) -> anyhow::Result<Endpoint> {
+fn create_and_attach(client: &Client, name: String, netns: String) -> anyhow::Result<Endpoint> {
     // Requests gain fields in later versions, so `..Default::default()` keeps this program compiling.
     let request = NetworkCreate { name, ..Default::default() };
     let network: Network = client.post(&path(&["networks"]), &request)?;

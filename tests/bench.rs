@@ -13,7 +13,10 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
+use support::{need, root};
 use tempfile::TempDir;
+
+support::ignore_without_root!();
 
 fn bench(directory: &TempDir) -> Command {
     let mut bench = Command::new(env!("CARGO_BIN_EXE_vxmesh"));
@@ -27,6 +30,7 @@ fn is_empty(directory: &TempDir) -> bool {
 
 #[test]
 fn measures_and_leaves_nothing() {
+    need!(root());
     let (directory, results) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let plot = results.path().join("bench.svg");
     let output = bench(&directory)
@@ -70,6 +74,7 @@ fn measures_and_leaves_nothing() {
 /// Other tunnels may be missing here: each is either measured, or named in a remark.
 #[test]
 fn compares_with_a_baseline_and_with_other_tunnels() {
+    need!(root());
     let directory = TempDir::new().unwrap();
     let output = bench(&directory)
         .args(["--quick", "--rounds", "1", "--format", "json"])
@@ -99,6 +104,7 @@ fn compares_with_a_baseline_and_with_other_tunnels() {
 
 #[test]
 fn a_signal_takes_everything_down() {
+    need!(root());
     let directory = TempDir::new().unwrap();
     let mut child = bench(&directory).args(["--row", "tcp-1"]).stdout(Stdio::null()).spawn().unwrap();
     // The lab is up as soon as a daemon's directory is in the lab's directory.

@@ -19,7 +19,10 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use support::{need, root};
 use tempfile::TempDir;
+
+support::ignore_without_root!();
 
 fn demo(directory: &TempDir) -> Command {
     let mut demo = Command::new(env!("CARGO_BIN_EXE_vxmesh"));
@@ -62,6 +65,7 @@ fn is_empty(directory: &TempDir) -> bool {
 
 #[test]
 fn passes_and_leaves_nothing() {
+    need!(root());
     let directory = TempDir::new().unwrap();
     let output = demo(&directory).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -76,6 +80,7 @@ fn passes_and_leaves_nothing() {
 
 #[test]
 fn a_signal_takes_everything_down() {
+    need!(root());
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let directory = TempDir::new().unwrap();
         let mut child = demo(&directory).spawn().unwrap();
@@ -89,6 +94,7 @@ fn a_signal_takes_everything_down() {
 
 #[test]
 fn even_sigkill_leaves_no_process() {
+    need!(root());
     let directory = TempDir::new().unwrap();
     let mut child = demo(&directory).spawn().unwrap();
     read_up_to(&mut child, "3. ");
@@ -99,6 +105,7 @@ fn even_sigkill_leaves_no_process() {
 
 #[test]
 fn keep_stays_with_traffic_and_a_web_ui_until_it_is_interrupted() {
+    need!(root());
     let directory = TempDir::new().unwrap();
     let mut child = demo(&directory).arg("--keep").spawn().unwrap();
     let out = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
@@ -164,6 +171,7 @@ fn complaint(prepare: impl Fn() -> nix::Result<()> + Send + Sync + 'static) -> S
 
 #[test]
 fn says_what_is_missing() {
+    need!(root());
     let file = tempfile::NamedTempFile::new().unwrap(); // mode 0600
     let path = file.path().to_owned();
     let said = complaint(move || mount(Some(&path), "/dev/net/tun", None::<&str>, MsFlags::MS_BIND, None::<&str>));

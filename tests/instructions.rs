@@ -5,17 +5,15 @@
 
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
-#[path = "../bench/subjects.rs"]
-mod subjects;
-
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::process::Command;
 use std::{env, fs};
 
-use subjects::{SUBJECTS, Subject, Work};
+use support::need;
+use vxmesh_bench::instructions_counted;
+use vxmesh_bench::subjects::{SUBJECTS, Subject};
 
-const LIMITS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/bench/instructions.toml");
+const LIMITS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../bench/instructions.toml");
 /// The variable that names the subject to the program inside valgrind.
 const INSIDE: &str = "VXMESH_INSTRUCTIONS_OF";
 /// The tolerated excess over a limit, in percent, because compilers differ a little.
@@ -29,11 +27,9 @@ fn hot_functions_stay_within_their_limits() {
         let subject = SUBJECTS.iter().find(|s| s.name == name).unwrap();
         let mut work = (subject.prepare)();
         work(); // includes one-time work, such as symbol resolution
-        return instructions_counted(&mut work);
+        return instructions_counted(&mut work, CALLS);
     }
-    if let Err(why) = able() {
-        return skip(why);
-    }
+    need!(able());
     let limits: BTreeMap<String, u64> = toml::from_str(&fs::read_to_string(LIMITS).unwrap()).unwrap();
     let names: Vec<&str> = SUBJECTS.iter().map(|s| s.name).collect();
     for name in limits.keys() {
@@ -60,14 +56,6 @@ fn within(count: u64, limit: u64, subject: &Subject) -> bool {
     count * 100 <= limit * (100 + HEADROOM)
 }
 
-/// Calls the function several times. Valgrind starts to count at the entry, and stops at the exit.
-#[inline(never)]
-fn instructions_counted(work: &mut Work) {
-    for _ in 0..CALLS {
-        work();
-    }
-}
-
 /// Returns the instructions of one call.
 fn count(subject: &Subject) -> u64 {
     let output = Command::new("valgrind")
@@ -92,23 +80,11 @@ fn count(subject: &Subject) -> u64 {
 /// Returns an error if counts on this machine cannot be compared with the limits.
 fn able() -> Result<(), &'static str> {
     if cfg!(debug_assertions) {
-        return Err("its limits are for the release profile: `cargo test --release`");
+        return Err("its limits are for the release profile: `tests/run --test instructions`");
     }
     if !cfg!(target_arch = "x86_64") {
         return Err("its limits are for x86-64");
     }
     let valgrind = Command::new("valgrind").arg("--version").output();
     valgrind.map(drop).map_err(|_| "it needs valgrind: `apt-get install valgrind`")
-}
-
-/// Reports that the test cannot run, on the terminal and in the file where `tests/run` counts
-/// skipped tests.
-fn skip(why: &str) {
-    let line = format!("SKIPPED: hot_functions_stay_within_their_limits: {why}\n");
-    // The test harness captures the output of eprint!.
-    std::io::stderr().write_all(line.as_bytes()).unwrap();
-    if let Some(file) = env::var_os("VXMESH_SKIP_FILE") {
-        let mut file = fs::OpenOptions::new().create(true).append(true).open(file).unwrap();
-        file.write_all(line.as_bytes()).unwrap();
-    }
 }

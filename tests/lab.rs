@@ -7,10 +7,13 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use support::{need, root};
 use vxmesh::host::netns::Namespace;
 use vxmesh::lab::bulk::{TransferLimit, bulk};
 use vxmesh::lab::link::{self, VethEnd};
 use vxmesh::lab::ping::ping;
+
+support::ignore_without_root!();
 
 /// Creates two connected namespaces. The first has `10.9.0.1` and `fd09::1`, the second `.2` and
 /// `::2`.
@@ -32,6 +35,7 @@ fn ip(text: &str) -> IpAddr {
 
 #[test]
 fn namespaces_ping_each_other_and_nobody_else() {
+    need!(root());
     let (a, b) = pair();
     // Longer than the kernel waits before it repeats a neighbour request.
     let patience = Duration::from_secs(3);
@@ -51,6 +55,7 @@ fn namespaces_ping_each_other_and_nobody_else() {
 
 #[test]
 fn bulk_moves_every_byte_and_ends_at_its_limit() {
+    need!(root());
     let (a, b) = pair();
     let limit = TransferLimit { bytes: 64 << 20, time: Duration::from_secs(20) };
     for to in ["10.9.0.2", "fd09::2"] {
@@ -65,6 +70,7 @@ fn bulk_moves_every_byte_and_ends_at_its_limit() {
 
 #[test]
 fn a_namespace_is_found_by_its_path_and_gone_when_dropped() {
+    need!(root());
     let namespace = Namespace::new().unwrap();
     let path = namespace.path();
     let inside = namespace.run_io(|| std::fs::read_link("/proc/thread-self/ns/net")).unwrap();

@@ -6,14 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Parser;
-
-#[path = "../../tests/simulation/sim/mod.rs"]
-mod sim;
-
-use sim::churn::Costs;
-use sim::measure::{Figures, measure, seconds};
-use sim::scale::{ScaleFigures, measure_scale};
-use sim::scenario::{self, Size};
+use support::sim;
+use support::sim::churn::Costs;
+use support::sim::measure::{Figures, measure, seconds};
+use support::sim::scale::{ScaleFigures, measure_scale};
+use support::sim::scenario::{self, Size};
 
 /// What a host's tables may take with `--scale`.
 const MAX_TABLE_BYTES: usize = 200_000_000;
@@ -24,17 +21,17 @@ const MAX_TABLE_BYTES: usize = 200_000_000;
 #[command(after_help = "\
 Examples:
   # A thousand seeds of small clusters
-  cargo run --release --example simulate -- --seeds 1000
+  cargo simulate --seeds 1000
   # Ten seeds of 500 nodes
-  cargo run --release --example simulate -- --nodes 500 --seeds 10
+  cargo simulate --nodes 500 --seeds 10
   # One seed again
-  cargo run --release --example simulate -- --first 17 --seeds 1
+  cargo simulate --first 17 --seeds 1
   # The costs of 1,000 nodes with 100,000 endpoints
-  cargo run --release --example simulate -- --scale 1000
+  cargo simulate --scale 1000
   # A fleet of 20 hosts, of which 5,000 are replaced
-  cargo run --release --example simulate -- --replacements 5000
+  cargo simulate --replacements 5000
   # The figures of docs/internals/simulation.md, written anew
-  cargo run --release --example simulate -- --report docs/internals/simulation.md")]
+  cargo simulate --report docs/internals/simulation.md")]
 struct Arguments {
     /// Nodes of each cluster [default: 3 to 7, depending on the seed]
     #[arg(long)]
@@ -94,7 +91,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
                 failed += 1;
                 let nodes = arguments.nodes.map_or_else(String::new, |n| format!(" --nodes {n}"));
                 println!(
-                    "seed {seed}: {why}\nagain: cargo run --release --example simulate -- --first {seed} --seeds 1 \
+                    "seed {seed}: {why}\nagain: cargo simulate --first {seed} --seeds 1 \
                      --trouble {}{nodes}",
                     arguments.trouble
                 );

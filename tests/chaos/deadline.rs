@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::common::CONVERGENCE_WAIT;
+use support::CONVERGENCE_WAIT;
 
 pub(crate) struct ProgressDeadline(Cell<Instant>);
 

@@ -15,16 +15,16 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 use vxmesh::api;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{Family, UNDERLAY, wait_members};
-use crate::common::netns::Netns;
-use crate::common::{CONVERGENCE_WAIT, holds_within, wait_until};
 use crate::model::{
     CONTAINERS, ChaosModel, ChaosParty, HOSTS, InjectedFault, ModelContainer, ModelPortMode, NETWORKS, PathTarget,
     PublishedPortOwner, TrafficPath,
 };
 use crate::operations::{ChaosOperation, RestartKind};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{Family, UNDERLAY, wait_members};
+use support::netns::Netns;
+use support::{CONVERGENCE_WAIT, holds_within, wait_until};
 
 /// Where every party's server listens.
 pub(crate) const SERVER_PORT: u16 = 7000;

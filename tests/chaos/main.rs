@@ -18,9 +18,7 @@
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
 #[macro_use]
-#[path = "../namespaces/common/mod.rs"]
-#[expect(dead_code, reason = "the tests in namespaces use the rest")]
-mod common;
+extern crate support;
 
 mod deadline;
 mod dice;
@@ -40,12 +38,14 @@ use std::mem::discriminant;
 use explain::ExplainedPaths;
 use operations::{ChaosOperation, ChaosScript};
 
+support::ignore_without_root!();
+
 const FIXED_SEEDS: [u64; 3] = [57, 58, 59];
 const FIXED_STEPS: usize = 16;
 
 fn can_run() -> Result<(), String> {
-    common::root()?;
-    ["nft", "ss"].into_iter().try_for_each(common::tool)
+    support::root()?;
+    ["nft", "ss"].into_iter().try_for_each(support::tool)
 }
 
 #[test]

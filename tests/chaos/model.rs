@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::common::lab::Family;
+use support::lab::Family;
 
 pub(crate) const HOSTS: usize = 3;
 pub(crate) const CONTAINERS: usize = 9;

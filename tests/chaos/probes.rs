@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use crate::common::lab::Family;
 use crate::deadline::ProgressDeadline;
 use crate::dice::ChaosRng;
 use crate::lab::ChaosLab;
 use crate::model::{ChaosModel, ChaosParty, PathExpectation, TrafficPath};
 use crate::sockets::{EchoClient, EchoServers, ProbeToken, ServerEnd};
 use crate::status::{DaemonStatuses, excuses};
+use support::lab::Family;
 
 /// How long the first attempt waits for an answer. Later ones wait longer, for busy machines.
 pub(crate) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);

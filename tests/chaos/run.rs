@@ -7,7 +7,6 @@ use futures_util::future::{join_all, join3};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 
-use crate::common::{CONVERGENCE_WAIT, holds_within};
 use crate::deadline::ProgressDeadline;
 use crate::dice::ChaosRng;
 use crate::explain::{self, ExplainedPaths};
@@ -18,6 +17,7 @@ use crate::operations::{ChaosOperation, ChaosScript};
 use crate::probes::{self, MAX_ATTEMPTS, PathProber};
 use crate::sockets::{EchoServers, ProbeToken};
 use crate::status::{DaemonStatuses, tables};
+use support::{CONVERGENCE_WAIT, holds_within};
 
 /// Runs the steps of a seed, and panics at the first one that breaks an invariant.
 pub(crate) fn seed(seed: u64, steps: usize, explained: ExplainedPaths) {

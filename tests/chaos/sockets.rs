@@ -15,9 +15,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 
-use crate::common::netns::Netns;
 use crate::lab::{ChaosLab, SERVER_PORT};
 use crate::model::{ChaosParty, PathProtocol, TrafficPath, parties};
+use support::netns::Netns;
 
 /// More than one segment.
 const TCP_MESSAGE: usize = 2048;

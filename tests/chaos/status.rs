@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use vxmesh::api::Problem;
 
-use crate::common::host::Host;
 use crate::model::{ChaosModel, ChaosParty, HOSTS, InjectedFault, PathTarget, SERVICES, TrafficPath};
+use support::host::Host;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -3,9 +3,6 @@
 
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
-#[path = "../namespaces/common/ability.rs"]
-#[expect(dead_code, reason = "no test here needs root")]
-mod ability;
 mod answers;
 mod cluster;
 mod completion;

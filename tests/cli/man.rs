@@ -6,9 +6,9 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::ability::{skip, tool};
 use crate::usage::VERBS;
 use crate::{err, ok, run};
+use support::{skip, tool};
 
 fn pages() -> TempDir {
     let directory = tempfile::tempdir().unwrap();

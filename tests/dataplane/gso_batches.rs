@@ -35,9 +35,7 @@ fn send(lab: &Lab, datagrams: &[Vec<u8>]) {
 
 #[test]
 fn what_follows_a_good_frame_is_no_better_for_it() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     // Two networks with the same addresses. In the second, the container's TAP is missing.
     let [vtep, from] = ["192.0.2.2", "192.0.2.1"].map(|ip| ip.parse().unwrap());

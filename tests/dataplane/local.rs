@@ -28,9 +28,7 @@ impl Local {
 
 #[test]
 fn two_containers_of_one_host_exchange_whole_super_frames() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     for kinds in [[TapKind::Fast, TapKind::Fast], [TapKind::Fast, TapKind::Plain]] {
         let Local { plane, containers: [a, b], .. } = &Local::new(kinds);
         a.netns.ping(b.v6);
@@ -51,9 +49,7 @@ fn two_containers_of_one_host_exchange_whole_super_frames() {
 /// On a busy machine, more datagrams are joined. All must arrive in any case.
 #[test]
 fn small_datagrams_between_two_containers_of_one_host_are_joined_on_their_way() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let Local { plane, containers: [a, b], .. } = &Local::new([TapKind::Fast, TapKind::Fast]);
     let joined = || plane.counters().get("tap_super_writes");
     for to in [b.v4, b.v6] {

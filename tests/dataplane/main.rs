@@ -3,20 +3,21 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[macro_use]
+extern crate support;
+
 mod gso_batches;
 mod local;
-mod numbered;
 mod read_ahead;
 mod sealed;
 mod services;
 mod workers;
 
 use std::cell::Cell;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
-use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -40,31 +41,14 @@ use vxmesh::lab::cleanup::until;
 use vxmesh::wire::mac::Mac;
 use vxmesh::wire::vxlan::Vni;
 
+support::ignore_without_root!();
+
 const SEED: u64 = 42;
 const BULK: usize = 48 << 20;
 
 thread_local! {
     /// The workers of the data planes that a test starts.
     static WORKERS: Cell<usize> = std::env::var("VXMESH_WORKERS").map_or(1, |n| n.parse().unwrap()).into();
-}
-
-/// Whether this process may create namespaces and TAPs. If not, the test is reported as skipped
-/// (`VXMESH_SKIP_FILE`).
-fn able() -> bool {
-    let why = match (nix::unistd::Uid::effective().is_root(), Path::new("/dev/net/tun").exists()) {
-        (true, true) => return true,
-        (false, _) => "it makes network namespaces, which needs root",
-        (_, false) => "there is no /dev/net/tun: `modprobe tun`",
-    };
-    let thread = thread::current();
-    let line = format!("SKIPPED: {}: {why}\n", thread.name().unwrap_or("a test"));
-    // The test harness captures the output of eprint!.
-    std::io::stderr().write_all(line.as_bytes()).unwrap();
-    if let Some(file) = std::env::var_os("VXMESH_SKIP_FILE") {
-        let mut file = OpenOptions::new().create(true).append(true).open(file).unwrap();
-        file.write_all(line.as_bytes()).unwrap();
-    }
-    false
 }
 
 /// Long enough for anything that should happen at once, even on a busy machine.
@@ -327,9 +311,7 @@ fn send_segmented(socket: &UdpSocket, bytes: &[u8], size: u16, to: SocketAddrV4)
 
 #[test]
 fn super_frames_pass_between_fast_taps() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     lab.exercise();
     for side in [0, 1] {
@@ -346,9 +328,7 @@ fn super_frames_pass_between_fast_taps() {
 
 #[test]
 fn an_ipv6_underlay_carries_the_same() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::fast(["fd99::1", "fd99::2"]);
     lab.exercise();
     assert!(lab.count(0, "udp_gso_sends") > 100);
@@ -356,9 +336,7 @@ fn an_ipv6_underlay_carries_the_same() {
 
 #[test]
 fn plain_and_fast_taps_understand_each_other() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Plain, TapKind::Fast], true, 1450);
     lab.exercise();
     assert_eq!(lab.count(0, "tap_super_reads"), 0);
@@ -367,9 +345,7 @@ fn plain_and_fast_taps_understand_each_other() {
 
 #[test]
 fn plain_taps_do_without_offloads() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Plain, TapKind::Plain], true, 1450);
     lab.exercise();
     assert_eq!(lab.count(0, "tap_super_reads") + lab.count(0, "tap_super_writes"), 0);
@@ -377,9 +353,7 @@ fn plain_taps_do_without_offloads() {
 
 #[test]
 fn datagrams_leave_one_by_one_where_segmentation_is_off() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Fast, TapKind::Fast], false, 1450);
     lab.exercise();
     for side in [0, 1] {
@@ -398,9 +372,7 @@ fn datagrams_leave_one_by_one_where_segmentation_is_off() {
 
 #[test]
 fn a_path_narrower_than_the_container_believes_is_reported_to_it() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::narrow();
     let [a, b] = &lab.containers;
     transfer(&a.netns, &b.netns, b.v4, 4 << 20);
@@ -416,9 +388,7 @@ fn a_path_narrower_than_the_container_believes_is_reported_to_it() {
 /// Uses UDP, because TCP would send a single segment again, which would be reported too.
 #[test]
 fn a_super_frame_too_big_for_the_path_is_reported_to_its_container() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::narrow();
     let [a, b] = &lab.containers;
     let IpAddr::V4(to) = b.v4 else { unreachable!() };
@@ -436,9 +406,7 @@ fn a_super_frame_too_big_for_the_path_is_reported_to_its_container() {
 /// The container asks only once, so only the new plan can cause the answer.
 #[test]
 fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     let [a, b] = &lab.containers;
     let (knowing, to) = (lab.plans[0].load_full(), SocketAddr::new(b.v4, 9000));
@@ -468,9 +436,7 @@ fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
 
 #[test]
 fn a_deleted_interface_is_reported_once() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let mut lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     lab.containers[0].netns.ip("link del eth0");
     assert_eq!(lab.events[0].blocking_recv(), Some(DataplaneEvent::PortGone(PortId(7))));
@@ -480,9 +446,7 @@ fn a_deleted_interface_is_reported_once() {
 
 #[test]
 fn a_removed_port_is_closed_and_its_number_free() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
     let [a, b] = &lab.containers;
     // Closing the last descriptor removes the device.
@@ -494,9 +458,7 @@ fn a_removed_port_is_closed_and_its_number_free() {
 
 #[test]
 fn a_persistent_tap_is_taken_up_again() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     for kind in [TapKind::Fast, TapKind::Threaded, TapKind::Plain] {
         let netns = Netns::new("container");
         let open = move || Tap::open("eth0", kind).map(|(tap, _)| tap);

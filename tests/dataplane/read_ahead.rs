@@ -35,9 +35,7 @@ fn burst() -> u64 {
 
 #[test]
 fn a_burst_is_read_ahead_and_keeps_its_order() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let release = nix::sys::utsname::uname().unwrap().release().to_string_lossy().into_owned();
     let version: Vec<u32> = release.split('.').map_while(|part| part.parse().ok()).collect();
     let can = io_uring::IoUring::new(1).is_ok() && version >= vec![6, 4];
@@ -47,9 +45,7 @@ fn a_burst_is_read_ahead_and_keeps_its_order() {
 
 #[test]
 fn a_burst_arrives_where_io_uring_is_forbidden() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let (calls, refusal) = ([(libc::SYS_io_uring_setup, Vec::new())], SeccompAction::Errno(libc::EPERM as u32));
     let machine = std::env::consts::ARCH.try_into().unwrap();
     let filter = SeccompFilter::new(calls.into(), SeccompAction::Allow, refusal, machine).unwrap();

@@ -108,9 +108,7 @@ impl Sealed {
 
 #[test]
 fn all_ciphers_carry_super_frames() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     for suite in CipherSuite::ALL.iter().copied() {
         let sealed = Sealed::new(suite, [TapKind::Fast, TapKind::Fast], true);
         sealed.lab.exercise();
@@ -125,9 +123,7 @@ fn all_ciphers_carry_super_frames() {
 
 #[test]
 fn plain_taps_and_no_segmentation_do_too() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     for (kinds, gso) in [([TapKind::Plain, TapKind::Fast], true), ([TapKind::Fast, TapKind::Fast], false)] {
         let sealed = Sealed::new(CipherSuite::Aes256Gcm, kinds, gso);
         sealed.lab.exercise();
@@ -138,9 +134,7 @@ fn plain_taps_and_no_segmentation_do_too() {
 /// A new primary ring key renews all sessions.
 #[test]
 fn ten_new_keys_under_a_transfer() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let sealed = Sealed::new(CipherSuite::Aes256Gcm, [TapKind::Fast, TapKind::Fast], true);
     let [a, b] = &sealed.lab.containers;
     let before = sealed.lost();
@@ -158,9 +152,7 @@ fn ten_new_keys_under_a_transfer() {
 
 #[test]
 fn a_path_too_narrow_is_reported_in_the_size_that_sealing_leaves() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let sealed = Sealed::new(CipherSuite::Aes256Gcm, [TapKind::Fast, TapKind::Fast], true);
     let lab = &sealed.lab;
     for host in &lab.hosts {

@@ -107,9 +107,7 @@ fn connect(to: &str) -> std::io::Result<(TcpStream, u8)> {
 
 #[test]
 fn a_service_carries_super_frames_to_a_backend_and_back() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let world = World::new(&[1]);
     let [a, b] = &world.containers;
     // The server listens at all addresses, because the backend's kernel does not know the virtual
@@ -174,9 +172,7 @@ fn read(stream: &mut TcpStream) -> Result<usize, ErrorKind> {
 
 #[test]
 fn connections_are_shared_out_reset_and_refused() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let world = World::new(&[0, 1]);
     let [a, b] = &world.containers;
     for (name, container) in [(1, a), (2, b)] {
@@ -218,9 +214,7 @@ fn connections_are_shared_out_reset_and_refused() {
 
 #[test]
 fn a_drain_ends_with_resets_on_both_sides() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let world = World::new(&[1]);
     let [a, b] = &world.containers;
     let listener = b.netns.run(|| TcpListener::bind("0.0.0.0:5004").unwrap());

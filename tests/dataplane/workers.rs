@@ -2,9 +2,9 @@
 
 use std::sync::atomic::AtomicBool;
 
-use super::numbered::Numbered;
 use super::sealed::{VTEPS, config};
 use super::*;
+use support::numbered::Numbered;
 
 const MTU: u16 = 1424;
 const STREAM: usize = 200 << 20;
@@ -100,16 +100,13 @@ fn shuffle(planes: &[Dataplane], enough: &AtomicBool) {
 
 #[test]
 fn no_frame_is_lost_or_overtaken_while_groups_move() {
-    if able() {
-        Busy::new(None).exercise(drop);
-    }
+    need!(support::root());
+    Busy::new(None).exercise(drop);
 }
 
 #[test]
 fn no_sealed_frame_is_lost_or_overtaken_while_groups_move_and_keys_change() {
-    if !able() {
-        return;
-    }
+    need!(support::root());
     let busy = Busy::new(Some(Arc::default()));
     busy.use_key(1);
     busy.exercise(|key| busy.use_key(key));

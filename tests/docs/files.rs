@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-pub(crate) const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+use support::ROOT;
 
 pub(crate) fn read(name: &str) -> String {
     fs::read_to_string(Path::new(ROOT).join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))

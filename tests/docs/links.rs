@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::files::{self, ROOT};
+use support::ROOT;
+
+use crate::files;
 
 /// The pages that docs/ had up to version 0.3. Released binaries name some of them.
 const OLD_PAGES: &str = "api apply cluster containerd docker docker-commands docker-compared encryption firecracker \

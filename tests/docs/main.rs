@@ -19,13 +19,12 @@
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
-#[path = "../namespaces/common/ability.rs"]
-mod ability;
+#[macro_use]
+extern crate support;
+
 mod files;
-mod host;
 mod links;
 mod output;
-mod page;
 mod reference;
 mod size;
 
@@ -33,8 +32,10 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use host::Hosts;
-use page::{Block, Kind, Page};
+use support::docs::host::Hosts;
+use support::docs::page::{Block, Kind, Page};
+
+support::ignore_without_root!();
 
 /// How many blocks of each page cannot run in a test. Count a new one here.
 const NOT_RUN: &[(&str, usize)] = &[
@@ -63,8 +64,8 @@ const OWN_TEST: [&str; 6] = [
 ];
 
 fn can_run() -> Result<(), String> {
-    ability::root()?;
-    ["unshare", "nsenter", "curl", "dig", "python3"].into_iter().try_for_each(ability::tool)
+    support::root()?;
+    ["unshare", "nsenter", "curl", "dig", "python3"].into_iter().try_for_each(support::tool)
 }
 
 /// Returns README.md and the hand-written pages in docs/.
@@ -76,7 +77,7 @@ fn pages() -> Vec<Page> {
 }
 
 fn page(name: &str) -> Page {
-    Page::read(Path::new(files::ROOT), name)
+    Page::read(Path::new(support::ROOT), name)
 }
 
 /// Where the reader pastes the token, the test reads it from the file `token`.
@@ -99,9 +100,7 @@ fn blocks_that_do_not_run_are_counted() {
 
 #[test]
 fn the_lab_runs_and_leaves_nothing() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let mut hosts = Hosts::new();
     let before = hosts.inventory();
     hosts.follow(&page("docs/start/lab.md"), |_| true);
@@ -117,9 +116,7 @@ fn the_lab_runs_and_leaves_nothing() {
 
 #[test]
 fn the_readme_leads_to_a_service_on_two_hosts() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let mut hosts = Hosts::new();
     // The package would start the daemons, and the reader would paste the token.
     for host in [0, 1] {
@@ -157,9 +154,7 @@ fn server_and_home(router_rules: &str) -> Hosts {
 
 #[test]
 fn hosts_behind_nat_join_the_server() {
-    if let Err(why) = can_run().and_then(|()| ability::tool("nft")) {
-        return ability::skip(&why);
-    }
+    need!(can_run().and_then(|()| support::tool("nft")));
     let page = with_pasted_token("docs/features/nat-traversal.md");
     let last = page.blocks.last().unwrap().section;
     server_and_home("").follow(&page, |block| block.section < last);
@@ -172,9 +167,7 @@ fn hosts_behind_nat_join_the_server() {
 
 #[test]
 fn a_dead_host_is_replaced_and_a_lost_quorum_recovered() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let mut hosts = Hosts::new();
     hosts.follow(&page("docs/start/guide.md"), |block| block.section <= 1);
     // A removal needs a third voter.
@@ -214,9 +207,7 @@ fn a_dead_host_is_replaced_and_a_lost_quorum_recovered() {
 
 #[test]
 fn troubleshooting_finds_a_closed_data_port() {
-    if let Err(why) = can_run().and_then(|()| ability::tool("nft")) {
-        return ability::skip(&why);
-    }
+    need!(can_run().and_then(|()| support::tool("nft")));
     let mut hosts = Hosts::new();
     hosts.follow(&page("docs/start/guide.md"), |block| block.section <= 1);
     hosts.prepare(0, "vxmesh network create blue --subnet 10.1.0.0/24");
@@ -230,16 +221,12 @@ fn troubleshooting_finds_a_closed_data_port() {
 
 #[test]
 fn the_guide_runs() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     Hosts::new().follow(&page("docs/start/guide.md"), |_| true);
 }
 
 fn run_after_the_guide(name: &str) {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let mut hosts = Hosts::new();
     hosts.follow(&page("docs/start/guide.md"), |block: &Block| block.section <= 1);
     hosts.follow(&page(name), |_| true);

@@ -12,7 +12,7 @@ use clap::{Arg, Command, CommandFactory};
 use vxmesh::cli::Cli;
 use vxmesh::core::stats::drops::DropReason;
 
-const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const ROOT: &str = support::ROOT;
 const UPDATE: &str = "VXMESH_UPDATE_DOCS=1 tests/quick --lib --test docs -- reference";
 
 fn read(file: &str) -> String {

@@ -1,8 +1,7 @@
 //! Where vxmesh meets the other parts of dockerd: its bridges, its resolver, its firewall and its socket.
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::swarm::{self, eventually};
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// `docker` in the context `vxmesh`.
 pub(crate) const CONTEXT: &str = "docker --host unix:///run/vxmesh/docker.sock";
@@ -36,7 +35,8 @@ while True:
 "#;
 
 fn can_run() -> Result<(), String> {
-    lab::can_run().and_then(|()| ["dig", "docker-compose", "pgrep", "python3"].into_iter().try_for_each(ability::tool))
+    engines::can_run()
+        .and_then(|()| ["dig", "docker-compose", "pgrep", "python3"].into_iter().try_for_each(support::tool))
 }
 
 fn pid_of(host: &Host, container: &str) -> String {
@@ -62,9 +62,7 @@ fn problems(host: &Host) -> String {
 
 #[test]
 fn without_swarm_routes_names_and_compose_files_work_as_on_dockers_networks() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     let [a, b] = &[1, 2].map(|number| Host::start(&underlay, number));
     [a, b].into_iter().for_each(Host::start_vxmesh);
@@ -161,9 +159,7 @@ fn a_compose_file_for_dockers_drivers_works(a: &Host, b: &Host) {
 
 #[test]
 fn in_a_swarm_the_firewall_the_host_and_the_socket_are_as_users_expect() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     let hosts: [Host; 1] = swarm::installed(&underlay);
     swarm::form(&hosts);

@@ -4,10 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
-/// `tests/run` puts a newer containerd here.
+/// `tests/install` puts a newer containerd here.
 const NEWER: &str = "/usr/local/lib/vxmesh-tests/containerd/usr/bin";
 
 /// Starts containerd. Pods run the image `pod`, which serves a page on port 80.
@@ -121,9 +120,7 @@ fn call(host: &Host, name: &str, message: &[u8]) -> Vec<u8> {
 
 #[test]
 fn pods_of_two_hosts_are_on_one_network() {
-    if let Err(why) = lab::can_run().and_then(|()| ability::tool("containerd")) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| support::tool("containerd")));
     let underlay = Underlay::new();
     let [a, b] = hosts(&underlay, "");
     let shop = Pod::start(&a, "shop", Some(8080));
@@ -151,9 +148,7 @@ fn pods_of_two_hosts_are_on_one_network() {
 
 #[test]
 fn an_installation_names_the_file_that_wins() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
     assert!(!host.run("vxmesh install cni web").contains("pods get"));
@@ -173,11 +168,9 @@ fn is_ready(host: &Host) -> bool {
 fn each_host_leads_a_port_to_its_own_pod_and_says_when_pods_get_no_network() {
     let newer = || match Path::new(NEWER).exists() {
         true => Ok(()),
-        false => Err(format!("there is no {NEWER}: tests/run gets it from Debian's next release")),
+        false => Err(format!("there is no {NEWER}: `tests/install gate` gets it from Debian's next release")),
     };
-    if let Err(why) = lab::can_run().and_then(|()| newer()) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| newer()));
     let underlay = Underlay::new();
     let hosts = hosts(&underlay, &format!("ln -s {NEWER}/* /run/bin/"));
     assert!(hosts[0].run("containerd --version").contains(" 2."));

@@ -1,7 +1,7 @@
 //! vxmesh removes and replaces only files that it has made.
 
-use crate::lab::{self, Host, Underlay, wait_until};
-use crate::{ability, podman};
+use crate::podman;
+use support::engines::{self, Host, Underlay, wait_until};
 
 fn put(host: &Host, file: &str) {
     host.run(&format!("mkdir -p $(dirname {file}); rm -f {file}; echo mine >{file}"));
@@ -13,9 +13,7 @@ fn assert_kept(host: &Host, file: &str) {
 
 #[test]
 fn installations_leave_the_files_of_others() {
-    if let Err(why) = podman::can_run() {
-        return ability::skip(&why);
-    }
+    need!(podman::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     // This machine may have the plug-in itself.
     host.run("rm -f /usr/local/libexec/netavark/vxmesh");
@@ -38,9 +36,7 @@ fn installations_leave_the_files_of_others() {
 
 #[test]
 fn files_in_the_place_of_sockets_stay() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     let files = ["/run/file", "/var/lib/vxmesh/edge.sock", "/var/lib/vxmesh/interfaces.sock"];
     files.iter().for_each(|file| put(&host, file));
@@ -63,9 +59,7 @@ fn files_in_the_place_of_sockets_stay() {
 
 #[test]
 fn a_file_that_could_not_be_put_back_is_no_resolv_conf() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
     host.run("vxmesh network create web; ip netns add box; seq 20000 >/run/long");
@@ -75,9 +69,7 @@ fn a_file_that_could_not_be_put_back_is_no_resolv_conf() {
 
 #[test]
 fn what_a_lab_installs_stays_in_the_lab() {
-    if let Err(why) = podman::can_run() {
-        return ability::skip(&why);
-    }
+    need!(podman::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     let name = host.cgroup();
     let plugins = ["/usr/local/libexec/netavark", "/usr/libexec/netavark", "/usr/local/lib/netavark", "/opt/cni/bin"];

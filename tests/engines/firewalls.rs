@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// Stands in for iptables, so that an earlier dockerd lays its resolver's rules as Docker 29 does with
 /// `"firewall-backend": "nftables"`.
@@ -30,17 +29,13 @@ const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("
 
 #[test]
 fn names_are_found_beside_rules_of_iptables() {
-    if let Err(why) = lab::can_run().and_then(|()| ability::tool("dig")) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| support::tool("dig")));
     exercise(|_| {});
 }
 
 #[test]
 fn names_are_found_beside_rules_of_nftables_without_any_program() {
-    if let Err(why) = lab::can_run().and_then(|()| ["nft", "dig"].into_iter().try_for_each(ability::tool)) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| ["nft", "dig"].into_iter().try_for_each(support::tool)));
     let host = exercise(|host| {
         replace(host, "vxmesh", WITHOUT_PROGRAMS);
         if host.run("dockerd --help").contains("--firewall-backend") {

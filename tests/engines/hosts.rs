@@ -1,13 +1,10 @@
 //! The laboratory itself: hosts reach each other and form a swarm.
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay};
+use support::engines::{self, Host, Underlay};
 
 #[test]
 fn two_hosts_form_a_swarm() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let [a, b] = [1, 2].map(|number| Host::start(&underlay, number));
     a.docker(&["swarm", "init", "--advertise-addr", &a.address()]);

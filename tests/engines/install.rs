@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// Returns the names of Docker's plug-ins, and whether each is enabled.
 fn plugins(host: &Host) -> String {
@@ -19,9 +18,7 @@ fn refusal(host: &Host, command: &str) -> String {
 
 #[test]
 fn hosts_are_set_up_by_one_command_each() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let [a, b] = [1, 2].map(|number| Host::start(&underlay, number));
     assert!(refusal(&a, "vxmesh install docker").contains("vxmesh daemon --docker"));
@@ -35,7 +32,7 @@ fn hosts_are_set_up_by_one_command_each() {
     let again = a.run("vxmesh install docker");
     assert_eq!(again.replace("is there", "done    "), first);
 
-    let next = lab::invitation(&first);
+    let next = engines::invitation(&first);
     b.run(&next);
     assert!(!b.run(&next).contains("done"));
     assert_eq!(a.run("vxmesh node ls").lines().count(), 3);
@@ -53,9 +50,7 @@ fn hosts_are_set_up_by_one_command_each() {
 
 #[test]
 fn docker_starts_and_goes_on_while_the_daemon_is_away() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let host = Host::start(&underlay, 1);
     host.start_vxmesh();
@@ -79,7 +74,7 @@ fn docker_starts_and_goes_on_while_the_daemon_is_away() {
     host.start_vxmesh();
     assert_eq!(host.run(&hello("before")), "hello");
     assert_eq!(host.run(&hello("meanwhile")), "hello");
-    lab::wait_until("a container that dockerd gave up runs again", || {
+    engines::wait_until("a container that dockerd gave up runs again", || {
         host.try_run("docker exec lasting true").status.success()
     });
 
@@ -94,9 +89,7 @@ fn docker_starts_and_goes_on_while_the_daemon_is_away() {
 
 #[test]
 fn a_running_swarm_knows_the_plugin_when_the_installation_ends() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     host.start_vxmesh();
     host.run("docker swarm init");

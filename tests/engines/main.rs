@@ -1,8 +1,7 @@
-//! vxmesh and real container engines, on hosts made of namespaces.
+//! vxmesh and real container engines, on hosts made of namespaces: see [`support::engines`].
 //!
 //! | module | contents |
 //! | --- | --- |
-//! | [`lab`] | the hosts |
 //! | [`user`] | a user without root on a host |
 //! | [`load`] | a client that asks a server all the time |
 //! | [`hosts`] | what a test may expect of a host |
@@ -24,23 +23,19 @@
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
-#[path = "../namespaces/common/ability.rs"]
-mod ability;
+#[macro_use]
+extern crate support;
+
 mod beside_docker;
 mod containerd;
 mod files;
 mod firewalls;
 mod hosts;
 mod install;
-mod lab;
 mod load;
 mod long;
-#[path = "../namespaces/common/machine.rs"]
-mod machine;
 mod manual;
 mod options;
-#[path = "../docs/page.rs"]
-mod page;
 mod pages;
 mod plain;
 mod podman;
@@ -50,5 +45,5 @@ mod ports;
 mod proxy;
 mod swarm;
 mod user;
-#[path = "../namespaces/common/zone_server.rs"]
-mod zone_server;
+
+support::ignore_without_root!();

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::swarm::{Swarm, eventually};
+use support::engines::{self, Host, Underlay, wait_until};
 
 const CREATE: &str = "docker network create -d vxmesh --ipam-driver vxmesh";
 
@@ -46,9 +45,7 @@ fn moves_with_its_port(underlay: &Underlay, host: &Host) {
 
 #[test]
 fn ports_follow_their_container_and_none_is_given_twice() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let [a, b] = hosts(&underlay);
     a.run(&format!("{CREATE} one; {CREATE} two"));
@@ -80,9 +77,7 @@ fn ports_follow_their_container_and_none_is_given_twice() {
 
 #[test]
 fn networks_keep_their_options_and_outlive_the_pruning_of_other_hosts() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let [a, b] = hosts(&Underlay::new());
     a.run("vxmesh network create six --subnet fd00:6::/64");
     let router = format!("{CREATE} --subnet 10.70.0.0/24 --aux-address router=10.70.0.2");
@@ -125,9 +120,7 @@ fn networks_keep_their_options_and_outlive_the_pruning_of_other_hosts() {
 
 #[test]
 fn options_of_swarms_networks_work_or_are_refused_by_name() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let Swarm { underlay, a, b } = Swarm::start();
     let create = "network create --attachable -d vxmesh:swarm";
     let vni = "--opt com.docker.network.driver.overlay.vxlanid_list=4200";
@@ -168,9 +161,7 @@ fn stops_by_its_own_signal(host: &Host) {
 
 #[test]
 fn dockerd_keeps_its_socket_and_finds_no_dead_one() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     host.stop_docker();
     host.run("vxmesh daemon --docker --socket /run/vxmesh.sock >/var/log/vxmesh.log 2>&1 & echo $! >/run/vxmesh.pid");

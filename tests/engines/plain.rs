@@ -2,8 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// A service of each host. `NAME` and `PORT` differ.
 const COMPOSE: &str = "\
@@ -36,9 +35,7 @@ fn eventually(host: &Host, script: &str) -> String {
 
 #[test]
 fn two_dockerds_without_a_swarm_share_networks() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let [a, b] = [1, 2].map(|number| Host::start(&underlay, number));
     [&a, &b].into_iter().for_each(Host::start_vxmesh);
@@ -101,9 +98,7 @@ fn two_dockerds_without_a_swarm_share_networks() {
 
 /// A project on both hosts has one network.
 fn compose(a: &Host, b: &Host) {
-    if let Err(why) = ability::tool("docker-compose") {
-        return ability::skip(&why);
-    }
+    need!(support::tool("docker-compose"));
     for (host, name, port) in [(a, "front", "8081"), (b, "back", "8082")] {
         let file = COMPOSE.replace("NAME", name).replace("PORT", port);
         host.run(&format!("mkdir -p /run/shop; cat >/run/shop/docker-compose.yml <<'END'\n{file}END"));

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
-/// `tests/run` puts a newer Podman here.
+/// `tests/install` puts a newer Podman here.
 const NEWER: &str = "/usr/local/lib/vxmesh-tests/podman";
 
 /// Puts the newer Podman before the other one. By itself, this build reads no /etc/containers.
@@ -65,21 +64,19 @@ fn run(host: &Host, arguments: &str) -> String {
 }
 
 pub(crate) fn can_run() -> Result<(), String> {
-    lab::can_run().and_then(|()| ability::tool("podman"))
+    engines::can_run().and_then(|()| support::tool("podman"))
 }
 
 /// Whether this machine has the newer Podman.
 pub(crate) fn can_run_newer() -> Result<(), String> {
     can_run()?;
     let is_there = Path::new(NEWER).exists().then_some(());
-    is_there.ok_or_else(|| format!("there is no {NEWER}: tests/run makes it with micromamba"))
+    is_there.ok_or_else(|| format!("there is no {NEWER}: `tests/install gate` makes it with micromamba"))
 }
 
 #[test]
 fn containers_of_two_podmans_are_on_one_network() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     let [a, b] = hosts(&underlay);
     run(&a, "-d --name shop --hostname shop --ip 10.9.0.77 -p 8080:80 busybox web");
@@ -111,9 +108,7 @@ fn containers_of_two_podmans_are_on_one_network() {
 
 #[test]
 fn podman_hears_why_it_gets_no_network_and_containers_outlive_the_daemon() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     let [a, b] = hosts(&underlay);
     run(&a, "-d --name shop busybox web");
@@ -131,9 +126,7 @@ fn podman_hears_why_it_gets_no_network_and_containers_outlive_the_daemon() {
 
 #[test]
 fn an_installation_repairs_a_network_and_takes_none_of_others() {
-    if let Err(why) = can_run_newer() {
-        return ability::skip(&why);
-    }
+    need!(can_run_newer());
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
     prepare_newer(&host);

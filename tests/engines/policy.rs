@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::lab::{self, Host, Underlay};
+use crate::podman;
 use crate::swarm::{Swarm, eventually};
-use crate::{ability, podman};
+use support::engines::{self, Host, Underlay};
 
 /// A container's first action: prints the ports of the server outside that answer.
 const CALLS: &str = "busybox sh -c 'for port in 82 81; do get 192.0.2.9 $port 2>/dev/null | \
@@ -64,9 +64,7 @@ fn plain_docker(number: u8) {
 
 #[test]
 fn dockers_options_and_labels_hold_from_the_first_packet() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     plain_docker(1);
 }
 
@@ -83,9 +81,7 @@ fn podmans_labels(host: &Host, network: &str) {
 
 #[test]
 fn podmans_options_and_labels_hold_from_the_first_packet() {
-    if let Err(why) = podman::can_run_newer() {
-        return ability::skip(&why);
-    }
+    need!(podman::can_run_newer());
     let underlay = Underlay::new();
     let (_server, host) = (server(&underlay), Host::without_engine(&underlay, 1));
     host.start_daemon("");
@@ -104,18 +100,15 @@ mod long {
     #[test]
     #[ignore = "tests/long runs it"]
     fn the_later_docker_keeps_rules_too() {
-        if let Err(why) = lab::can_run() {
-            return ability::skip(&why);
-        }
+        need!(engines::can_run());
+        need!(engines::has_second_docker());
         plain_docker(2);
     }
 
     #[test]
     #[ignore = "tests/long runs it"]
     fn podman_4_gives_its_labels_by_cni_and_no_image_widens_a_network() {
-        if let Err(why) = podman::can_run() {
-            return ability::skip(&why);
-        }
+        need!(podman::can_run());
         let underlay = Underlay::new();
         let (_server, host) = (server(&underlay), Host::without_engine(&underlay, 1));
         host.start_daemon("");
@@ -130,9 +123,7 @@ mod long {
     #[test]
     #[ignore = "tests/long runs it"]
     fn labels_hold_by_driver_options_and_label_rules_and_after_a_reboot() {
-        if let Err(why) = lab::can_run() {
-            return ability::skip(&why);
-        }
+        need!(engines::can_run());
         let underlay = Underlay::new();
         let (_server, mut host) = (server(&underlay), Host::start(&underlay, 1));
         host.start_vxmesh();
@@ -164,9 +155,7 @@ mod long {
     #[test]
     #[ignore = "tests/long runs it"]
     fn swarms_networks_and_tasks_have_rules() {
-        if let Err(why) = lab::can_run() {
-            return ability::skip(&why);
-        }
+        need!(engines::can_run());
         let Swarm { underlay, a, b } = Swarm::start();
         let _server = server(&underlay);
         let proxy = "docker -H unix:///run/vxmesh/docker.sock";

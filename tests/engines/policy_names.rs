@@ -6,9 +6,8 @@ use std::thread;
 
 use nix::sched::{CloneFlags, setns};
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
-use crate::zone_server::ZoneServer;
+use support::engines::{self, Host, Underlay, wait_until};
+use support::zone_server::ZoneServer;
 
 const INSIDE: &str = "nsenter --net --target $(docker inspect --format '{{.State.Pid}}' box)";
 
@@ -19,9 +18,7 @@ pub(crate) fn within<T: Send>(namespace: File, work: impl FnOnce() -> T + Send) 
 
 #[test]
 fn dockers_resolver_leads_around_no_rule() {
-    if let Err(why) = lab::can_run().and_then(|()| ["dig", "ss"].into_iter().try_for_each(ability::tool)) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| ["dig", "ss"].into_iter().try_for_each(support::tool)));
     let underlay = Underlay::new();
     underlay.run("ip route add local 203.0.113.0/24 dev lo");
     let _site = within(underlay.namespace(), || TcpListener::bind("0.0.0.0:80").unwrap());

@@ -9,9 +9,8 @@ use std::thread;
 use serde_json::{Value, json};
 use vxmesh::engine::docker::proxy;
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::swarm::eventually;
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// The proxy's socket, for `docker --host`.
 const PROXY: &str = "unix:///run/proxy.sock";
@@ -50,9 +49,7 @@ fn shell(host: &Host, script: &str) -> String {
 
 #[test]
 fn streams_pass_both_ways_and_end() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     host.run("head -c 20000000 /dev/urandom >/run/data");
@@ -75,9 +72,7 @@ fn streams_pass_both_ways_and_end() {
 
 #[test]
 fn output_comes_while_the_container_runs() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     let script = "echo one; until [ -e /go ]; do sleep 0.1; done; echo two";
@@ -92,9 +87,7 @@ fn output_comes_while_the_container_runs() {
 
 #[test]
 fn dockerd_hears_of_a_client_that_has_gone() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     let listeners = || host.api("/info")["NEventsListener"].clone();
@@ -107,9 +100,7 @@ fn dockerd_hears_of_a_client_that_has_gone() {
 /// dockerd closes the connection while the client still writes.
 #[test]
 fn an_early_answer_to_a_long_request_arrives() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     host.run("truncate -s 100M /run/data");
@@ -125,9 +116,7 @@ fn an_early_answer_to_a_long_request_arrives() {
 
 #[test]
 fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     docker(&host, &["swarm", "init", "--advertise-addr", &host.address()]);
@@ -180,9 +169,7 @@ fn published_ports_are_a_label_for_dockerd_and_ports_for_its_clients() {
 
 #[test]
 fn an_overlay_network_asks_for_our_driver() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     docker(&host, &["swarm", "init", "--advertise-addr", &host.address()]);
@@ -193,9 +180,7 @@ fn an_overlay_network_asks_for_our_driver() {
 
 #[test]
 fn without_dockerd_the_client_hears_it() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let host = Host::start(&Underlay::new(), 1);
     open(&host);
     host.run("kill $(cat /run/docker.pid)");

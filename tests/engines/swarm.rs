@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::load::Load;
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// A project without networks, with an alias, for the context in which `overlay` means vxmesh.
 const STACK: &str = "\
@@ -65,7 +64,7 @@ impl Swarm {
 pub(crate) fn installed<const N: usize>(underlay: &Underlay) -> [Host; N] {
     let hosts: [Host; N] = std::array::from_fn(|index| Host::start(underlay, index as u8 + 1));
     hosts.iter().for_each(Host::start_vxmesh);
-    let invitation = lab::invitation(&hosts[0].run("vxmesh install docker"));
+    let invitation = engines::invitation(&hosts[0].run("vxmesh install docker"));
     for host in &hosts[1..] {
         host.run(&invitation);
     }
@@ -107,9 +106,7 @@ fn servers(host: &Host, network: &str, name: &str) -> BTreeSet<String> {
 
 #[test]
 fn a_tutorial_runs_as_typed() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let swarm = Swarm::start();
     let (a, b) = (&swarm.a, &swarm.b);
     a.run("docker network create -d vxmesh:swarm --attachable my-net");
@@ -171,9 +168,7 @@ fn a_tutorial_runs_as_typed() {
 
 #[test]
 fn containers_come_back_with_their_network() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let hosts = installed(&underlay);
     form_for_restarts(&hosts);
@@ -203,9 +198,7 @@ fn containers_come_back_with_their_network() {
 
 #[test]
 fn stacks_run_as_written() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let swarm = Swarm::start();
     let (a, b) = (&swarm.a, &swarm.b);
     a.run("vxmesh install docker --overlay");

@@ -131,7 +131,7 @@ fn sources(directory: &Path, found: &mut Vec<(String, String)>) {
         if path.is_dir() {
             sources(&path, found);
         } else if path.extension().is_some_and(|e| e == "rs") {
-            let file = path.strip_prefix(env!("CARGO_MANIFEST_DIR")).unwrap();
+            let file = path.strip_prefix(support::ROOT).unwrap();
             found.push((file.to_str().unwrap().into(), fs::read_to_string(&path).unwrap()));
         }
     }
@@ -139,7 +139,7 @@ fn sources(directory: &Path, found: &mut Vec<(String, String)>) {
 
 fn all_sources() -> Vec<(String, String)> {
     let mut found = Vec::new();
-    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut found);
+    sources(&Path::new(support::ROOT).join("src"), &mut found);
     found.sort();
     assert!(found.iter().any(|(file, _)| file == "src/lib.rs"));
     found

@@ -1,10 +1,10 @@
 //! Hosts that stay away for longer than `--forget-after`.
 
-use crate::common::cluster::{all_ping, container, ip};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::cluster::{all_ping, container, ip};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Another container has got one of the addresses meanwhile.
 #[test]
@@ -30,7 +30,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     assert!(removed, "the others remove the host: {:?}", hosts[0].nodes());
     let mut other = None;
     wait_until("the address is free", || {
-        let ns = crate::common::netns::Netns::new("c");
+        let ns = support::netns::Netns::new("c");
         let answer = hosts[1].try_line(&format!("attach red --netns {} --ip {}", ns.name(), lost.ip));
         other = Some(ns);
         answer.ok()

@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use crate::common::cluster::{Container, all_ping, container};
-use crate::common::fabric::Fabric;
-use crate::common::host::{AUTOMATIC, Host};
-use crate::common::lab::{Family, UNDERLAY, underlay, wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{root, wait_until};
+use support::cluster::{Container, all_ping, container};
+use support::fabric::Fabric;
+use support::host::{AUTOMATIC, Host};
+use support::lab::{Family, UNDERLAY, underlay, wait_members, wait_network};
+use support::netns::Netns;
+use support::problems::{wait_named, wait_over};
+use support::{root, wait_until};
 
 const DEFAULT_ROUTE: &str = "route add default via 10.99.0.250";
 

@@ -5,12 +5,12 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::common::cluster::{container, wait_down};
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::Output;
-use crate::common::{root, tool, wait_until};
+use support::cluster::{container, wait_down};
+use support::lab::{Family, Pair};
+use support::netns::Output;
+use support::{root, tool, wait_until};
 
-const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/dist/prometheus-alerts.yml");
+const RULES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../dist/prometheus-alerts.yml");
 const DASHBOARD: &str = include_str!("../../dist/grafana-dashboard.json");
 
 /// A page of metrics as it would be scraped each minute. `values` makes a series of a sample's name and value.

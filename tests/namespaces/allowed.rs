@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use vxmesh::api::Endpoint;
 
-use crate::common::frames::{ARP, BROADCAST, IPV6, Mac, arp_reply, ethernet, icmpv6, ipv6};
-use crate::common::lab::{Family, Pair, one_host};
-use crate::common::netns::Netns;
-use crate::common::raw::PacketSocket;
-use crate::common::{root, wait_until};
+use support::frames::{ARP, BROADCAST, IPV6, Mac, arp_reply, ethernet, icmpv6, ipv6};
+use support::lab::{Family, Pair, one_host};
+use support::netns::Netns;
+use support::raw::PacketSocket;
+use support::{root, wait_until};
 
 const SHARED: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 100);
 const SHARED_V6: Ipv6Addr = Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 0x100);

@@ -6,11 +6,11 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::common::cluster::memory;
-use crate::common::fabric::Fabric;
-use crate::common::http::{answer, connect};
-use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
+use support::cluster::memory;
+use support::fabric::Fabric;
+use support::http::{answer, connect};
+use support::netns::Netns;
+use support::{root, wait_until};
 
 #[test]
 fn unfinished_bodies_take_bounded_memory_and_time() {

@@ -5,10 +5,10 @@ use std::io::{Seek, Write};
 
 use serde_json::Value;
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, one_host};
-use crate::common::netns::{Netns, Output};
-use crate::common::root;
+use support::host::Host;
+use support::lab::{Family, Pair, one_host};
+use support::netns::{Netns, Output};
+use support::root;
 
 /// Runs `apply -f -` with more options.
 fn try_apply(host: &Host, text: &str, options: &str) -> Output {

@@ -7,10 +7,10 @@ use std::process::{Child, Stdio};
 use serde_json::json;
 use vxmesh::api::{Endpoint, Holder, Sandbox};
 
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::{Netns, Output, command};
-use crate::common::{root, wait_until};
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::{Netns, Output, command};
+use support::{root, wait_until};
 
 fn host_with_network() -> Host {
     let host = one_host();

@@ -8,14 +8,14 @@ use std::time::Duration;
 use serde_json::Value;
 use vxmesh::api::Service;
 
-use crate::common::cluster::container;
-use crate::common::dns::{can, code, data};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{attach_known, one_host, wait_network};
-use crate::common::netns::Netns;
-use crate::common::pages::{Call, Load, PORT, Page, ask_udp, calls};
-use crate::common::{CONVERGENCE_WAIT, holds_within, resumed, root, wait_until};
+use support::cluster::container;
+use support::dns::{can, code, data};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{attach_known, one_host, wait_network};
+use support::netns::Netns;
+use support::pages::{Call, Load, PORT, Page, ask_udp, calls};
+use support::{CONVERGENCE_WAIT, holds_within, resumed, root, wait_until};
 
 /// Three hosts with network `red` and its service `shop`.
 struct Shop {

@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::common::lab::{Family, Pair, attach_known};
-use crate::common::netns::Netns;
-use crate::common::transfer::Transfer;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root};
+use support::lab::{Family, Pair, attach_known};
+use support::netns::Netns;
+use support::transfer::Transfer;
+use support::{CONVERGENCE_WAIT, holds_within, root};
 
 /// What a receiver may report at once: its chunk, its socket's buffer after a stall, and the shaper's burst.
 const SLACK_BITS: f64 = 8e6;
@@ -69,18 +69,18 @@ fn tcp_reaches_a_containers_rates_and_no_more_also_after_a_restart() {
 #[test]
 fn a_flood_above_the_rate_is_counted_and_holds_nobody_up() {
     need!(root());
-    let host = crate::common::lab::one_host();
+    let host = support::lab::one_host();
     host.ok("network create web --subnet 10.1.0.0/24");
     let [slow, one, two] = ["slow", "one", "two"].map(Netns::new);
     host.attach("web", &slow, "--ip 10.1.0.2 --rate-out 1kbit");
     host.attach("web", &one, "--ip 10.1.0.3");
     host.attach("web", &two, "--ip 10.1.0.4");
     let socket = slow.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    crate::common::wait_until("datagrams are dropped", || {
+    support::wait_until("datagrams are dropped", || {
         (0..50).for_each(|_| _ = socket.send_to(&[0; 1400], "10.1.0.4:9"));
         host.drops("rate-limit") > 1000
     });
     // The frames that wait take three minutes.
-    crate::common::transfer::transfer(&one, &two, [10, 1, 0, 4], 1 << 20);
+    support::transfer::transfer(&one, &two, [10, 1, 0, 4], 1 << 20);
     assert_eq!(host.status().problems, []);
 }

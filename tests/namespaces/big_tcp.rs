@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use serde_json::Value;
 use vxmesh::api::Traffic;
 
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::{Netns, cable};
-use crate::common::transfer::transfer;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::lab::{Family, Pair};
+use support::netns::{Netns, cable};
+use support::transfer::transfer;
+use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 const BYTES: u64 = 20 << 20;
 const SUBNETS: &str = "--subnet 10.1.0.0/24 --subnet fd01::/64";

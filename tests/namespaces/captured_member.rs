@@ -15,13 +15,13 @@ use vxmesh::core::cluster::secret::token::ClusterTag;
 use vxmesh::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason};
 use vxmesh::host::store::{NODE, Store};
 
-use crate::common::cluster::{all_ping, container};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_network;
-use crate::common::netns::Netns;
-use crate::common::problems::wait_named;
-use crate::common::{root, wait_until};
+use support::cluster::{all_ping, container};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_network;
+use support::netns::Netns;
+use support::problems::wait_named;
+use support::{root, wait_until};
 
 /// The node's identity, in the daemon's format.
 #[derive(Deserialize)]

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use vxmesh::api::Event;
 
-use crate::common::cluster::container;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Output;
-use crate::common::{root, tool, wait_until};
+use support::cluster::container;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::netns::Output;
+use support::{root, tool, wait_until};
 
 /// Starts a daemon whose clock differs from the machine's by the time in a file, such as `+1d`.
 fn host_with_clock(fabric: &Fabric, number: u8, file: &Path) -> Host {

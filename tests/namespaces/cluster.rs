@@ -1,11 +1,11 @@
 //! Joins to a cluster, and the state that all hosts share.
 
-use crate::common::cluster::{all_ping, capacity, container, ip, wait_agreement};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{UNDERLAY, attach_known, wait_members, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::{root, wait_until};
+use support::cluster::{all_ping, capacity, container, ip, wait_agreement};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{UNDERLAY, attach_known, wait_members, wait_network};
+use support::netns::{Netns, Output};
+use support::{root, wait_until};
 
 const RED: &str = "network create red --subnet 10.1.0.0/24";
 

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
-use crate::common::cluster::{all_ping, container, wait_agreement};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{one_host, wait_members, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{holds_within, root, wait_until};
+use support::cluster::{all_ping, container, wait_agreement};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{one_host, wait_members, wait_network};
+use support::netns::{Netns, Output};
+use support::problems::{wait_named, wait_over};
+use support::{holds_within, root, wait_until};
 
 /// A small separate disk, unmounted when dropped.
 struct Disk(TempDir);
@@ -132,7 +132,7 @@ fn a_host_is_killed_with_a_full_disk() {
     host.kill_9();
     host.start_again();
     // The daemon may start, or end with an error.
-    let told = holds_within(crate::common::SHORT_WAIT, || host.has_ended() || host.vx(&["status"]).ok());
+    let told = holds_within(support::SHORT_WAIT, || host.has_ended() || host.vx(&["status"]).ok());
     assert!(told, "neither ready nor ended: {}", host.log());
     assert!(!host.log().contains("panicked"), "{}", host.log());
     disk.free();
@@ -175,7 +175,7 @@ fn a_damaged_state_file_is_a_sentence() {
         fs::write(&path, bytes).unwrap();
         let logged = host.log().len();
         host.start_again();
-        let told = holds_within(crate::common::SHORT_WAIT, || host.has_ended() || host.vx(&["status"]).ok());
+        let told = holds_within(support::SHORT_WAIT, || host.has_ended() || host.vx(&["status"]).ok());
         let log = host.log().split_off(logged);
         assert!(told, "{what}: neither ready nor ended: {log}");
         assert!(!log.contains("panicked"), "{what}: {log}");

@@ -3,12 +3,12 @@
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::common::cluster::{all_ping, container, wait_agreement, wait_down};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::cluster::{all_ping, container, wait_agreement, wait_down};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
+use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with network `red`.
 fn lab() -> (Fabric, [Host; 3]) {

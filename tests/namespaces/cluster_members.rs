@@ -3,13 +3,13 @@
 use nix::sys::signal::{Signal, kill};
 use vxmesh::api::{Node, NodeState};
 
-use crate::common::cluster::{all_ping, capacity, container, ip, wait_agreement, wait_down};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{UNDERLAY, wait_members, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::problems::wait_named;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::cluster::{all_ping, capacity, container, ip, wait_agreement, wait_down};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::netns::{Netns, Output};
+use support::problems::wait_named;
+use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with network `red`.
 fn lab() -> (Fabric, [Host; 3]) {

@@ -4,11 +4,11 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::common::cluster::{container, memory, wait_agreement};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::root;
+use support::cluster::{container, memory, wait_agreement};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::root;
 
 /// The acceptance list asks for fifty. Debug builds start fewer.
 const DAEMONS: u8 = if cfg!(debug_assertions) { 12 } else { 50 };

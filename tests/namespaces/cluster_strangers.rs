@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use vxmesh::api::NodeState;
 
-use crate::common::cluster::{all_ping, container, memory, wait_agreement};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{attach_known, wait_network};
-use crate::common::netns::{Netns, Output, command};
-use crate::common::{SHORT_WAIT, root, tool, wait_until};
+use support::cluster::{all_ping, container, memory, wait_agreement};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{attach_known, wait_network};
+use support::netns::{Netns, Output, command};
+use support::{SHORT_WAIT, root, tool, wait_until};
 
 /// The most that a daemon may grow in each test, in KiB.
 const GROWTH: u64 = 32 << 10;

@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::common::cluster::container;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_network;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::cluster::container;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_network;
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 fn says_full(host: &Host) -> bool {
     host.status().problems.iter().any(|problem| problem.kind == "limit" && problem.what.contains("% full"))
@@ -43,9 +43,9 @@ fn full_tables_refuse_networks_and_keep_containers() {
 
 mod long {
     use super::*;
-    use crate::common::lab::wait_members;
-    use crate::common::netns::Netns;
     use crate::stored_entries::stop_and_write_endpoints;
+    use support::lab::wait_members;
+    use support::netns::Netns;
 
     /// How many hosts attach and detach at a time. The others' daemons are off until the end, which is the harder case
     /// for tombstones. It also fits a small machine, where 100 daemons would each have to check 90,000 changes.

@@ -9,12 +9,12 @@ use std::time::Instant;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::common::dns;
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{one_host, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
+use support::dns;
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{one_host, wait_network};
+use support::netns::Netns;
+use support::{root, wait_until};
 
 /// A container engine on a host.
 struct Engine<'a> {
@@ -31,7 +31,7 @@ impl Engine<'_> {
     fn new(host: &Host) -> Engine<'_> {
         let directory = tempfile::tempdir().unwrap();
         let plugin = directory.path().join("vxmesh-cni");
-        std::os::unix::fs::symlink(VXMESH, &plugin).unwrap();
+        std::os::unix::fs::symlink(binary(), &plugin).unwrap();
         let args = "IgnoreUnknown=1;K8S_POD_NAME=pod";
         Engine { host, program: None, args, plugin, _directory: directory }
     }

@@ -3,11 +3,11 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
-use crate::common::cluster::wait_down;
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, one_host, wait_members};
-use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
+use support::cluster::wait_down;
+use support::host::Host;
+use support::lab::{Family, Pair, one_host, wait_members};
+use support::netns::Netns;
+use support::{root, wait_until};
 
 fn names(host: &Host, line: &str) -> Vec<String> {
     let mut names: Vec<String> = host.ok(line).lines().map(str::to_owned).collect();

@@ -1,12 +1,12 @@
 //! `status` and `cluster join` name the true cause when hosts that run do not reach each other.
 
-use crate::common::cluster::{container, wait_down};
-use crate::common::fabric::Fabric;
-use crate::common::host::{AUTOMATIC, Host};
-use crate::common::lab::{Family, UNDERLAY, wait_members, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{root, tool, wait_until};
+use support::cluster::{container, wait_down};
+use support::fabric::Fabric;
+use support::host::{AUTOMATIC, Host};
+use support::lab::{Family, UNDERLAY, wait_members, wait_network};
+use support::netns::{Netns, Output};
+use support::problems::{wait_named, wait_over};
+use support::{root, tool, wait_until};
 
 fn try_join(host: &Host, member: &Host, at: &str) -> Output {
     host.try_line(&format!("cluster join --token {} {at}", member.token()))

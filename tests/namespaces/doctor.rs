@@ -5,9 +5,9 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::host::VXMESH;
-use crate::common::netns::{Netns, Output};
-use crate::common::root;
+use support::host::binary;
+use support::netns::{Netns, Output};
+use support::root;
 
 /// Parts of the kernel, and a command that works only with each.
 const PARTS: &[(&str, &str)] = &[
@@ -25,7 +25,7 @@ const PARTS: &[(&str, &str)] = &[
 ];
 
 fn doctor(ns: &Netns) -> Value {
-    let output = ns.enter(|| Output::of(Command::new(VXMESH).args(["doctor", "--format", "json"])));
+    let output = ns.enter(|| Output::of(Command::new(binary()).args(["doctor", "--format", "json"])));
     assert!(output.ok(), "{}", output.err);
     serde_json::from_str(&output.out).unwrap()
 }

@@ -6,11 +6,11 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, call_in, see, talk};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::problems::{wait_named, wait_over};
+use support::{SHORT_WAIT, holds_within, root, wait_until};
 
 /// The host's edge process, or `None` if there is not exactly one.
 fn edge_of(host: &Host) -> Option<Pid> {

@@ -3,13 +3,13 @@
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, with_memory, without_ipv6};
-use crate::common::lab::{UNDERLAY, wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::transfer::{SOME, Transfer};
-use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
 use crate::edges::{AddressMirror, OUTSIDE, PORT, see, see_large, see_udp, v6};
+use support::fabric::Fabric;
+use support::host::{Host, with_memory, without_ipv6};
+use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::netns::Netns;
+use support::transfer::{SOME, Transfer};
+use support::{SHORT_WAIT, holds_within, root, wait_until};
 
 #[test]
 fn nobody_uses_up_the_connections_of_others() {

@@ -18,10 +18,10 @@ use vxmesh::core::edge::message::{
 };
 use vxmesh::core::edge::{EDGE_FLOW_PORT, EDGE_INGRESS_SOURCE_PORT, EDGE_V4, EDGE_V6, EdgeFlowId, FIRST_INGRESS_FLOW};
 
-use crate::common::edge::{EdgeLab, HOST, OUTSIDE, bound, container};
-use crate::common::netns::{Netns, cable};
-use crate::common::transfer::pattern;
-use crate::common::{SHORT_WAIT, resumed, root, tool, wait_until};
+use support::edge::{EdgeLab, HOST, OUTSIDE, bound, container};
+use support::netns::{Netns, cable};
+use support::transfer::pattern;
+use support::{SHORT_WAIT, resumed, root, tool, wait_until};
 
 const EDGE: [IpAddr; 2] = [IpAddr::V4(EDGE_V4), IpAddr::V6(EDGE_V6)];
 

@@ -9,13 +9,13 @@ use socket2::{SockRef, Socket, TcpKeepalive, Type};
 use vxmesh::core::edge::EdgeFlowId;
 use vxmesh::core::edge::message::{EdgeOrder, EdgeReport, EdgeShortage, EgressFailure};
 
-use crate::common::edge::{EdgeLab, bound, container};
-use crate::common::fabric::Fabric;
-use crate::common::lab::UNDERLAY;
-use crate::common::netns::{Netns, cable};
-use crate::common::problems::wait_named;
-use crate::common::{SHORT_WAIT, resumed, root, tool, wait_until};
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, addresses, see, see_udp, talk};
+use support::edge::{EdgeLab, bound, container};
+use support::fabric::Fabric;
+use support::lab::UNDERLAY;
+use support::netns::{Netns, cable};
+use support::problems::wait_named;
+use support::{SHORT_WAIT, resumed, root, tool, wait_until};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -15,13 +15,13 @@ use nix::unistd::Pid;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, set_ip_mtu_discover};
 use socket2::{Domain, Socket, Type};
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::UNDERLAY;
-use crate::common::netns::Netns;
-use crate::common::problems::wait_named;
-use crate::common::{SHORT_WAIT, resumed, root, tool, wait_until};
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, addresses, see, see_udp};
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::UNDERLAY;
+use support::netns::Netns;
+use support::problems::wait_named;
+use support::{SHORT_WAIT, resumed, root, tool, wait_until};
 
 /// A socket of the same family as `like`, which has room for bursts and reads marks.
 fn bind(ns: &Netns, like: IpAddr, port: u16) -> UdpSocket {
@@ -128,7 +128,7 @@ fn udp_leaves_from_the_published_port() {
     let directory = tempfile::tempdir().unwrap();
     lab.hosts[0].terminate();
     lab.hosts[0].program = directory.path().join("vxmesh");
-    fs::copy(VXMESH, &lab.hosts[0].program).unwrap();
+    fs::copy(binary(), &lab.hosts[0].program).unwrap();
     lab.hosts[0].restart();
     for (inside, peer, ip, host) in &kept {
         first.ping(*ip);
@@ -301,7 +301,7 @@ fn ports_without_descriptors_are_named_and_take_no_egress() {
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("vxmesh");
     // With CAP_SYS_RESOURCE, the daemon would raise its limit.
-    let start = format!("ulimit -n 1024\nexec setpriv --bounding-set=-sys_resource {VXMESH} \"$@\"");
+    let start = format!("ulimit -n 1024\nexec setpriv --bounding-set=-sys_resource {} \"$@\"", binary());
     fs::write(&program, format!("#!/bin/sh\n{start}\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
     let fabric = Fabric::new();
@@ -323,7 +323,7 @@ fn ports_without_descriptors_are_named_and_take_no_egress() {
     // The advice works, and costs no flow.
     let [inside, peer] = flow(bind(&client, host.vtep, 0), (away.ip(), 7000).into(), bind(&outside, host.vtep, 7000));
     host.terminate();
-    host.program = VXMESH.into();
+    host.program = binary().into();
     host.restart();
     wait_until("status is ok", || host.vx(&["status", "--check"]).ok());
     let last = bind(&relay, host.vtep, 679);

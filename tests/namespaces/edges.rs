@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{UNDERLAY, wait_network};
-use crate::common::netns::Netns;
-use crate::common::transfer::{SOME, Transfer};
-use crate::common::{SHORT_WAIT, holds_within, resumed, root, wait_until};
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{UNDERLAY, wait_network};
+use support::netns::Netns;
+use support::transfer::{SOME, Transfer};
+use support::{SHORT_WAIT, holds_within, resumed, root, wait_until};
 
 pub(crate) const PORT: u16 = 80;
 
@@ -445,7 +445,7 @@ fn connections_outlive_an_upgrade() {
     // Another program file is another version.
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join("vxmesh");
-    std::fs::copy(VXMESH, &program).unwrap();
+    std::fs::copy(binary(), &program).unwrap();
     for host in &mut lab.hosts {
         host.terminate();
         host.program.clone_from(&program);

@@ -3,15 +3,15 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use crate::common::cluster::{all_ping, container};
-use crate::common::fabric::Fabric;
-use crate::common::frames::{IPV4, UDP, ethernet, ipv4, udp, vxlan};
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, UNDERLAY, wait_network};
-use crate::common::netns::{Netns, cable};
-use crate::common::raw::PacketSocket;
-use crate::common::transfer::{Transfer, pattern, transfer};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::cluster::{all_ping, container};
+use support::fabric::Fabric;
+use support::frames::{IPV4, UDP, ethernet, ipv4, udp, vxlan};
+use support::host::Host;
+use support::lab::{Family, Pair, UNDERLAY, wait_network};
+use support::netns::{Netns, cable};
+use support::raw::PacketSocket;
+use support::transfer::{Transfer, pattern, transfer};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 const VNI: u32 = 5000;
 const GOLD: &str = "--subnet 10.1.0.0/24 --opt encrypted";
@@ -358,7 +358,7 @@ fn a_removed_host_is_sealed_for_no_more() {
 #[test]
 fn sessions_pass_a_translator_of_addresses() {
     need!(root());
-    need!(crate::common::tool("nft"));
+    need!(support::tool("nft"));
     let (a, b, router) = (Netns::new("a"), Netns::new("b"), Netns::new("nat"));
     cable(&a, &router, UNDERLAY);
     router.ip(&format!("link set {UNDERLAY} name r1"));
@@ -381,7 +381,7 @@ fn sessions_pass_a_translator_of_addresses() {
     let a = Host::start(a, Ipv4Addr::new(10, 98, 0, 1), &[]);
     let b = Host::start(b, Ipv4Addr::new(10, 99, 0, 2), &[]);
     b.join(&a);
-    crate::common::lab::wait_members(&[&a, &b]);
+    support::lab::wait_members(&[&a, &b]);
     let pair = Pair { a, b };
     pair.create("gold", VNI, GOLD);
     let (from, to) = (Netns::new("from"), Netns::new("to"));

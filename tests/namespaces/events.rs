@@ -7,11 +7,11 @@ use std::process::Stdio;
 use serde_json::Value;
 use vxmesh::api::Event;
 
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::{root, wait_until};
 use crate::edges::{EgressLab, PORT, see};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::{root, wait_until};
 
 #[test]
 fn events_are_followed_until_the_daemon_ends() {

@@ -5,10 +5,10 @@ use vxmesh::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionK
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::host::store::{NODE, Store};
 
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_members;
-use crate::common::{root, wait_until};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_members;
+use support::{root, wait_until};
 
 /// Writes an entry into a host's state, as a later version would have.
 fn extend(store: &Store) -> SignedEntry {

@@ -7,12 +7,12 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::common::cluster::{Container, container};
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Output;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::cluster::{Container, container};
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{wait_members, wait_network};
+use support::netns::Output;
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// A fabric, and the files that all hosts of the fleet have.
 struct Fleet {
@@ -24,7 +24,7 @@ impl Fleet {
     /// Creates the files, with the hosts 1 to `listed` on the list.
     fn new(listed: u8) -> Fleet {
         let files = tempfile::Builder::new().prefix("vxmesh-fleet-").tempdir().unwrap();
-        let new = Output::of(Command::new(VXMESH).args(["cluster", "token", "--new"]));
+        let new = Output::of(Command::new(binary()).args(["cluster", "token", "--new"]));
         assert!(new.ok(), "{new:?}");
         let token = files.path().join("token");
         fs::write(&token, new.out).unwrap();

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::{Netns, Output};
-use crate::common::{root, wait_until};
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::{Netns, Output};
+use support::{root, wait_until};
 
 /// A container with a named namespace, which can start again.
 fn start(container: &Netns) {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, with_resolver};
-use crate::common::lab::{UNDERLAY, wait_members};
-use crate::common::netns::{Netns, cable};
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{root, tool, wait_until};
 use crate::edges::{AddressMirror, EgressLab, PORT, addresses, see};
+use support::fabric::Fabric;
+use support::host::{Host, with_resolver};
+use support::lab::{UNDERLAY, wait_members};
+use support::netns::{Netns, cable};
+use support::problems::{wait_named, wait_over};
+use support::{root, tool, wait_until};
 
 fn addresses_of(host: &Host, container: &Netns) -> Vec<IpAddr> {
     host.endpoint(container.name()).addresses.iter().map(IpNet::addr).collect()

@@ -4,14 +4,14 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use vxmesh::api::Endpoint;
 
-use crate::common::frames::{
+use support::frames::{
     self, ARP, BROADCAST, ICMPV6, IPV4, IPV6, Mac, UDP, VLAN, arp_reply, ethernet, icmpv6, ipv4, ipv6, udp,
 };
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::raw::PacketSocket;
-use crate::common::root;
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::Netns;
+use support::raw::PacketSocket;
+use support::root;
 
 const EVIL: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
 const EVIL_V6: Ipv6Addr = Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 2);

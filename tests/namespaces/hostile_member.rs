@@ -4,14 +4,14 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use vxmesh::api::Endpoint;
 
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::frames::{IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
-use crate::common::host::Host;
-use crate::common::lab::{attach_known, wait_network};
-use crate::common::netns::Netns;
-use crate::common::raw::PacketSocket;
-use crate::common::{root, wait_until};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::frames::{IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
+use support::host::Host;
+use support::lab::{attach_known, wait_network};
+use support::netns::Netns;
+use support::raw::PacketSocket;
+use support::{root, wait_until};
 
 const VNI: u32 = 5000;
 const I_FLAG: u8 = 0x08;

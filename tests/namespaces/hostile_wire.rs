@@ -3,12 +3,12 @@
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
-use crate::common::frames::{self, BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
-use crate::common::host::Host;
-use crate::common::lab::{Family, UNDERLAY, underlay};
-use crate::common::netns::Netns;
-use crate::common::raw::{PacketSocket, send_ipv4};
-use crate::common::{root, wait_until};
+use support::frames::{self, BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
+use support::host::Host;
+use support::lab::{Family, UNDERLAY, underlay};
+use support::netns::Netns;
+use support::raw::{PacketSocket, send_ipv4};
+use support::{root, wait_until};
 
 const VNI: u32 = 5000;
 const I_FLAG: u8 = 0x08;

@@ -8,12 +8,12 @@ use std::thread;
 
 use tempfile::TempDir;
 
-use crate::common::cluster::{Container, all_ping, container};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{UNDERLAY, wait_members, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::{problems, root, wait_until};
+use support::cluster::{Container, all_ping, container};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::netns::{Netns, Output};
+use support::{problems, root, wait_until};
 
 /// Containers that each host attaches at once.
 const CONTAINERS: usize = 3;

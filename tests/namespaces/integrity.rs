@@ -3,12 +3,12 @@
 
 use vxmesh::core::node::TapKind;
 
-use crate::common::faulty_cable::{Faults, FaultyCable};
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{Family, Pair, kernel_vtep, wait_members};
-use crate::common::netns::Netns;
-use crate::common::root;
-use crate::common::transfer::transfer;
+use support::faulty_cable::{Faults, FaultyCable};
+use support::host::{Host, binary};
+use support::lab::{Family, Pair, kernel_vtep, wait_members};
+use support::netns::Netns;
+use support::root;
+use support::transfer::transfer;
 
 /// Two hosts on a cable without faults so far. The second runs this program.
 fn cluster(kind: TapKind, program: &str, arguments: &[&str]) -> (FaultyCable, Pair) {
@@ -35,7 +35,7 @@ fn with_kernel_vtep(a: Netns, b: &Netns, arguments: &[&str]) -> (Host, Netns, Ne
 #[test]
 fn no_flipped_bit_reaches_a_container() {
     need!(root());
-    let (cable, pair) = cluster(TapKind::Plain, VXMESH, &[]);
+    let (cable, pair) = cluster(TapKind::Plain, binary(), &[]);
     pair.create("plain", 7, "--subnet 10.1.0.0/24 --subnet fd01::/64");
     pair.create("secret", 8, "--subnet 10.2.0.0/24 --opt encrypted");
     let networks = ["plain", "secret"].map(|network| {
@@ -74,11 +74,11 @@ mod long {
     use serde_json::Value;
 
     use super::*;
-    use crate::common::machine::machines;
-    use crate::common::netns::Output;
-    use crate::common::transfer::{Transfer, pattern};
-    use crate::common::{CONVERGENCE_WAIT, wait_until};
     use crate::machines::{backend, boot};
+    use support::machine::machines;
+    use support::netns::Output;
+    use support::transfer::{Transfer, pattern};
+    use support::{CONVERGENCE_WAIT, wait_until};
 
     /// `VXMESH_MEGABYTES` sets another amount, as for `tests/kernels`.
     fn bytes() -> u64 {
@@ -118,17 +118,17 @@ mod long {
     #[ignore = "tests/long runs it"]
     fn between_two_nodes() {
         need!(root());
-        between_containers(VXMESH);
+        between_containers(binary());
     }
 
     #[test]
     #[ignore = "tests/long runs it"]
     fn with_a_node_of_0_2() {
         need!(root());
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/program");
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/released/program");
         let found = Output::of(Command::new(script).arg("0.2"));
         if found.code == Some(77) {
-            return crate::common::skip(found.err.trim());
+            return support::skip(found.err.trim());
         }
         assert!(found.ok(), "{}", found.err);
         between_containers(found.out.trim());
@@ -139,7 +139,7 @@ mod long {
     fn by_a_virtual_ip_and_a_published_port() {
         need!(root());
         in_all_settings(|kind, faults, arguments| {
-            let (cable, pair) = cluster(kind, VXMESH, arguments);
+            let (cable, pair) = cluster(kind, binary(), arguments);
             pair.create("red", 7, "--subnet 10.1.0.0/24");
             pair.b.ok("service create shop --network red --publish 8080:80");
             let [web, db] = ["web", "db"].map(Netns::new);
@@ -179,7 +179,7 @@ mod long {
     fn to_a_virtual_machine_and_back() {
         need!(root().and_then(|()| machines()));
         in_all_settings(|kind, faults, arguments| {
-            let (cable, pair) = cluster(kind, VXMESH, arguments);
+            let (cable, pair) = cluster(kind, binary(), arguments);
             pair.create("red", 7, "--subnet 10.1.0.0/24");
             let client = Netns::new("client");
             pair.on_b("red", &client, "");

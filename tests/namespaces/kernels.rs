@@ -12,17 +12,17 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::big_tcp::{has_big_tcp, receiver, transfer_until};
-use crate::common::cluster::ip;
-use crate::common::dns::wait_name;
-use crate::common::fabric::Fabric;
-use crate::common::frames::{IPV4, UDP, ethernet, ipv4, udp};
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{Family, Pair, one_host, underlay, wait_members};
-use crate::common::netns::{Netns, Output};
-use crate::common::transfer::transfer;
-use crate::common::{SHORT_WAIT, resumed, root, tool, wait_until};
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, addresses, see};
 use crate::machines_old::open_tap;
+use support::cluster::ip;
+use support::dns::wait_name;
+use support::fabric::Fabric;
+use support::frames::{IPV4, UDP, ethernet, ipv4, udp};
+use support::host::{Host, binary};
+use support::lab::{Family, Pair, one_host, underlay, wait_members};
+use support::netns::{Netns, Output};
+use support::transfer::transfer;
+use support::{SHORT_WAIT, resumed, root, tool, wait_until};
 
 /// A script that runs vxmesh. It is gone when this value is dropped.
 struct Wrapper(TempDir);
@@ -34,7 +34,7 @@ impl Wrapper {
         let dir = wrapper.0.path().display();
         // A file that this process has open for writing may still be open in another test's child: ETXTBSY.
         let draft = wrapper.0.path().join("draft");
-        fs::write(&draft, format!("#!/bin/sh\nvxmesh={VXMESH} dir={dir}\n{line}\n")).unwrap();
+        fs::write(&draft, format!("#!/bin/sh\nvxmesh={} dir={dir}\n{line}\n", binary())).unwrap();
         fs::set_permissions(&draft, fs::Permissions::from_mode(0o700)).unwrap();
         assert!(Output::of(Command::new("cp").arg(draft).arg(wrapper.path())).ok());
         wrapper
@@ -42,7 +42,7 @@ impl Wrapper {
 
     fn preloading(define: &str) -> Wrapper {
         let wrapper = Wrapper::new(r#"LD_PRELOAD=$dir/kernel.so exec $vxmesh "$@""#);
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/namespaces/common/old_kernel.c");
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/support/old_kernel.c");
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", define, source, "-o"]).arg(wrapper.0.path().join("kernel.so"));
         let compiled = Output::of(&mut cc);
@@ -214,8 +214,8 @@ fn containers_go_on_sending_if_the_next_daemon_is_refused_bpf() {
         wait_until("the host's queue is short too", || queue_length(&host.ns, "vxmesh0") == 400);
         assert!(host.ok("status --all").contains("containers cannot listen at 0.0.0.0:53"));
         // The doctor itself may load BPF programs.
-        assert_has(&missing_for_doctor(&host, VXMESH.into()), "bpf-queue-limit bpf-sk-lookup");
-        restart_as(&mut host, VXMESH.into());
+        assert_has(&missing_for_doctor(&host, binary().into()), "bpf-queue-limit bpf-sk-lookup");
+        restart_as(&mut host, binary().into());
     }
 }
 
@@ -255,13 +255,13 @@ fn udp_gso_off_reaches_an_edge_process_that_outlives_its_daemon() {
     let web = lab.container(0, "");
     let joins = |lab: &EgressLab<1>| burst(&web, &lab.outside, Fabric::vtep(OUTSIDE), true) != [100; 10];
     if missing(&lab.hosts[0]).iter().any(|name| name == "udp-gso" || name == "tap-uso") {
-        return crate::common::skip("this kernel does not keep datagrams joined");
+        return support::skip("this kernel does not keep datagrams joined");
     }
     assert!(joins(&lab));
     let before = lab.hosts[0].ns.processes();
     restart_as(&mut lab.hosts[0], off.path());
     assert!(!joins(&lab));
-    restart_as(&mut lab.hosts[0], VXMESH.into());
+    restart_as(&mut lab.hosts[0], binary().into());
     assert!(joins(&lab));
     let after = lab.hosts[0].ns.processes();
     assert!(before.iter().any(|pid| after.contains(pid)), "the edge process is the same");

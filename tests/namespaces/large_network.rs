@@ -8,13 +8,13 @@ mod long {
     use vxmesh::core::cluster::entry::EndpointBody;
     use vxmesh::wire::mac::Mac;
 
-    use crate::common::cluster::{container, memory};
-    use crate::common::fabric::Fabric;
-    use crate::common::host::Host;
-    use crate::common::lab::{wait_members, wait_network};
-    use crate::common::netns::Netns;
-    use crate::common::{holds_within, root};
     use crate::stored_entries::{endpoint_id, stop_and_write_endpoints};
+    use support::cluster::{container, memory};
+    use support::fabric::Fabric;
+    use support::host::Host;
+    use support::lab::{wait_members, wait_network};
+    use support::netns::Netns;
+    use support::{holds_within, root};
 
     /// Attaches, and as many detaches, for each size.
     const ATTACHES: u32 = if cfg!(debug_assertions) { 10 } else { 100 };

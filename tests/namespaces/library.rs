@@ -1,21 +1,20 @@
 //! The example program of the Rust library, at a real daemon.
 
-#[path = "../../examples/attach.rs"]
-#[expect(dead_code, reason = "its `main` only reads the arguments")]
-mod example;
+use std::process::Command;
 
-use vxmesh::client::Client;
-
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::root;
+use support::lab::one_host;
+use support::netns::{Netns, Output};
+use support::root;
 
 #[test]
 fn the_example_creates_a_network_and_attaches_a_namespace() {
     need!(root());
     let (host, container) = (one_host(), Netns::new("box"));
-    let client = Client::new(host.socket()).unwrap();
-    let endpoint = example::create_and_attach(&client, "web".into(), container.name().into()).unwrap();
+    let mut example = Command::new(env!("CARGO_BIN_EXE_attach-example"));
+    let output = Output::of(example.args(["web", container.name()]).env("VXMESH_SOCKET", host.socket()));
+    assert!(output.ok(), "{}", output.err);
+    let [endpoint] = &host.endpoints()[..] else { panic!("{:?}", host.endpoints()) };
     assert_eq!(endpoint.network, "web");
+    assert_eq!(output.out, format!("{} has {:?} on web\n", endpoint.name, endpoint.addresses));
     container.ping(endpoint.gateways[0]);
 }

@@ -9,11 +9,11 @@ use nix::sys::signal::Signal;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, one_host};
-use crate::common::netns::{Netns, Output};
-use crate::common::transfer::{BULK, Transfer};
-use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
+use support::host::Host;
+use support::lab::{Family, Pair, one_host};
+use support::netns::{Netns, Output};
+use support::transfer::{BULK, Transfer};
+use support::{SHORT_WAIT, holds_within, root, wait_until};
 
 const SECOND: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 3);
 

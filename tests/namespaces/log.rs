@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use crate::common::cluster::{container, wait_down};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::cluster::{container, wait_down};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Returns the lines of a host's log. Each line must be one JSON object with these four keys.
 fn lines(host: &Host) -> Vec<Value> {

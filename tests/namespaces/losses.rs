@@ -10,18 +10,18 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::unistd::Pid;
 
-use crate::common::cluster::container;
-use crate::common::dns;
-use crate::common::fabric::Fabric;
-use crate::common::frames::{ARP, IPV4, UDP, arp_reply, ethernet, ipv4, udp};
-use crate::common::host::Host;
-use crate::common::lab::UNDERLAY;
-use crate::common::netns::Netns;
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::raw::PacketSocket;
-use crate::common::{holds_within, root, tool, wait_until};
 use crate::edges::OUTSIDE;
 use crate::machines_old::open_tap;
+use support::cluster::container;
+use support::dns;
+use support::fabric::Fabric;
+use support::frames::{ARP, IPV4, UDP, arp_reply, ethernet, ipv4, udp};
+use support::host::Host;
+use support::lab::UNDERLAY;
+use support::netns::Netns;
+use support::problems::{wait_named, wait_over};
+use support::raw::PacketSocket;
+use support::{holds_within, root, tool, wait_until};
 
 /// Repeats `lose` until the host names a problem of this kind, and waits until the problem is over.
 fn is_named(host: &Host, kind: &str, words: &str, mut lose: impl FnMut() + Send) {

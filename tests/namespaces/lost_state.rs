@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{attach_known, one_host, wait_network};
-use crate::common::netns::{Netns, Output, command};
-use crate::common::problems::wait_named;
-use crate::common::{root, wait_until};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{attach_known, one_host, wait_network};
+use support::netns::{Netns, Output, command};
+use support::problems::wait_named;
+use support::{root, wait_until};
 
 #[test]
 fn an_attach_takes_over_what_a_lost_daemon_has_left() {

@@ -6,10 +6,10 @@ use std::process::{Child, Command, Stdio};
 
 use vxmesh::api::Endpoint;
 
-use crate::common::lab::{Family, Pair, one_host};
-use crate::common::machine::{Disk, Machine, machines};
-use crate::common::netns::{Netns, Output};
-use crate::common::{root, tool, wait_until};
+use support::lab::{Family, Pair, one_host};
+use support::machine::{Disk, Machine, machines};
+use support::netns::{Netns, Output};
+use support::{root, tool, wait_until};
 
 /// How much a machine sends, and receives.
 const BYTES: u64 = 512 << 20;
@@ -133,7 +133,7 @@ pub(crate) fn boot(host: &Netns, backend: &str, mac: &str) -> Machine {
 
 /// QEMU's option `-netdev` of this kind, as the documentation has it.
 pub(crate) fn backend(kind: &str) -> String {
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/engines/vms.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/engines/vms.md");
     let text = std::fs::read_to_string(page).unwrap();
     let mut words = text.split_whitespace().skip_while(|word| *word != "-netdev");
     words.find(|word| word.starts_with(kind)).unwrap().to_owned()

@@ -8,10 +8,10 @@ use std::os::fd::AsRawFd;
 
 use vxmesh::api::Endpoint;
 
-use crate::common::frames::{IPV4, IPV6, UDP, ethernet, ipv4, ipv6, udp};
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
+use support::frames::{IPV4, IPV6, UDP, ethernet, ipv4, ipv6, udp};
+use support::lab::{Family, Pair};
+use support::netns::Netns;
+use support::{root, wait_until};
 
 /// Opens `vm0` as a monitor does.
 pub(crate) fn open_tap() -> File {

@@ -76,13 +76,12 @@
 //! | [`neighbours`] | a container's delays while another tenant attacks |
 //! | [`memory`] | the kernel's memory for containers |
 //!
-//! All modules are in one binary, so that [`common`] is compiled once. A test that cannot run here
-//! says so with `need!`, and `tests/run` counts the test as skipped.
+//! The lab is the crate [`support`]. A test that cannot run here says so with `need!`, and is counted as skipped.
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
 #[macro_use]
-mod common;
+extern crate support;
 
 mod absence;
 mod advertise;
@@ -168,3 +167,5 @@ mod source_ports;
 mod stored_entries;
 mod two_hosts;
 mod unopened;
+
+support::ignore_without_root!();

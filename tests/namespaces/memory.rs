@@ -6,9 +6,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::socket::{setsockopt, sockopt::UdpGsoSegment};
 use serde_json::Value;
 
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::root;
+use support::lab::one_host;
+use support::netns::Netns;
+use support::root;
 
 const MB: u64 = 1 << 20;
 
@@ -46,9 +46,9 @@ mod long {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::common::cluster::memory;
-    use crate::common::host::Host;
-    use crate::common::{CONVERGENCE_WAIT, holds_within, wait_until};
+    use support::cluster::memory;
+    use support::host::Host;
+    use support::{CONVERGENCE_WAIT, holds_within, wait_until};
 
     /// Returns the memory that the kernel itself uses, in bytes.
     fn kernel_memory() -> u64 {

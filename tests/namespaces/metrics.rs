@@ -6,12 +6,12 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::cluster::{Container, container};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::{root, tool, wait_until};
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_udp};
+use support::cluster::{Container, container};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::{root, tool, wait_until};
 
 /// Returns the value of a metric with its labels.
 fn value(page: &str, sample: &str) -> u64 {
@@ -178,7 +178,7 @@ fn the_documented_configuration_of_prometheus_is_valid() {
     need!(tool("promtool"));
     let block = MONITORING.split("```yaml\n").nth(1).unwrap().split("```").next().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, block.replace("/usr/share/vxmesh", concat!(env!("CARGO_MANIFEST_DIR"), "/dist"))).unwrap();
+    std::fs::write(&file, block.replace("/usr/share/vxmesh", concat!(env!("CARGO_MANIFEST_DIR"), "/../dist"))).unwrap();
     promtool(&["check", "config", file.path().to_str().unwrap()], "");
 }
 

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use vxmesh::api::Endpoint;
 
-use crate::common::dns::{ELSEWHERE, Manner, Upstream, can, code, data, dig, host, wait_name};
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::{Netns, Output};
-use crate::common::wait_until;
+use support::dns::{ELSEWHERE, Manner, Upstream, can, code, data, dig, host, wait_name};
+use support::host::{Host, binary};
+use support::lab::{Family, Pair};
+use support::netns::{Netns, Output};
+use support::wait_until;
 
 const LOCAL: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
@@ -310,6 +310,6 @@ fn names_are_served_where_bpf_is_refused() {
     command.args("60 unshare --user --map-root-user --net --mount".split(' '));
     // The daemon ends with the script.
     command.args(["--pid", "--fork", "--kill-child", "sh", "-ec", SCRIPT, "sh"]);
-    let output = Output::of(command.arg(VXMESH).arg(dir.path()));
+    let output = Output::of(command.arg(binary()).arg(dir.path()));
     assert_eq!(output.out, "10.1.0.2\n10.1.0.2\nweb\n", "{output:?}");
 }

@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use crate::common::dns::{ELSEWHERE, Manner, Upstream, can, code, data, host};
-use crate::common::netns::Netns;
-use crate::common::{SHORT_WAIT, resumed, wait_until};
+use support::dns::{ELSEWHERE, Manner, Upstream, can, code, data, host};
+use support::netns::Netns;
+use support::{SHORT_WAIT, resumed, wait_until};
 
 /// Returns a question for an A record.
 fn question(id: u16, name: &str) -> Vec<u8> {

@@ -11,9 +11,9 @@ use vxmesh::host::netns::Namespace;
 use vxmesh::lab::noisy_neighbour::victim::Victim;
 use vxmesh::lab::noisy_neighbour::{Attack, NoisyTenant, TenantContainer};
 
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::Netns;
-use crate::common::root;
+use support::lab::{Family, Pair};
+use support::netns::Netns;
+use support::root;
 
 /// An attacker needs about this long to fill the queues.
 const FILLING: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const MEASURED: Duration = Duration::from_millis(1500);
 /// an attack does to a busy machine. Where a container can stop others, one is exceeded.
 const MAX_DELAY_AND_LOSS: (Duration, f64) = (Duration::from_millis(250), 0.8);
 
-/// Prevents two attacks at once, which would leave no core for the victim.
+/// Prevents two attacks at once, which would leave no core for the victim. Under nextest, the group `attacks` does.
 static ALONE: Mutex<()> = Mutex::new(());
 
 struct Lab {
@@ -100,7 +100,7 @@ fn syns_to_a_virtual_ip() {
 
 mod long {
     use super::*;
-    use crate::common::wait_until;
+    use support::wait_until;
 
     /// Prints the silence at the first slow frame, before the kernel receives for the slow container in a thread.
     #[test]

@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::wait_network;
-use crate::common::netns::Netns;
-use crate::common::root;
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::wait_network;
+use support::netns::Netns;
+use support::root;
 
 /// Calls the plug-in of a host. Returns whether the call has succeeded, and the answer.
 fn call(host: &Host, arguments: &[&str], request: &Value) -> (bool, Value) {
@@ -17,7 +17,7 @@ fn call(host: &Host, arguments: &[&str], request: &Value) -> (bool, Value) {
     let plugins = directory.path().join("netavark");
     std::fs::create_dir(&plugins).unwrap();
     let plugin = plugins.join("vxmesh");
-    std::os::unix::fs::symlink(VXMESH, &plugin).unwrap();
+    std::os::unix::fs::symlink(binary(), &plugin).unwrap();
     let mut plugin = Command::new(&plugin);
     plugin.args(arguments).env_clear().env("VXMESH_SOCKET", host.socket());
     let mut plugin = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::common::fabric::Fabric;
-use crate::common::lab::{Family, Pair, one_host, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{dns, root, wait_until};
+use support::fabric::Fabric;
+use support::lab::{Family, Pair, one_host, wait_network};
+use support::netns::Netns;
+use support::{dns, root, wait_until};
 
 #[test]
 fn a_network_gets_a_subnet_while_containers_run() {

@@ -11,10 +11,10 @@ use std::thread;
 use serde_json::Value;
 use vxmesh::api::Holder;
 
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{Family, Pair, UNDERLAY, one_host, underlay};
-use crate::common::netns::{Netns, Output};
-use crate::common::{root, wait_until};
+use support::host::{Host, binary};
+use support::lab::{Family, Pair, UNDERLAY, one_host, underlay};
+use support::netns::{Netns, Output};
+use support::{root, wait_until};
 
 fn json(host: &Host, line: &str) -> Value {
     serde_json::from_str(&host.try_line(&format!("{line} --format json")).out).unwrap_or_default()
@@ -77,7 +77,7 @@ fn a_routed_host_takes_one_of_several_default_ways() {
     ns.address("10.98.0.1/24", "narrow");
     ns.address("10.97.0.1/32", "lo");
     if !ns.try_run("ip route add default nexthop via 10.99.0.2 nexthop via 10.99.0.3").ok() {
-        return crate::common::skip("the kernel has no routes with several ways");
+        return support::skip("the kernel has no routes with several ways");
     }
     assert_eq!(Host::start(ns, [10, 97, 0, 1], &[]).status().underlay.mtu, 1400);
 }
@@ -89,7 +89,7 @@ fn the_doctor_without_root_does_not_blame_the_daemon_for_its_ports() {
     // The build directory may be closed to other users.
     let dir = tempfile::tempdir().unwrap();
     let (program, config) = (dir.path().join("vxmesh"), dir.path().join("vxmesh.toml"));
-    assert!(Output::of(Command::new("cp").arg(VXMESH).arg(&program)).ok());
+    assert!(Output::of(Command::new("cp").arg(binary()).arg(&program)).ok());
     fs::write(&config, "").unwrap();
     let chmod = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     for (path, mode) in [(dir.path(), 0o755), (&config, 0o600), (host.socket().parent().unwrap(), 0o755)] {

@@ -8,13 +8,13 @@ use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::pages::{Call, Page, calls};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
+use support::pages::{Call, Page, calls};
+use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with a page of the service `shop` on each. The third host pauses.
 struct Lab {

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 
-use crate::common::capture::Capture;
-use crate::common::host::Host;
-use crate::common::lab::{Family, UNDERLAY, kernel_vtep, underlay};
-use crate::common::netns::Netns;
-use crate::common::transfer::{BULK, SOME, transfer};
-use crate::common::{root, tool};
+use support::capture::Capture;
+use support::host::Host;
+use support::lab::{Family, UNDERLAY, kernel_vtep, underlay};
+use support::netns::Netns;
+use support::transfer::{BULK, SOME, transfer};
+use support::{root, tool};
 
 const VNI: u32 = 4242;
 const OURS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
@@ -150,7 +150,7 @@ fn connect_many(from: &Netns, to: &Netns, address: IpAddr, count: usize) {
     let at = listener.local_addr().unwrap();
     from.enter(|| {
         for _ in 0..count {
-            TcpStream::connect_timeout(&at, crate::common::SHORT_WAIT).unwrap();
+            TcpStream::connect_timeout(&at, support::SHORT_WAIT).unwrap();
         }
     });
 }

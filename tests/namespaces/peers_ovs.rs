@@ -6,11 +6,11 @@ use std::process::{Child, Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, UNDERLAY, underlay};
-use crate::common::netns::{Netns, Output, cable};
-use crate::common::transfer::{BULK, transfer};
-use crate::common::{holds_within, root, tool};
+use support::host::Host;
+use support::lab::{Family, UNDERLAY, underlay};
+use support::netns::{Netns, Output, cable};
+use support::transfer::{BULK, transfer};
+use support::{holds_within, root, tool};
 
 const VNI: u32 = 4700;
 const OURS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
@@ -89,7 +89,7 @@ impl OpenVSwitch {
     }
 
     fn wait(&self, program: &str, ready: impl FnMut() -> bool) -> Result<(), String> {
-        if holds_within(crate::common::SHORT_WAIT, ready) {
+        if holds_within(support::SHORT_WAIT, ready) {
             return Ok(());
         }
         let log = std::fs::read_to_string(self.file(&format!("{program}.log"))).unwrap_or_default();

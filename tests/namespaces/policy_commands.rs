@@ -5,10 +5,10 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::{Netns, Output};
-use crate::common::{SHORT_WAIT, root, wait_until};
+use support::host::Host;
+use support::lab::{Family, Pair};
+use support::netns::{Netns, Output};
+use support::{SHORT_WAIT, root, wait_until};
 
 /// `SUBJECT ACTION TARGET` of each rule that `policy ls` shows.
 fn listed(host: &Host, subject: &str) -> Vec<String> {

@@ -10,10 +10,10 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use vxmesh::api::Service;
 
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::{root, wait_until};
 use crate::edges::{AddressMirror, EgressLab, PORT, addresses, see, see_udp};
+use support::lab::one_host;
+use support::netns::Netns;
+use support::{root, wait_until};
 
 /// Calls a mirror from a port. Returns the client's address as the mirror sees it.
 fn see_from(client: &Netns, port: u16, to: SocketAddr) -> SocketAddr {

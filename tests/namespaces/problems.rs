@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::Netns;
+use support::problems::{wait_named, wait_over};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 #[test]
 fn a_host_that_is_down_is_a_problem_until_it_is_back() {

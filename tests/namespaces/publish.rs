@@ -4,13 +4,13 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::UNDERLAY;
-use crate::common::netns::Netns;
-use crate::common::pages::{Load, Page, calls};
-use crate::common::{SHORT_WAIT, holds_within, root, wait_until};
 use crate::edges::{AddressMirror, EgressLab, addresses, see, see_udp};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::UNDERLAY;
+use support::netns::Netns;
+use support::pages::{Load, Page, calls};
+use support::{SHORT_WAIT, holds_within, root, wait_until};
 
 fn at(host: u8, port: u16) -> SocketAddr {
     SocketAddr::new(Fabric::vtep(host), port)
@@ -134,7 +134,7 @@ fn a_port_answers_on_a_network_without_the_default_route() {
     let rules = || ["ip -4 rule", "ip -6 rule"].map(|line| container.try_run(line).out);
     let before = rules();
     if before.iter().any(String::is_empty) {
-        return crate::common::skip("the kernel has no policy routing");
+        return support::skip("the kernel has no policy routing");
     }
     container.run("sysctl -qw net.ipv4.conf.all.rp_filter=1");
     let name = container.name();

@@ -6,15 +6,15 @@ use std::time::Duration;
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use crate::common::cluster::{Container, container};
-use crate::common::dns::{can, data};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_network;
-use crate::common::netns::Netns;
-use crate::common::pages::{Page, ask_udp, calls};
-use crate::common::problems::wait_named;
-use crate::common::{CONVERGENCE_WAIT, holds_within, wait_until};
+use support::cluster::{Container, container};
+use support::dns::{can, data};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_network;
+use support::netns::Netns;
+use support::pages::{Page, ask_udp, calls};
+use support::problems::wait_named;
+use support::{CONVERGENCE_WAIT, holds_within, wait_until};
 
 fn shop(host: &Host) -> Service {
     serde_json::from_value(host.api("GET", "/v1/services/shop", &Value::Null).body).unwrap()

@@ -5,11 +5,11 @@ use std::net::Shutdown;
 
 use serde_json::{Value, json};
 
-use crate::common::host::Host;
-use crate::common::http::{answer, connect};
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::root;
+use support::host::Host;
+use support::http::{answer, connect};
+use support::lab::one_host;
+use support::netns::Netns;
+use support::root;
 
 /// Starts a host with network `red` and one container.
 fn lab() -> (Host, Netns) {

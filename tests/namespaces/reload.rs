@@ -7,12 +7,12 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::common::dns::{self, ELSEWHERE, Manner, Upstream};
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{Family, underlay};
-use crate::common::netns::{Netns, Output};
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{SHORT_WAIT, root, wait_until};
+use support::dns::{self, ELSEWHERE, Manner, Upstream};
+use support::host::{Host, binary};
+use support::lab::{Family, underlay};
+use support::netns::{Netns, Output};
+use support::problems::{wait_named, wait_over};
+use support::{SHORT_WAIT, root, wait_until};
 
 /// Sends SIGHUP to all processes of a host, as `systemctl kill` does.
 fn hang_up(host: &Host) {
@@ -76,7 +76,8 @@ fn the_default_file_is_read_or_named() {
     let daemon = |arguments: &str| {
         let script = format!(
             "mount -t tmpfs etc /etc && mount -t tmpfs lib /var/lib && mount -t tmpfs run /run && mkdir /etc/vxmesh && \
-             echo 'data-port = 0' >/etc/vxmesh/vxmesh.toml && exec timeout 20 {VXMESH} daemon {arguments}"
+             echo 'data-port = 0' >/etc/vxmesh/vxmesh.toml && exec timeout 20 {} daemon {arguments}",
+            binary()
         );
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", &script]).env_remove("VXMESH_SOCKET");

@@ -7,11 +7,11 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, underlay};
-use crate::common::netns::Output;
-use crate::common::problems::wait_named;
-use crate::common::{root, tool, wait_until};
+use support::host::Host;
+use support::lab::{Family, underlay};
+use support::netns::Output;
+use support::problems::wait_named;
+use support::{root, tool, wait_until};
 
 /// Returns the files of a new archive, and the command's stderr.
 fn report(host: &Host, config: &Path) -> (BTreeMap<String, String>, String) {

@@ -4,9 +4,9 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 
-use crate::common::dns::{ELSEWHERE, Manner, Upstream, can, host};
-use crate::common::netns::Netns;
-use crate::common::{tool, wait_until};
+use support::dns::{ELSEWHERE, Manner, Upstream, can, host};
+use support::netns::Netns;
+use support::{tool, wait_until};
 
 #[test]
 fn ping_finds_names_in_a_fresh_namespace() {

@@ -11,10 +11,10 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use vxmesh::api::Service;
 
-use crate::common::host::Host;
-use crate::common::netns::Netns;
-use crate::common::{SHORT_WAIT, resumed, root, wait_until};
 use crate::edges::{EgressLab, PORT, addresses};
+use support::host::Host;
+use support::netns::Netns;
+use support::{SHORT_WAIT, resumed, root, wait_until};
 
 /// A container of the service `web`, which is published at port 8080.
 struct Server {

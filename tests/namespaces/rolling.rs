@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use crate::common::cluster::{Container, container};
-use crate::common::dns::{can, data};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_network;
-use crate::common::pages::{Call, Load, Page, ask_udp, calls};
-use crate::common::{root, wait_until};
+use support::cluster::{Container, container};
+use support::dns::{can, data};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_network;
+use support::pages::{Call, Load, Page, ask_udp, calls};
+use support::{root, wait_until};
 
 /// Two hosts with the service `shop` on network `red`, and a client on the first.
 struct Shop {

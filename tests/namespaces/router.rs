@@ -2,11 +2,11 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::common::lab::{Family, Pair, one_host};
-use crate::common::netns::Netns;
-use crate::common::root;
-use crate::common::transfer::{SOME, transfer};
-use crate::common::wait_until;
+use support::lab::{Family, Pair, one_host};
+use support::netns::Netns;
+use support::root;
+use support::transfer::{SOME, transfer};
+use support::wait_until;
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 1);
@@ -76,7 +76,7 @@ fn the_gateway_answers_pings_and_refuses_the_rest() {
     assert!(says.contains("Host Unreachable"), "{says}");
     // A TCP port of the gateway.
     let address = (GATEWAY, 80);
-    let refused = box1.enter(|| std::net::TcpStream::connect_timeout(&address.into(), crate::common::SHORT_WAIT));
+    let refused = box1.enter(|| std::net::TcpStream::connect_timeout(&address.into(), support::SHORT_WAIT));
     assert!(refused.is_err_and(|e| e.kind() != std::io::ErrorKind::TimedOut), "an answer, not silence");
 }
 

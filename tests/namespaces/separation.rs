@@ -4,10 +4,10 @@
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::Netns;
-use crate::common::raw::PacketSocket;
-use crate::common::{holds_within, root, wait_until};
+use support::lab::{Family, Pair};
+use support::netns::Netns;
+use support::raw::PacketSocket;
+use support::{holds_within, root, wait_until};
 
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 

@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use vxmesh::api::{BackendState, Service};
 
-use crate::common::dns::{can, code, data, dig, wait_name};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{attach_known, one_host, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::dns::{can, code, data, dig, wait_name};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{attach_known, one_host, wait_network};
+use support::netns::{Netns, Output};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Returns a service as a host shows it.
 fn service(host: &Host, name: &str) -> Service {

@@ -9,13 +9,13 @@ use std::thread;
 use tempfile::TempDir;
 use vxmesh::api::NodeState;
 
-use crate::common::cluster::{all_ping, container, wait_agreement};
-use crate::common::dns::{self, wait_name};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{http, tool, wait_until};
+use support::cluster::{all_ping, container, wait_agreement};
+use support::dns::{self, wait_name};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
+use support::{http, tool, wait_until};
 
 /// Replaces the C library's functions in the daemon: a sync waits while a file exists, for half
 /// a minute at most.

@@ -8,13 +8,13 @@ use std::{fs, thread};
 use nix::sys::signal::{Signal, kill};
 use vxmesh::api::{BackendState, NodeState};
 
-use crate::common::cluster::container;
-use crate::common::dns::{self, wait_name};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, http, resumed, root, wait_until};
+use support::cluster::container;
+use support::dns::{self, wait_name};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::problems::{wait_named, wait_over};
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, http, resumed, root, wait_until};
 
 /// Runs `work` while the daemon's workers stand still. The kernel lets them go on when the tracing thread ends.
 fn without_workers(host: &Host, work: impl FnOnce() + Send) {

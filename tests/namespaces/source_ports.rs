@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 
-use crate::common::cluster::ip;
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair};
-use crate::common::netns::Netns;
-use crate::common::transfer::transfer;
-use crate::common::{root, wait_until};
 use crate::edges::{AddressMirror, PORT, see_udp};
+use support::cluster::ip;
+use support::host::Host;
+use support::lab::{Family, Pair};
+use support::netns::Netns;
+use support::transfer::transfer;
+use support::{root, wait_until};
 
 /// The high UDP ports that are bound at the host's IPv4 address. Published ports are bound at all addresses.
 fn source_ports(host: &Host) -> BTreeSet<u16> {

@@ -7,7 +7,7 @@ use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::core::tables::Id;
 use vxmesh::host::store::{NODE, Store};
 
-use crate::common::host::Host;
+use support::host::Host;
 
 #[derive(Deserialize)]
 struct StoredIdentity {

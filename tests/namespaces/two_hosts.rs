@@ -4,11 +4,11 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use vxmesh::api::Holder;
 
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, one_host};
-use crate::common::netns::Netns;
-use crate::common::root;
-use crate::common::transfer::{BULK, SOME, Transfer, transfer};
+use support::host::Host;
+use support::lab::{Family, Pair, one_host};
+use support::netns::Netns;
+use support::root;
+use support::transfer::{BULK, SOME, Transfer, transfer};
 
 const A: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 2);
 const A_V6: Ipv6Addr = Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 2);

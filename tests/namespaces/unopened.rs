@@ -4,11 +4,11 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 
-use crate::common::host::{Host, VXMESH, with_mount};
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{root, wait_until};
+use support::host::{Host, binary, with_mount};
+use support::lab::one_host;
+use support::netns::Netns;
+use support::problems::{wait_named, wait_over};
+use support::{root, wait_until};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 
@@ -52,7 +52,7 @@ fn a_daemon_that_cannot_see_the_namespaces_keeps_their_endpoints() {
         assert_eq!(host.endpoints().iter().map(|e| &e.id).collect::<Vec<_>>(), [&before[0].id]);
         host.kill_9();
     }
-    host.program = VXMESH.into();
+    host.program = binary().into();
     host.restart();
     container.ping(GATEWAY);
     wait_until("status is ok", || host.vx(&["status", "--check"]).ok());
@@ -62,7 +62,7 @@ fn a_daemon_that_cannot_see_the_namespaces_keeps_their_endpoints() {
 fn restart_within(host: &mut Host, ulimit: &str) {
     host.terminate();
     let narrow = host.socket().with_file_name("narrow");
-    let run = format!("exec setpriv --bounding-set=-sys_resource {VXMESH} \"$@\"");
+    let run = format!("exec setpriv --bounding-set=-sys_resource {} \"$@\"", binary());
     fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} 48\n{run}\n")).unwrap();
     fs::set_permissions(&narrow, fs::Permissions::from_mode(0o755)).unwrap();
     host.program = narrow;

@@ -2,15 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
-#[path = "../namespaces/common/ability.rs"]
-mod ability;
-mod machine;
-
-use std::fs;
+use std::fs::{self, File};
 use std::process::Command;
-use std::sync::Once;
 
-use machine::Machine;
+use support::need;
+use support::systemd::Machine;
+
+support::ignore_without_root!();
 
 /// Two containers, a host `outside`, and functions to hold connections.
 const LAB: &str = include_str!("lab.sh");
@@ -20,14 +18,14 @@ const REFUSALS: &str = include_str!("refusals.sh");
 /// Boots a machine, or says why the test is skipped.
 fn machine() -> Option<Machine> {
     let tools = ["dpkg-deb", "systemctl", "unshare", "findmnt", "curl", "python3"];
-    let able = ability::root().and_then(|()| tools.into_iter().try_for_each(ability::tool));
+    let able = support::root().and_then(|()| tools.into_iter().try_for_each(support::tool));
     match able.and_then(|()| Machine::boot()) {
         Ok(mut machine) => {
             machine.run(LAB);
             Some(machine)
         }
         Err(why) => {
-            ability::skip(&why);
+            support::skip(&why);
             None
         }
     }
@@ -35,16 +33,20 @@ fn machine() -> Option<Machine> {
 
 /// Makes the packages, once for all tests, with the program under test. Returns their directory.
 fn packages() -> &'static str {
-    static MADE: Once = Once::new();
     let out = concat!(env!("CARGO_TARGET_TMPDIR"), "/packages");
-    MADE.call_once(|| {
-        // Packages of an earlier version.
+    // nextest gives each test a process of its own. The file names the run for which the packages were made.
+    let stamp = format!("{out}.run");
+    let lock = File::options().create(true).append(true).open(&stamp).unwrap();
+    lock.lock().unwrap();
+    let run = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| std::process::id().to_string());
+    if fs::read_to_string(&stamp).unwrap() != run {
         let _ = fs::remove_dir_all(out);
-        let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/dist/package"));
+        let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../dist/package"));
         make.args(["--program", env!("CARGO_BIN_EXE_vxmesh"), "--out", out]);
         let made = make.env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    });
+        fs::write(&stamp, run).unwrap();
+    }
     out
 }
 
@@ -52,7 +54,7 @@ fn packages() -> &'static str {
 fn released(version: &str) -> Result<String, String> {
     let out = format!("{}/released-{version}", env!("CARGO_TARGET_TMPDIR"));
     fs::create_dir_all(&out).unwrap();
-    let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/packages/released"));
+    let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/packages/released"));
     let made = make.args([version, &out]).env("DPKG_DEB_COMPRESSOR_TYPE", "none").output().unwrap();
     let printed = String::from_utf8_lossy(&made.stderr);
     match made.status.code() {
@@ -97,7 +99,7 @@ fn upgrade_released(version: &str) {
     let Some(mut machine) = machine() else { return };
     let released = match released(version) {
         Ok(package) => package,
-        Err(why) => return ability::skip(&why),
+        Err(why) => return support::skip(&why),
     };
     upgrade(&mut machine, &install(&released), &install(&format!("{}/vxmesh_*.deb", packages())));
     let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
@@ -125,9 +127,7 @@ fn a_package_is_installed_upgraded_removed_and_purged() {
 
 #[test]
 fn an_rpm_is_installed_upgraded_and_removed() {
-    if let Err(why) = ability::tool("rpmbuild") {
-        return ability::skip(&why);
-    }
+    need!(support::tool("rpmbuild"));
     let Some(mut machine) = machine() else { return };
     machine.run(&format!("(cd {} && sha256sum --check SHA256SUMS)", packages()));
     // Debian's rpm knows of no installed package, so /bin/sh seems to be missing.

@@ -2,13 +2,13 @@
 
 use vxmesh::core::node::TapKind;
 
-use crate::common::faulty_cable::FaultyCable;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{Family, Pair, wait_members};
-use crate::common::netns::Netns;
-use crate::common::transfer::transfer;
-use crate::common::wait_until;
 use crate::{for_each_release, released};
+use support::faulty_cable::FaultyCable;
+use support::host::{Host, binary};
+use support::lab::{Family, Pair, wait_members};
+use support::netns::Netns;
+use support::transfer::transfer;
+use support::wait_until;
 
 fn checksums_are_complete_until_the_receiver_is_upgraded(version: &str) {
     let program = released!(version);
@@ -25,7 +25,7 @@ fn checksums_are_complete_until_the_receiver_is_upgraded(version: &str) {
     assert_eq!(cable.partial_checksums(), 0);
 
     pair.b.terminate();
-    pair.b.program = VXMESH.into();
+    pair.b.program = binary().into();
     pair.b.restart();
     wait_until("segments have partial checksums", || {
         transfer(&web, &db, address, 1 << 20);

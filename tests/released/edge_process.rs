@@ -8,11 +8,11 @@ use std::path::Path;
 
 use nix::unistd::Pid;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::netns::Netns;
-use crate::common::{SHORT_WAIT, root, wait_until};
 use crate::{for_each_release, host_of, released};
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::netns::Netns;
+use support::{SHORT_WAIT, root, wait_until};
 
 /// A host whose only container has the published ports 9000 and 9001, and a namespace outside.
 struct Lab {
@@ -91,9 +91,9 @@ fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
     let mut lab = Lab::new(&released!("0.1"));
     let mut pairs = vec![lab.connect(80), lab.connect(9000)];
     pairs.iter_mut().for_each(talk);
-    lab.upgrade(VXMESH.as_ref());
+    lab.upgrade(binary().as_ref());
     pairs.iter_mut().for_each(talk);
-    let [old] = lab.others(VXMESH)[..] else { panic!("{:?}", lab.others(VXMESH)) };
+    let [old] = lab.others(binary())[..] else { panic!("{:?}", lab.others(binary())) };
 
     // The process of before serves new connections and ports too.
     lab.host.ok("service update web --publish-add 9001:9001");
@@ -106,7 +106,7 @@ fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
     assert!(lab.problem().unwrap().contains(&format!("\"kill {old}\"")), "{:?}", lab.problem());
 
     drop(pairs);
-    wait_until("the edge process is renewed", || lab.others(VXMESH).is_empty());
+    wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
     wait_until("status is content", || lab.problem().is_none());
     [80, 9000, 9001].map(|port| lab.connect(port)).iter_mut().for_each(talk);
 }
@@ -117,7 +117,7 @@ fn status_says_that_an_edge_process_of_0_1_ignores_udp_gso_off() {
     let mut lab = Lab::new(&released!("0.1"));
     let mut pair = lab.connect(80);
     lab.host.arguments.push("--udp-gso=off".to_owned());
-    lab.upgrade(VXMESH.as_ref());
+    lab.upgrade(binary().as_ref());
     talk(&mut pair);
     wait_until("status names the setting", || {
         let words = "may still use UDP_SEGMENT (switched off by --udp-gso off)";
@@ -131,8 +131,8 @@ fn an_edge_process_of_0_2_hands_its_connections_over() {
     let mut lab = Lab::new(&released);
     let mut pairs = [80, 9000].map(|port| lab.connect(port));
     pairs.iter_mut().for_each(talk);
-    lab.upgrade(VXMESH.as_ref());
-    wait_until("the edge process is renewed", || lab.others(VXMESH).is_empty());
+    lab.upgrade(binary().as_ref());
+    wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
     pairs.iter_mut().for_each(talk);
     assert_eq!(lab.problem(), None);
 }
@@ -157,7 +157,7 @@ fn udp_flows_outlive_the_upgrade_from_0_2_and_the_way_back() {
     };
     lab.container.ping(Fabric::vtep(OUTSIDE));
     let mut flows = vec![begin(bind(&lab.container, 0), (Fabric::vtep(OUTSIDE), 7000), bind(&lab.outside, 7000))];
-    for program in [VXMESH.as_ref(), released.as_path()] {
+    for program in [binary().as_ref(), released.as_path()] {
         lab.upgrade(program);
         wait_until("the edge process is renewed", || lab.others(program.to_str().unwrap()).is_empty());
         lab.container.ping(Fabric::vtep(OUTSIDE));
@@ -177,8 +177,8 @@ fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too(ver
     let released = released!(version);
     let mut lab = Lab::new(&released);
     talk(&mut lab.connect(9000));
-    lab.upgrade(VXMESH.as_ref());
-    wait_until("the edge process is renewed", || lab.others(VXMESH).is_empty());
+    lab.upgrade(binary().as_ref());
+    wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
     let mut pairs = [80, 9000].map(|port| lab.connect(port));
 
     // The way back.

@@ -23,9 +23,7 @@
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
 #[macro_use]
-#[path = "../namespaces/common/mod.rs"]
-#[expect(dead_code, reason = "the tests in namespaces use the rest")]
-mod common;
+extern crate support;
 
 mod bytes;
 mod checksums;
@@ -34,8 +32,6 @@ mod library;
 mod lists;
 mod mixed;
 mod nat;
-#[path = "../dataplane/numbered.rs"]
-mod numbered;
 mod plugins;
 mod states;
 mod tables;
@@ -46,22 +42,24 @@ mod workers;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::fabric::Fabric;
-use common::host::Host;
-use common::netns::Output;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::netns::Output;
+
+support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
 const RELEASED: &[&str] = &["0.1", "0.2"];
 
 /// Returns a file that was recorded of a release.
 fn recorded(version: &str, name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(version).join(name)
+    Path::new(support::ROOT).join("tests/released").join(version).join(name)
 }
 
 /// Returns the path of a released program, or why there is none.
 fn program_of(version: &str) -> Result<PathBuf, String> {
-    common::root()?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/program");
+    support::root()?;
+    let script = Path::new(support::ROOT).join("tests/released/program");
     let output = Output::of(Command::new(script).arg(version));
     match output.code {
         Some(0) => Ok(output.out.trim().into()),
@@ -80,7 +78,7 @@ macro_rules! released {
     ($version:expr) => {
         match $crate::program_of($version) {
             Ok(program) => program,
-            Err(why) => return $crate::common::skip(&why),
+            Err(why) => return support::skip(&why),
         }
     };
 }

@@ -6,16 +6,16 @@ use std::process::Stdio;
 use serde_json::Value;
 use vxmesh::api::Service;
 
-use crate::common::cluster::{all_ping, container, wait_agreement, wait_down};
-use crate::common::dns::wait_name;
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::command;
-use crate::common::pages::{Call, Page, calls};
-use crate::common::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 use crate::tables::compare;
 use crate::{RELEASED, for_each_release, host_of, released};
+use support::cluster::{all_ping, container, wait_agreement, wait_down};
+use support::dns::wait_name;
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{wait_members, wait_network};
+use support::netns::command;
+use support::pages::{Call, Page, calls};
+use support::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 
 /// Fields that differ between hosts.
 const OWN: &[&str] = &["Containers", "data", "holder", "path_mtu", "seal", "this"];
@@ -30,7 +30,7 @@ impl Mixed {
     /// An old host admits a new host, and the other way round.
     fn new(oldest: &Path, newest: &Path) -> Mixed {
         let fabric = Fabric::new();
-        let programs = [oldest, VXMESH.as_ref(), newest, VXMESH.as_ref()];
+        let programs = [oldest, binary().as_ref(), newest, binary().as_ref()];
         let hosts = (1..).zip(programs).map(|(number, program)| host_of(program, &fabric, number));
         let hosts: Vec<Host> = hosts.collect();
         for (newcomer, member) in [(1, 0), (2, 1), (3, 2)] {
@@ -198,7 +198,7 @@ fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
 #[test]
 fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_report() {
     let (released, fabric) = (released!("0.2"), Fabric::new());
-    let (old, new) = (&host_of(&released, &fabric, 1), &host_of(VXMESH.as_ref(), &fabric, 2));
+    let (old, new) = (&host_of(&released, &fabric, 1), &host_of(binary().as_ref(), &fabric, 2));
     new.join(old);
     wait_members(&[old, new]);
     old.ok("network create red --subnet 10.1.0.0/24");

@@ -1,12 +1,12 @@
 //! Hosts behind NAT, beside a public host of a release.
 
-use crate::common::cluster::container;
-use crate::common::host::{AUTOMATIC, Host};
-use crate::common::internet::{Internet, NatKind};
-use crate::common::lab::{Family, wait_members, wait_network};
-use crate::common::problems::wait_named;
-use crate::common::{tool, wait_until};
 use crate::{for_each_release, released};
+use support::cluster::container;
+use support::host::{AUTOMATIC, Host};
+use support::internet::{Internet, NatKind};
+use support::lab::{Family, wait_members, wait_network};
+use support::problems::wait_named;
+use support::{tool, wait_until};
 
 for_each_release!(forwarded_ports_work_and_a_missing_option_is_named, hidden_hosts_and_releases_exclude_each_other);
 

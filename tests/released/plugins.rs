@@ -8,18 +8,18 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 use vxmesh::client::Client;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::netns::Netns;
-use crate::common::root;
 use crate::{for_each_release, host_of, released};
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::netns::Netns;
+use support::root;
 
 /// Calls a plug-in, and returns its answer.
 fn call(link: &str, arguments: &[&str], variables: &[(&str, &str)], request: &Value) -> Value {
     let directory = tempfile::tempdir().unwrap();
     let plugin = directory.path().join(link);
     std::fs::create_dir_all(plugin.parent().unwrap()).unwrap();
-    symlink(VXMESH, &plugin).unwrap();
+    symlink(binary(), &plugin).unwrap();
     let mut plugin = Command::new(&plugin);
     plugin.args(arguments).env_clear().envs(variables.iter().copied());
     let mut plugin = plugin.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -14,13 +14,13 @@ use vxmesh::core::cluster::entry::{EntryKey, SignedEntry};
 use vxmesh::core::cluster::replica::Replica;
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
 
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_members;
-use crate::common::netns::{Netns, Output};
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 use crate::tables::{LIVE, compare};
 use crate::{RELEASED, recorded};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_members;
+use support::netns::{Netns, Output};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// The hosts that `tests/released/record` leaves, in the order of their addresses.
 const HOSTS: [&str; 2] = ["north", "south"];

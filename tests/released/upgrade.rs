@@ -4,15 +4,15 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::common::cluster::container;
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::pages::{Call, Load, Page, Server};
-use crate::common::problems::wait_named;
-use crate::common::wait_until;
 use crate::{for_each_release, host_of, released};
+use support::cluster::container;
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
+use support::pages::{Call, Load, Page, Server};
+use support::problems::wait_named;
+use support::wait_until;
 
 /// Replaces the program, as a package does.
 fn change(host: &mut Host, program: &Path) {
@@ -74,7 +74,7 @@ fn an_upgrade_host_by_host_loses_no_connection_and_no_request(version: &str) {
         });
         open.0.push((format!("{kind}, {i}"), call.expect("it was waited for")));
     }
-    let today: &Path = VXMESH.as_ref();
+    let today: &Path = binary().as_ref();
     // A client that also calls the service could use one port for both, which clashes.
     let other = container(&hosts[0], "red", "");
     let direct = Load::start(&other.ns, pages[1].ip());
@@ -113,7 +113,7 @@ fn release() -> &'static str {
 /// level that follows.
 fn wait_level(hosts: &[Host; 3], released: &str) {
     let older: Vec<&str> =
-        hosts.iter().filter(|host| host.program != Path::new(VXMESH)).map(|host| host.ns.name()).collect();
+        hosts.iter().filter(|host| host.program != Path::new(binary())).map(|host| host.ns.name()).collect();
     let level = if older.is_empty() { release() } else { released };
     wait_until(&format!("the level is {level}"), || {
         let cluster: Value = serde_json::from_str(&hosts[0].ok("cluster inspect")).unwrap();
@@ -139,7 +139,7 @@ fn names_that_differ_only_in_case_stay_and_are_a_problem() {
         container
     });
     host.terminate();
-    host.program = VXMESH.into();
+    host.program = binary().into();
     host.restart();
     wait_named(&host, "of network red have the same name in DNS");
     assert_eq!(host.endpoints().len(), 2);

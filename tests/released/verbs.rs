@@ -6,13 +6,13 @@ use std::path::Path;
 use clap::CommandFactory;
 use serde_json::Value;
 
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::wait_until;
 use crate::{for_each_release, host_of, released};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
+use support::wait_until;
 
 /// Verbs that ask no daemon, or need a container engine.
 const ELSEWHERE: &[&str] = &[
@@ -238,12 +238,12 @@ fn every_verb_works(command_line: &Path, daemon: &Path) {
 
 fn a_released_command_line_works_at_a_daemon_of_today(version: &str) {
     let released = released!(version);
-    every_verb_works(&released, VXMESH.as_ref());
+    every_verb_works(&released, binary().as_ref());
 }
 
 fn todays_command_line_works_at_a_released_daemon(version: &str) {
     let released = released!(version);
-    every_verb_works(VXMESH.as_ref(), &released);
+    every_verb_works(binary().as_ref(), &released);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn newer_verbs_say_that_a_released_daemon_must_be_restarted() {
     host.ok("network create red --internal");
     let web = Netns::new("web");
     host.ok(&format!("attach red --name web --netns {}", web.name()));
-    host.program = VXMESH.into();
+    host.program = binary().into();
     for (verb, rest) in NEWER {
         let told = host.try_line(&format!("{verb} {rest}"));
         assert!(!told.ok() && told.err.contains("the daemon still runs vxmesh 0.1"), "{told:?}");

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::common::cluster::{Container, container, wait_agreement};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::transfer::Transfer;
-use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, wait_until};
-use crate::numbered::Numbered;
 use crate::{for_each_release, host_of, released};
+use support::cluster::{Container, container, wait_agreement};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::numbered::Numbered;
+use support::transfer::Transfer;
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, wait_until};
 
 /// Numbered datagrams from the first container of each host to all four of the other.
 fn numbered([ours, theirs]: &[[Container; 4]; 2], patience: Duration) -> [Numbered; 2] {

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::sim::scenario::{state, storm};
-use crate::sim::work::Command;
-use crate::sim::world::World;
+use support::sim::scenario::{state, storm};
+use support::sim::work::Command;
+use support::sim::world::World;
 
 /// More than the founder has ranges for.
 const HOSTS: usize = 40;

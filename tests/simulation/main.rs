@@ -7,7 +7,6 @@
 mod attach_at_once;
 mod nat;
 mod rules;
-mod sim;
 mod upgrade;
 
 use std::env;
@@ -16,9 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use sim::measure::{Figures, measure, seconds};
-use sim::scale::{ScaleFigures, measure_scale};
-use sim::scenario::{self, Size};
+use support::sim;
+use support::sim::measure::{Figures, measure, seconds};
+use support::sim::scale::{ScaleFigures, measure_scale};
+use support::sim::scenario::{self, Size};
 
 /// Without optimization, signatures take most of the time.
 const SEEDS: u64 = if cfg!(debug_assertions) { 10 } else { 60 };
@@ -55,8 +55,8 @@ fn all(seeds: impl Iterator<Item = u64>, size: impl Fn(u64) -> Size + Sync) {
                             _ => String::new(),
                         };
                         let what = format!(
-                            "seed {seed}: {why}\nagain: {nodes}VXMESH_SIM_SEED={seed} cargo test --release --test \
-                             simulation -- replay"
+                            "seed {seed}: {why}\nagain: {nodes}VXMESH_SIM_SEED={seed} tests/run --test \
+                             simulation replay"
                         );
                         println!("{what}"); // a long run shows its failures at once with --nocapture
                         failed.lock().unwrap().push(what);

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use vxmesh::core::policy::{Rule, Subject};
 
-use crate::sim::measure::seconds;
-use crate::sim::scenario::storm;
-use crate::sim::work::Command;
-use crate::sim::world::World;
+use support::sim::measure::seconds;
+use support::sim::scenario::storm;
+use support::sim::work::Command;
+use support::sim::world::World;
 
 const HOSTS: usize = 10;
 const CHANGES: usize = 100;

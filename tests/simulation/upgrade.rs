@@ -6,10 +6,10 @@ use std::time::Duration;
 use vxmesh::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, Realm};
 use vxmesh::core::cluster::state::ClusterState;
 
-use crate::sim::network::Weather;
-use crate::sim::scenario::{state, storm};
-use crate::sim::work::Command;
-use crate::sim::world::World;
+use support::sim::network::Weather;
+use support::sim::scenario::{state, storm};
+use support::sim::work::Command;
+use support::sim::world::World;
 
 const KIND: u16 = u16::MAX;
 

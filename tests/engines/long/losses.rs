@@ -4,10 +4,9 @@ use std::fs::File;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::load::{Load, Request};
 use crate::swarm::{self, eventually};
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// Requests a second to the published port, and as many to the virtual IP.
 const RATE: u32 = 200;
@@ -31,9 +30,7 @@ type Loss = (usize, Request);
 #[test]
 #[ignore = "tests/long runs it"]
 fn only_a_killed_process_loses_requests() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let service = Service::start();
     println!("\n{:32}{:32}virtual IP", "", "published port");
     println!("{:32}{1:32}{1}", "event", "  sent  lost  late  longest");

@@ -1,16 +1,13 @@
 //! Containers that dockerd cannot start at its own start.
 
-use crate::ability;
-use crate::lab::{self, Underlay};
 use crate::swarm::{eventually, form_for_restarts, installed};
+use support::engines::{self, Underlay};
 
 /// Swarm attaches no container on a drained node, and dockerd waits 20 s for that.
 #[test]
 #[ignore = "tests/long runs it"]
 fn a_container_is_a_problem_until_swarm_gives_it_its_network() {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let hosts = installed(&underlay);
     form_for_restarts(&hosts);

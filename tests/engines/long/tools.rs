@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
-use crate::ability;
 use crate::beside_docker::{CONTEXT, SOCKET_MOUNT};
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::swarm;
+use support::engines::{self, Host, Underlay, wait_until};
 
-/// Where `tests/run` puts the programs.
+/// Where `tests/install` puts the programs.
 const TRAEFIK: &str = "/usr/local/lib/vxmesh-tests/traefik/bin/traefik";
 const PROMETHEUS: &str = "/usr/local/lib/vxmesh-tests/prometheus";
 
@@ -22,9 +21,7 @@ scrape_configs:
 #[ignore = "tests/long runs it"]
 fn traefik_and_prometheus_find_ports_before_and_after_a_crash() {
     let missing = [TRAEFIK, PROMETHEUS].into_iter().find(|program| !Path::new(program).exists());
-    if let Err(why) = lab::can_run().and_then(|()| missing.map_or(Ok(()), |path| Err(format!("no {path}")))) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| missing.map_or(Ok(()), |path| Err(format!("no {path}")))));
     let underlay = Underlay::new();
     let hosts: [Host; 1] = swarm::installed(&underlay);
     swarm::form(&hosts);

@@ -1,8 +1,8 @@
 //! "Use Swarm mode routing mesh".
 
 use super::{Context, Site, converges, prints};
-use crate::lab::wait_until;
 use crate::swarm;
+use support::engines::wait_until;
 
 /// The ways to publish port 53, and whether they open TCP and UDP.
 const PROTOCOLS: [(&str, bool, bool); 6] = [

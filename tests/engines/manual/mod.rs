@@ -13,8 +13,8 @@ use std::net::UdpSocket;
 use std::thread;
 use std::time::Duration;
 
-use crate::lab::{self, Host, Underlay, wait_until};
-use crate::{ability, swarm};
+use crate::swarm;
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// The Docker context in which a page is typed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,9 +33,7 @@ pub(crate) struct Site<const N: usize> {
 
 /// Types a page on new hosts.
 pub(crate) fn follow<const N: usize>(page: fn(&Site<N>), context: Context) {
-    if let Err(why) = lab::can_run() {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run());
     let underlay = Underlay::new();
     let hosts = swarm::installed(&underlay);
     for host in &hosts {

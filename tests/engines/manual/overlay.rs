@@ -4,8 +4,8 @@ use std::io::Write;
 use std::process::{Child, Stdio};
 
 use super::{Site, converges, prints, shows};
-use crate::lab::{Host, wait_until};
 use crate::swarm::eventually;
+use support::engines::{Host, wait_until};
 
 pub(crate) fn page(site: &Site<3>) {
     create_swarm(site);

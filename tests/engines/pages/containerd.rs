@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use super::{Reader, hosts};
-use crate::ability;
 use crate::containerd::CONTAINERD;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
-/// `tests/run` puts Nomad here.
+/// `tests/install` puts Nomad here.
 const NOMAD: &str = "/usr/local/lib/vxmesh-tests/nomad/bin/nomad";
 
 /// Starts Nomad's agent, a server and a client in one. Jobs get the files of the image, and run as `nobody`.
@@ -56,9 +55,7 @@ const REPLACED: [(&str, &str); 5] = [
 
 #[test]
 fn containerd_follows_the_page() {
-    if let Err(why) = lab::can_run().and_then(|()| ability::tool("containerd")) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| support::tool("containerd")));
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
     let mut page = Reader::open("docs/engines/cni.md", &REPLACED);
@@ -79,11 +76,9 @@ fn containerd_follows_the_page() {
 fn nomad_follows_the_page() {
     let nomad = || match Path::new(NOMAD).exists() {
         true => Ok(()),
-        false => Err(format!("there is no {NOMAD}: tests/run gets it with micromamba")),
+        false => Err(format!("there is no {NOMAD}: `tests/install gate` gets it with micromamba")),
     };
-    if let Err(why) = lab::can_run().and_then(|()| nomad()) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| nomad()));
     let underlay = Underlay::new();
     let host = Host::without_engine(&underlay, 1);
     host.start_daemon("");

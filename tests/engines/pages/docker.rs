@@ -1,9 +1,8 @@
 //! docs/engines/docker.md and docker-migration.md.
 
 use super::{Reader, read};
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
-use crate::page::Kind;
+use support::docs::page::Kind;
+use support::engines::{self, Host, Underlay, wait_until};
 
 const REPLACED: [(&str, &str); 4] = [
     // Docker would ask a registry for a newer image.
@@ -44,15 +43,13 @@ fn serves(underlay: &Underlay, hosts: [&Host; 2], port: u16, servers: usize) {
 
 #[test]
 fn docker_follows_the_page() {
-    let compose = || ability::tool("docker-compose");
-    if let Err(why) = lab::can_run().and_then(|()| compose()) {
-        return ability::skip(&why);
-    }
+    let compose = || support::tool("docker-compose");
+    need!(engines::can_run().and_then(|()| compose()));
     let mut page = Reader::open("docs/engines/docker.md", &REPLACED);
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
     let installed = page.run(a);
-    b.run(&lab::invitation(&installed));
+    b.run(&engines::invitation(&installed));
     with_swarm(&mut page, &underlay, [a, b]);
     without_swarm(&mut page);
 

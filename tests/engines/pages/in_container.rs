@@ -5,14 +5,14 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::Reader;
-use crate::lab::{self, Host, Underlay, wait_until};
-use crate::{ability, podman};
+use crate::podman;
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// Makes the image of the binary under test.
 fn image() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
-    let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/dist/image"));
+    let mut make = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../dist/image"));
     make.args([env!("CARGO_BIN_EXE_vxmesh"), architecture]);
     let made = make.arg(directory.path().join("vxmesh-test.oci.tar")).output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
@@ -21,9 +21,7 @@ fn image() -> TempDir {
 
 #[test]
 fn containers_talk_through_daemons_that_run_from_the_image() {
-    if let Err(why) = podman::can_run() {
-        return ability::skip(&why);
-    }
+    need!(podman::can_run());
     let image = image();
     let archive = format!("{}/vxmesh-*.oci.tar", image.path().display());
     // That directory comes first in the path of the test's hosts.
@@ -46,7 +44,7 @@ fn containers_talk_through_daemons_that_run_from_the_image() {
     for host in [a, b] {
         wait_until("vxmesh answers", || host.try_run("vxmesh status").status.success());
     }
-    b.run(&lab::invitation(&a.run("vxmesh cluster token")));
+    b.run(&engines::invitation(&a.run("vxmesh cluster token")));
     a.run("vxmesh network create blue");
     b.run("ip netns add db; vxmesh attach blue --netns db");
     page.run(a);

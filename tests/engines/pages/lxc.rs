@@ -1,8 +1,7 @@
 //! docs/engines/lxc.md.
 
 use super::Reader;
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay, wait_until};
 
 /// Creates LXC's container `web`. `CONFIG` is what the page says about its configuration.
 const LXC: &str = r#"
@@ -78,9 +77,7 @@ fn reach(b: &Host) {
 #[test]
 fn lxc_and_systemd_nspawn_follow_the_page() {
     let tools = ["lxc-start", "systemd-nspawn", "dbus-daemon"];
-    if let Err(why) = lab::can_run().and_then(|()| tools.into_iter().try_for_each(ability::tool)) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| tools.into_iter().try_for_each(support::tool)));
     let underlay = Underlay::new();
     let [a, b] = &Host::cluster(&underlay);
     let mut page = Reader::open("docs/engines/lxc.md", &[]);

@@ -5,9 +5,8 @@ use std::process::Stdio;
 use serde_json::Value;
 
 use super::Reader;
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
-use crate::machine::{Disk, Machine, machines};
+use support::engines::{self, Host, Underlay, wait_until};
+use support::machine::{Disk, Machine, machines};
 
 /// Starts the machine by a command of the page, and lets it do what the page promises.
 fn exercise(command: &str, a: &Host, b: &Host) {
@@ -24,9 +23,7 @@ fn exercise(command: &str, a: &Host, b: &Host) {
 
 #[test]
 fn machines_follow_the_page() {
-    if let Err(why) = lab::can_run().and_then(|()| machines()) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and_then(|()| machines()));
     let underlay = Underlay::new();
     let [a, b] = &Host::cluster(&underlay);
     let disk = Disk::new();

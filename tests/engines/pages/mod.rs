@@ -15,8 +15,8 @@ use std::fs;
 use std::path::Path;
 use std::vec;
 
-use crate::lab::{self, Host, Underlay};
-use crate::page::{Block, Kind, Page};
+use support::docs::page::{Block, Kind, Page};
+use support::engines::{self, Host, Underlay};
 
 /// The pages with blocks that only the tests here run.
 const PAGES: [&str; 7] = [
@@ -87,7 +87,7 @@ impl Reader {
     /// the other one.
     fn make_cluster(&mut self, [first, other]: [&Host; 2]) {
         let printed = self.run(first);
-        other.run(&lab::invitation(&printed));
+        other.run(&engines::invitation(&printed));
     }
 }
 
@@ -101,7 +101,7 @@ impl Drop for Reader {
 
 /// Reads a page, with only those blocks that a test can use.
 fn read(name: &str) -> Page {
-    let mut page = Page::read(Path::new(env!("CARGO_MANIFEST_DIR")), name);
+    let mut page = Page::read(Path::new(support::ROOT), name);
     page.blocks.retain(|block| matches!(block.kind, Kind::Commands(_) | Kind::Engine));
     page
 }
@@ -117,7 +117,7 @@ fn hosts(underlay: &Underlay) -> [Host; 2] {
 
 #[test]
 fn each_page_about_an_engine_has_a_test() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(support::ROOT);
     let mut names = Vec::new();
     for directory in ["docs/start", "docs/engines", "docs/features", "docs/operate"] {
         let files = fs::read_dir(root.join(directory)).unwrap().map(|entry| entry.unwrap().file_name());

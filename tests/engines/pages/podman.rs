@@ -1,9 +1,8 @@
 //! docs/engines/podman.md, with Debian's Podman 4 and with a newer one.
 
 use super::{Reader, hosts};
-use crate::ability;
-use crate::lab::{Host, Underlay};
 use crate::podman::{can_run, can_run_newer, prepare, prepare_newer};
+use support::engines::{Host, Underlay};
 
 const REPLACED: [(&str, &str); 1] = [
     // Cgroups outlive a test that fails. The host removes those below its own.
@@ -53,9 +52,7 @@ fn end(page: &mut Reader, [a, b]: [&Host; 2]) {
 
 #[test]
 fn podman_4_follows_the_page() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
     let mut page = open([a, b], prepare);
@@ -67,9 +64,7 @@ fn podman_4_follows_the_page() {
 
 #[test]
 fn a_newer_podman_follows_the_page() {
-    if let Err(why) = can_run_newer() {
-        return ability::skip(&why);
-    }
+    need!(can_run_newer());
     let underlay = Underlay::new();
     let [a, b] = &hosts(&underlay);
     let mut page = open([a, b], prepare_newer);

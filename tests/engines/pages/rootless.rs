@@ -6,19 +6,18 @@ use std::net::{TcpListener, TcpStream};
 use std::thread;
 
 use super::Reader;
-use crate::ability;
-use crate::lab::{self, Host, Underlay, wait_until};
 use crate::podman::can_run_newer;
 use crate::policy_names::within;
 use crate::user::User;
-use crate::zone_server::ZoneServer;
+use support::engines::{self, Host, Underlay, wait_until};
+use support::zone_server::ZoneServer;
 
 /// Enters the network of the container `shop`, which has no `ping` that tells ICMP errors.
 const IN_SHOP: &str = "podman unshare nsenter --net --target $(cat shop.pid)";
 
 fn can_run() -> Result<(), String> {
     can_run_newer()?;
-    ["newuidmap", "slirp4netns", "setpriv", "systemctl"].into_iter().try_for_each(ability::tool)
+    ["newuidmap", "slirp4netns", "setpriv", "systemctl"].into_iter().try_for_each(support::tool)
 }
 
 /// Answers each request with the address that it was sent to, until the test's process ends.
@@ -41,9 +40,7 @@ fn await_problem(user: &User<'_>, words: &str) {
 /// The first user has a session of systemd. The second has none, and no runtime directory either.
 #[test]
 fn two_users_without_root_follow_the_page() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     underlay.run("ip route add local 203.0.113.0/24 dev lo");
     serve_sites(within(underlay.namespace(), || TcpListener::bind("0.0.0.0:80").unwrap()));
@@ -64,7 +61,7 @@ fn two_users_without_root_follow_the_page() {
     assert!(b.run(&install).contains("start `vxmesh daemon`"));
     b.refuses("vxmesh install podman web", "start `vxmesh daemon`");
     b.start_daemon();
-    b.run(&lab::invitation(&a.run(&page.next())));
+    b.run(&engines::invitation(&a.run(&page.next())));
     let network = page.next();
     a.run(&network);
     b.await_success("vxmesh network inspect web");
@@ -148,9 +145,7 @@ fn a_new_user_namespace_needs_a_restart(underlay: &Underlay, user: &User<'_>) {
 
 #[test]
 fn a_user_keeps_talking_to_the_daemon_of_root() {
-    if let Err(why) = can_run() {
-        return ability::skip(&why);
-    }
+    need!(can_run());
     let underlay = Underlay::new();
     let host = Host::without_engine(&underlay, 1);
     let user = User::add(&host);

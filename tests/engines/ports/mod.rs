@@ -3,7 +3,7 @@
 mod podman;
 mod swarm;
 
-use crate::lab::{Host, Underlay, wait_until};
+use support::engines::{Host, Underlay, wait_until};
 
 /// Waits until a client outside gets the page of the container with this hostname at a host's port.
 fn answers(underlay: &Underlay, host: &Host, port: u16, name: &str) {

@@ -3,12 +3,11 @@
 use std::path::Path;
 
 use super::{answers, is_on_loopback};
-use crate::ability;
-use crate::lab::{Host, Underlay, wait_until};
 use crate::podman::{can_run_newer, prepare, prepare_newer};
 use crate::swarm::eventually;
+use support::engines::{Host, Underlay, wait_until};
 
-/// `tests/run` puts the resolver of Podman's bridges here.
+/// `tests/install` puts the resolver of Podman's bridges here.
 const AARDVARK: &str = "/usr/local/lib/vxmesh-tests/aardvark-dns/aardvark-dns";
 
 const RUN: &str = "podman run --cgroup-parent /$CGROUP -d";
@@ -31,9 +30,7 @@ fn inside(container: &str) -> String {
 #[test]
 fn ports_and_names_work_beside_other_networks() {
     let aardvark = Path::new(AARDVARK).exists().then_some(()).ok_or(format!("there is no {AARDVARK}"));
-    if let Err(why) = can_run_newer().and(aardvark).and(ability::tool("dig")) {
-        return ability::skip(&why);
-    }
+    need!(can_run_newer().and(aardvark).and(support::tool("dig")));
     let underlay = Underlay::new();
     let [netavark, cni] = &Host::cluster(&underlay);
     netavark.run(&format!("mkdir -p /usr/local/libexec/podman; ln -s {AARDVARK} /usr/local/libexec/podman/"));

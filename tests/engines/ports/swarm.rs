@@ -1,9 +1,8 @@
 //! Swarm's services in the context `vxmesh`.
 
 use super::{answers, is_on_loopback};
-use crate::ability;
-use crate::lab::{self, Host, wait_until};
 use crate::swarm::{Swarm, eventually};
+use support::engines::{self, Host, wait_until};
 
 const DOCKER: &str = "docker --host unix:///run/vxmesh/docker.sock";
 const CREATE: &str = "service create --detach --no-resolve-image --constraint node.role==manager";
@@ -29,9 +28,7 @@ fn dig(host: &Host, container: &str, name: &str) -> Vec<String> {
 
 #[test]
 fn services_get_their_ports_and_names_and_no_others() {
-    if let Err(why) = lab::can_run().and(ability::tool("dig")) {
-        return ability::skip(&why);
-    }
+    need!(engines::can_run().and(support::tool("dig")));
     let swarm = Swarm::start();
     let (a, b) = (&swarm.a, &swarm.b);
     a.run("vxmesh install docker --overlay");

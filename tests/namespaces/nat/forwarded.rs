@@ -3,11 +3,11 @@
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use super::{assert_leads_to, can_run, restart_with, try_join, wait_ok};
-use crate::common::SHORT_WAIT;
-use crate::common::cluster::container;
-use crate::common::internet::{Internet, NatKind};
-use crate::common::lab::{Family, UNDERLAY, wait_members, wait_network};
-use crate::common::problems::wait_named;
+use support::SHORT_WAIT;
+use support::cluster::container;
+use support::internet::{Internet, NatKind};
+use support::lab::{Family, UNDERLAY, wait_members, wait_network};
+use support::problems::wait_named;
 
 fn hosts_with_the_same_private_address_are_members(family: Family) {
     need!(can_run());

@@ -3,13 +3,13 @@
 use std::net::TcpListener;
 
 use super::{assert_leads_to, can_run, path, restart_with, try_join, wait_ok};
-use crate::common::cluster::{all_ping, container};
-use crate::common::host::AUTOMATIC;
-use crate::common::internet::{Internet, NatKind};
-use crate::common::lab::{Family, UNDERLAY, wait_members, wait_network};
-use crate::common::problems::wait_named;
-use crate::common::transfer::transfer;
-use crate::common::wait_until;
+use support::cluster::{all_ping, container};
+use support::host::AUTOMATIC;
+use support::internet::{Internet, NatKind};
+use support::lab::{Family, UNDERLAY, wait_members, wait_network};
+use support::problems::wait_named;
+use support::transfer::transfer;
+use support::wait_until;
 
 #[test]
 fn two_homes_with_one_private_address_work_through_a_server() {

@@ -5,12 +5,12 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use super::{can_run, path, wait_ok};
-use crate::common::cluster::{Container, container};
-use crate::common::host::{AUTOMATIC, Host};
-use crate::common::internet::{Internet, NatKind};
-use crate::common::lab::{Family, UNDERLAY, wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{CONVERGENCE_WAIT, holds_within, resumed, wait_until};
+use support::cluster::{Container, container};
+use support::host::{AUTOMATIC, Host};
+use support::internet::{Internet, NatKind};
+use support::lab::{Family, UNDERLAY, wait_members, wait_network};
+use support::netns::Netns;
+use support::{CONVERGENCE_WAIT, holds_within, resumed, wait_until};
 
 /// How soon frames pass again after a change, as docs/features/nat-traversal.md promises.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(15);

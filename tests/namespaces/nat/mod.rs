@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use vxmesh::api::NatPath;
 
-use crate::common::cluster::Container;
-use crate::common::host::Host;
-use crate::common::netns::{Netns, Output};
-use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, tool, wait_until};
+use support::cluster::Container;
+use support::host::Host;
+use support::netns::{Netns, Output};
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, tool, wait_until};
 
 fn can_run() -> Result<(), String> {
     root().and_then(|()| tool("nft"))

@@ -1,12 +1,12 @@
 //! The data path through a relay.
 
 use super::{can_run, path};
-use crate::common::cluster::container;
-use crate::common::host::Host;
-use crate::common::internet::{Internet, NatKind};
-use crate::common::lab::{Family, wait_network};
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::transfer::Transfer;
+use support::cluster::container;
+use support::host::Host;
+use support::internet::{Internet, NatKind};
+use support::lab::{Family, wait_network};
+use support::problems::{wait_named, wait_over};
+use support::transfer::Transfer;
 
 #[test]
 fn workers_relay_full_packets_up_to_a_limit_that_status_names() {

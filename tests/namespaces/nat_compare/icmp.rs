@@ -11,7 +11,7 @@ use super::lab::{BEHIND_NARROW_PATH, OTHER_PEER, PEER, REJECT_CODES, REJECTED, U
 use super::scene::{BOTH, EGRESS, Scene, Situation};
 use super::sockets::{End, MARKS, Received, first_ready, kept, open, udp};
 use super::udp::{ask, exchange};
-use crate::common::netns::Netns;
+use support::netns::Netns;
 
 pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("datagram to a closed port", BOTH, closed_port),

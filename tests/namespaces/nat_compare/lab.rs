@@ -9,9 +9,9 @@
 use std::fs;
 use std::net::IpAddr;
 
-use crate::common::host::Host;
-use crate::common::netns::Netns;
-use crate::common::wait_until;
+use support::host::Host;
+use support::netns::Netns;
+use support::wait_until;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NatKind {

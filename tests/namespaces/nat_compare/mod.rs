@@ -27,7 +27,7 @@ use lab::{NatKind, NatLab};
 use manual::Comparison;
 use scene::{Scene, Situation, Variant};
 
-use crate::common::{root, tool};
+use support::{root, tool};
 
 #[test]
 fn programs_observe_only_the_differences_that_the_manual_lists() {

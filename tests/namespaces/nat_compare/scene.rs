@@ -7,7 +7,7 @@ use socket2::{Protocol, Socket, Type};
 
 use super::lab::{FIRST_PUBLISHED_PORTS, INSIDE, NatLab, OUTSIDE, PEER, UPLINK, container_ip};
 use super::sockets::{End, open};
-use crate::common::netns::Netns;
+use support::netns::Netns;
 
 /// How the client reaches the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, 
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use crate::common::netns::Netns;
-use crate::common::{CONVERGENCE_WAIT, resumed};
+use support::netns::Netns;
+use support::{CONVERGENCE_WAIT, resumed};
 
 /// DSCP 46 (expedited forwarding) and ECT(1).
 pub(super) const MARKS: u8 = 46 << 2 | 1;

@@ -9,7 +9,7 @@ use socket2::{Protocol, Socket, Type};
 use super::lab::{BEHIND_NARROW_PATH, OTHER_PEER, PEER, SINGLE_UDP_PORT};
 use super::scene::{BOTH, EGRESS, INGRESS, Path, Scene, Situation};
 use super::sockets::{End, MARKS, Received, first_ready, kept, open, udp};
-use crate::common::wait_until;
+use support::wait_until;
 
 pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("address of a UDP client", BOTH, |s| s.owner(exchange(s).2.ip())),

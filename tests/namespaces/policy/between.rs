@@ -8,11 +8,11 @@ use vxmesh::api::Service;
 use super::lab::{
     Connection, Member, VNI, expect_drops, expect_icmp_error, hosts, listen, member, reaches, receive, udp_socket,
 };
-use crate::common::frames::{BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
-use crate::common::host::Host;
-use crate::common::lab::Pair;
-use crate::common::raw::PacketSocket;
-use crate::common::{SHORT_WAIT, root, wait_until};
+use support::frames::{BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
+use support::host::Host;
+use support::lab::Pair;
+use support::raw::PacketSocket;
+use support::{SHORT_WAIT, root, wait_until};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 const GATEWAY_MAC: Mac = [0x02, 0x42, 10, 1, 0, 1];

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use vxmesh::api::Endpoint;
 
-use crate::common::frames::Mac;
-use crate::common::host::Host;
-use crate::common::lab::{Family, Pair, attach_known};
-use crate::common::netns::Netns;
-use crate::common::{SHORT_WAIT, resumed, wait_until};
+use support::frames::Mac;
+use support::host::Host;
+use support::lab::{Family, Pair, attach_known};
+use support::netns::Netns;
+use support::{SHORT_WAIT, resumed, wait_until};
 
 pub(super) const VNI: u32 = 5000;
 

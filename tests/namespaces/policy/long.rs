@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::sites::Sites;
-use crate::common::netns::Output;
-use crate::common::{root, tool};
+use support::netns::Output;
+use support::{root, tool};
 
 /// Each tool as the manual calls it, and a script that ends with a look at what the tool has fetched. `$1` is the first
 /// of its names. pip and npm get no name: they ask for their defaults.

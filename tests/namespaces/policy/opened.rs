@@ -3,9 +3,9 @@
 use hickory_proto::rr::Record;
 
 use super::sites::{Sites, pass};
-use crate::common::dns::{can, data};
-use crate::common::netns::Netns;
-use crate::common::zone_server::address_record;
+use support::dns::{can, data};
+use support::netns::Netns;
+use support::zone_server::address_record;
 
 #[test]
 fn trap_1_a_name_opens_only_the_addresses_in_our_answer_to_this_container() {

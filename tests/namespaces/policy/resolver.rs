@@ -8,9 +8,9 @@ use hickory_proto::rr::rdata::{CNAME, HTTPS, SVCB};
 use hickory_proto::rr::{Name, RData};
 
 use super::sites::{HOST, Sites, pass};
-use crate::common::dns::{can, code, data, dig};
-use crate::common::zone_server::{address_record, record};
-use crate::common::{SHORT_WAIT, wait_until};
+use support::dns::{can, code, data, dig};
+use support::zone_server::{address_record, record};
+use support::{SHORT_WAIT, wait_until};
 
 #[test]
 fn trap_6_only_allowed_names_are_asked_outside() {

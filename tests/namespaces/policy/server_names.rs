@@ -7,10 +7,10 @@ use vxmesh::core::edge::EdgeFlowId;
 use vxmesh::core::edge::message::{EdgeOrder, EdgeReport};
 
 use super::sites::{Sites, expect, expect_reset, pass};
-use crate::common::client_hello::{hello, long_hello};
-use crate::common::dns::can;
-use crate::common::edge::{EdgeLab, container};
-use crate::common::{SHORT_WAIT, root, wait_until};
+use support::client_hello::{hello, long_hello};
+use support::dns::can;
+use support::edge::{EdgeLab, container};
+use support::{SHORT_WAIT, root, wait_until};
 
 const CDN: &str = "203.0.113.5";
 

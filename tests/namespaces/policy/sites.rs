@@ -3,11 +3,11 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 
-use crate::common::dns::data;
-use crate::common::host::Host;
-use crate::common::netns::{Netns, cable};
-use crate::common::zone_server::ZoneServer;
-use crate::common::{SHORT_WAIT, resumed, wait_until};
+use support::dns::data;
+use support::host::Host;
+use support::netns::{Netns, cable};
+use support::zone_server::ZoneServer;
+use support::{SHORT_WAIT, resumed, wait_until};
 
 /// The host's address, which is a public one.
 pub(super) const HOST: &str = "198.51.100.1";

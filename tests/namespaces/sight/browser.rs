@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::Running;
-use crate::common::netns::{Netns, Output};
-use crate::common::{SHORT_WAIT, holds_within};
+use support::netns::{Netns, Output};
+use support::{SHORT_WAIT, holds_within};
 
 /// WebDriver's codes of keys.
 pub(super) const TAB: &str = "\u{e004}";

@@ -8,13 +8,13 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{Running, at, named};
-use crate::common::fabric::Fabric;
-use crate::common::host::{Host, VXMESH};
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::{Netns, Output};
-use crate::common::transfer::transfer;
-use crate::common::{root, tool, wait_until};
 use crate::edges::{AddressMirror, PORT, see};
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::lab::{wait_members, wait_network};
+use support::netns::{Netns, Output};
+use support::transfer::transfer;
+use support::{root, tool, wait_until};
 
 /// `web` on host-a and `db` on host-b. Only host-b lets others capture all.
 fn lab(fabric: &Fabric, options: &str) -> ([Host; 2], [Netns; 2]) {
@@ -114,7 +114,7 @@ fn only_root_may_capture() {
     let (hosts, _boxes) = lab(&fabric, "");
     let (program, socket) = (dir.path().join("vxmesh"), hosts[0].socket());
     // Another test's child may inherit a file that this process writes, and the file could not be run then.
-    assert!(Output::of(Command::new("cp").arg(VXMESH).arg(&program)).ok());
+    assert!(Output::of(Command::new("cp").arg(binary()).arg(&program)).ok());
     for place in [dir.path(), socket.parent().unwrap(), &socket] {
         fs::set_permissions(place, fs::Permissions::from_mode(0o777)).unwrap();
     }
@@ -139,12 +139,13 @@ fn wireshark_lists_containers_and_captures_there() {
         r#"set -e
         directory=$(tshark -G folders | sed -n 's/^\(Global \)\?Extcap path:\s*//p')
         mount -t tmpfs none "$directory"
-        {VXMESH} install wireshark
+        {vxmesh} install wireshark
         tshark -D
         timeout 60 tshark -i vxmesh-{:.12} -c 4 -T fields -e frame.comment
-        {VXMESH} uninstall wireshark
+        {vxmesh} uninstall wireshark
         echo "left: $(ls "$directory")""#,
-        hosts[0].endpoint("db").id
+        hosts[0].endpoint("db").id,
+        vxmesh = binary()
     );
     let mut shell = Command::new("unshare");
     shell.args(["--mount", "--net", "sh", "-c", &script]).env("VXMESH_SOCKET", hosts[0].socket());

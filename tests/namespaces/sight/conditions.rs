@@ -8,12 +8,12 @@ use serde_json::Value;
 use vxmesh::api::{FlowReport, FlowState, PartyKind, TrafficReport, Verdict};
 
 use super::{Running, at, flows, named, wait_flow};
-use crate::common::dns::{self, ELSEWHERE, Manner, Upstream};
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::{Netns, Output};
-use crate::common::{root, tool, wait_until};
 use crate::edges::{AddressMirror, PORT, see, see_udp};
+use support::dns::{self, ELSEWHERE, Manner, Upstream};
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::{Netns, Output};
+use support::{root, tool, wait_until};
 
 fn json_lines<T: serde::de::DeserializeOwned>(host: &Host, line: &str) -> Vec<T> {
     host.ok(&format!("{line} --format json")).lines().map(|line| serde_json::from_str(line).unwrap()).collect()

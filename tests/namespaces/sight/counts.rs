@@ -7,14 +7,14 @@ use std::time::Duration;
 use vxmesh::api::{Flow, PartyKind, Verdict};
 
 use super::{Running, at, flows, iperf, named, top, top_of, vip, wait_flow};
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::wait_network;
-use crate::common::netns::Netns;
-use crate::common::problems::{wait_named, wait_over};
-use crate::common::{SHORT_WAIT, holds_within, root, tool, wait_until};
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_large, see_udp, v6};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::wait_network;
+use support::netns::Netns;
+use support::problems::{wait_named, wait_over};
+use support::{SHORT_WAIT, holds_within, root, tool, wait_until};
 
 const IPERF: u16 = 5201;
 

@@ -4,12 +4,12 @@ use std::net::{IpAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::{at, flows, iperf, named, top_of, vip};
-use crate::common::cluster::memory;
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::problems::wait_named;
-use crate::common::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::cluster::memory;
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::Netns;
+use support::problems::wait_named;
+use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// The ports of the server. Each socket of the client has a connection to each.
 const PORTS: std::ops::Range<u16> = 1000..1500;

@@ -5,13 +5,13 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use vxmesh::api::{Explanation, StepResult};
 
 use super::{at, named};
-use crate::common::dns::{ELSEWHERE, Manner, Upstream};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{UNDERLAY, wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::problems::wait_named;
-use crate::common::{root, tool, wait_until};
+use support::dns::{ELSEWHERE, Manner, Upstream};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::netns::Netns;
+use support::problems::wait_named;
+use support::{root, tool, wait_until};
 
 /// Two hosts with a resolver outside. `web` is on the first host, and `db` listens on the second.
 pub(super) struct Lab {

@@ -11,11 +11,11 @@ use vxmesh::api::{Explanation, StepResult};
 
 use super::explain::{Lab, check, explain};
 use super::{at, named};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::{SHORT_WAIT, root, tool, wait_until};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::Netns;
+use support::{SHORT_WAIT, root, tool, wait_until};
 
 fn listen(ns: &Netns, port: u16) -> TcpListener {
     ns.enter(|| TcpListener::bind(("::", port)).unwrap())

@@ -18,9 +18,9 @@ use std::sync::mpsc::{self, Receiver};
 use serde_json::Value;
 use vxmesh::api::{ContainerTraffic, Flow, Traffic};
 
-use crate::common::host::Host;
-use crate::common::netns::{Netns, command};
-use crate::common::{SHORT_WAIT, holds_within, wait_until};
+use support::host::Host;
+use support::netns::{Netns, command};
+use support::{SHORT_WAIT, holds_within, wait_until};
 
 /// A process that runs beside a test, killed when dropped.
 struct Running {

@@ -3,9 +3,9 @@
 use vxmesh::api::{FlowReport, TrafficReport, Verdict};
 
 use super::{at, named};
-use crate::common::dns;
-use crate::common::wait_until;
 use crate::edges::{AddressMirror, EgressLab, PORT, see};
+use support::dns;
+use support::wait_until;
 
 #[test]
 fn a_refusal_is_one_line_with_its_container_its_target_and_its_rule() {

@@ -6,12 +6,12 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use serde_json::{Value, json};
 
 use super::{lost, record};
-use crate::common::cluster::wait_down;
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, wait_until};
+use support::cluster::wait_down;
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, wait_until};
 
 /// Maps whose keys are no names of fields.
 const ANY_KEY: &[&str] = &["Containers", "Labels", "Options", "labels", "labels_add", "options", "events ->[].fields"];

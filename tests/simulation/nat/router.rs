@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::sim::network::Dice;
+use support::sim::network::Dice;
 
 /// `nf_conntrack_udp_timeout`, for a flow without a reply.
 const UNREPLIED_TIMEOUT: Duration = Duration::from_secs(30);

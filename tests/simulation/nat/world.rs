@@ -13,7 +13,7 @@ use vxmesh::wire::vxlan::{PORT, Vni};
 
 use super::host::{FRAME_MARK, LinkHost, has_plaintext};
 use super::router::{NatKind, NatRouter};
-use crate::sim::network::{Dice, Network};
+use support::sim::network::{Dice, Network};
 
 const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -6,13 +6,13 @@ mod long {
 
     use vxmesh::api::Endpoint;
 
-    use crate::common::fabric::Fabric;
-    use crate::common::host::Host;
-    use crate::common::netns::Netns;
-    use crate::common::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within};
     use crate::sight::browser::Browser;
     use crate::sight::page::{Served, bytes_shown, can_browse, group, send, widest_line};
     use crate::sight::top;
+    use support::fabric::Fabric;
+    use support::host::Host;
+    use support::netns::Netns;
+    use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within};
 
     /// Each client with its servers.
     const CALLS: [(&str, &str); 13] = [

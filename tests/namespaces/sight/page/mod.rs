@@ -8,11 +8,11 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use super::Running;
 use super::browser::{Browser, ENTER, TAB};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::one_host;
-use crate::common::netns::Netns;
-use crate::common::{root, tool, wait_until};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::one_host;
+use support::netns::Netns;
+use support::{root, tool, wait_until};
 
 /// `vxmesh ui`, in a namespace of its own.
 pub(super) struct Served {

@@ -7,14 +7,14 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use serde_json::Value;
 
 use super::{bytes_shown, can_browse, group, send, widest_line};
-use crate::common::dns::{self, ELSEWHERE, Manner, Upstream};
-use crate::common::fabric::Fabric;
-use crate::common::host::Host;
-use crate::common::lab::{UNDERLAY, wait_members, wait_network};
-use crate::common::netns::Netns;
-use crate::common::{SHORT_WAIT, wait_until};
 use crate::sight::browser::{Browser, ENTER, ESCAPE};
 use crate::sight::{Running, at, named};
+use support::dns::{self, ELSEWHERE, Manner, Upstream};
+use support::fabric::Fabric;
+use support::host::Host;
+use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::netns::Netns;
+use support::{SHORT_WAIT, wait_until};
 
 /// Each service with its number of replicas.
 const SERVICES: [(&str, usize); 8] =

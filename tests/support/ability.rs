@@ -1,0 +1,62 @@
+//! Checks whether a test can run on this machine, and reports skipped tests.
+
+use std::env;
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+/// Reports that the calling test cannot run, in the file where `tests/run` counts skipped tests.
+///
+/// # Panics
+///
+/// Without that file. The test harness knows only two results, and the test has not passed.
+pub fn skip(why: &str) {
+    let Some(file) = env::var_os("VXMESH_SKIP_FILE") else { panic!("the test cannot run here: {why}") };
+    let [program, test] = ["NEXTEST_BINARY_ID", "NEXTEST_TEST_NAME"].map(|name| env::var(name).unwrap());
+    let line = format!("SKIPPED: {} {test}: {why}\n", program.trim_start_matches("vxmesh-tests::"));
+    OpenOptions::new().create(true).append(true).open(file).unwrap().write_all(line.as_bytes()).unwrap();
+}
+
+/// Without root, lets plain `cargo test` report all tests of this program as ignored. Tests that are asked for by
+/// name still run.
+#[macro_export]
+macro_rules! ignore_without_root {
+    () => {
+        // The harness owns `main`, so this must run before it.
+        #[used]
+        #[unsafe(link_section = ".init_array")]
+        static IGNORE_WITHOUT_ROOT: extern "C" fn() = $crate::restart_to_ignore_tests;
+    };
+}
+
+#[doc(hidden)]
+pub extern "C" fn restart_to_ignore_tests() {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let runs_all = arguments.iter().all(|it| it.starts_with('-') && it != "--bench" && it != "--list");
+    if runs_all && !nix::unistd::Uid::effective().is_root() {
+        eprintln!("These tests are ignored without root. tests/run runs the few that need none.");
+        // A test cannot declare itself ignored at run time, but `--bench` ignores all that is no benchmark.
+        let error = Command::new(env::current_exe().unwrap()).args(arguments).arg("--bench").exec();
+        panic!("cannot restart the test program: {error}");
+    }
+}
+
+/// Returns an error if this process may not create namespaces and TAPs.
+pub fn root() -> Result<(), String> {
+    if !nix::unistd::Uid::effective().is_root() {
+        return Err("it makes network namespaces, which needs root".into());
+    }
+    if !Path::new("/dev/net/tun").exists() {
+        return Err("there is no /dev/net/tun: `modprobe tun`".into());
+    }
+    ["ip", "ping"].into_iter().try_for_each(tool)
+}
+
+/// Returns an error if a program is not installed.
+pub fn tool(name: &str) -> Result<(), String> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let found = env::split_paths(&path).chain(["/usr/sbin".into(), "/sbin".into()]).any(|dir| dir.join(name).is_file());
+    if found { Ok(()) } else { Err(format!("{name} is not installed")) }
+}

@@ -1,0 +1,95 @@
+//! The labs of the tests: namespaces, daemons in them, checked transfers, raw frames.
+//!
+//! | module | its hosts are |
+//! | --- | --- |
+//! | [`lab`], [`host`], [`fabric`] | network namespaces with a daemon each |
+//! | [`engines`] | sets of namespaces with their own /run and /var, for Docker and Podman |
+//! | [`docs`] | root shells that read the commands of a page |
+//! | [`systemd`] | sets of namespaces in which systemd boots |
+//! | [`machine`] | virtual machines |
+//! | [`sim`] | the cluster's core on a virtual clock and a virtual network |
+//!
+//! All names contain the process id and a number, so that tests can run in parallel. Everything is
+//! removed when its owner is dropped, also while a failed test unwinds.
+
+#![allow(clippy::new_without_default, reason = "`new` starts processes and creates namespaces")]
+
+mod ability;
+pub mod capture;
+pub mod client_hello;
+pub mod cluster;
+pub mod dns;
+pub mod docs;
+pub mod edge;
+pub mod engines;
+pub mod fabric;
+pub mod faulty_cable;
+pub mod frames;
+pub mod host;
+pub mod http;
+pub mod internet;
+pub mod lab;
+pub mod machine;
+pub mod netns;
+pub mod numbered;
+pub mod pages;
+pub mod problems;
+pub mod raw;
+pub mod sim;
+pub mod systemd;
+pub mod transfer;
+pub mod zone_server;
+
+use std::io;
+use std::time::{Duration, Instant};
+
+pub use ability::{restart_to_ignore_tests, root, skip, tool};
+
+/// The top of the repository.
+pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+/// Long enough for anything that should happen at once, on a busy machine.
+pub const SHORT_WAIT: Duration = Duration::from_secs(20);
+
+/// Long enough for probes, suspicions and repairs.
+pub const CONVERGENCE_WAIT: Duration = Duration::from_secs(60);
+
+/// Waits until `condition` holds, and panics with `what` if it never does.
+pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
+    assert!(holds_within(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
+}
+
+/// Returns whether `condition` holds before `limit` has passed.
+pub fn holds_within(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    let end = Instant::now() + limit;
+    loop {
+        if condition() {
+            return true;
+        }
+        if Instant::now() >= end {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Calls `receive` again if it was interrupted. The kernel does not resume receives with a timeout after this process
+/// was stopped, as a paused machine or container does.
+pub fn resumed<T>(mut receive: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match receive() {
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+            received => return received,
+        }
+    }
+}
+
+/// Skips the test unless `$check` is `Ok`.
+#[macro_export]
+macro_rules! need {
+    ($check:expr) => {
+        if let Err(why) = $check {
+            return $crate::skip(&why);
+        }
+    };
+}
