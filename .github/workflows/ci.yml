@@ -12,7 +12,7 @@ jobs:
   gate:
     runs-on: ubuntu-latest
     timeout-minutes: 90
-    # tests/run installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
+    # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
     container:
       image: rust:1-bookworm
       options: --privileged --init

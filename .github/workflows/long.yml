@@ -1,0 +1,31 @@
+name: Long tests
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    strategy:
+      fail-fast: false
+      matrix:
+        parts: [tests, docker, checked, simulator, kernels packages benchmarks, fuzz]
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
+    container:
+      image: rust:1-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # tests/released builds earlier versions from their commits.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.parts == 'fuzz'
+        run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
+      - run: tests/long ${{ matrix.parts }}
