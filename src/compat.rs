@@ -1,7 +1,8 @@
 //! The names that released versions had for items which have been renamed or moved since.
 //!
 //! Each module here belongs to the module with its path, which takes the names in by `released_names!`. A rename of a
-//! public item adds a line here. `tests/released/library.rs` fails to compile if one is missing.
+//! public item adds a line here, or in `src/datapath/compat.rs`. `tests/released/library.rs` fails to compile if one is
+//! missing.
 
 #![allow(missing_docs, reason = "each name is documented at its successor")]
 
@@ -27,30 +28,9 @@ pub(crate) mod core {
     pub use crate::core::{dns as names, shard as group};
 }
 
-pub(crate) mod core_balance {
-    pub use crate::core::balance::{
-        BackendHealth as Standing, BackendRefusal as Refused, BalancerStats as Stats, DnatRoute as Route,
-        FragmentKey as Key, FragmentTracker as Fragments, GeneratedFrame as Notice, OriginalDestination as Called,
-        PacketContext as Context, RetriedFlow as Moved, SharedFlowState as FlowCount, SocketPair as Ends,
-        TcpSegment as Segment, TransportPacket as Packet, VipBackend as Backend,
-    };
-    pub use crate::core::stats::drops::DropReason as Refusal;
-}
-
-pub(crate) mod core_balance_reset {
-    pub use crate::core::balance::reset::SeqAckFlags as Numbers;
-
-    /// Since 0.2, `reset::write` takes the MACs and the sockets as pairs.
-    #[derive(Clone, Copy, Debug)]
-    pub struct End {
-        pub mac: crate::wire::mac::Mac,
-        pub ip: std::net::IpAddr,
-        pub port: u16,
-    }
-}
-
 pub(crate) mod core_cluster {
     pub use crate::core::cluster::{bootstrap as fleet, extensions as additions, state as machine};
+    pub use vxmesh_datapath::core::release;
 }
 
 pub(crate) mod core_cluster_allocate {
@@ -102,6 +82,10 @@ pub(crate) mod core_cluster_rpc {
     };
 }
 
+pub(crate) mod core_cluster_secret {
+    pub use vxmesh_datapath::core::keys::resolver;
+}
+
 pub(crate) mod core_cluster_secret_envelope {
     pub use crate::core::cluster::secret::envelope::{
         DatagramRefusal as Refusal, ENVELOPE_OVERHEAD as OVERHEAD, EnvelopeOpener as Opener, EnvelopeSealer as Sealer,
@@ -121,10 +105,6 @@ pub(crate) mod core_cluster_secret_replay {
         GOSSIP_REPLAY_WINDOW as WINDOW, GossipReplayFilter as Replay, MAX_LIVE_REPLAY_SESSIONS as SESSIONS,
         MAX_REPLAY_SENDERS as SENDERS, MAX_RETIRED_REPLAY_SESSIONS as RETIRED, NoncePrefix as Start,
     };
-}
-
-pub(crate) mod core_cluster_secret_resolver {
-    pub use crate::core::cluster::secret::resolver::NoiseResolver as Resolver;
 }
 
 pub(crate) mod core_cluster_secret_session {
@@ -149,30 +129,13 @@ pub(crate) mod core_cluster_voting {
     };
 }
 
-pub(crate) mod core_collections_map {
-    pub use crate::core::collections::map::SeededMap as Map;
-}
-
-pub(crate) mod core_collections_replay_window {
-    pub use crate::core::collections::replay_window::ReplayWindow as Window;
-}
-
-pub(crate) mod core_connections {
-    pub use crate::core::connections::{
-        BackendLookup as Backends, ConnectionCursor as Cursor, ConnectionKey as Key, ConnectionOutcome as Outcome,
-        ConnectionReport as Report, ConnectionSnapshot as Connection, ConnectionStage as Stage,
-        ConnectionTable as Connections, GUARANTEED_RECORDS as GUARANTEED, LinkTraffic as Share,
-        LocalEndpointKey as Owner, MAX_RECORDS_PER_CONTAINER as MOST_OF_CONTAINER,
-        MAX_RECORDS_PER_HOST as MOST_OF_HOST, ObservedFrame as Passage, TapDirection as Way, TrafficLink as Link,
-    };
-}
-
 pub(crate) mod core_dns {
     pub use crate::core::dns::{
         CLUSTER_DOMAIN as DOMAIN, DNS_TTL as TTL, DnsTransport as Transport, DnsVerdict as Verdict, DnsView as View,
         DnsZone as Zone, KnownNames as Known, MAX_DNS_QUERY_LEN as LARGEST_QUESTION,
         MAX_DNS_UDP_LEN as LARGEST_DATAGRAM, ZoneEndpoint as Entry, ZoneService as Service, ZoneTask as Task,
     };
+    pub use crate::core::frames::gateway_dns as gateway;
 }
 
 pub(crate) mod core_dns_forward {
@@ -182,54 +145,6 @@ pub(crate) mod core_dns_forward {
         UPSTREAM_ATTEMPT_TIMEOUT as PATIENCE, UPSTREAM_BACKOFF as REST, UPSTREAM_TOTAL_TIMEOUT as BUDGET,
         UpstreamAttempt as Attempt, UpstreamOutcome as Heard,
     };
-}
-
-pub(crate) mod core_edge {
-    pub use crate::core::edge::{
-        EDGE_FLOW_PORT as PORT, EDGE_GATEWAY_V4 as GATEWAY_V4, EDGE_GATEWAY_V6 as GATEWAY_V6,
-        EDGE_INGRESS_SOURCE_PORT as CALLING_PORT, EdgeFlowId as Flow, FIRST_INGRESS_FLOW as INCOMING,
-        FLOW_ID_LIMIT as FLOWS,
-    };
-
-    pub mod paths {
-        pub use crate::core::edge::return_paths::ReturnPaths as Paths;
-    }
-}
-
-pub(crate) mod core_edge_flows {
-    pub use crate::core::edge::flows::{FlowKey as Ends, NatFlowPhase as Phase, NatStats as Stats, NatTable as Flows};
-}
-
-pub(crate) mod core_edge_handover {
-    pub use crate::core::edge::handover::{
-        HANDOVER_READY as READY, HANDOVER_TAKEN as TAKEN, HandoverConnection as Connection, HandoverDirection as Way,
-        HandoverItem as Item, HandoverUdpFlow as Datagrams, MAX_HANDOVER_FDS as DESCRIPTORS, ProxyStage as Stage,
-        UdpSocketOwner as Owner, UnsentBytes as Rest,
-    };
-}
-
-pub(crate) mod core_edge_handshakes {
-    pub use crate::core::edge::handshakes::IngressHandshakes as Handshakes;
-}
-
-pub(crate) mod core_edge_message {
-    pub use crate::core::edge::message::{
-        ContainerSocket as Container, EdgeFlowOrigin as Origin, EdgeOrder as Order, EdgeQuotaOwner as Sharer,
-        EdgeQuotaReached as Full, EdgeReport as Report, EgressFailure as Failure, IngressMapping as Placement,
-        MAX_EDGE_MESSAGE_LEN as MAX,
-    };
-}
-
-pub(crate) mod core_frames_envelope {
-    pub use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT as HOP_LIMIT, FrameEnvelope as Envelope};
-}
-
-pub(crate) mod core_frames_guest_nat {
-    pub use crate::core::frames::guest_nat::GuestNat as Guest;
-}
-
-pub(crate) mod core_ipam {
-    pub use crate::core::ipam::IpamPool as Pool;
 }
 
 pub(crate) mod core_node {
@@ -243,68 +158,6 @@ pub(crate) mod core_node {
 
 pub(crate) mod core_node_health {
     pub use crate::core::node::health::{HealthCheckAttempt as Attempt, HealthScheduler as Tests};
-}
-
-pub(crate) mod core_plan {
-    pub use crate::core::plan::{
-        AddressHolders as Holders, AllowedAddressTable as Allowed, BackendHealth as Standing, Egress as Exit,
-        EgressDenyList as Rules, ForwardTarget as Target, IngressTarget as Entrance, LocalPort as Port,
-        NetworkPlan as Network, NetworkPlanSpec as Spec, RemoteEndpoint as Remote, RoutedSubnet as Subnet,
-        VipBackend as Backend,
-    };
-
-    /// An address, a transport protocol and a port.
-    pub type Socket = (std::net::IpAddr, u8, u16);
-}
-
-pub(crate) mod core_pmtu {
-    pub use crate::core::pmtu::{
-        COMMON_PATH_MTUS as PLAUSIBLE, MAX_PMTU_PROBES as MAX_PROBES, PathStatus as Standing, PmtuProbe as Probe,
-        PmtuProber as Prober, PmtuSettings as Settings,
-    };
-}
-
-pub(crate) mod core_seal {
-    pub use crate::core::seal::{
-        CipherOffer as Offer, EstablishedSession as Established, OpenedFrame as Opened, SealConfig as Config,
-        SealDatagram as Datagram, SealPeer as Peer, SealUsage as Usage, SealedRoute as Route,
-        SessionKeyring as Keyring, SessionReport as Report, ShardSeal as GroupSeal,
-    };
-}
-
-pub(crate) mod core_seal_cipher {
-    pub use crate::core::seal::cipher::{AeadConstructor as Maker, CipherBackend as Backend, CipherSuite as Suite};
-}
-
-pub(crate) mod core_seal_lane {
-    pub use crate::core::seal::lane::{
-        LANE_REPLAY_WINDOW as WINDOW, LANES_PER_ROW as LANES, LaneReceiver as Receiver, LaneSender as Sender,
-    };
-}
-
-pub(crate) mod core_shard {
-    pub use crate::core::shard::{
-        MAX_WORKERS as MOST_WORKERS, PerShard as ByGroup, ShardId as Group, ShardMap as Roster,
-    };
-}
-
-pub(crate) mod core_stats_drops {
-    pub use crate::core::stats::drops::DropReason as Reason;
-}
-
-pub(crate) mod core_stats_encryption {
-    pub use crate::core::stats::encryption::{EncryptionCounters as Ledger, EncryptionStats as Reading};
-}
-
-pub(crate) mod core_stats_traffic {
-    pub use crate::core::stats::traffic::{TrafficMeter as Meter, TrafficTotals as Traffic, TrafficVolume as Volume};
-}
-
-pub(crate) mod core_switch {
-    pub use crate::core::switch::{
-        FdbUpdate as Lesson, FrameVerdict as Verdict, NatState as Outside, RefusedPacket as Refusal,
-        VtepAdmission as Admission,
-    };
 }
 
 pub(crate) mod core_tables {
@@ -343,29 +196,6 @@ pub(crate) mod daemon_server {
 
 pub(crate) mod daemon_state {
     pub use crate::daemon::Control;
-}
-
-pub(crate) mod dataplane {
-    pub use crate::dataplane::{
-        CaptureQueue as Capture, CaptureRecord as Captured, DataplaneConfig as Config, DataplaneEvent as Event,
-        OffloadStatus as OffloadState, PendingReply as Answer, vm_socket as monitor,
-    };
-}
-
-pub(crate) mod dataplane_counters {
-    pub use crate::dataplane::counters::CounterSnapshot as Snapshot;
-}
-
-pub(crate) mod dataplane_edge {
-    pub use crate::dataplane::edge::EdgeLink as Link;
-}
-
-pub(crate) mod dataplane_vm_socket {
-    pub use crate::dataplane::vm_socket::VmSocketBridge as Monitor;
-}
-
-pub(crate) mod edge {
-    pub use crate::edge::EdgeSettings as Settings;
 }
 
 pub(crate) mod engine_docker_api {
@@ -514,8 +344,4 @@ pub(crate) mod lab_privilege {
 
 pub(crate) mod lab_underlay {
     pub use crate::lab::underlay::{LabUnderlay as Underlay, UnderlaySite as Site};
-}
-
-pub(crate) mod wire {
-    pub use crate::wire::nat as readdress;
 }

@@ -30,14 +30,13 @@ pub mod core;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod daemon;
 #[cfg_attr(not(internals), doc(hidden))]
-pub mod dataplane;
-#[cfg_attr(not(internals), doc(hidden))]
-pub mod edge;
-#[cfg_attr(not(internals), doc(hidden))]
 pub mod engine;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod host;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod lab;
-#[warn(missing_docs)]
-pub mod wire;
+
+#[doc(inline)]
+pub use vxmesh_datapath::wire;
+#[cfg_attr(not(internals), doc(hidden))]
+pub use vxmesh_datapath::{dataplane, edge};

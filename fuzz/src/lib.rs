@@ -1,7 +1,6 @@
-//! Code that the fuzz targets share, and the modules `api`, `core` and `wire` of vxmesh.
+//! Code that the fuzz targets share, and the modules `api` and `core` of vxmesh.
 //!
-//! These modules are compiled here, because the whole of vxmesh takes 15 minutes to build
-//! with instrumentation.
+//! These two are compiled here, because the whole of vxmesh takes 15 minutes to build with instrumentation.
 
 use testing::ones_sum;
 use wire::frame::{Net, View};
@@ -15,8 +14,6 @@ macro_rules! released_names {
 #[path = "../../src/api/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod api;
-#[path = "../../src/core/balance/testing.rs"]
-pub mod balance;
 #[path = "../../src/core/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod core;
@@ -27,10 +24,9 @@ pub mod member;
 pub mod outside_icmp;
 pub mod peer_query;
 pub mod switch;
-#[path = "../../src/wire/testing.rs"]
-pub mod testing;
-#[path = "../../src/wire/mod.rs"]
-pub mod wire;
+
+pub use vxmesh_datapath::core::balance::testing as balance;
+pub use vxmesh_datapath::wire::{self, testing};
 
 /// The offset of the transport's checksum field. `None` if the transport is unknown.
 pub fn checksum_field(view: &View) -> Option<usize> {

@@ -6,10 +6,10 @@ use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::{EdgeReport, MAX_EGRESS_ECHO_LEN, MAX_ICMP_QUOTE_LEN, RelayedIcmpError};
 use crate::testing::ones_sum;
 
-#[path = "../../src/edge/echo.rs"]
+#[path = "../../src/datapath/edge/echo.rs"]
 #[allow(dead_code, reason = "the edge process, which is not compiled here, builds the messages")]
 mod echo;
-#[path = "../../src/edge/ping_sequences.rs"]
+#[path = "../../src/datapath/edge/ping_sequences.rs"]
 mod ping_sequences;
 
 use echo::EchoResponse;

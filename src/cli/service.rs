@@ -307,7 +307,7 @@ fn summary(s: &api::Service) -> String {
     ];
     if s.mode == api::Mode::Vip {
         let affinity = s.affinity.map_or("-".to_owned(), |a| format!("client-ip:{a}"));
-        let scheduler = s.scheduler.show(|scheduler| text::scheduler(*scheduler).to_owned());
+        let scheduler = s.scheduler.show(|scheduler| scheduler.name().to_owned());
         rows.push(row(["SCHEDULER", &scheduler]));
         rows.push(row(["AFFINITY", &affinity]));
     }

@@ -21,16 +21,6 @@ impl ValueEnum for api::Mode {
     }
 }
 
-impl ValueEnum for api::Scheduler {
-    fn value_variants<'a>() -> &'a [api::Scheduler] {
-        &[api::Scheduler::RoundRobin, api::Scheduler::Maglev, api::Scheduler::LeastConn]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        Some(scheduler(*self).into())
-    }
-}
-
 /// A new value, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ValueOrNone<T>(pub(super) Option<T>);
@@ -95,14 +85,6 @@ fn probe(text: &str) -> Option<api::Probe> {
 
 fn milliseconds(text: &str) -> Option<u32> {
     u32::try_from(humantime::parse_duration(text).ok()?.as_millis()).ok()
-}
-
-pub(super) fn scheduler(scheduler: api::Scheduler) -> &'static str {
-    match scheduler {
-        api::Scheduler::RoundRobin => "rr",
-        api::Scheduler::Maglev => "maglev",
-        api::Scheduler::LeastConn => "least-conn",
-    }
 }
 
 /// As [`health`] reads it.

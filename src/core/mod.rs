@@ -4,61 +4,26 @@
 //! [`Now`], random bytes as arguments, and every map that is iterated has a fixed order, so that a simulator can run
 //! exactly this code.
 //!
-//! | data plane | what it decides |
-//! | --- | --- |
-//! | [`plan`] | the immutable snapshot that the daemon hands to the workers |
-//! | [`switch`] | where a frame goes: anti-spoofing, ARP and ND, FDB, routing, NAT for egress and ingress |
-//! | [`balance`] | load balancing: a flow's backend, and its DNAT |
-//! | [`conntrack`] | the flow key, the TCP state machine and the timeouts of all flow tables |
-//! | [`edge`] | the NAT tables for egress and ingress, and the protocol with the edge process |
-//! | [`connections`] | accounting: what each connection of a container has carried, and its outcome |
-//! | [`policy`] | rules: which connections a container may begin and accept |
-//! | [`seal`] | encryption: Noise handshakes, keys, sealed frames, replay |
-//! | [`hidden`] | which hosts are behind NAT, and what their links add to a datagram |
-//! | [`pmtu`] | path MTU discovery |
-//! | `probe` | what a TAP has seen of the connections of `vxmesh explain` |
-//! | [`shard`] | which worker carries whose frames |
-//! | [`dns`] | DNS answers, and the upstream resolver for other names |
-//!
-//! | control plane | what it decides |
+//! | module | what it decides |
 //! | --- | --- |
 //! | [`cluster`] | membership, failure detection, replicated entries, quorum, range ownership |
 //! | [`node`] | a node's commands, health checks, and the tables that follow from the cluster's entries |
 //! | [`tables`] | networks, endpoints and services: their validation, and the plan |
 //! | `manifest` | `apply` and `export`: the commands that make the records as a file says |
-//! | [`ipam`] | the arithmetic of address pools |
+//! | [`dns`] | DNS answers, and the upstream resolver for other names |
 //!
-//! [`limits`], [`stats`], [`frames`] and [`collections`] serve both.
+//! The other modules decide about frames, and are in [`vxmesh_datapath::core`].
 
-pub mod balance;
-pub(crate) mod capture_filter;
 pub mod cluster;
-pub mod collections;
-pub mod connections;
-pub mod conntrack;
 pub mod dns;
-pub mod edge;
-pub mod frames;
-pub mod hidden;
-mod id;
-pub mod ipam;
-pub mod limits;
 pub(crate) mod manifest;
-mod named;
 pub mod node;
-pub mod plan;
-pub mod pmtu;
-pub mod policy;
-pub(crate) mod probe;
-pub mod seal;
-pub mod shard;
-pub mod stats;
-pub mod switch;
 pub mod tables;
 
-pub(crate) use named::named;
+pub use vxmesh_datapath::core::{
+    Now, balance, collections, connections, conntrack, edge, frames, hidden, ipam, limits, plan, pmtu, policy, seal,
+    shard, stats, switch,
+};
+pub(crate) use vxmesh_datapath::core::{capture_filter, id, keys, named, node_id, probe, release, tap_kind};
 
 released_names!(core);
-
-/// Monotonic time since an arbitrary start, the same for all calls to one state machine.
-pub type Now = std::time::Duration;

@@ -19,7 +19,7 @@ use super::Control;
 use super::cluster::driver::{self, ControlSockets};
 use super::state::{DaemonState, StoredIdentity};
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::hidden_names::is_hidden;
+use crate::core::hidden::is_hidden;
 use crate::core::tables;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};

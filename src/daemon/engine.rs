@@ -20,10 +20,10 @@ use super::state::DaemonState;
 use crate::api;
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::NodeBody;
-use crate::core::cluster::release::Release;
 use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use crate::core::policy::RuleSpec;
+use crate::core::release::Release;
 use crate::core::tables::{
     EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership, ServiceRecord,
 };

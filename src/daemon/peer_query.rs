@@ -9,8 +9,8 @@ use super::state::DaemonShared;
 use crate::api::probe::ProbeQuery;
 pub(super) use crate::api::{PeerQuery, UnderlayAnswer};
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::release::Release;
 use crate::host::error::Error;
 
 impl UnderlayAnswer {

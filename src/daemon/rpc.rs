@@ -10,11 +10,11 @@ use tokio::time::sleep;
 
 use super::state::DaemonShared;
 use crate::core::cluster::entry::{NodeId, SignedEntry};
-use crate::core::cluster::hidden_names::{RELAYS_PER_HOST, is_hidden};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::hidden::is_in_name_range;
+use crate::core::hidden::{RELAYS_PER_HOST, is_hidden};
 use crate::host::peer_rpc::{RpcClientConnection, RpcProof};
 
 /// The time between attempts at two relays.

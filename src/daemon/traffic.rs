@@ -15,7 +15,7 @@ use super::peer_query::PeerQuery;
 use crate::api;
 use crate::api::conditions::FlowConditions;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::release::Release;
+use crate::core::release::Release;
 use crate::host::error::{Error, blocking};
 
 /// How long all hosts together have to answer. Each query has a shorter timeout of its own.

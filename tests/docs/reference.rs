@@ -151,7 +151,7 @@ fn the_drop_reasons_are_up_to_date() {
     for reason in reasons {
         writeln!(page, "| `{}` | {} |", reason.name(), cell(reason.explain())).unwrap();
     }
-    check_generated("drop-reasons.md", "src/core/stats/drops.rs", &page);
+    check_generated("drop-reasons.md", "src/datapath/core/stats/drops.rs", &page);
 }
 
 /// The names in backticks in the first column of a section's table.

@@ -68,17 +68,17 @@ const IMPURE: &[&str] = &[
 const UNSAFE: &[&str] = &[
     "src/host/netns.rs",
     "src/host/static_glibc.rs",
-    "src/core/seal/cipher/wiped.rs",
-    "src/dataplane/bpf.rs",
-    "src/dataplane/queue_limit.rs",
-    "src/dataplane/mmsg.rs",
-    "src/dataplane/packet_socket.rs",
-    "src/dataplane/read_ahead.rs",
-    "src/dataplane/tap.rs",
-    "src/dataplane/udp.rs",
-    "src/edge/keepalive.rs",
-    "src/edge/relay.rs",
-    "src/edge/udp_drops.rs",
+    "src/datapath/core/seal/cipher/wiped.rs",
+    "src/datapath/dataplane/bpf.rs",
+    "src/datapath/dataplane/queue_limit.rs",
+    "src/datapath/dataplane/mmsg.rs",
+    "src/datapath/dataplane/packet_socket.rs",
+    "src/datapath/dataplane/read_ahead.rs",
+    "src/datapath/dataplane/tap.rs",
+    "src/datapath/dataplane/udp.rs",
+    "src/datapath/edge/keepalive.rs",
+    "src/datapath/edge/relay.rs",
+    "src/datapath/edge/udp_drops.rs",
     "src/lab/cleanup.rs",
     "src/lab/ethtool.rs",
 ];
@@ -99,7 +99,7 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
     for path in source.paths(&module) {
         let at = format!("{file}:{}", path.line);
         if let [root, other, ..] = &path.segments[..]
-            && root == "crate"
+            && ["crate", "vxmesh_datapath"].contains(&root.as_str())
             && other != top
             && (!allowed.contains(&other.as_str()) || other == "lab" && !LAB_USERS.contains(&file))
         {
@@ -118,9 +118,10 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
     offences
 }
 
-/// Returns the module of a file: `src/core/switch/mod.rs` is `core::switch`.
+/// Returns the module of a file: `src/datapath/core/switch/mod.rs` is `core::switch`. The two crates count as one.
 fn module_of(file: &str) -> Vec<String> {
-    let path = file.trim_start_matches("src/").trim_end_matches(".rs").trim_end_matches("/mod");
+    let path = file.trim_start_matches("src/").trim_start_matches("datapath/");
+    let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
     path.split('/').filter(|s| !["lib", "main"].contains(s)).map(String::from).collect()
 }
 
@@ -245,6 +246,7 @@ fn imports_against_the_direction_are_found() {
         ("src/core/mod.rs", "#[cfg(test)] mod tests { use crate::daemon; }", "daemon"),
         ("src/dataplane/udp.rs", "macro_rules! m { () => { $crate::daemon::x } }", "daemon"),
         ("src/api.rs", "/* crate::cli */ fn f(a: crate::daemon::A) {}", "daemon"),
+        ("src/core/node/mod.rs", "use vxmesh_datapath::edge::run;", "edge"),
         ("src/daemon/mod.rs", "use crate::lab;", "lab"),
         ("src/cli/ping.rs", "use crate::lab::ping;", "lab"),
     ];
@@ -304,7 +306,7 @@ fn unsafe_is_found_outside_its_files() {
     let text = "// unsafe\n#![deny(unsafe_code)]\nfn f() { unsafe { g() } }";
     assert_eq!(offences("src/core/plan.rs", text, false), ["src/core/plan.rs:3 holds unsafe"]);
     assert_eq!(offences("src/main.rs", text, false), ["src/main.rs:3 holds unsafe"]);
-    assert_eq!(offences("src/dataplane/tap.rs", text, false), [""; 0]);
+    assert_eq!(offences("src/datapath/dataplane/tap.rs", text, false), [""; 0]);
 }
 
 #[test]

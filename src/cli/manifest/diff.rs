@@ -135,7 +135,7 @@ impl ManifestDiff {
 }
 
 /// Such as `service:db allow ingress shop:5432`.
-fn rule(subject: &str, RuleSpec { action, direction, target, dry_run }: &RuleSpec) -> String {
+fn rule(subject: &str, RuleSpec { action, direction, target, dry_run, .. }: &RuleSpec) -> String {
     let direction = if *direction == Direction::Ingress { " ingress" } else { "" };
     format!("{subject} {action}{direction} {target}{}", if *dry_run { " dry-run" } else { "" })
 }

@@ -276,7 +276,7 @@ impl RulesTable {
         let allow = self.allow.iter().map(|target| (Action::Allow, target));
         let spec = |(action, target): (Action, &String)| {
             Rule::parse_list(action, direction, target)?;
-            Ok(RuleSpec { dry_run: self.dry_run, ..RuleSpec::new(action, direction, target) })
+            Ok(RuleSpec::new(action, direction, target).with_dry_run(self.dry_run))
         };
         allow.chain(self.deny.iter().map(|target| (Action::Deny, target))).map(spec).collect()
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use crate::api::{Bind, Health, Manifest, NetworkSpec, PortRange, Probe, Protocol, PublishMode, ServiceSpec};
 use crate::cli::output::escape_control;
-use crate::cli::service_text::{health_check, scheduler};
+use crate::cli::service_text::health_check;
 use crate::core::policy::{Action, Direction, RuleSpec};
 
 /// A longer list gets a line for each item, so that a diff of two files shows the item.
@@ -43,12 +43,12 @@ pub(super) fn network(spec: &NetworkSpec) -> TomlFields {
 }
 
 pub(super) fn service(spec: &ServiceSpec) -> TomlFields {
-    let ServiceSpec { networks, mode, scheduler: algorithm, affinity, health, drain, aliases, published } = spec;
+    let ServiceSpec { networks, mode, scheduler, affinity, health, drain, aliases, published } = spec;
     let none = || quoted("none");
     given([
         ("networks", Some(list(networks))),
         ("endpoint-mode", mode.map(|mode| quoted(mode.name()))),
-        ("scheduler", algorithm.map(scheduler).map(quoted)),
+        ("scheduler", scheduler.map(|scheduler| quoted(scheduler.name()))),
         ("affinity", affinity.map(|time| time.map_or_else(none, |seconds| quoted(format!("client-ip:{seconds}"))))),
         ("health", health.as_ref().map(|health| health.as_ref().map_or_else(none, health_value))),
         ("drain", drain.map(|seconds| seconds.to_string())),

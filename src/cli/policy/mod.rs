@@ -191,7 +191,11 @@ impl PolicyCommand {
 impl PolicyAddArgs {
     fn run(self, client: &Client, action: Action) -> anyhow::Result<()> {
         let (direction, dry_run) = (direction(self.ingress), self.dry_run);
-        let add = self.targets.into_iter().map(|target| api::RuleSpec { action, direction, target, dry_run }).collect();
+        let add = self
+            .targets
+            .into_iter()
+            .map(|target| api::RuleSpec::new(action, direction, target).with_dry_run(dry_run))
+            .collect();
         let changed = change(client, &api::PolicyChange { subject: Some(self.subject), add, ..Default::default() })?;
         self.output.show(&changed, &table(&changed.added))
     }

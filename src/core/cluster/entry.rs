@@ -5,15 +5,16 @@
 //! checked without any other data.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-pub use super::node_id::{NodeId, NodeSignature};
 use super::owned::OwnedRanges;
 use super::voting::{AcceptorState, QuorumDecision};
+use crate::core::hidden::hidden_name;
+pub use crate::core::keys::ClusterSecret;
+pub use crate::core::node_id::{NodeId, NodeSignature};
 pub use crate::core::tables::EndpointBody;
 use crate::core::tables::{Id, NetworkBody, ServiceBody};
 
@@ -216,16 +217,6 @@ pub struct MemberBody {
     pub exchange: [u8; 32],
 }
 
-/// A key of the ring, or the secret of the join token. `Debug` does not print the bytes.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, zeroize::ZeroizeOnDrop)]
-pub struct ClusterSecret(pub [u8; 32]);
-
-impl fmt::Debug for ClusterSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
-    }
-}
-
 /// The address pools for subnets that no user has chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DefaultPools {
@@ -264,6 +255,14 @@ pub struct NodeBody {
     pub vote: Option<Box<AcceptorState>>,
     /// Members that may become voters, as far as this node is concerned.
     pub vouches: BTreeSet<NodeId>,
+}
+
+impl NodeBody {
+    /// This description for the hidden node `id`.
+    pub(crate) fn hidden(self, id: &NodeId, family: IpAddr) -> NodeBody {
+        let vtep = hidden_name(id, family);
+        NodeBody { vtep, control: (vtep, self.control.port()).into(), ..self }
+    }
 }
 
 /// A signed entry.

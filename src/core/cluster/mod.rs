@@ -5,8 +5,6 @@
 //! | --- | --- |
 //! | [`entry`] | signed entries, which all other modules here use |
 //! | [`extensions`] | typed contents of extensions: fields that later releases add to frozen entries |
-//! | [`hidden_names`] | the name and the relays of a node behind NAT |
-//! | [`release`] | release numbers, by which nodes gate features in a cluster of mixed versions |
 //! | [`rpc`] | requests and responses between two nodes |
 //! | [`owned`] | ranges of addresses, VNIs and subnets, each owned by one node |
 //! | [`voting`] | Paxos decisions that a quorum of voters must sign, such as removals |
@@ -21,11 +19,8 @@ pub mod allocate;
 pub mod bootstrap;
 pub mod entry;
 pub mod extensions;
-pub mod hidden_names;
 pub mod membership;
-mod node_id;
 pub mod owned;
-pub mod release;
 pub mod replica;
 pub mod rpc;
 pub mod secret;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::node_id::{NodeId, NodeSignature};
+use crate::core::node_id::{NodeId, NodeSignature};
 
 released_names!(core_cluster_voting);
 

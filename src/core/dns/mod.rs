@@ -32,7 +32,6 @@
 mod endpoint_names;
 pub mod forward;
 pub(crate) mod gate;
-pub mod gateway;
 mod message;
 mod records;
 mod reverse;
@@ -45,6 +44,7 @@ mod zone;
 
 use std::net::IpAddr;
 
+pub use crate::core::frames::gateway_dns::CLUSTER_DOMAIN;
 pub(crate) use endpoint_names::EndpointNames;
 pub use endpoint_names::ZoneEndpoint;
 use hickory_proto::op::ResponseCode;
@@ -59,10 +59,6 @@ pub use zone::{DnsView, DnsZone, KnownNames, ZoneService, ZoneTask};
 pub(crate) use zone::{KnownNameSets, ZoneRole};
 
 released_names!(core_dns);
-
-/// The domain of all names of the cluster. Programs that look up a name without a dot only in search domains find
-/// `db` as `db.vxmesh.internal`. ICANN reserves `internal` for private use, so no public name collides.
-pub const CLUSTER_DOMAIN: &str = "vxmesh.internal";
 
 /// What to do with a message.
 #[derive(Clone, Debug, PartialEq, Eq)]

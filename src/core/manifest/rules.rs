@@ -63,7 +63,7 @@ pub(super) fn spec(tables: &Tables, rule: &Rule) -> RuleSpec {
     if is_ambiguous(tables, rule) && !target.starts_with("name:") {
         target.insert_str(0, "name:");
     }
-    RuleSpec { dry_run: rule.dry_run, ..RuleSpec::new(rule.action, rule.direction, target) }
+    RuleSpec::new(rule.action, rule.direction, target).with_dry_run(rule.dry_run)
 }
 
 /// The rules that one subject should have.

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::frames::guest_nat::GuestAddress;
 use crate::core::limits::bandwidth::Bandwidth;
-use crate::core::tables::{EndpointRecord, Origin, Sandbox};
+use crate::core::tables::{EndpointRecord, Id, Origin, Sandbox};
+use crate::core::tap_kind::TapKind;
 use crate::wire::mac::Mac;
 
 /// Identifies a network namespace while it exists, by its nsfs inode (namespaces(7)).
@@ -18,31 +19,10 @@ pub struct NamespaceId {
     pub ino: u64,
 }
 
-/// The offload mode of a TAP. The daemon's `--offload` only affects new attachments.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum TapKind {
-    /// virtio-net headers, GSO super-frames and checksum offload. write(2) runs the container's network stack inline.
-    Fast,
-    /// The same with IFF_NAPI, for a container that receives slowly: once threaded NAPI is enabled on the
-    /// interface, a write only queues the frame.
-    Threaded,
-    /// One whole frame per system call, no offloads (the tun-tap crate).
-    Plain,
-    /// A VMM has the TAP open. The daemon sends and receives through a packet socket on the interface.
-    Machine,
-}
-
-impl TapKind {
-    /// The MAC of an endpoint's interface on this host. A VM has the endpoint's own MAC, and must not learn that of
-    /// the TAP, where the host's IP stack listens.
-    pub fn mac(self, endpoint: &EndpointRecord) -> Mac {
-        if self != TapKind::Machine {
-            return endpoint.mac;
-        }
-        let [first, a, b, c, d, e, ..] = endpoint.id.0;
-        // Unicast, locally administered.
-        Mac([first & 0xfc | 0x02, a, b, c, d, e])
+/// What [`TapKind::mac`] needs of an endpoint.
+impl From<&EndpointRecord> for (Id, Mac) {
+    fn from(endpoint: &EndpointRecord) -> (Id, Mac) {
+        (endpoint.id, endpoint.mac)
     }
 }
 

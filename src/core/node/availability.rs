@@ -9,7 +9,7 @@ use super::NodeState;
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeId, Realm};
 use crate::core::cluster::extensions::ExtensionContent;
-use crate::core::cluster::release::Release;
+use crate::core::release::Release;
 use crate::core::tables::{EndpointLocation, Refusal};
 
 /// The extension has the node as its owner and its id. An active node has none.

@@ -10,8 +10,8 @@ use blake2::{Blake2s256, Digest};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, EntryVersion, Realm};
 use crate::core::cluster::extensions::{self, ExtensionContent};
-use crate::core::cluster::release::Release;
 use crate::core::cluster::state::ClusterState;
+use crate::core::release::Release;
 use crate::core::tables::Id;
 
 /// The most edits of one kind that a record keeps: so many things can change during a partition.

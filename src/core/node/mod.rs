@@ -53,7 +53,7 @@ mod undo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub use self::attachment::{Attachment, EngineLabels, NamespaceId, TapKind};
+pub use self::attachment::{Attachment, EngineLabels, NamespaceId};
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
@@ -70,6 +70,7 @@ use super::cluster::replica::ReplacedEntries;
 use super::cluster::state::ClusterState;
 use super::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
+pub use crate::core::tap_kind::TapKind;
 
 released_names!(core_node);
 

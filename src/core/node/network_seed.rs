@@ -1,7 +1,7 @@
 //! The bytes from which the id of a network is made, unless a container engine's own id dictates them.
 
 use super::NodeState;
-use crate::core::cluster::release::Release;
+use crate::core::release::Release;
 use crate::core::tables::{Id, NewNetwork};
 
 impl NodeState {

@@ -11,8 +11,8 @@ use super::{DirtyRecords, EndpointOwner, NodePresence, NodeState, UndoLog, edits
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, ExtensionKey, IpamResource, NodeId};
 use crate::core::cluster::extensions::ExtensionContent;
-use crate::core::cluster::hidden_names::hidden_hosts;
-use crate::core::cluster::release::Release;
+use crate::core::hidden::hidden_hosts;
+use crate::core::release::Release;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
 
 const KEYS_PER_PIECE: usize = 1024;

@@ -10,8 +10,8 @@ use super::rule_follower::RuleChange;
 use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
-use crate::core::cluster::release::Release;
 use crate::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_targets};
+use crate::core::release::Release;
 use crate::core::tables::{Id, NetworkRecord, NewNetwork, Refusal};
 
 impl NodeState {
@@ -24,7 +24,7 @@ impl NodeState {
     /// Reads rules as people write them. A name that nothing has yet is fine: its container may come later.
     pub(crate) fn resolve_rules(&self, specs: &[RuleSpec]) -> Result<Vec<Rule>, Refusal> {
         let (mut rules, mut names) = (Vec::new(), None);
-        for RuleSpec { action, direction, target, dry_run } in specs {
+        for RuleSpec { action, direction, target, dry_run, .. } in specs {
             for Target { peer, ports } in parse_targets(target).map_err(Refusal::Invalid)? {
                 let peer = match peer {
                     Peer::Name(_) | Peer::Domain(_) => {

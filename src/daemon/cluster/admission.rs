@@ -11,9 +11,9 @@ use tokio::time::timeout;
 
 use super::causes;
 use crate::core::cluster::entry::{NodeBody, NodeId};
-use crate::core::cluster::hidden_names::is_hidden;
-use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::RpcResponse;
+use crate::core::hidden::is_hidden;
+use crate::core::release::Release;
 use crate::daemon::peer_query::UnderlayAnswer;
 
 /// How long the member tries to connect to a newcomer: time for two SYNs, and far less than the newcomer waits.

@@ -6,10 +6,10 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use super::{admission, causes};
 use crate::api;
 use crate::core::cluster::entry::{IpamResource, SignedEntry};
-use crate::core::cluster::hidden_names::{hidden_name, hide};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
+use crate::core::hidden::hidden_name;
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
@@ -77,7 +77,7 @@ impl Control {
         let own = self.lock().host.machine.own().clone();
         // A hidden host takes the member's family.
         let query = |member: IpAddr| match self.options.behind_nat {
-            true => RpcRequest::to_join(identity, &hide(own.clone(), &identity.id(), member)),
+            true => RpcRequest::to_join(identity, &own.clone().hidden(&identity.id(), member)),
             false => RpcRequest::to_join(identity, &own),
         };
         self.ask_each_to_join(hosts, token, identity, &query)

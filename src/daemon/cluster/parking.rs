@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::driver::RpcAcceptor;
 use super::relay::keep_alive;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::hidden_names::RELAYS_PER_HOST;
 use crate::core::cluster::rpc::RpcRequest;
+use crate::core::hidden::RELAYS_PER_HOST;
 use crate::daemon::Control;
 use crate::daemon::state::{PARKED_PER_START, ParkingFailure, locked};
 

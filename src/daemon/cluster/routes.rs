@@ -7,8 +7,8 @@ use ipnet::IpNet;
 use tokio::time::timeout;
 
 use super::Control;
-use crate::core::cluster::release::Release;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::release::Release;
 use crate::core::tables::listed;
 use crate::daemon::fan_out::fan_out;
 use crate::host::error::{Error, blocking};

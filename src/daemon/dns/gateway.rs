@@ -8,7 +8,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc::Receiver;
 
-use crate::core::dns::{DnsTransport, DnsVerdict, gateway, nxdomain_after_refusal};
+use crate::core::dns::{DnsTransport, DnsVerdict, nxdomain_after_refusal};
+use crate::core::frames::gateway_dns;
 use crate::core::plan::PortId;
 use crate::daemon::state::DaemonShared;
 use crate::host::dns::DnsClient;
@@ -46,8 +47,8 @@ pub(in crate::daemon) async fn run(shared: Arc<DaemonShared>, mut queries: Recei
         let service = shared.dns.service.clone();
         // The endpoint may have been detached meanwhile.
         let Some((client, mtu)) = shared.dns.client_at(port, view.destination) else { continue };
-        let transport = DnsTransport::DatagramOnly(gateway::room(&view, mtu));
-        let message = gateway::message(&frame, &view);
+        let transport = DnsTransport::DatagramOnly(gateway_dns::room(&view, mtu));
+        let message = gateway_dns::message(&frame, &view);
         match service.decide(&client, transport, message) {
             DnsVerdict::Answer(answer) => {
                 reply(&shared, port, &view, &answer);
@@ -74,7 +75,7 @@ pub(in crate::daemon) async fn run(shared: Arc<DaemonShared>, mut queries: Recei
 }
 
 fn reply(shared: &DaemonShared, port: PortId, view: &View, answer: &[u8]) {
-    if let Some(frame) = gateway::answer(view, answer) {
+    if let Some(frame) = gateway_dns::answer(view, answer) {
         shared.dataplane.answer(port, frame);
     }
 }

@@ -19,8 +19,8 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::orders::order;
 use super::termination::{is_running, kill_all_but, wait_for_hangup};
-use crate::core::cluster::release::Release;
 use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
+use crate::core::release::Release;
 use crate::host::config::LogFormat;
 use crate::host::descriptors;
 use crate::host::error::{Error, failed};

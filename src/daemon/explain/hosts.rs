@@ -7,10 +7,10 @@ use serde::de::DeserializeOwned;
 
 use crate::api::probe::{ContainerState, InspectRequest, ProbeQuery, ProbeWatchRequest};
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::release::Release;
 use crate::core::connections::{LocalEndpointKey, TapDirection};
 use crate::core::node::{Attachment, Sandbox};
 use crate::core::probe::{MAX_PROBE_TARGETS, MAX_PROBES, ProbeFilter};
+use crate::core::release::Release;
 use crate::core::tables::Id;
 use crate::daemon::Control;
 use crate::daemon::peer_query::PeerQuery;

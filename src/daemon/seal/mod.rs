@@ -15,8 +15,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::state::{DaemonShared, DaemonState, LastPeerConfig};
-use crate::core::cluster::hidden_names::is_hidden;
 use crate::core::cluster::state::ClusterState;
+use crate::core::hidden::is_hidden;
 use crate::core::node::NodeState;
 use crate::core::seal::{SealConfig, SealPeer};
 use crate::core::tables::{Id, Tables};

@@ -15,10 +15,10 @@ use super::cluster_log::LoggedCluster;
 use super::diagnoses::PeerDiagnoses;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody, NodeId, SignedEntry};
-use crate::core::cluster::hidden_names::{hide, is_hidden};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::ClusterTag;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use crate::core::hidden::is_hidden;
 use crate::core::node::Attachment;
 use crate::core::stats::traffic::TrafficTotals;
 use crate::host::config::DaemonOptions;
@@ -65,7 +65,7 @@ impl ClusterRuntime {
         let node = match node.vtep.is_unspecified() {
             true => {
                 let family = family_of_others(&entries, &identity.id()).unwrap_or(node.vtep);
-                hide(node, &identity.id(), family)
+                node.hidden(&identity.id(), family)
             }
             false => node,
         };

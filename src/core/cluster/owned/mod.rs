@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::node_id::NodeId;
+use crate::core::node_id::NodeId;
 pub use ranges::{NumberRange, RangeSet};
 
 released_names!(core_cluster_owned);

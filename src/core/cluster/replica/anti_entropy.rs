@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::entry::{EntryKey, EntryVersion, NodeId, Realm, SignedEntry};
-use super::super::release::Release;
 use super::super::rpc::{BucketSummaries, RpcRequest, RpcResponse, SyncSummaries};
 use super::Replica;
 use super::buckets::{bucket_of, buckets_in};
 use super::rumours::encoded_len;
+use crate::core::release::Release;
 
 /// The most bytes of entries in one message. The rest follows in the next round.
 const MAX_SYNC_BATCH_BYTES: usize = 1 << 20;

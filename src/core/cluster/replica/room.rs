@@ -1,9 +1,9 @@
 //! Refuses this node's own writes before other nodes would have to evict entries for them, and warns ahead of that.
 
 use super::super::entry::{EntryKey, NodeId, SignedEntry};
-use super::super::release::Release;
 use super::budget::{self, BudgetAccount};
 use super::{ReplacedEntries, Replica};
+use crate::core::release::Release;
 use crate::core::tables::listed;
 
 /// Own writes may fill this much of the budget. The rest is for what other nodes write at the same time.

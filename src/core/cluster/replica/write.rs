@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use super::super::entry::{EntryBody, EntryKey, EntryVersion, IpamResource, NodeId, SignedEntry};
-use super::super::release::Release;
 use super::key_lists::{self, KeyList, MAX_LISTED_KEYS};
 use super::{Replica, extensions};
+use crate::core::release::Release;
 use crate::core::tables::Id;
 
 /// This many own tombstones are collected at once, without waiting for a timer. The floor rises after this many that

@@ -8,9 +8,9 @@ use serde::Serialize;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::Zeroizing;
 
-use super::derive;
 use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeId, NodeSignature, SignedEntry};
 use crate::core::cluster::voting::{Ballot, MembershipChange};
+use crate::core::keys::derive;
 
 #[cfg(test)]
 mod tests;

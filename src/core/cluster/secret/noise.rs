@@ -21,10 +21,10 @@ use std::fmt;
 use snow::{Builder, HandshakeState};
 
 use super::identity::NodeIdentity;
-use super::resolver::NoiseResolver;
 pub use super::session::NoiseError;
 use super::session::RpcSession;
 use super::token::{ClusterTag, JoinToken};
+use crate::core::keys::resolver::NoiseResolver;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use std::fmt;
 use data_encoding::{BASE32, DecodeKind};
 use zeroize::Zeroizing;
 
-use super::derive;
+use crate::core::keys::derive;
 
 #[cfg(test)]
 mod tests;

@@ -3,10 +3,10 @@
 use super::{ClusterState, reclaim};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, MemberBody, NodeBody, NodeId, SignedEntry};
-use crate::core::cluster::hidden_names::is_hidden;
 use crate::core::cluster::owned::{OwnedRanges, RangeRequest};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::voting::RemovalReason;
+use crate::core::hidden::is_hidden;
 
 impl ClusterState {
     /// Answers a request that `peer` has sent over a connection.

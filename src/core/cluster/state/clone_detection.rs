@@ -24,9 +24,9 @@ use super::starts::{MAX_STARTS_PER_NODE, RecentStarts};
 use super::{CallPurpose, ClusterContext, ClusterOutput};
 use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, EntryKey, NodeBody, NodeId};
-use crate::core::cluster::hidden_names::{hide, is_hidden};
 use crate::core::cluster::rpc::{DaemonStart, RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::hidden::is_hidden;
 
 /// How many members are asked in parallel. All clones ask the same ones, and so find each other.
 const CLONE_CHECK_FAN_OUT: usize = 16;
@@ -257,7 +257,7 @@ impl CloneDetector {
         let nth = copy.asked - 1;
         let (identity, mut node) = (NodeIdentity::from_seed(&copy.seed.0), local.own.clone());
         if is_hidden(&local.me(), node.vtep) {
-            node = hide(node, &identity.id(), local.own.vtep);
+            node = node.hidden(&identity.id(), local.own.vtep);
         }
         let request = RpcRequest::to_join(&identity, &node);
         let members = whom_to_ask(local);

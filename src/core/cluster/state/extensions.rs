@@ -6,7 +6,7 @@ use super::ClusterState;
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeId, Realm};
 use crate::core::cluster::extensions::{self, AllowedAddresses, ExtensionContent};
-use crate::core::cluster::release::Release;
+use crate::core::release::Release;
 use crate::core::tables::{Id, MAX_ALLOWED_PREFIXES, listed};
 
 impl ClusterState {

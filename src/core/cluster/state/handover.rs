@@ -8,9 +8,9 @@ use crate::core::Now;
 use crate::core::cluster::allocate;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
 use crate::core::cluster::owned::RangeSet;
-use crate::core::cluster::release::Release;
 use crate::core::cluster::replica::MAX_ENTRY_LEN;
 use crate::core::cluster::rpc::RpcRequest;
+use crate::core::release::Release;
 
 /// Room for the key, version, author and signature of an entry.
 const ENTRY_HEADER_LEN: usize = 256;

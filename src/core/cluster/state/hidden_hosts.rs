@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use super::ClusterState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::hidden_names::{is_hidden, rank_relays};
+use crate::core::hidden::{is_hidden, rank_relays};
 
 impl ClusterState {
     /// Whether a member is behind NAT. Of this node, the running daemon's description counts.

@@ -9,8 +9,8 @@ use super::ClusterState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::extensions;
-use crate::core::cluster::release::Release;
 use crate::core::cluster::replica::{HistoryFloor, MIN_KEPT_DECISIONS};
+use crate::core::release::Release;
 
 const HISTORY_REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The floor rises by at least this many decisions at a time.

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use super::ClusterState;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId};
-use crate::core::cluster::release::Release;
 use crate::core::cluster::replica::HistoryFloor;
+use crate::core::release::Release;
 
 impl ClusterState {
     /// Returns the release that a member runs. A member whose description has not arrived counts as one of

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::ClusterContext;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
-use crate::core::cluster::release::Release;
+use crate::core::release::Release;
 
 /// How long voters must have known a member before it may take a new seat.
 const VOTER_PROBATION: Duration = Duration::from_secs(24 * 3600);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::core::cluster::entry::{ExtensionKey, Realm};
-use crate::core::cluster::release::Release;
+use crate::core::release::Release;
 
 fn key(owner: Option<usize>, realm: Realm) -> EntryKey {
     EntryKey::Extension(ExtensionKey { owner: owner.map(id), realm, kind: 77, id: Id([3; 32]) })

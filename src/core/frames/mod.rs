@@ -1,4 +1,0 @@
-//! Builds and rewrites frames outside the switch's decisions: those that a host originates, and those of cloned VMs.
-
-pub mod envelope;
-pub mod guest_nat;

@@ -1,0 +1,401 @@
+//! Flow accounting for `top`, `flows` and the web UI: the bytes, packets and outcome of each connection in a shard.
+//!
+//! The table sees what a container sees: frames from its TAP before NAT, and frames to its TAP after it. Direct
+//! traffic, virtual IPs, published ports and egress therefore look alike here. A connection between two containers has
+//! a record at each end. No packet of a container without rules needs a record to pass.
+//!
+//! For a container with rules, the table is also the stateful firewall: the sender's host judges what its container
+//! begins, the receiver's host what may come in. It fails closed.
+//!
+//! | file | what is in it |
+//! | --- | --- |
+//! | key | finds a packet's connection |
+//! | record | one connection: its counts, its outcome, and when it ends |
+//! | account | the records of one container |
+//! | neighbors | ARP and ND requests that get no answer |
+//! | links | a container's traffic by peer and port, within a bound |
+//! | filter | a frame of a container with rules: its connection, fragments, ICMP errors |
+//! | judge, ruling | the verdict about a connection; the question to the rules |
+//! | judgement, guard | the policy state of a record, and of a container |
+//! | opened | the addresses that DNS answers have given to a container |
+//! | denial, rejection | why a connection is refused; the resets and ICMP errors for it |
+//! | enforcement | new plans, reviews of running connections, the resolver, TLS names |
+//! | saved, restart | what the next daemon gets |
+//! | report | what the daemon gets each second |
+//!
+//! # Contracts
+//!
+//! * A [`ObservedFrame`]'s `view` must have the offsets of its `frame`. The addresses in the view may be out of date.
+//! * Call [`ConnectionTable::sweep`] when [`ConnectionTable::due`] says so, and [`ConnectionTable::close`] when a TAP
+//!   is removed. Both produce reports for [`ConnectionTable::take_reports`].
+//! * Call [`ConnectionTable::replan`] with each new plan, before the first frame.
+//!
+//! # Bounds
+//!
+//! A container has at most [`MAX_RECORDS_PER_CONTAINER`] records, and the host [`MAX_RECORDS_PER_HOST`]. Each container
+//! may always have [`GUARANTEED_RECORDS`]. Packets without a record still count for their container. Under
+//! rules, a connection that finds no room is refused.
+
+mod account;
+mod denial;
+mod enforcement;
+mod filter;
+mod guard;
+mod judge;
+mod judgement;
+mod key;
+mod links;
+mod neighbors;
+mod opened;
+mod record;
+mod rejection;
+mod report;
+mod restart;
+mod ruling;
+mod saved;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use super::Now;
+use super::plan::{Plan, PortId};
+use super::stats::drops::DropReason;
+use super::stats::traffic::TrafficVolume;
+use crate::wire::frame::{Net, View};
+pub use account::BackendLookup;
+use account::{ContainerAccount, TABLES_PER_ACCOUNT};
+pub(crate) use denial::ResolverOutcome;
+pub use denial::{Denial, DenialCause, DeniedAttempt};
+use filter::{FrameFilter, TableRoom, is_link_control};
+use guard::PolicyState;
+use judge::{ConnectionJudge, MAX_REVIEW_INTERVAL};
+use judgement::NO_RULES_EPOCH;
+use key::{ConnectionEvent, ConnectionHasher};
+pub use key::{ConnectionKey, TapDirection};
+pub use neighbors::NEIGHBOR_PROTOCOL;
+pub(crate) use neighbors::is_neighbor_message;
+use record::ConnectionRecord;
+pub(crate) use rejection::PolicyNotice;
+pub use report::{
+    ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
+    TrafficLink,
+};
+use ruling::ContainerRules;
+pub(crate) use ruling::is_refused_flood;
+pub(crate) use saved::SavedContainer;
+
+released_names!(core_connections);
+
+/// The maximum number of records of one container. Its tables then take 20 MB.
+pub const MAX_RECORDS_PER_CONTAINER: usize = 110_000;
+/// The maximum number of records of all containers, beside the guaranteed ones.
+pub const MAX_RECORDS_PER_HOST: usize = 250_000;
+/// Records that a container may have even if the host's table is full.
+pub const GUARANTEED_RECORDS: usize = 1024;
+
+/// The time between two sweeps.
+const RECORD_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many records, a sweep or a listing yields to frames.
+const RECORDS_PER_STEP: usize = 2048;
+
+/// A frame on its way from or to a container.
+#[derive(Clone, Copy, Debug)]
+pub struct ObservedFrame<'a> {
+    pub port: PortId,
+    pub way: TapDirection,
+    /// The frame, at least up to its payload.
+    pub frame: &'a [u8],
+    pub view: &'a View,
+    /// The packets that the frame stands for, and their bytes without headers.
+    pub volume: TrafficVolume,
+}
+
+/// The number of records of all shards.
+#[derive(Clone, Debug, Default)]
+pub struct RecordCount(Arc<AtomicUsize>);
+
+impl RecordCount {
+    fn add(&self, records: usize) {
+        self.0.fetch_add(records, Relaxed);
+    }
+}
+
+/// A position in the table, for work that takes several steps. The default is the beginning.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ConnectionCursor(usize);
+
+/// The connections of a shard's containers.
+pub struct ConnectionTable {
+    seed: u64,
+    hasher: ConnectionHasher,
+    /// Indexed by `PortId`.
+    accounts: Vec<Option<Box<ContainerAccount>>>,
+    of_host: RecordCount,
+    /// When the present or the next sweep begins. `None` while there is nothing to sweep.
+    next: Option<Now>,
+    /// When the sweep before began.
+    swept: Now,
+    cursor: ConnectionCursor,
+    reports: Vec<ConnectionReport>,
+    policy: PolicyState,
+    /// What the previous daemon has saved of containers that are not back yet.
+    unadopted: Vec<SavedContainer>,
+    /// The time from that save to this daemon's start.
+    downtime: Duration,
+}
+
+impl ConnectionTable {
+    /// `seed` keys the hash tables. All shards of a host share `of_host`.
+    pub fn new(seed: u64, of_host: RecordCount) -> ConnectionTable {
+        ConnectionTable {
+            seed,
+            hasher: ConnectionHasher::new(seed),
+            accounts: Vec::new(),
+            of_host,
+            next: None,
+            swept: Now::ZERO,
+            cursor: ConnectionCursor::default(),
+            reports: Vec::new(),
+            policy: PolicyState::new(seed),
+            unadopted: Vec::new(),
+            downtime: Duration::ZERO,
+        }
+    }
+
+    /// Counts a frame, whatever policy says about it. Ignores TAPs that belong to no container.
+    #[inline(always)]
+    pub fn count(&mut self, plan: &Plan, now: Now, passage: ObservedFrame) {
+        if !self.count_known(now, passage) {
+            let _ = self.admit(plan, now, passage, false);
+        }
+    }
+
+    /// The fast path: counts a plain packet of a connection that may pass. `false` if the frame needs
+    /// [`ConnectionTable::admit`].
+    #[inline(always)] // each caller has a constant direction
+    pub fn count_known(&mut self, now: Now, passage: ObservedFrame) -> bool {
+        let ObservedFrame { port, way: direction, frame, view, volume } = passage;
+        let Some(Some(account)) = self.accounts.get_mut(port.0 as usize) else { return false };
+        let epoch = account.epoch;
+        // Each family gets code of its own, without further branches.
+        let known = match view.net {
+            Net::V4 => find_in(account, &self.hasher, ConnectionKey::of_plain::<8>(direction, frame, view)),
+            Net::V6 => find_in(account, &self.hasher, ConnectionKey::of_plain::<32>(direction, frame, view)),
+            Net::Arp | Net::Other => None,
+        };
+        match known {
+            Some(record) if epoch == NO_RULES_EPOCH || record.judgement.covers(epoch, direction, frame) => {
+                record.add(direction, volume, now);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// The slow path: judges and counts any frame. `is_of_own_host` says that it comes from this host's router or
+    /// programs.
+    ///
+    /// # Errors
+    /// Why the container's policy drops the frame.
+    #[inline(always)] // a struct would be put together on the fast path already
+    pub fn admit(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        ObservedFrame { port, way: direction, frame, view, volume }: ObservedFrame,
+        is_of_own_host: bool,
+    ) -> Result<(), DropReason> {
+        let place = (port, direction, is_of_own_host);
+        if plan.policy(port).is_some() && !is_link_control(direction, frame, view) {
+            return self.judge(plan, now, place, frame, view, volume);
+        }
+        self.count_slowly(plan, now, place, frame, view, volume);
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn judge(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        (port, direction, is_of_own_host): (PortId, TapDirection, bool),
+        frame: &[u8],
+        view: &View,
+        volume: TrafficVolume,
+    ) -> Result<(), DropReason> {
+        let ConnectionTable { accounts, seed, hasher, of_host, policy, .. } = self;
+        let found = ContainerRules::at(plan, port).zip(account_at(accounts, plan, port, *seed, policy.epoch));
+        let (rules, account) = found.ok_or(DropReason::NoEndpoint)?;
+        let (before, all, epoch) = (account.len(), of_host.0.load(Relaxed), policy.epoch);
+        let room = match () {
+            _ if before < GUARANTEED_RECORDS / 2 => TableRoom::Plenty,
+            _ if before < MAX_RECORDS_PER_CONTAINER / 2 && all < MAX_RECORDS_PER_HOST / 2 => TableRoom::Plenty,
+            _ if before < GUARANTEED_RECORDS => TableRoom::Scarce,
+            _ if before < MAX_RECORDS_PER_CONTAINER && all < MAX_RECORDS_PER_HOST => TableRoom::Scarce,
+            _ => TableRoom::Full,
+        };
+        let (guard, output) = policy.guard_and_output(port);
+        let judge = ConnectionJudge { rules, guard, output, hasher, epoch, now };
+        let verdict = FrameFilter { judge, direction, frame, view, volume, is_of_own_host, room }.filter(account);
+        if account.len() > before {
+            of_host.add(1);
+            policy.review.ensure(now + MAX_REVIEW_INTERVAL);
+        }
+        self.schedule_sweep(now);
+        verdict
+    }
+
+    /// Counts a packet that has no record, a SYN, FIN or RST, a fragment, or neither TCP nor UDP.
+    #[inline(never)]
+    fn count_slowly(
+        &mut self,
+        plan: &Plan,
+        now: Now,
+        (port, direction, is_of_own_host): (PortId, TapDirection, bool),
+        frame: &[u8],
+        view: &View,
+        volume: TrafficVolume,
+    ) {
+        let ConnectionTable { accounts, seed, hasher, of_host: RecordCount(of_host), policy, .. } = self;
+        let Some(account) = account_at(accounts, plan, port, *seed, policy.epoch) else { return };
+        let Some((key, sign)) = account.read(direction, frame, view) else {
+            account.neighbors.see(direction, frame, view, now);
+            if !account.neighbors.is_empty() {
+                self.schedule_sweep(now);
+            }
+            return;
+        };
+        let known = account.find(hasher.of(&key), key);
+        let replaces = known.as_ref().is_some_and(|known| sign == ConnectionEvent::Syn && known.is_closed());
+        match known {
+            Some(record) if !replaces => return record.see(direction, sign, volume, now),
+            _ if !sign.can_begin(volume) => return,
+            _ => {}
+        }
+        let is_full = account.len() >= MAX_RECORDS_PER_CONTAINER || of_host.load(Relaxed) >= MAX_RECORDS_PER_HOST;
+        if is_full && account.len() >= GUARANTEED_RECORDS && !replaces {
+            return account.count_unrecorded(&key, direction, volume);
+        }
+        let mut record = ConnectionRecord::new(key, direction, sign, now);
+        record.see(direction, sign, volume, now);
+        // The container may get rules while the connection lives.
+        record.judgement.note_passage();
+        record.judgement.set_of_own_host(is_of_own_host);
+        if account.insert(hasher, record, now) {
+            of_host.fetch_add(1, Relaxed);
+        }
+        self.schedule_sweep(now);
+    }
+
+    fn schedule_sweep(&mut self, now: Now) {
+        if self.next.is_none() {
+            (self.swept, self.next) = (now, Some(now + RECORD_SWEEP_INTERVAL));
+        }
+    }
+
+    /// Records that the switch has dropped the last packet that a container has sent with this key.
+    pub fn note_drop(&mut self, port: PortId, key: &ConnectionKey, reason: DropReason) {
+        let account = self.accounts.get_mut(port.0 as usize).and_then(Option::as_mut);
+        if let Some(record) = account.and_then(|account| account.find(self.hasher.of(key), *key)) {
+            record.note_drop(reason);
+        }
+    }
+
+    /// When to call [`ConnectionTable::sweep`] next.
+    pub fn due(&self) -> Option<Now> {
+        self.next
+    }
+
+    /// Takes the next step of a sweep. A sweep collects new traffic, and removes ended records.
+    pub fn sweep(&mut self, now: Now, backends: BackendLookup) {
+        let Some(began) = self.next.filter(|next| *next <= now) else { return };
+        let began = if self.cursor == ConnectionCursor::default() { now } else { began };
+        let mut seen = 0;
+        while let Some(place) = self.accounts.get_mut(self.cursor.0 / TABLES_PER_ACCOUNT) {
+            if seen >= RECORDS_PER_STEP {
+                return self.next = Some(began);
+            }
+            let shard = self.cursor.0 % TABLES_PER_ACCOUNT;
+            self.cursor.0 += if place.is_some() { 1 } else { TABLES_PER_ACCOUNT - shard };
+            let Some(account) = place else { continue };
+            let before = account.len();
+            seen += account.sweep(shard, &self.hasher, now, backends);
+            self.of_host.0.fetch_sub(before - account.len(), Relaxed);
+            if shard == TABLES_PER_ACCOUNT - 1 {
+                account.fail_unresolved(now);
+                self.reports.extend(account.take_report(began - self.swept));
+            }
+        }
+        let is_idle = self.accounts.iter().flatten().all(|account| account.is_idle());
+        (self.swept, self.cursor) = (began, ConnectionCursor::default());
+        self.next = (!is_idle).then_some(began + RECORD_SWEEP_INTERVAL);
+    }
+
+    /// Ends all connections of a container, before its `PortId` is reused.
+    pub fn close(&mut self, port: PortId, now: Now, backends: BackendLookup) {
+        let Some(account) = self.accounts.get_mut(port.0 as usize).and_then(Option::take) else {
+            return;
+        };
+        self.of_host.0.fetch_sub(account.len(), Relaxed);
+        self.reports.extend(account.close(now, backends));
+    }
+
+    /// Takes the reports since the last call. There are none in the middle of a sweep.
+    pub fn take_reports(&mut self) -> Vec<ConnectionReport> {
+        match self.cursor == ConnectionCursor::default() {
+            true => std::mem::take(&mut self.reports),
+            false => Vec::new(),
+        }
+    }
+
+    /// Lists some connections from a cursor on. Also returns the cursor for the next call.
+    pub fn list(
+        &self,
+        ConnectionCursor(from): ConnectionCursor,
+        now: Now,
+        backends: BackendLookup,
+    ) -> (Vec<ConnectionSnapshot>, Option<ConnectionCursor>) {
+        let mut listed = Vec::new();
+        for at in from..self.accounts.len() * TABLES_PER_ACCOUNT {
+            if listed.len() >= RECORDS_PER_STEP {
+                return (listed, Some(ConnectionCursor(at)));
+            }
+            if let Some(account) = &self.accounts[at / TABLES_PER_ACCOUNT] {
+                listed.extend(account.list(at % TABLES_PER_ACCOUNT, now, backends));
+            }
+        }
+        (listed, None)
+    }
+}
+
+#[inline(always)]
+fn find_in<'a>(
+    account: &'a mut ContainerAccount,
+    hasher: &ConnectionHasher,
+    key: Option<ConnectionKey>,
+) -> Option<&'a mut ConnectionRecord> {
+    let key = key?;
+    account.find(hasher.of(&key), key)
+}
+
+/// Finds or creates a container's account. `epoch` is that of containers with rules.
+fn account_at<'a>(
+    accounts: &'a mut Vec<Option<Box<ContainerAccount>>>,
+    plan: &Plan,
+    port: PortId,
+    seed: u64,
+    epoch: u8,
+) -> Option<&'a mut ContainerAccount> {
+    let at = port.0 as usize;
+    if accounts.get(at).is_none_or(Option::is_none) {
+        let owner = LocalEndpointKey::at(plan, port)?;
+        let subnets = plan.port(port)?.0.subnets.iter().map(|subnet| subnet.net).collect();
+        let epoch = if plan.policy(port).is_some() { epoch } else { NO_RULES_EPOCH };
+        accounts.resize_with(accounts.len().max(at + 1), || None);
+        accounts[at] = Some(Box::new(ContainerAccount::new(owner, subnets, seed, epoch)));
+    }
+    accounts[at].as_deref_mut()
+}

@@ -1,0 +1,147 @@
+//! A container's bandwidth limits, in the units of tc(8).
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// The bounds of Kubernetes' bandwidth annotations, in bits per second.
+const BIT_RATE_RANGE: std::ops::RangeInclusive<u64> = 1_000..=1_000_000_000_000_000;
+/// The prefixes of tc's units, the decimal ones first and in rising order.
+const RATE_PREFIXES: [(&str, u64); 9] = [
+    ("", 1),
+    ("k", 1_000),
+    ("m", 1_000_000),
+    ("g", 1_000_000_000),
+    ("t", 1_000_000_000_000),
+    ("ki", 1 << 10),
+    ("mi", 1 << 20),
+    ("gi", 1 << 30),
+    ("ti", 1 << 40),
+];
+
+/// Bits per second, of Ethernet frames. At least 1000.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(try_from = "u64")]
+pub struct BitRate(u64);
+
+impl BitRate {
+    /// The rate as a number.
+    pub fn bits_per_second(self) -> u64 {
+        self.0
+    }
+}
+
+impl TryFrom<u64> for BitRate {
+    type Error = String;
+
+    fn try_from(bits: u64) -> Result<BitRate, String> {
+        match BIT_RATE_RANGE.contains(&bits) {
+            true => Ok(BitRate(bits)),
+            false => Err(format!("{bits} bits a second is no usable rate: give 1kbit to 1000tbit, such as 50mbit")),
+        }
+    }
+}
+
+impl FromStr for BitRate {
+    type Err = String;
+
+    /// As in tc, a bare number means bits, and `bps` means bytes.
+    fn from_str(text: &str) -> Result<BitRate, String> {
+        let wrong = || format!("{text:?} is no rate: give a number with kbit, mbit or gbit, such as 50mbit");
+        let lower = text.trim().to_ascii_lowercase();
+        let (number, unit) =
+            lower.split_at(lower.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(lower.len()));
+        let (prefix, bits) = match unit.trim_start() {
+            "" => Some(("", 1)),
+            unit => [("bit", 1), ("bit/s", 1), ("bps", 8)]
+                .into_iter()
+                .find_map(|(name, bits)| Some((unit.strip_suffix(name)?, bits))),
+        }
+        .ok_or_else(wrong)?;
+        let (_, factor) = RATE_PREFIXES.into_iter().find(|(known, _)| *known == prefix).ok_or_else(wrong)?;
+        let number: f64 = number.parse().map_err(|_| wrong())?;
+        BitRate::try_from((number * (factor * bits) as f64).round() as u64)
+    }
+}
+
+impl fmt::Display for BitRate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut decimal = RATE_PREFIXES[..5].iter().copied().rev();
+        let (prefix, factor) = decimal.find(|(_, factor)| self.0 >= *factor).unwrap_or(RATE_PREFIXES[0]);
+        write!(f, "{}{prefix}bit", self.0 as f64 / factor as f64)
+    }
+}
+
+/// The limits of an endpoint's traffic. A direction without a rate has no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Bandwidth {
+    /// Of what the container sends.
+    #[serde(default, rename = "out", skip_serializing_if = "Option::is_none")]
+    pub egress: Option<BitRate>,
+    /// Of what the container receives.
+    #[serde(default, rename = "in", skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<BitRate>,
+}
+
+impl Bandwidth {
+    /// The limits out of a container, and into it.
+    pub fn new(egress: Option<BitRate>, ingress: Option<BitRate>) -> Bandwidth {
+        Bandwidth { egress, ingress }
+    }
+
+    /// Whether neither direction has a rate.
+    pub fn is_unlimited(&self) -> bool {
+        *self == Bandwidth::default()
+    }
+
+    /// Takes the rate of `other` for each direction that has none.
+    #[doc(hidden)]
+    pub fn or(self, other: Bandwidth) -> Bandwidth {
+        Bandwidth::new(self.egress.or(other.egress), self.ingress.or(other.ingress))
+    }
+}
+
+impl fmt::Display for Bandwidth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = |rate: Option<BitRate>| rate.map_or("unlimited".to_owned(), |rate| rate.to_string());
+        write!(f, "{} out, {} in", text(self.egress), text(self.ingress))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_read_as_tc_reads_them() {
+        let bits = |text: &str| text.parse().map(BitRate::bits_per_second);
+        for (text, expected) in [
+            ("50mbit", 50_000_000),
+            (" 50 Mbit/s ", 50_000_000),
+            ("1.5gbit", 1_500_000_000),
+            ("2mbps", 16_000_000),
+            ("1Kibit", 1024),
+            ("64000", 64_000),
+        ] {
+            assert_eq!(bits(text), Ok(expected), "{text}");
+        }
+        for text in ["", "fast", "50m", "50MB", "-1mbit", "1.2.3mbit", "mbit", "1e9", "5äbit"] {
+            assert!(bits(text).unwrap_err().contains("is no rate"), "{text}");
+        }
+        for text in ["0", "50", "0mbit", "99999999999tbit"] {
+            assert!(bits(text).unwrap_err().contains("give 1kbit to"), "{text}");
+        }
+        assert!(serde_json::from_str::<Bandwidth>(r#"{"out":0}"#).is_err());
+    }
+
+    #[test]
+    fn a_printed_rate_can_be_typed() {
+        for text in ["1kbit", "1.024kbit", "50mbit", "1.5gbit", "1000tbit"] {
+            assert_eq!(text.parse::<BitRate>().unwrap().to_string(), text);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The backends of a service, and the load-balancing algorithms.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+/// How a backend is chosen for a new flow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+pub enum Scheduler {
+    /// Weighted round robin.
+    #[default]
+    #[serde(rename = "rr")]
+    RoundRobin,
+    /// By the flow's hash. Every host chooses the same backend, and a change of backends moves few
+    /// flows (Eisenbud et al., NSDI 2016, section 3.4).
+    Maglev,
+    /// The backend with the fewest flows from this host, relative to its weight.
+    LeastConn,
+}
+
+impl Scheduler {
+    /// The name that users see.
+    #[doc(hidden)]
+    pub fn name(self) -> &'static str {
+        match self {
+            Scheduler::RoundRobin => "rr",
+            Scheduler::Maglev => "maglev",
+            Scheduler::LeastConn => "least-conn",
+        }
+    }
+}
+
+#[cfg(feature = "clap")]
+impl clap::ValueEnum for Scheduler {
+    fn value_variants<'a>() -> &'a [Scheduler] {
+        &[Scheduler::RoundRobin, Scheduler::Maglev, Scheduler::LeastConn]
+    }
+
+    fn to_possible_value(&self) -> Option<clap::builder::PossibleValue> {
+        Some(self.name().into())
+    }
+}
+
+/// The state of an endpoint as a backend of its service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum BackendHealth {
+    /// The first health check has not ended: the endpoint takes no flows yet.
+    Starting,
+    /// The endpoint takes flows.
+    Ready,
+    /// The endpoint has failed its health checks: it takes no new flows.
+    Unhealthy,
+    /// The endpoint is about to be detached: it takes no new flows, and keeps its old ones.
+    Draining,
+    /// The endpoint's host is unresponsive or unreachable, and may soon be back: the endpoint takes no new flows,
+    /// and keeps its connections. Datagram flows stay for 30 seconds after the last reply.
+    Silent,
+}
+
+impl BackendHealth {
+    /// Whether an endpoint with this weight takes new flows.
+    pub fn is_usable(self, weight: u16) -> bool {
+        self == BackendHealth::Ready && weight > 0
+    }
+}
+
+/// A backend's address, of the same family as the virtual IP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VipBackend {
+    pub ip: IpAddr,
+    /// Relative to the other backends' weights. 0 means no new flows.
+    pub weight: u16,
+    pub standing: BackendHealth,
+}

@@ -1,0 +1,641 @@
+//! The plan: an immutable snapshot of the data plane's forwarding state, with FDBs, neighbor tables and virtual IPs.
+//!
+//! The daemon builds and publishes a new [`Plan`] for every change. Each worker reads it once
+//! per batch. A plan never changes in place, so no lock is needed, and each frame sees either the
+//! old plan or the new one.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `mod` | the plan: networks, ports, addresses, published ports |
+//! | `target` | forwarding targets: TAPs and VTEPs |
+//! | `endpoints` | the FDB and the neighbor table, which one plan shares with the next |
+//! | `published` | the published ports of a network's endpoints |
+//! | `allowed` | addresses that containers may use besides their own |
+//! | `vip`, `backend`, `schedule` | virtual IPs, their backends, and the load balancer's lookup tables |
+//! | `deny_list` | the egress deny list |
+//! | `policy`, `judge` | the rules of local endpoints, and their verdicts |
+
+mod allowed;
+mod backend;
+mod deny_list;
+mod endpoints;
+mod judge;
+mod policy;
+mod published;
+pub mod schedule;
+mod target;
+#[cfg(test)]
+mod tests;
+mod udp_sources;
+mod vip;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use ipnet::IpNet;
+
+use super::collections::cow_map::CowMap;
+use super::collections::map::{self, SeededMap};
+use super::collections::ranked_map::RankedMap;
+use super::hidden::HiddenHosts;
+use super::shard::ShardId;
+use super::stats::encryption::EncryptionCounters;
+use super::stats::traffic::TrafficMeter;
+use crate::wire::mac::Mac;
+use crate::wire::vxlan::Vni;
+
+pub use self::allowed::{AddressHolders, AllowedAddressTable};
+pub use self::backend::{BackendHealth, Scheduler, VipBackend};
+pub use self::deny_list::EgressDenyList;
+pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
+pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};
+pub use self::published::{PortSet, PublishedPorts};
+pub use self::target::{ForwardTarget, Neighbor, PortId};
+pub use self::udp_sources::UdpSourcePorts;
+pub use self::vip::{Vip, VipSpec};
+
+released_names!(core_plan);
+
+/// All networks that have an endpoint on this host.
+#[derive(Debug)]
+pub struct Plan {
+    /// This host's own VTEP. No frame may come from there.
+    pub vtep: IpAddr,
+    encrypted: bool,
+    egress: Option<Arc<Egress>>,
+    networks: SeededMap<Vni, Arc<NetworkPlan>>,
+    ports: Vec<Option<(Arc<NetworkPlan>, usize)>>,
+    callers: RankedMap<IpAddr, IpAddr>,
+    /// The VTEPs of nodes that take partial TCP checksums.
+    partial_checksums: SeededMap<IpAddr, ()>,
+    policy: Arc<PlannedPolicy>,
+    /// `None` in a cluster of public hosts.
+    hidden: Option<Arc<HiddenHosts>>,
+}
+
+impl Plan {
+    /// Makes a plan of the given networks. `seed` keys the hash tables; see [`map`].
+    pub fn new(seed: u64, vtep: IpAddr, networks: impl IntoIterator<Item = Arc<NetworkPlan>>) -> Plan {
+        let mut plan = Plan {
+            vtep,
+            encrypted: false,
+            egress: None,
+            networks: map::map(seed),
+            ports: Vec::new(),
+            callers: RankedMap::new(seed),
+            partial_checksums: map::map(seed),
+            policy: Arc::default(),
+            hidden: None,
+        };
+        for network in networks {
+            plan.encrypted |= network.encrypted.is_some();
+            plan.egress = plan.egress.or_else(|| network.exit.clone());
+            for (index, port) in network.ports.iter().enumerate() {
+                let slot = port.id.0 as usize;
+                if plan.ports.len() <= slot {
+                    plan.ports.resize(slot + 1, None);
+                }
+                plan.ports[slot] = Some((network.clone(), index));
+            }
+            plan.networks.insert(network.vni, network);
+        }
+        plan
+    }
+
+    /// Adds the containers that may connect to published ports of any network (hairpin): the address of each, and
+    /// the VTEP of its host. If two hosts claim an address, neither may use it.
+    pub fn with_callers(mut self, callers: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
+        callers.into_iter().for_each(|(ip, vtep)| self.callers.claim(ip, 0, vtep));
+        self
+    }
+
+    /// As [`Plan::with_callers`], with a table that is shared with other plans.
+    pub fn with_caller_table(self, callers: RankedMap<IpAddr, IpAddr>) -> Plan {
+        Plan { callers, ..self }
+    }
+
+    /// Whether the host with this VTEP has a container with this address, which may connect to published ports of
+    /// any network.
+    pub fn is_caller(&self, ip: IpAddr, vtep: IpAddr) -> bool {
+        self.callers.is_only(&ip, &vtep)
+    }
+
+    /// Adds the VTEPs of nodes that take TCP segments with partial checksums.
+    pub fn with_partial_checksums(mut self, vteps: impl IntoIterator<Item = IpAddr>) -> Plan {
+        self.partial_checksums.extend(vteps.into_iter().map(|vtep| (vtep, ())));
+        self
+    }
+
+    /// Whether a network's TCP segments to this VTEP may have partial checksums. A foreign VTEP may have got the
+    /// address of a node that is away.
+    pub fn takes_partial_checksums(&self, vni: Vni, vtep: IpAddr) -> bool {
+        self.partial_checksums.contains_key(&vtep) && self.network(vni).is_some_and(|network| !network.is_foreign(vtep))
+    }
+
+    /// Says which hosts are behind NAT.
+    pub fn with_hidden(self, hidden: Arc<HiddenHosts>) -> Plan {
+        Plan { hidden: Some(hidden).filter(|hidden| hidden.is_own || !hidden.names.is_empty()), ..self }
+    }
+
+    /// See [`HiddenHosts::seals_all_to`].
+    #[inline]
+    pub fn seals_all_to(&self, vtep: IpAddr) -> bool {
+        self.hidden.as_ref().is_some_and(|hidden| hidden.seals_all_to(vtep))
+    }
+
+    /// The counters of an encrypted network. `None` for unencrypted and unknown ones.
+    pub fn ledger(&self, vni: Vni) -> Option<&EncryptionCounters> {
+        if !self.encrypted {
+            return None; // saves the lookup if no network is encrypted
+        }
+        self.network(vni)?.encrypted.as_deref()
+    }
+
+    /// Whether there is such a TAP.
+    pub fn has_port(&self, id: PortId) -> bool {
+        self.port(id).is_some() || self.egress.as_ref().is_some_and(|egress| egress.is_outside(id))
+    }
+
+    /// The network with egress that has this address in a subnet.
+    pub fn network_at(&self, ip: IpAddr) -> Option<&NetworkPlan> {
+        let mut open = self.networks.values().filter(|network| network.exit.is_some());
+        open.find(|network| network.subnet_of(ip).is_some()).map(|network| &**network)
+    }
+
+    /// Whether this is the edge's TAP.
+    pub fn is_edge(&self, port: PortId) -> bool {
+        self.edge() == Some(port)
+    }
+
+    /// The edge's TAP.
+    pub fn edge(&self) -> Option<PortId> {
+        self.egress.as_ref().map(|egress| egress.port)
+    }
+
+    /// The egress configuration of any network that has one.
+    pub(crate) fn exit(&self) -> Option<&Egress> {
+        self.egress.as_deref()
+    }
+
+    /// The TAP `vxmesh0`.
+    pub fn host(&self) -> Option<PortId> {
+        self.egress.as_ref()?.host
+    }
+
+    /// The ingress target of a listener of the edge process.
+    pub fn entrance(&self, listener: u32) -> Option<IngressTarget> {
+        self.egress.as_ref()?.entrances.get(&listener).copied()
+    }
+
+    /// The network with this VNI, if it has an endpoint here.
+    pub fn network(&self, vni: Vni) -> Option<&NetworkPlan> {
+        self.networks.get(&vni).map(|n| &**n)
+    }
+
+    /// How often the holder of a shared address was forgotten or not noted for lack of room, in all networks.
+    pub fn holder_overflows(&self) -> u64 {
+        self.networks.values().map(|network| network.allowed.overflows()).sum()
+    }
+
+    /// A TAP and the network that it is on.
+    pub fn port(&self, id: PortId) -> Option<(&NetworkPlan, &LocalPort)> {
+        let (network, index) = self.ports.get(id.0 as usize)?.as_ref()?;
+        Some((network, network.ports.get(*index)?))
+    }
+}
+
+/// The configuration of egress and ingress: how packets leave and enter this host's networks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Egress {
+    /// The edge's TAP.
+    pub port: PortId,
+    /// The TAP `vxmesh0`, through which processes of the host reach containers.
+    pub host: Option<PortId>,
+    /// The MAC of the edge's interface.
+    pub mac: Mac,
+    /// The egress deny list. The switch uses that of the sender's network, so the networks of one plan may differ
+    /// in [`EgressDenyList::allowed`].
+    pub rules: EgressDenyList,
+    /// Ingress targets, by the edge's listeners.
+    pub entrances: BTreeMap<u32, IngressTarget>,
+    /// The hairpin table: as `entrances`, by the address, port and protocol that containers connect to. An
+    /// unspecified address means all addresses of all hosts.
+    pub bindings: BTreeMap<(SocketAddr, u8), IngressTarget>,
+    /// The VTEPs of all hosts of the cluster. Clients outside may come through any of them.
+    pub hosts: Vec<IpAddr>,
+    /// The node id of each of `hosts`, by which a host is recognized at another address.
+    pub node_ids: Vec<[u8; 32]>,
+    /// The host's ports from which containers' UDP may leave.
+    pub udp_sources: Arc<UdpSourcePorts>,
+}
+
+impl Egress {
+    /// The new VTEPs of hosts that have changed their address since `before`, by their old ones. An address that
+    /// two nodes have named is left out: a member must not take another's clients along.
+    pub(crate) fn moved_hosts(&self, before: &[([u8; 32], IpAddr)]) -> BTreeMap<IpAddr, IpAddr> {
+        let present: BTreeMap<[u8; 32], IpAddr> = self.nodes().collect();
+        let holders = |ip: IpAddr| before.iter().filter(|(_, vtep)| *vtep == ip).count();
+        let hosts = before.iter().filter_map(|(id, old)| Some((*old, *present.get(id)?)));
+        hosts.filter(|(old, new)| old != new && holders(*old) == 1 && holders(*new) == 0).collect()
+    }
+
+    /// The node id and the VTEP of each host.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = ([u8; 32], IpAddr)> {
+        self.node_ids.iter().copied().zip(self.hosts.iter().copied())
+    }
+
+    /// Whether a TAP belongs to the edge process or to the host.
+    pub fn is_outside(&self, port: PortId) -> bool {
+        self.port == port || self.host == Some(port)
+    }
+
+    /// The target of a container's connection to a host's published port (hairpin).
+    pub fn binding(&self, to: SocketAddr, protocol: u8) -> Option<IngressTarget> {
+        if let Some(binding) = self.bindings.get(&(to, protocol)) {
+            return Some(*binding);
+        }
+        let any = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
+        let binding = self.bindings.get(&(SocketAddr::new(any, to.port()), protocol))?;
+        let host = self.hosts.contains(&to.ip()) || self.rules.own.contains(&to.ip());
+        host.then_some(*binding)
+    }
+}
+
+/// Where connections to a published port are forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IngressTarget {
+    pub vni: Vni,
+    /// A virtual IP or a container, and its port.
+    pub to: SocketAddr,
+    /// UDP rather than TCP.
+    pub udp: bool,
+}
+
+/// A local endpoint, with the source addresses that it may use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalPort {
+    /// The endpoint's TAP.
+    pub id: PortId,
+    /// The only allowed source MAC.
+    pub mac: Mac,
+    /// The only allowed source addresses, besides the link-local one made from the MAC.
+    pub addresses: Vec<IpAddr>,
+    /// Whether the endpoint is a VM, which needs router advertisements. The daemon configures the routes of all others.
+    pub machine: bool,
+}
+
+impl LocalPort {
+    /// The endpoint as its neighbors see it.
+    pub fn neighbor(&self) -> Neighbor {
+        Neighbor { mac: self.mac, target: ForwardTarget::Port(self.id) }
+    }
+}
+
+/// An endpoint on another host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteEndpoint {
+    pub mac: Mac,
+    pub addresses: Vec<IpAddr>,
+    /// The VTEP of its host.
+    pub vtep: IpAddr,
+}
+
+/// A subnet and the address at which the network's router answers in it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoutedSubnet {
+    pub net: IpNet,
+    /// The router's address in it, the containers' gateway.
+    pub gateway: IpAddr,
+}
+
+/// The input from which [`NetworkPlan::new`] builds one network's lookup tables.
+#[derive(Clone, Debug, Default)]
+pub struct NetworkPlanSpec {
+    /// The largest inner IP packet, in bytes.
+    pub mtu: u16,
+    pub subnets: Vec<RoutedSubnet>,
+    /// Whether broadcast and multicast are flooded (`--opt multicast`).
+    pub multicast: bool,
+    /// Whether endpoints are kept from reaching each other.
+    pub isolated: bool,
+    /// The counters of an encrypted network (`--opt encrypted`); `None` for an unencrypted one.
+    pub encrypted: Option<Arc<EncryptionCounters>>,
+    /// Counts the traffic of the containers here.
+    pub meter: Arc<TrafficMeter>,
+    /// Endpoints of this host.
+    pub ports: Vec<LocalPort>,
+    /// Endpoints of other hosts.
+    pub remotes: Vec<RemoteEndpoint>,
+    /// Foreign VTEPs. Unknown unicast is flooded to them, and the switch learns MACs from them.
+    pub foreign: Vec<IpAddr>,
+    /// VTEPs with a path MTU below `mtu`, each with the largest inner IP packet that reaches it, in
+    /// bytes. Entries of `mtu` or more have no effect.
+    pub narrow: Vec<(IpAddr, u16)>,
+    /// The virtual IPs of the network's services.
+    pub vips: Vec<Arc<Vip>>,
+    /// `None` if the network has no egress.
+    pub exit: Option<Arc<Egress>>,
+    /// Whether the network will have egress once the edge process is ready.
+    pub awaits_exit: bool,
+    /// Published ports of the network's endpoints.
+    pub published: PublishedPorts,
+    /// Addresses that endpoints may use besides their own.
+    pub allowed: Vec<(IpNet, Neighbor)>,
+    /// The endpoints that currently hold such addresses.
+    pub holders: Arc<AddressHolders>,
+}
+
+/// The forwarding state of one network.
+#[derive(Debug)]
+pub struct NetworkPlan {
+    /// The network's identifier on the wire.
+    pub vni: Vni,
+    /// The largest inner IP packet, in bytes.
+    pub mtu: u16,
+    pub subnets: Vec<RoutedSubnet>,
+    /// The MAC at which the router answers, the same on every host.
+    pub router_mac: Mac,
+    /// Whether broadcast and multicast are flooded.
+    pub multicast: bool,
+    /// Whether endpoints are kept from reaching each other.
+    pub(crate) isolated: bool,
+    /// The counters of an encrypted network; `None` for an unencrypted one.
+    pub encrypted: Option<Arc<EncryptionCounters>>,
+    /// Counts the traffic of the containers here.
+    pub meter: Arc<TrafficMeter>,
+    /// Endpoints of this host.
+    pub ports: Vec<LocalPort>,
+    /// VTEPs of hosts with endpoints of this network, sorted, each once.
+    pub members: Vec<IpAddr>,
+    /// Foreign VTEPs, in order, each once.
+    pub foreign: Vec<IpAddr>,
+    /// `None` if the network has no egress.
+    pub exit: Option<Arc<Egress>>,
+    /// Whether the network will have egress once the edge process is ready.
+    pub awaits_exit: bool,
+    /// Published ports of the network's endpoints.
+    pub published: PublishedPorts,
+    /// Inner path MTUs below `mtu`, sorted by VTEP. Nearly always empty.
+    narrow: Vec<(IpAddr, u16)>,
+    /// `members`, for lookups.
+    is_member: CowMap<IpAddr, u32>,
+    /// The static FDB, from the cluster's tables.
+    fdb: RankedMap<Mac, ForwardTarget>,
+    /// The neighbor table, from which the switch answers ARP and ND.
+    neighbors: RankedMap<IpAddr, Neighbor>,
+    allowed: AllowedAddressTable,
+    /// Virtual IPs with their versions. Packets of known flows only need the version, without
+    /// following the pointer.
+    vips: SeededMap<IpAddr, (u64, Arc<Vip>)>,
+    /// Endpoints that clients also reach by other addresses than their own: by a virtual IP, or by a
+    /// host's published port. Each has the number of these ways.
+    servers: CowMap<IpAddr, u32>,
+}
+
+impl NetworkPlan {
+    /// Builds the lookup tables. If two endpoints claim an address or MAC, a local one wins, and
+    /// among equals the first.
+    pub fn new(seed: u64, vni: Vni, mut spec: NetworkPlanSpec) -> NetworkPlan {
+        let mut tables = ForwardingTables::new(seed, spec.holders.clone());
+        let local = spec.ports.iter().map(|p| (p.mac, &p.addresses, ForwardTarget::Port(p.id)));
+        let remote = spec.remotes.iter().map(|r| (r.mac, &r.addresses, ForwardTarget::Vtep(r.vtep)));
+        for (mac, addresses, target) in local.chain(remote) {
+            tables.add(PlannedEndpoint { rank: 0, neighbor: Neighbor { mac, target }, addresses, allowed: &[] });
+        }
+        tables.allowed = AllowedAddressTable::new(seed, std::mem::take(&mut spec.allowed), spec.holders.clone());
+        NetworkPlan::with_tables(seed, vni, spec, tables, None)
+    }
+
+    /// As [`NetworkPlan::new`], but the endpoints are those of `tables`: the spec's `remotes`, `allowed` and `holders`
+    /// do not count. What has not changed is shared with the plan `before`.
+    pub fn with_tables(
+        seed: u64,
+        vni: Vni,
+        spec: NetworkPlanSpec,
+        tables: ForwardingTables,
+        before: Option<&NetworkPlan>,
+    ) -> NetworkPlan {
+        let ForwardingTables { fdb, neighbors, vteps: is_member, members, allowed } = tables;
+        let mut vips = map::map(seed);
+        // An endpoint's address cannot be a virtual IP, even if the tables say so.
+        let unclaimed = spec.vips.into_iter().filter(|vip| !neighbors.contains_key(&vip.ip));
+        vips.extend(unclaimed.map(|vip| (vip.ip, (vip.version, vip))));
+        let mut foreign = spec.foreign;
+        foreign.sort_unstable();
+        foreign.dedup();
+        let mut narrow = spec.narrow;
+        narrow.retain(|(_, inner)| *inner < spec.mtu);
+        narrow.sort_unstable();
+        narrow.dedup_by_key(|(vtep, _)| *vtep); // the narrowest stays
+        let mut network = NetworkPlan {
+            vni,
+            mtu: spec.mtu,
+            router_mac: router_mac(&spec.subnets),
+            subnets: spec.subnets,
+            multicast: spec.multicast && !spec.isolated,
+            isolated: spec.isolated,
+            encrypted: spec.encrypted,
+            meter: spec.meter,
+            ports: spec.ports,
+            members,
+            foreign,
+            exit: spec.exit,
+            awaits_exit: spec.awaits_exit,
+            published: spec.published,
+            narrow,
+            is_member,
+            fdb,
+            neighbors,
+            allowed,
+            vips,
+            servers: before.map_or_else(|| CowMap::new(seed), |before| before.servers.clone()),
+        };
+        network.follow_servers(before);
+        network
+    }
+
+    /// Updates `servers`, which are still those of `before`.
+    fn follow_servers(&mut self, before: Option<&NetworkPlan>) {
+        let is_in = |plan: &NetworkPlan, vip: &Arc<Vip>| plan.vip(vip.ip).is_some_and(|own| Arc::ptr_eq(own, vip));
+        // Most backends of a changed virtual IP stay, and each write to `servers` would copy a leaf.
+        let mut changes = BTreeMap::<IpAddr, i32>::new();
+        let new = self.vips.values().filter(|(_, vip)| !before.is_some_and(|before| is_in(before, vip)));
+        new.flat_map(|(_, vip)| &vip.backends).for_each(|backend| *changes.entry(backend.ip).or_default() += 1);
+        let old = before.iter().flat_map(|before| before.vips.values()).filter(|(_, vip)| !is_in(self, vip));
+        old.flat_map(|(_, vip)| &vip.backends).for_each(|backend| *changes.entry(backend.ip).or_default() -= 1);
+        let mut servers = self.servers.clone();
+        for (ip, change) in changes {
+            (0..change).for_each(|_| _ = servers.count_up(ip));
+            (change..0).for_each(|_| _ = servers.count_down(ip));
+        }
+        let published = before.map(|before| before.published.clone()).unwrap_or_default();
+        self.published.difference(&published, |ip| _ = servers.count_up(ip));
+        published.difference(&self.published, |ip| _ = servers.count_down(ip));
+        self.servers = servers;
+    }
+
+    /// FDB lookup: the TAP or VTEP of the endpoint with this MAC.
+    pub fn lookup(&self, mac: Mac) -> Option<ForwardTarget> {
+        self.fdb.get(&mac).copied()
+    }
+
+    /// The shard that receives frames to this MAC, on a host with several workers.
+    #[inline]
+    pub fn group_for(&self, mac: Mac) -> ShardId {
+        if mac.is_multicast() || mac == self.router_mac { ShardId::COMMON } else { ShardId::of(mac) }
+    }
+
+    /// The MAC of the endpoint with this address. `None` for the router's own addresses; see
+    /// [`NetworkPlan::is_gateway`].
+    pub fn mac_of(&self, ip: IpAddr) -> Option<Mac> {
+        self.neighbor(ip).map(|neighbor| neighbor.mac)
+    }
+
+    /// The endpoint with this address: its own, or an allowed one that it has at present.
+    pub fn neighbor(&self, ip: IpAddr) -> Option<&Neighbor> {
+        let holder = || if self.is_shared(ip) { self.allowed.holder(ip) } else { None };
+        self.neighbors.get(&ip).or_else(holder)
+    }
+
+    /// The MAC of the endpoint whose own address this is.
+    pub fn owner_of(&self, ip: IpAddr) -> Option<Mac> {
+        self.neighbors.get(&ip).map(|neighbor| neighbor.mac)
+    }
+
+    /// Whether endpoints may use addresses besides their own.
+    pub fn shares_addresses(&self) -> bool {
+        !self.allowed.is_empty()
+    }
+
+    /// Whether endpoints may have this address besides their own.
+    pub fn is_shared(&self, ip: IpAddr) -> bool {
+        self.can_share(ip) && self.allowed.has_candidates(ip)
+    }
+
+    /// Whether endpoints share addresses, and this one could be among them.
+    #[inline]
+    fn can_share(&self, ip: IpAddr) -> bool {
+        self.shares_addresses() && !self.is_taken(ip)
+    }
+
+    /// Whether an address is an endpoint's own, a service's or the router's. No other endpoint ever has it.
+    fn is_taken(&self, ip: IpAddr) -> bool {
+        self.neighbors.contains_key(&ip) || self.vips.contains_key(&ip) || self.is_gateway(ip)
+    }
+
+    /// Whether an endpoint may have an address besides its own.
+    pub fn may_have(&self, ip: IpAddr, by: &Neighbor) -> bool {
+        self.can_share(ip) && self.allowed.may_have(ip, by)
+    }
+
+    /// Whether an endpoint may send from an address that is not its own.
+    pub fn may_send(&self, ip: IpAddr, by: &Neighbor) -> bool {
+        self.can_share(ip) && is_unicast_source(ip) && self.allowed.may_send(ip, by)
+    }
+
+    /// Whether an endpoint at this TAP or VTEP may send from an address that is not its own.
+    pub fn may_send_at(&self, ip: IpAddr, place: ForwardTarget) -> bool {
+        self.can_share(ip) && is_unicast_source(ip) && self.allowed.may_send_at(ip, place)
+    }
+
+    /// The TAPs and VTEPs of all endpoints that may have an address besides their own.
+    pub fn places_of(&self, ip: IpAddr) -> Vec<ForwardTarget> {
+        if self.is_shared(ip) { self.allowed.places(ip) } else { Vec::new() }
+    }
+
+    /// The MACs of all endpoints that may have an address besides their own.
+    pub(crate) fn candidates_for(&self, ip: IpAddr) -> impl Iterator<Item = Mac> {
+        self.can_share(ip).then(|| self.allowed.candidate_macs(ip)).into_iter().flatten()
+    }
+
+    /// Notes that an endpoint has an address besides its own.
+    pub fn note_holder(&self, ip: IpAddr, by: Neighbor) {
+        self.allowed.note(ip, by);
+    }
+
+    /// The client of a flow through this port. A client outside has the router's MAC, and the TAP
+    /// of the edge process or of the host.
+    pub fn client(&self, ip: IpAddr, port: Option<PortId>) -> Option<Neighbor> {
+        let egress = self.exit.as_ref();
+        let outside = egress.and_then(|egress| port.filter(|port| egress.is_outside(*port)));
+        match outside {
+            Some(port) => Some(Neighbor { mac: self.router_mac, target: ForwardTarget::Port(port) }),
+            None => self.neighbor(ip).copied(),
+        }
+    }
+
+    /// The service with this virtual IP.
+    pub fn vip(&self, ip: IpAddr) -> Option<&Arc<Vip>> {
+        self.vips.get(&ip).map(|(_, vip)| vip)
+    }
+
+    /// As [`NetworkPlan::vip`], with its [`Vip::version`].
+    pub fn versioned_vip(&self, ip: IpAddr) -> Option<(u64, &Vip)> {
+        self.vips.get(&ip).map(|(version, vip)| (*version, &**vip))
+    }
+
+    /// Whether the network has services, or endpoints with published ports.
+    pub fn has_servers(&self) -> bool {
+        !self.servers.is_empty() || !self.vips.is_empty()
+    }
+
+    /// Whether clients also reach this endpoint by other addresses than its own.
+    pub fn is_server(&self, ip: IpAddr) -> bool {
+        self.servers.contains_key(&ip)
+    }
+
+    /// The largest inner IP packet that reaches a VTEP, in bytes.
+    pub fn mtu_to(&self, vtep: IpAddr) -> u16 {
+        if self.narrow.is_empty() { self.mtu } else { self.narrow_mtu_to(vtep) }
+    }
+
+    #[cold]
+    fn narrow_mtu_to(&self, vtep: IpAddr) -> u16 {
+        let found = self.narrow.binary_search_by_key(&vtep, |(vtep, _)| *vtep);
+        found.map_or(self.mtu, |at| self.narrow[at].1)
+    }
+
+    /// Whether the network has egress, or will have it soon.
+    pub fn leads_out(&self) -> bool {
+        self.exit.is_some() || self.awaits_exit
+    }
+
+    /// Whether the address is the router's own.
+    pub fn is_gateway(&self, ip: IpAddr) -> bool {
+        self.subnets.iter().any(|s| s.gateway == ip) || IpAddr::from(self.router_mac.link_local()) == ip
+    }
+
+    /// The subnet that an address lies in.
+    pub fn subnet_of(&self, ip: IpAddr) -> Option<&RoutedSubnet> {
+        self.subnets.iter().find(|s| s.net.contains(&ip))
+    }
+
+    /// Whether a VTEP holds endpoints of this network.
+    pub fn is_member(&self, vtep: IpAddr) -> bool {
+        self.is_member.contains_key(&vtep)
+    }
+
+    /// Whether ingress traffic may reach the network through this VTEP.
+    pub fn is_entrance(&self, vtep: IpAddr) -> bool {
+        let egress = self.exit.as_ref().filter(|_| !self.published.is_empty());
+        egress.is_some_and(|egress| egress.hosts.contains(&vtep))
+    }
+
+    /// Whether a VTEP was added by hand, so that the switch learns from it.
+    pub fn is_foreign(&self, vtep: IpAddr) -> bool {
+        self.foreign.binary_search(&vtep).is_ok()
+    }
+}
+
+/// Whether an address is a valid unicast source.
+fn is_unicast_source(ip: IpAddr) -> bool {
+    let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
+    !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || broadcast)
+}
+
+/// The router's MAC. Made from the first gateway's address as Docker does it, so every host gets
+/// the same one.
+pub fn router_mac(subnets: &[RoutedSubnet]) -> Mac {
+    subnets.first().map_or(Mac([0x02, 0x42, 0, 0, 0, 1]), |s| Mac::for_ip(s.gateway))
+}

@@ -1,0 +1,290 @@
+//! All rules of one endpoint, and the verdicts that follow from them.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::dry_run::WithDryRun;
+use super::matches::RuleMatches;
+use super::rule::{Action, Direction, RuleId};
+use super::rule_set::{AddressScope, Clause, RuleIndex, RuleKinds, RuleSet};
+use super::tag::PeerTag;
+use super::target::{Ports, is_public};
+use super::verdict::{Attempt, PolicyVerdict, RefusalCause};
+use crate::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
+use crate::wire::mac::Mac;
+
+const DNS_PORT: u16 = 53;
+const DNS_OVER_TLS_PORT: u16 = 853;
+/// The only port on which TLS server names are read: on others, the server may speak first.
+pub(crate) const HTTPS_PORT: u16 = 443;
+const DHCP_SERVER_PORTS: [u16; 2] = [67, 547];
+
+/// Where the other end of a connection is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerPlace {
+    /// The network's router, and as a client the host itself.
+    Gateway,
+    /// On the endpoint's network.
+    Inside,
+    /// The frame goes to an endpoint that does not have its destination address, so the address says nothing.
+    Misaddressed,
+    /// A host of the cluster.
+    Host,
+    Outside,
+}
+
+/// What is known of the addresses on one network: by the plan for packets, and by the tables for `policy check`.
+pub trait Neighborhood {
+    fn place(&self, ip: IpAddr, mac: Option<Mac>) -> PeerPlace;
+
+    /// Visits the tags of the endpoint or the service at an address, and that of the network.
+    fn visit_tags(&self, ip: IpAddr, mac: Option<Mac>, visit: impl FnMut(PeerTag));
+
+    /// None, unless this is a virtual IP.
+    fn backends(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr>;
+}
+
+#[derive(Debug)]
+pub struct EndpointPolicy {
+    sets: Box<[Arc<RuleSet>]>,
+    is_pending: bool,
+    egress: RuleKinds,
+    ingress: RuleKinds,
+}
+
+impl EndpointPolicy {
+    /// `None` without rules.
+    pub fn new(sets: Vec<Arc<RuleSet>>) -> Option<EndpointPolicy> {
+        let is_pending = sets.iter().any(|set| set.is_pending());
+        let kinds =
+            |direction| sets.iter().map(|set| set.index(direction).kinds).fold(RuleKinds::default(), RuleKinds::or);
+        let (egress, ingress) = (kinds(Direction::Egress), kinds(Direction::Ingress));
+        (!sets.is_empty()).then(|| EndpointPolicy { sets: sets.into(), is_pending, egress, ingress })
+    }
+
+    /// Whether both were made of the same sets.
+    pub fn is_same(&self, other: &EndpointPolicy) -> bool {
+        self.sets.iter().map(Arc::as_ptr).eq(other.sets.iter().map(Arc::as_ptr))
+    }
+
+    /// Whether rules are missing. Nothing new passes then.
+    pub fn is_pending(&self) -> bool {
+        self.is_pending
+    }
+
+    /// Whether anything could be refused in this direction.
+    pub fn governs(&self, direction: Direction) -> bool {
+        let kinds = self.kinds(direction);
+        self.is_pending || kinds.allows.all || kinds.denies
+    }
+
+    /// As [`EndpointPolicy::governs`], without the rules in a dry run.
+    pub(crate) fn enforces(&self, direction: Direction) -> bool {
+        self.is_pending || self.kinds(direction).is_enforced
+    }
+
+    /// Whether verdicts depend on the names or labels of other endpoints.
+    pub fn has_tag_rules(&self) -> bool {
+        self.egress.has_tags || self.ingress.has_tags
+    }
+
+    pub fn has_name_rules(&self) -> bool {
+        self.egress.has_domains
+    }
+
+    /// Whether an enforced rule keeps this endpoint from some endpoints of its network. A flood would reach them.
+    pub(crate) fn denies_peers(&self) -> bool {
+        self.egress.denies_peers
+    }
+
+    /// Whether [`EndpointPolicy::judge_query`] refuses some name, or would without a dry run.
+    pub fn restricts_queries(&self) -> bool {
+        self.judge_query("").refusal().is_some()
+    }
+
+    /// Whether DNS decides what this endpoint can reach: names are refused or open addresses, and not in a dry run.
+    pub fn enforces_names(&self) -> bool {
+        let RuleKinds { allows, has_domains, .. } = self.egress;
+        !self.judge_query("").passes() || allows.enforced && has_domains
+    }
+
+    /// Whether the outside may be asked for a name. [`PolicyVerdict::AllowByName`] says that the answer's addresses
+    /// count for some rule.
+    pub fn judge_query(&self, name: &str) -> PolicyVerdict {
+        if self.is_pending {
+            return PolicyVerdict::Refuse(RefusalCause::Pending);
+        }
+        // `deny any` is meant to let nothing out, and a query can carry data.
+        let mut closed = WithDryRun::<Option<RuleId>>::default();
+        let of_any = self.indexes(Direction::Egress).flat_map(|index| index.of_scope(AddressScope::Any));
+        for clause in of_any.filter(|clause| (clause.action, clause.ports) == (Action::Deny, Ports::ALL)) {
+            closed.update(clause.dry_run, |rule| *rule = rule.or(Some(clause.id)));
+        }
+        if let Some(rule) = closed.enforced {
+            return PolicyVerdict::Refuse(RefusalCause::Denied(rule));
+        }
+        let mut named = WithDryRun::<Option<RuleId>>::default();
+        for clause in self.indexes(Direction::Egress).flat_map(|index| index.of_domain(name)) {
+            named.update(clause.dry_run, |rule| *rule = rule.or(Some(clause.id)));
+        }
+        // Whoever may call any server on the internet gains nothing by a question.
+        let RuleKinds { allows, allows_internet, .. } = self.egress;
+        match named {
+            WithDryRun { enforced: None, .. } if allows.enforced && !allows_internet.enforced => {
+                PolicyVerdict::Refuse(RefusalCause::NotAllowed)
+            }
+            WithDryRun { enforced: Some(rule), .. } | WithDryRun { all: Some(rule), .. } => {
+                PolicyVerdict::AllowByName(rule)
+            }
+            _ if allows.all && !allows_internet.all => PolicyVerdict::WouldRefuse(RefusalCause::NotAllowed),
+            _ => closed
+                .all
+                .map_or(PolicyVerdict::Allow(None), |rule| PolicyVerdict::WouldRefuse(RefusalCause::Denied(rule))),
+        }
+    }
+
+    pub fn judge(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {
+        if !self.governs(attempt.direction) {
+            return PolicyVerdict::Allow(None);
+        }
+        let place = around.place(attempt.peer, attempt.mac);
+        if place == PeerPlace::Gateway && passes_gateway(attempt) {
+            return PolicyVerdict::Allow(None);
+        }
+        self.verdict(attempt, self.matches(attempt, place, around))
+    }
+
+    /// As [`EndpointPolicy::judge`], for a client that is not the endpoint's own host. Programs of other hosts and some
+    /// clients of published ports have the gateway's address too.
+    pub(crate) fn judge_stranger(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {
+        if !self.governs(attempt.direction) {
+            return PolicyVerdict::Allow(None);
+        }
+        self.verdict(attempt, self.matches(attempt, around.place(attempt.peer, attempt.mac), around))
+    }
+
+    /// As [`EndpointPolicy::judge`], for a host's published port. `behind` is the same connection at its real server,
+    /// on the network `there`.
+    pub fn judge_published(
+        &self,
+        (attempt, around): (&Attempt<'_>, &impl Neighborhood),
+        (behind, there): (&Attempt<'_>, &impl Neighborhood),
+    ) -> PolicyVerdict {
+        let front = self.matches(attempt, around.place(attempt.peer, attempt.mac), around);
+        self.verdict(attempt, front.zip(self.matches(behind, PeerPlace::Inside, there), RuleMatches::either))
+    }
+
+    fn verdict(&self, attempt: &Attempt<'_>, matches: WithDryRun<RuleMatches>) -> PolicyVerdict {
+        if self.is_pending {
+            return PolicyVerdict::Refuse(RefusalCause::Pending);
+        }
+        matches.verdict(self.kinds(attempt.direction).allows, (attempt.protocol, attempt.port) == (TCP, HTTPS_PORT))
+    }
+
+    fn matches(&self, attempt: &Attempt<'_>, place: PeerPlace, around: &impl Neighborhood) -> WithDryRun<RuleMatches> {
+        let own = self.direct_matches(attempt, place, around);
+        let kinds = self.kinds(attempt.direction);
+        if place != PeerPlace::Inside || (own.enforced.allow.is_some() && !kinds.denies) {
+            return own;
+        }
+        // The balancer chooses the backend later, so a virtual IP must be right for each of them.
+        let backend = |peer| self.direct_matches(&Attempt { peer, mac: None, ..*attempt }, place, around);
+        let backends = around.backends(attempt.peer).map(backend).reduce(|a, b| a.zip(b, RuleMatches::both));
+        backends.map_or(own, |backends| own.zip(backends, RuleMatches::either))
+    }
+
+    fn direct_matches(
+        &self,
+        attempt: &Attempt<'_>,
+        place: PeerPlace,
+        around: &impl Neighborhood,
+    ) -> WithDryRun<RuleMatches> {
+        let Attempt { direction, peer, mac, protocol, port, names } = *attempt;
+        let scope = match place {
+            PeerPlace::Inside | PeerPlace::Misaddressed => None,
+            _ if is_group(peer) => None,
+            PeerPlace::Host | PeerPlace::Outside if is_public(peer) => Some(AddressScope::Internet),
+            _ => Some(AddressScope::Private),
+        };
+        let is_resolver = direction == Direction::Egress && scope.is_some() && is_dns(port);
+        let mut matches = WithDryRun::<RuleMatches>::default();
+        let mut note = |clause: &Clause| match clause.ports.contains(protocol, port) {
+            false => {}
+            true if is_resolver && clause.action == Action::Allow && !names_port(clause, port) => {
+                matches.update(clause.dry_run, |found| found.is_resolver = true)
+            }
+            true => matches.update(clause.dry_run, |found| found.note(clause)),
+        };
+        for index in self.indexes(direction) {
+            if place != PeerPlace::Misaddressed {
+                index.of_address(peer).for_each(&mut note);
+            }
+            index.of_scope(AddressScope::Any).for_each(&mut note);
+            scope.into_iter().flat_map(|scope| index.of_scope(scope)).for_each(&mut note);
+        }
+        if self.kinds(direction).has_tags && place != PeerPlace::Gateway {
+            around.visit_tags(peer, mac, |tag| {
+                self.indexes(direction).flat_map(|index| index.of_tag(tag)).for_each(&mut note)
+            });
+        }
+        // Whoever owns an allowed name could point it at the LAN, or at a host of the cluster.
+        if place == PeerPlace::Outside && scope == Some(AddressScope::Internet) {
+            for (index, name) in self.indexes(direction).flat_map(|index| names.iter().map(move |name| (index, name))) {
+                for clause in index.of_domain(name).filter(|clause| opens_by_name(clause, protocol, port)) {
+                    matches.update(clause.dry_run, |found| _ = found.allow_by_name.get_or_insert(clause.id));
+                }
+            }
+        }
+        matches
+    }
+
+    fn kinds(&self, direction: Direction) -> &RuleKinds {
+        match direction {
+            Direction::Egress => &self.egress,
+            Direction::Ingress => &self.ingress,
+        }
+    }
+
+    fn indexes(&self, direction: Direction) -> impl Iterator<Item = &RuleIndex> {
+        self.sets.iter().map(move |set| set.index(direction))
+    }
+}
+
+/// The router's own services always answer. In the other direction the gateway's address is the host's, whose health
+/// checks must get in.
+fn passes_gateway(attempt: &Attempt<'_>) -> bool {
+    attempt.direction == Direction::Ingress
+        || matches!(attempt.protocol, ICMP | ICMPV6)
+        || attempt.port == DNS_PORT
+        || (attempt.protocol == UDP && DHCP_SERVER_PORTS.contains(&attempt.port))
+}
+
+/// Other resolvers would carry any data out in their questions, and the server name of QUIC is not read. A rule opens
+/// them only if it says so.
+fn opens_by_name(clause: &Clause, protocol: u8, port: u16) -> bool {
+    clause.ports.contains(protocol, port)
+        && (!is_dns(port) || names_port(clause, port))
+        && ((protocol, port) != (UDP, HTTPS_PORT) || clause.ports.protocol == Some(UDP))
+}
+
+fn names_port(clause: &Clause, port: u16) -> bool {
+    clause.ports.range == Some((port, port))
+}
+
+fn is_dns(port: u16) -> bool {
+    matches!(port, DNS_PORT | DNS_OVER_TLS_PORT)
+}
+
+fn is_group(ip: IpAddr) -> bool {
+    ip.is_multicast() || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
+}
+
+#[cfg(test)]
+impl EndpointPolicy {
+    /// The policy of one subject with these rules, such as `allow ingress api:5432`.
+    pub(crate) fn of(rules: &[&str]) -> Arc<EndpointPolicy> {
+        let rules = rules.iter().map(|rule| rule.parse().unwrap()).collect();
+        let set = RuleSet::new(7, &super::Subject::Label("a".into(), "b".into()), rules, false);
+        Arc::new(EndpointPolicy::new(vec![Arc::new(set)]).unwrap())
+    }
+}

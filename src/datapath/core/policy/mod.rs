@@ -1,0 +1,41 @@
+//! Policy: which connections a container may begin, and which it may accept.
+//!
+//! A *rule* allows or denies a *target* to a *subject*. An endpoint obeys the rules of four kinds of subjects: itself,
+//! its service, its network, and each of its labels. In each direction, deny beats allow, and the first allow closes
+//! all else. Both directions are judged on the endpoint's own host.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `target`, `parse` | peers and ports, and how people write them |
+//! | `rule` | subjects, rules and their ids |
+//! | `labels` | the labels of endpoints |
+//! | `tag` | hashes of names and labels, by which rules find other containers |
+//! | `verdict` | a new connection, and the decision about it |
+//! | `rule_set` | the rules of one subject, indexed. All its endpoints share them |
+//! | `dry_run`, `matches` | the rules that match a connection, with and without those in a dry run |
+//! | `endpoint` | the rule sets of one endpoint, and its verdicts |
+//!
+//! `core::node::rules` keeps rules in the cluster's entries, and `core::tables::policy` puts them into the plan.
+
+mod dry_run;
+mod endpoint;
+mod labels;
+mod matches;
+mod parse;
+mod rule;
+mod rule_set;
+mod tag;
+mod target;
+#[cfg(test)]
+mod tests;
+mod verdict;
+
+pub(crate) use self::endpoint::HTTPS_PORT;
+pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
+pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
+pub use self::parse::parse_targets;
+pub use self::rule::{Action, Direction, Rule, RuleId, RuleSpec, Subject};
+pub use self::rule_set::RuleSet;
+pub use self::tag::PeerTag;
+pub use self::target::{Peer, Ports, Target, is_public};
+pub use self::verdict::{Attempt, PolicyVerdict, RefusalCause};

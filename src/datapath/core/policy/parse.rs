@@ -1,0 +1,202 @@
+//! Reads targets as people type them. Entries carry rules as text, so other members' bytes come here too.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use ipnet::IpNet;
+
+use super::labels::check_label;
+use super::target::{Peer, Ports, Target};
+use crate::wire::frame::protocol::{ICMP, TCP, UDP};
+use crate::wire::protocol::Protocol;
+
+/// RFC 1035, section 2.3.4.
+const MAX_DOMAIN_LEN: usize = 253;
+const MAX_DOMAIN_LABEL_LEN: usize = 63;
+/// So that any rule fits into an entry.
+const MAX_LABEL_TARGET_LEN: usize = 512;
+
+const URL_SCHEME_PORTS: [(&str, u16); 11] = [
+    ("http", 80),
+    ("https", 443),
+    ("ws", 80),
+    ("wss", 443),
+    ("ssh", 22),
+    ("git", 9418),
+    ("postgres", 5432),
+    ("postgresql", 5432),
+    ("mysql", 3306),
+    ("redis", 6379),
+    ("amqp", 5672),
+];
+
+/// Targets between commas or blanks. Ports alone continue the target before them: `db:80,443`.
+pub fn parse_targets(list: &str) -> Result<Vec<Target>, String> {
+    let mut targets: Vec<Target> = Vec::new();
+    // Windows editors begin a file with a byte order mark, and Compose's lists keep their quotes.
+    let words = list.split(|c: char| c == ',' || c == '\u{feff}' || c.is_whitespace());
+    for word in words.map(|word| word.trim_matches(['"', '\''])).filter(|word| !word.is_empty()) {
+        let (rest, protocol) = split_protocol(word);
+        let target = match targets.last().filter(|last| last.ports.range.is_some() && is_port_range(rest)) {
+            Some(last) => {
+                let ports = ports(Some(rest), protocol).map_err(|why| no_target(word, &why))?;
+                Target { peer: last.peer.clone(), ports }
+            }
+            None => word.parse()?,
+        };
+        targets.push(target);
+    }
+    match targets.is_empty() {
+        true => Err(no_target(list, "write a name, an address or a subnet, such as pypi.org or db:5432")),
+        false => Ok(targets),
+    }
+}
+
+impl FromStr for Target {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Target, String> {
+        let is_scheme = |scheme: &str| scheme.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'+');
+        let target = match text.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
+            Some((scheme, rest)) => url(&scheme.to_ascii_lowercase(), rest),
+            None => {
+                let (rest, protocol) = split_protocol(text);
+                let (host, range) = split_ports(rest);
+                let host = if host.is_empty() && range.is_some() { "any" } else { host };
+                peer(host).and_then(|peer| Ok(Target { peer, ports: ports(range, protocol)? }))
+            }
+        };
+        target.map_err(|why| no_target(text, &why))
+    }
+}
+
+fn no_target(text: &str, why: &str) -> String {
+    format!("{text:?} is no target: {why}")
+}
+
+/// A rule cannot see the path of a URL, so it opens the whole server.
+fn url(scheme: &str, rest: &str) -> Result<Target, String> {
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    let (host, range) = split_ports(authority.rsplit('@').next().unwrap_or_default());
+    let mut ports = ports(range, Some(if scheme == "udp" { UDP } else { TCP }))?;
+    // `git+https://`, as pip writes it.
+    let usual = URL_SCHEME_PORTS.iter().find(|(name, _)| scheme.rsplit('+').next() == Some(*name));
+    ports.range = ports.range.or(usual.map(|(_, port)| (*port, *port)));
+    if ports.range.is_none() && !matches!(scheme, "tcp" | "udp") {
+        return Err(format!("the port of {scheme}:// is not known; write HOST:PORT"));
+    }
+    Ok(Target { peer: peer(host)?, ports })
+}
+
+fn split_protocol(text: &str) -> (&str, Option<u8>) {
+    let Some((rest, name)) = text.rsplit_once('/') else { return (text, None) };
+    match name.to_ascii_lowercase().as_str() {
+        "icmp" | "icmpv6" => (rest, Some(ICMP)),
+        name => Protocol::named(name).map_or((text, None), |protocol| (rest, Some(protocol.number()))),
+    }
+}
+
+fn split_ports(text: &str) -> (&str, Option<&str>) {
+    match text.rsplit_once(':') {
+        Some((host, range)) if is_port_range(range) && text.parse::<IpAddr>().is_err() => (host, Some(range)),
+        _ => (text, None),
+    }
+}
+
+fn is_port_range(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit()) && text.bytes().all(|b| b.is_ascii_digit() || b == b'-')
+}
+
+fn ports(range: Option<&str>, protocol: Option<u8>) -> Result<Ports, String> {
+    let Some(range) = range else { return Ok(Ports { protocol, range: None }) };
+    let (first, last) = range.split_once('-').unwrap_or((range, range));
+    match (first.parse::<u16>(), last.parse::<u16>()) {
+        _ if protocol == Some(ICMP) => Err("ICMP has no ports; write HOST/icmp".into()),
+        (Ok(first @ 1..), Ok(last)) if first <= last => Ok(Ports { protocol, range: Some((first, last)) }),
+        _ => Err("write a port from 1 to 65535, or a range with the lower port first, such as 8000-8100".into()),
+    }
+}
+
+fn peer(text: &str) -> Result<Peer, String> {
+    if let Some((key, value)) = text.split_once('=') {
+        check_label(key, value)?;
+        if text.len() > MAX_LABEL_TARGET_LEN || text.contains(|c: char| c == ',' || c.is_whitespace()) {
+            return Err(format!("a label in a rule has at most {MAX_LABEL_TARGET_LEN} bytes, and no blank or comma"));
+        }
+        return Ok(Peer::Label(key.to_owned(), value.to_owned()));
+    }
+    let text = text.to_ascii_lowercase();
+    if let Some(peer) = Peer::keyword(&text).or_else(|| prefix(&text).map(Peer::Prefix)) {
+        return Ok(peer);
+    }
+    match text.split_once(':') {
+        Some(("name" | "container" | "service", name)) => return local_name(name).map(Peer::Name),
+        Some(("network", name)) => return local_name(name).map(Peer::Network),
+        Some(_) => {
+            return Err("write the port as a number, and an IPv6 address with a port as [2001:db8::1]:443".into());
+        }
+        None => {}
+    }
+    if !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit() || b"./-".contains(&b)) {
+        return Err("write an address, a subnet such as 203.0.113.0/24, or any:PORT for a port of all hosts".into());
+    }
+    if text.contains('/') {
+        return Err("after a slash stands a prefix length, tcp, udp, sctp or icmp; rules cannot see paths".into());
+    }
+    let name = text.strip_suffix('.').unwrap_or(&text);
+    if let Some(parent) = name.strip_prefix("*.") {
+        return domain(parent).map(Peer::Subdomains);
+    }
+    match name.rsplit_once('.') {
+        // No top-level domain is a number, but Swarm calls its tasks `web.1`.
+        Some((_, last)) if !last.bytes().all(|b| b.is_ascii_digit()) => domain(name).map(Peer::Domain),
+        _ => local_name(name).map(Peer::Name),
+    }
+}
+
+fn prefix(text: &str) -> Option<IpNet> {
+    let bare = match text.strip_prefix('[') {
+        Some(rest) => rest.split_once(']').map(|(inside, after)| [inside, after].concat())?,
+        None => text.to_owned(),
+    };
+    let net = bare.parse::<IpNet>().or_else(|_| bare.parse::<IpAddr>().map(IpNet::from)).ok()?.trunc();
+    // Packets never carry IPv4-mapped addresses.
+    match (net.addr(), net.addr().to_canonical()) {
+        (IpAddr::V6(_), mapped @ IpAddr::V4(_)) => IpNet::new(mapped, net.prefix_len().checked_sub(96)?).ok(),
+        _ => Some(net),
+    }
+}
+
+fn domain(name: &str) -> Result<String, String> {
+    let is_label = |label: &str| {
+        (1..=MAX_DOMAIN_LABEL_LEN).contains(&label.len())
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b))
+    };
+    if name.len() <= MAX_DOMAIN_LEN && name.split('.').all(is_label) {
+        Ok(name.to_owned())
+    } else if name.contains('*') || name.starts_with('.') {
+        Err("a wildcard stands for whole levels at the beginning; write *.example.org".into())
+    } else if !name.is_ascii() {
+        Err("write an international name as DNS has it, with xn--".into())
+    } else {
+        Err(format!(
+            "a domain has at most {MAX_DOMAIN_LEN} bytes, and 1 to {MAX_DOMAIN_LABEL_LEN} letters, digits, \"-\" and \
+             \"_\" between its dots"
+        ))
+    }
+}
+
+/// The name of a container, a service or a network.
+fn local_name(name: &str) -> Result<String, String> {
+    if name == "localhost" {
+        return Err("a container always reaches itself; for its host, write the host's address".into());
+    }
+    let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.len() <= MAX_DOMAIN_LABEL_LEN
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b));
+    // A name that reads as ports or as an address would mean something else once it is printed.
+    match is_valid && !name.bytes().all(|b| b.is_ascii_digit() || b".-".contains(&b)) {
+        true => Ok(name.to_owned()),
+        false => Err("write a container, a service, a domain, an address, KEY=VALUE, private, internet or any".into()),
+    }
+}

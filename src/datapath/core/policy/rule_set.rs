@@ -1,0 +1,187 @@
+//! The rules of one subject, with an index for each direction. A lookup costs the logarithm of their number.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::dry_run::WithDryRun;
+use super::rule::{Action, Direction, Rule, RuleId, Subject};
+use super::tag::PeerTag;
+use super::target::{Peer, Ports};
+use crate::core::collections::work;
+
+#[derive(Debug)]
+pub struct RuleSet {
+    /// Sorted.
+    rules: Box<[Rule]>,
+    ids: Box<[RuleId]>,
+    egress: RuleIndex,
+    ingress: RuleIndex,
+    /// Whether the subject has further rules, which have not arrived or which this version cannot read.
+    is_pending: bool,
+}
+
+/// A rule without its peer and its direction.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Clause {
+    pub(super) id: RuleId,
+    pub(super) action: Action,
+    pub(super) ports: Ports,
+    pub(super) dry_run: bool,
+}
+
+/// The peers that are keywords.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum AddressScope {
+    Any,
+    Internet,
+    Private,
+}
+
+/// Which kinds of rules there are in one direction.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RuleKinds {
+    pub(super) allows: WithDryRun<bool>,
+    /// Whether some port of all servers on the internet is allowed.
+    pub(super) allows_internet: WithDryRun<bool>,
+    pub(super) denies: bool,
+    /// Whether some rule is no dry run.
+    pub(super) is_enforced: bool,
+    /// Whether an enforced deny can match an endpoint of the same network.
+    pub(super) denies_peers: bool,
+    pub(super) has_tags: bool,
+    pub(super) has_domains: bool,
+}
+
+impl RuleKinds {
+    fn of(rule: &Rule) -> RuleKinds {
+        let (peer, allows) = (&rule.target.peer, rule.action == Action::Allow);
+        let is_internet = match peer {
+            Peer::Prefix(net) => net.prefix_len() == 0,
+            peer => matches!(peer, Peer::Any | Peer::Internet),
+        };
+        let twice = |all: bool| WithDryRun { enforced: all && !rule.dry_run, all };
+        RuleKinds {
+            allows: twice(allows),
+            allows_internet: twice(allows && is_internet),
+            denies: !allows,
+            is_enforced: !rule.dry_run,
+            denies_peers: !allows && !rule.dry_run && !matches!(peer, Peer::Any | Peer::Internet | Peer::Private),
+            has_tags: matches!(peer, Peer::Name(_) | Peer::Network(_) | Peer::Label(..)),
+            has_domains: peer.is_domain(),
+        }
+    }
+
+    pub(super) fn or(self, other: RuleKinds) -> RuleKinds {
+        RuleKinds {
+            allows: self.allows.zip(other.allows, |a, b| a || b),
+            allows_internet: self.allows_internet.zip(other.allows_internet, |a, b| a || b),
+            denies: self.denies || other.denies,
+            is_enforced: self.is_enforced || other.is_enforced,
+            denies_peers: self.denies_peers || other.denies_peers,
+            has_tags: self.has_tags || other.has_tags,
+            has_domains: self.has_domains || other.has_domains,
+        }
+    }
+}
+
+/// Each list is sorted by its keys.
+#[derive(Debug, Default)]
+pub(super) struct RuleIndex {
+    pub(super) kinds: RuleKinds,
+    scopes: Vec<(AddressScope, Clause)>,
+    prefixes: Vec<(IpNet, Clause)>,
+    /// Whether they are IPv4, and the lengths of `prefixes`, each once.
+    prefix_lengths: Vec<(bool, u8)>,
+    tags: Vec<(PeerTag, Clause)>,
+    /// `*.example.org` has the key `.example.org`.
+    domains: Vec<(Box<str>, Clause)>,
+}
+
+impl RuleSet {
+    /// `seed` keys the tags.
+    pub fn new(seed: u64, subject: &Subject, mut rules: Vec<Rule>, is_pending: bool) -> RuleSet {
+        work::count(rules.len());
+        rules.sort_unstable();
+        let digest = subject.digest();
+        let ids: Box<[RuleId]> = rules.iter().map(|rule| rule.id(&digest)).collect();
+        let index = |direction| {
+            RuleIndex::new(seed, ids.iter().copied().zip(&rules).filter(|(_, rule)| rule.direction == direction))
+        };
+        let (egress, ingress) = (index(Direction::Egress), index(Direction::Ingress));
+        RuleSet { rules: rules.into(), ids, egress, ingress, is_pending }
+    }
+
+    pub fn rules(&self) -> &[Rule] {
+        &self.rules
+    }
+
+    pub fn with_ids(&self) -> impl Iterator<Item = (RuleId, &Rule)> {
+        self.ids.iter().copied().zip(&self.rules)
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.is_pending
+    }
+
+    pub(super) fn index(&self, direction: Direction) -> &RuleIndex {
+        match direction {
+            Direction::Egress => &self.egress,
+            Direction::Ingress => &self.ingress,
+        }
+    }
+}
+
+impl RuleIndex {
+    fn new<'a>(seed: u64, rules: impl Iterator<Item = (RuleId, &'a Rule)>) -> RuleIndex {
+        let mut index = RuleIndex::default();
+        for (id, rule) in rules {
+            let clause = Clause { id, action: rule.action, ports: rule.target.ports, dry_run: rule.dry_run };
+            index.kinds = index.kinds.or(RuleKinds::of(rule));
+            match &rule.target.peer {
+                Peer::Any => index.scopes.push((AddressScope::Any, clause)),
+                Peer::Internet => index.scopes.push((AddressScope::Internet, clause)),
+                Peer::Private => index.scopes.push((AddressScope::Private, clause)),
+                Peer::Prefix(net) => index.prefixes.push((*net, clause)),
+                Peer::Domain(name) => index.domains.push((name.as_str().into(), clause)),
+                Peer::Subdomains(name) => index.domains.push((format!(".{name}").into(), clause)),
+                peer => index.tags.extend(PeerTag::of(seed, peer).map(|tag| (tag, clause))),
+            }
+        }
+        index.scopes.sort_by_key(|(scope, _)| *scope);
+        index.prefixes.sort_by_key(|(net, _)| *net);
+        index.tags.sort_by_key(|(tag, _)| *tag);
+        index.domains.sort_by(|a, b| a.0.cmp(&b.0));
+        index.prefix_lengths = index.prefixes.iter().map(|(net, _)| (net.addr().is_ipv4(), net.prefix_len())).collect();
+        index.prefix_lengths.sort_unstable();
+        index.prefix_lengths.dedup();
+        index.prefix_lengths.shrink_to_fit();
+        index
+    }
+
+    pub(super) fn of_scope(&self, scope: AddressScope) -> impl Iterator<Item = &Clause> {
+        with_key(&self.scopes, move |key| key.cmp(&scope))
+    }
+
+    pub(super) fn of_address(&self, ip: IpAddr) -> impl Iterator<Item = &Clause> {
+        let lengths = self.prefix_lengths.iter().filter(move |(ipv4, _)| *ipv4 == ip.is_ipv4());
+        let nets = lengths.filter_map(move |(_, length)| Some(IpNet::new(ip, *length).ok()?.trunc()));
+        nets.flat_map(|net| with_key(&self.prefixes, move |key| key.cmp(&net)))
+    }
+
+    pub(super) fn of_tag(&self, tag: PeerTag) -> impl Iterator<Item = &Clause> {
+        with_key(&self.tags, move |key| key.cmp(&tag))
+    }
+
+    pub(super) fn of_domain<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Clause> {
+        let parents = name.match_indices('.').filter(|(at, _)| *at > 0).map(|(at, _)| &name[at..]);
+        let own = Some(name).filter(|name| !name.starts_with('.'));
+        own.into_iter().chain(parents).flat_map(|name| with_key(&self.domains, move |key| (**key).cmp(name)))
+    }
+}
+
+/// The clauses of a sorted list whose keys `compare` finds equal.
+fn with_key<K>(list: &[(K, Clause)], compare: impl Fn(&K) -> std::cmp::Ordering) -> impl Iterator<Item = &Clause> {
+    let first = list.partition_point(|(key, _)| compare(key).is_lt());
+    list[first..].iter().take_while(move |(key, _)| compare(key).is_eq()).map(|(_, clause)| clause)
+}

@@ -1,0 +1,131 @@
+//! The target of a rule: the other end of a connection, and the server's ports.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
+
+use crate::wire::frame::protocol::{ICMP, ICMPV6};
+use crate::wire::protocol::Protocol;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    pub peer: Peer,
+    pub ports: Ports,
+}
+
+/// Names are in lower case, without a trailing dot.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Peer {
+    Any,
+    /// Public addresses outside the endpoint's network.
+    Internet,
+    /// All other addresses outside the endpoint's network.
+    Private,
+    Prefix(IpNet),
+    Domain(String),
+    /// All levels below a domain, but not the domain itself.
+    Subdomains(String),
+    /// What DNS on the network answers for this name: containers by name or alias, and services. A name, unlike an id,
+    /// outlives the container, so that a deny still holds for its replacement.
+    Name(String),
+    Network(String),
+    Label(String, String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Ports {
+    /// The number in IP headers. ICMP stands for ICMPv6 too.
+    pub protocol: Option<u8>,
+    /// The first and the last port.
+    pub range: Option<(u16, u16)>,
+}
+
+impl Ports {
+    pub const ALL: Ports = Ports { protocol: None, range: None };
+
+    /// A protocol without ports has port 0, which no range includes.
+    pub(super) fn contains(self, protocol: u8, port: u16) -> bool {
+        let protocol = if protocol == ICMPV6 { ICMP } else { protocol };
+        self.protocol.is_none_or(|own| own == protocol)
+            && self.range.is_none_or(|(first, last)| (first..=last).contains(&port))
+    }
+}
+
+impl Peer {
+    pub fn is_domain(&self) -> bool {
+        matches!(self, Peer::Domain(_) | Peer::Subdomains(_))
+    }
+
+    /// Whether it is the name of a container, a service or a network.
+    pub fn is_named(&self) -> bool {
+        matches!(self, Peer::Name(_) | Peer::Network(_))
+    }
+
+    pub(super) fn keyword(word: &str) -> Option<Peer> {
+        match word {
+            "any" | "*" => Some(Peer::Any),
+            "internet" => Some(Peer::Internet),
+            "private" => Some(Peer::Private),
+            _ => None,
+        }
+    }
+}
+
+/// Whether an address can be a host on the internet. The ranges for documentation (RFC 5737, RFC 3849) count as public.
+pub fn is_public(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            let [a, b, c, _] = ip.octets();
+            let is_shared = a == 100 && b & 0xc0 == 64; // RFC 6598: carriers' NAT, and Tailscale
+            let is_special = a == 0 || a >= 224 || [a, b, c] == [192, 0, 0] || (a == 198 && b & 0xfe == 18);
+            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared || is_special)
+        }
+        IpAddr::V6(ip) => match ip.segments() {
+            // NAT64 (RFC 6052) and 6to4 (RFC 3056) lead to the IPv4 address that they contain.
+            [0x64, 0xff9b, 0, 0, 0, 0, high, low] | [0x2002, high, low, ..] => {
+                is_public(Ipv4Addr::from(u32::from(high) << 16 | u32::from(low)).into())
+            }
+            [first, ..] => first & 0xe000 == 0x2000,
+        },
+    }
+}
+
+impl fmt::Display for Peer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Peer::Any => f.write_str("any"),
+            Peer::Internet => f.write_str("internet"),
+            Peer::Private => f.write_str("private"),
+            Peer::Prefix(net) if net.prefix_len() == net.max_prefix_len() => write!(f, "{}", net.addr()),
+            Peer::Prefix(net) => write!(f, "{net}"),
+            Peer::Domain(name) => f.write_str(name),
+            Peer::Subdomains(name) => write!(f, "*.{name}"),
+            Peer::Name(name) if name.contains('.') || name == "ingress" || Peer::keyword(name).is_some() => {
+                write!(f, "name:{name}")
+            }
+            Peer::Name(name) => f.write_str(name),
+            Peer::Network(name) => write!(f, "network:{name}"),
+            Peer::Label(key, value) => write!(f, "{key}={value}"),
+        }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.peer, self.ports.range) {
+            (peer @ Peer::Prefix(IpNet::V6(_)), Some(_)) => write!(f, "[{peer}]")?,
+            (peer, _) => write!(f, "{peer}")?,
+        }
+        match self.ports.range {
+            Some((first, last)) if first == last => write!(f, ":{first}")?,
+            Some((first, last)) => write!(f, ":{first}-{last}")?,
+            None => {}
+        }
+        match self.ports.protocol.map(Protocol::numbered) {
+            Some(Some(protocol)) => write!(f, "/{protocol}"),
+            Some(None) => f.write_str("/icmp"),
+            None => Ok(()),
+        }
+    }
+}

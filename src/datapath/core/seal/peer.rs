@@ -1,0 +1,583 @@
+//! The sessions with one peer, and their rekey, retransmit and keepalive timers.
+//!
+//! There are three kinds of sessions:
+//!
+//! * *current*: seals and opens datagrams.
+//! * *others*: a few that only open datagrams. These are earlier sessions, whose last datagrams may still be in
+//!   flight, and sessions that the peer has initiated. The latter may become current with their first datagram,
+//!   which confirms that the peer has the keys.
+//! * *pending*: this host has sent an initiation, and waits for the response.
+//!
+//! Two handshakes can cross each other, and then both hosts have two sessions. Both hosts then use
+//! the session that the host with the lower public key has started.
+//!
+//! The times are WireGuard's (section 6 of its paper). Unlike in WireGuard, sessions exist without
+//! traffic too.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::failure::HandshakeFailure;
+use super::gate::{COOKIE_LIFETIME, HandshakeCookie};
+use super::keys::{OpenedStats, SealedRoute, SealedStats};
+use super::message::{LinkMessage, message_vni};
+use super::noise::{HANDSHAKE_MAC_LEN, HandshakeInitiator, InitiationStamp};
+use super::path::{LinkKind, LinkPath, NatPath};
+use super::session::SealSession;
+use crate::core::Now;
+use crate::core::node_id::NodeId;
+use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
+use crate::wire::sealed::{HEADROOM, Header, TAG};
+use crate::wire::vxlan::Vni;
+
+/// The first retransmission timeout of an initiation. Exponential backoff raises it up to sixteenfold.
+const INITIATION_RETRY: Now = Duration::from_secs(1);
+/// The initiator sends a keepalive to confirm a session, and repeats it after this time, with exponential backoff,
+/// until the peer sends a datagram in the session. After [`MIN_INITIATION_INTERVAL`] it starts a new handshake, since
+/// the peer may have restarted right after its response.
+const CONFIRM_KEEPALIVE_RETRY: Now = Duration::from_secs(1);
+/// How long the responder waits for the first datagram in a session before it initiates its own.
+const SESSION_CONFIRM_TIMEOUT: Now = Duration::from_secs(3);
+/// The shortest time between two initiations that datagrams have triggered (WireGuard's REKEY_TIMEOUT).
+const MIN_INITIATION_INTERVAL: Now = Duration::from_secs(5);
+/// A host that has received frames and has sent none sends a keepalive after this time (WireGuard's KEEPALIVE_TIMEOUT).
+const PASSIVE_KEEPALIVE_TIMEOUT: Now = Duration::from_secs(10);
+/// A host that has sent frames and has received none starts a new handshake after this time.
+const NO_REPLY_TIMEOUT: Now = Duration::from_secs(15);
+/// The interval of keepalives that hold a NAT mapping open. Frames do not replace these keepalives, because frames
+/// may leave from other ports.
+const NAT_KEEPALIVE_INTERVAL: Now = Duration::from_secs(25);
+/// Most sessions that only open datagrams. There is usually one. If responses are lost, the peer
+/// repeats its initiation, and each makes a session.
+const MAX_RECEIVE_ONLY_SESSIONS: usize = 4;
+/// Most forged responses to one initiation that are decrypted.
+pub(super) const MAX_FORGED_RESPONSES: u32 = 4;
+
+/// Another member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SealPeer {
+    pub node: NodeId,
+    /// The node's X25519 public key.
+    pub public: [u8; 32],
+    pub vtep: IpAddr,
+    /// Whether a session is needed, because both hosts have endpoints on one encrypted network, or one is hidden.
+    pub wanted: bool,
+}
+
+/// An initiation without a response so far.
+pub(super) struct PendingInitiation {
+    pub(super) initiator: HandshakeInitiator,
+    /// The local index of the future session.
+    pub(super) index: u32,
+    /// The number of the ring key in the initiation.
+    pub(super) ring: u32,
+    pub(super) mac1: [u8; HANDSHAKE_MAC_LEN],
+    pub(super) sent: Now,
+    /// Responses that were not authentic.
+    pub(super) forged: u32,
+}
+
+/// An unbroken series of sessions.
+#[derive(Clone, Copy)]
+pub(super) struct SessionStreak {
+    pub(super) since: Now,
+    pub(super) handshakes: u64,
+}
+
+/// The sessions and timers of one peer.
+pub(super) struct PeerSessions {
+    pub(super) peer: SealPeer,
+    /// The address and port of the peer's VTEP.
+    pub(super) home: SocketAddr,
+    /// The address of the peer in the last handshake.
+    pub(super) route: SocketAddr,
+    /// Takes the place of `route` if either host is hidden.
+    pub(super) nat: Option<NatPath>,
+    /// Whether the peer's public key is higher than this host's.
+    higher: bool,
+    /// The peer's newest initiation, and when it came.
+    pub(super) stamp: Option<(InitiationStamp, Now)>,
+    pub(super) pending: Option<PendingInitiation>,
+    pub(super) current: Option<SealSession>,
+    /// Newest first.
+    others: Vec<SealSession>,
+    /// When to start the next handshake.
+    begin_at: Option<Now>,
+    /// When the last handshake began.
+    begun: Option<Now>,
+    /// Initiations since the last session.
+    pub(super) attempts: u32,
+    /// The passive keepalive: see [`PASSIVE_KEEPALIVE_TIMEOUT`].
+    keepalive_at: Option<Now>,
+    /// The initiator's next confirming keepalive: see [`CONFIRM_KEEPALIVE_RETRY`].
+    repeat_at: Option<Now>,
+    /// When the lack of replies triggers a handshake: see [`NO_REPLY_TIMEOUT`].
+    no_reply_at: Option<Now>,
+    /// The next NAT keepalive: see [`NAT_KEEPALIVE_INTERVAL`].
+    nat_keepalive_at: Option<Now>,
+    /// When the last frame was sealed, and when the last datagram was opened. Shards report both late, in any order.
+    last_sent_at: Now,
+    last_received_at: Now,
+    /// Another address that the peer was heard from. This host has sent an initiation there,
+    /// without an answer so far.
+    probed: Option<IpAddr>,
+    cookie: Option<(HandshakeCookie, Now)>,
+    pub(super) streak: Option<SessionStreak>,
+    /// Why and when the last handshake failed.
+    pub(super) failure: Option<(HandshakeFailure, Now)>,
+    /// Another member claims the peer's VTEP or key.
+    pub(super) contested: bool,
+    pub(super) sealed: u64,
+    pub(super) opened: u64,
+    pub(super) drops: BTreeMap<&'static str, u64>,
+    /// The local indexes of ended sessions.
+    pub(super) retired: Vec<u32>,
+    /// Whether a session is new, or has become the current one.
+    pub(super) changed: bool,
+}
+
+impl PeerSessions {
+    /// `own` is this host's public key.
+    pub(super) fn new(peer: SealPeer, home: SocketAddr, own: &[u8; 32]) -> PeerSessions {
+        PeerSessions {
+            home,
+            route: home,
+            nat: None,
+            higher: peer.public > *own,
+            peer: SealPeer { wanted: false, ..peer },
+            stamp: None,
+            pending: None,
+            current: None,
+            others: Vec::new(),
+            begin_at: None,
+            begun: None,
+            attempts: 0,
+            keepalive_at: None,
+            repeat_at: None,
+            no_reply_at: None,
+            nat_keepalive_at: None,
+            last_sent_at: Now::ZERO,
+            last_received_at: Now::ZERO,
+            probed: None,
+            cookie: None,
+            streak: None,
+            failure: None,
+            contested: false,
+            sealed: 0,
+            opened: 0,
+            drops: BTreeMap::new(),
+            retired: Vec::new(),
+            changed: false,
+        }
+    }
+
+    /// Sets which hosts are hidden. A restart can change that, and the peer's first handshake may come before the news.
+    pub(super) fn follow_kind(&mut self, kind: Option<LinkKind>, home: SocketAddr) {
+        if self.nat.as_ref().map(|path| (path.kind, path.home)) != kind.map(|kind| (kind, home)) {
+            let direct = self.current.as_ref().map(|_| self.route);
+            self.nat = kind.map(|kind| NatPath::new(kind, home, direct));
+        }
+    }
+
+    /// Applies the cluster's tables. If this host has the higher public key, it waits for `delay`, so that the peer
+    /// initiates first.
+    pub(super) fn follow(&mut self, now: Now, peer: SealPeer, home: SocketAddr, delay: Now) {
+        let moved = home != self.home;
+        if moved {
+            if self.route == self.home {
+                self.route = home;
+            }
+            self.home = home;
+        }
+        let wanted = peer.wanted;
+        self.peer = peer;
+        if !wanted {
+            self.begin_at = None;
+            self.forget_pending();
+        } else if moved || self.begin_at.is_none() {
+            let delay = if self.higher || self.is_kind(LinkKind::ToPublic) { Now::ZERO } else { delay };
+            self.begin_at = Some(match &self.current {
+                Some(session) if !moved => session.rekey_at(),
+                _ => now + delay,
+            });
+        }
+    }
+
+    /// Uses this ring key for handshakes from now on.
+    pub(super) fn use_ring(&mut self, now: Now, ring: u32) {
+        if let Some(session) = self.current.as_ref().filter(|session| session.terms.ring != ring)
+            && self.peer.wanted
+        {
+            let renew = session.renew_at(now);
+            self.begin_at = Some(self.begin_at.map_or(renew, |at| at.min(renew)));
+        }
+    }
+
+    /// Sets whether another member claims the peer's VTEP or key. If so, all sessions end.
+    pub(super) fn contest(&mut self, contested: bool) {
+        self.contested = contested;
+        if contested {
+            self.peer.wanted = false;
+            (self.pending, self.current, self.streak) = (None, None, None);
+            self.others.clear();
+            self.begin_at = None;
+            self.stop_keepalives();
+        }
+    }
+
+    /// All sessions that open datagrams.
+    pub(super) fn sessions(&self) -> impl Iterator<Item = &SealSession> {
+        self.current.iter().chain(&self.others)
+    }
+
+    /// The local indexes of all sessions with the peer.
+    pub(super) fn indices(&self) -> impl Iterator<Item = u32> {
+        self.sessions().map(|session| session.terms.index).chain(self.pending.iter().map(|p| p.index))
+    }
+
+    fn is_kind(&self, kind: LinkKind) -> bool {
+        self.nat.as_ref().is_some_and(|path| path.kind == kind)
+    }
+
+    /// Where to send datagrams for the peer. Those on a relayed path take the relay's route instead.
+    pub(super) fn route(&self) -> SealedRoute {
+        match &self.nat {
+            None => SealedRoute { to: self.route, translated: self.route != self.home },
+            // One socket needs one mapping of the router.
+            Some(path) => SealedRoute { to: path.current().map_or(self.route, LinkPath::address), translated: true },
+        }
+    }
+
+    /// The path to the peer. There is one whenever there is a session.
+    pub(super) fn path(&self) -> Option<LinkPath> {
+        self.nat.as_ref().map_or(Some(LinkPath::Direct(self.route)), NatPath::current)
+    }
+
+    /// The same, if the peer is hidden and has a session.
+    pub(super) fn path_to_hidden(&self) -> Option<LinkPath> {
+        self.nat.as_ref().filter(|path| path.kind != LinkKind::ToPublic && self.current.is_some())?.current()
+    }
+
+    /// The path for the answer to a handshake message. A public host that calls through a relay is answered directly,
+    /// and so learns the address.
+    pub(super) fn path_back(&self, source: LinkPath) -> LinkPath {
+        match source {
+            LinkPath::Relayed { relay, .. } if self.is_kind(LinkKind::BetweenHidden) => {
+                LinkPath::Relayed { relay, peer: self.peer.vtep }
+            }
+            LinkPath::Relayed { .. } => LinkPath::Direct(self.home),
+            direct => direct,
+        }
+    }
+
+    /// Whether the peer is public, and answers.
+    pub(super) fn can_relay(&self) -> bool {
+        self.current.is_some()
+            && self.nat.as_ref().is_none_or(|path| path.kind == LinkKind::ToPublic && !path.is_silent)
+    }
+
+    /// Calls the hidden peer through this relay from now on. The first relay ends the wait for a handshake.
+    pub(super) fn use_relay(&mut self, now: Now, relay: IpAddr) {
+        let Some(path) = &mut self.nat else { return };
+        if path.relay.replace(relay).is_none() && self.current.is_none() && self.others.is_empty() {
+            (self.attempts, self.begin_at) = (0, self.begin_at.map(|_| now));
+        }
+    }
+
+    /// Begins a handshake as soon as a retransmission could.
+    pub(super) fn reconnect(&mut self, now: Now) {
+        let soonest = self.begun.map_or(now, |begun| now.max(begun + INITIATION_RETRY));
+        self.begin_at = self.begin_at.map(|at| at.min(soonest));
+    }
+
+    /// Where to send the next initiation. Goes to the address where the peer was last heard, and
+    /// every other time to the peer's VTEP. `None` for a hidden peer without an address or a relay.
+    pub(super) fn target(&self) -> Option<LinkPath> {
+        match &self.nat {
+            None => Some(LinkPath::Direct(if self.attempts.is_multiple_of(2) { self.route } else { self.home })),
+            Some(path) => path.handshake_target(self.attempts),
+        }
+    }
+
+    /// When to call [`PeerSessions::tick`] next.
+    pub(super) fn due(&self) -> Option<Now> {
+        let ends = self.sessions().map(SealSession::end).min();
+        let lives = [self.keepalive_at, self.repeat_at, self.nat_keepalive_at];
+        let path = self.nat.as_ref().filter(|_| self.current.is_some()).map(NatPath::due);
+        lives.into_iter().chain([self.begin_at, self.no_reply_at, ends, path]).flatten().min()
+    }
+
+    /// Whether a handshake is due.
+    pub(super) fn begins(&self, now: Now) -> bool {
+        self.begin_at.is_some_and(|at| at <= now)
+    }
+
+    /// Ends expired sessions. Returns a keepalive if one is due.
+    pub(super) fn tick(&mut self, now: Now) -> Option<Vec<u8>> {
+        self.expire(now);
+        if self.no_reply_at.is_some_and(|at| at <= now) {
+            self.no_reply_at = None;
+            self.handshake_soon(now);
+        }
+        let due = |timer: Option<Now>| timer.is_some_and(|at| at <= now);
+        if due(self.repeat_at) {
+            let age = self.current.as_ref().map_or(MIN_INITIATION_INTERVAL, |session| session.age(now));
+            if age >= MIN_INITIATION_INTERVAL {
+                self.repeat_at = None;
+                self.handshake_soon(now);
+            } else {
+                self.repeat_at = Some(now + age.max(CONFIRM_KEEPALIVE_RETRY));
+                return self.keepalive(now);
+            }
+        }
+        if due(self.keepalive_at) || due(self.nat_keepalive_at) {
+            return self.keepalive(now);
+        }
+        None
+    }
+
+    /// Whether a datagram may trigger a handshake again.
+    fn may_initiate(&self, now: Now) -> bool {
+        self.begun.is_none_or(|begun| begun + MIN_INITIATION_INTERVAL <= now)
+    }
+
+    /// Starts a handshake, if the last one is not too recent.
+    pub(super) fn handshake_soon(&mut self, now: Now) {
+        if self.peer.wanted && self.may_initiate(now) {
+            self.begin_at = Some(now);
+        }
+    }
+
+    /// Whether to answer an old initiation with one of this host. An initiation that may just have
+    /// been delayed or duplicated gets no answer.
+    pub(super) fn is_stale(&self, now: Now) -> bool {
+        let settled = self.stamp.is_some_and(|(_, at)| at + MIN_INITIATION_INTERVAL <= now);
+        let known = self.peer.wanted || self.current.is_some();
+        settled && known && self.may_initiate(now)
+    }
+
+    /// Records that an initiation was sent, or could not be made, and schedules the retransmission with backoff and
+    /// jitter.
+    pub(super) fn begun(&mut self, now: Now, pending: Option<PendingInitiation>) {
+        let jitter = pending.as_ref().map_or(0, |pending| pending.index % 256);
+        // A public host cannot tell a hidden one that it is back, and all their gossip waits for the link.
+        let doublings = self.nat.as_ref().map_or(4, |path| if path.kind == LinkKind::ToPublic { 1 } else { 2 });
+        let wait = INITIATION_RETRY * (1 << self.attempts.min(doublings));
+        self.attempts = self.attempts.saturating_add(1);
+        self.begun = Some(now);
+        self.begin_at = self.peer.wanted.then(|| now + wait + Duration::from_millis(jitter.into()));
+        self.forget_pending();
+        self.pending = pending;
+    }
+
+    /// Keeps a cookie for the next initiations, and sends the next one soon.
+    pub(super) fn take_cookie(&mut self, now: Now, cookie: HandshakeCookie) {
+        self.cookie = Some((cookie, now));
+        self.begin_at = self.begin_at.map(|at| at.min(now + INITIATION_RETRY));
+    }
+
+    /// The cookie for the next initiation, if it is still valid.
+    pub(super) fn cookie(&self, now: Now) -> Option<&HandshakeCookie> {
+        let good = |(_, at): &&(HandshakeCookie, Now)| now < *at + COOKIE_LIFETIME;
+        self.cookie.as_ref().filter(good).map(|(cookie, _)| cookie)
+    }
+
+    /// Adds a session that this host has started. Returns the keepalive that tells the peer to use
+    /// it.
+    pub(super) fn initiated(&mut self, now: Now, session: SealSession) -> Option<Vec<u8>> {
+        let yields = |current: &SealSession| !self.higher && session.crosses(current);
+        if self.current.as_ref().is_some_and(yields) {
+            self.keep(session);
+            return None;
+        }
+        self.establish(now, session);
+        self.repeat_at = Some(now + CONFIRM_KEEPALIVE_RETRY);
+        self.keepalive(now)
+    }
+
+    /// Adds a session that the peer has started. If the peer does not use it soon, this host starts
+    /// its own.
+    pub(super) fn responded(&mut self, now: Now, session: SealSession) {
+        self.attempts = 0;
+        self.begin_at = self.begin_at.map(|at| match self.current {
+            Some(_) => at.max(now + SESSION_CONFIRM_TIMEOUT),
+            None => now + SESSION_CONFIRM_TIMEOUT,
+        });
+        self.keep(session);
+    }
+
+    /// Seals a datagram of the common shard for a shard of the peer. Also returns whether a rekey is due.
+    pub(super) fn seal(
+        &mut self,
+        now: Now,
+        to: ShardId,
+        vni: Vni,
+        datagram: &mut [u8],
+    ) -> Result<(SealedRoute, bool), DropReason> {
+        let route = self.route();
+        let session = self.current.as_mut().ok_or(DropReason::NoSession)?;
+        let worn = session.lanes.seal(now, (to, route), vni, datagram)?;
+        Ok((route, worn))
+    }
+
+    /// Seals a message in the current session.
+    pub(super) fn seal_message(&mut self, now: Now, message: &LinkMessage<'_>) -> Option<Vec<u8>> {
+        let mut datagram = vec![0; HEADROOM];
+        message.write(self.peer.vtep, &mut datagram);
+        datagram.extend([0; TAG]);
+        self.seal(now, ShardId::COMMON, message_vni(), &mut datagram).ok()?;
+        (self.sealed, self.keepalive_at) = (self.sealed + 1, None);
+        Some(datagram)
+    }
+
+    /// Whether a frame at this time can move no timer. Relayed frames alternate between two links, so they never
+    /// repeat the host's last frame.
+    pub(super) fn has_noted_sent(&self, now: Now) -> bool {
+        self.nat.is_some() && self.last_sent_at == now
+    }
+
+    /// The same for a frame that was opened in this session.
+    pub(super) fn has_noted_received(&self, now: Now, index: u32) -> bool {
+        let is_current = || self.current.as_ref().is_some_and(|session| session.terms.index == index);
+        self.nat.is_some() && self.last_received_at == now && self.repeat_at.is_none() && is_current()
+    }
+
+    /// Updates counters and timers for sealed frames.
+    pub(super) fn note_sent(&mut self, now: Now, SealedStats { datagrams, last, worn }: SealedStats) {
+        if worn {
+            self.handshake_soon(now);
+        }
+        self.sealed += datagrams;
+        self.nat.iter_mut().for_each(NatPath::note_traffic);
+        self.last_sent_at = self.last_sent_at.max(last);
+        if last >= self.last_received_at {
+            self.keepalive_at = None;
+            self.no_reply_at.get_or_insert(last + NO_REPLY_TIMEOUT);
+        }
+    }
+
+    /// Opens a datagram for the common shard in one of the sessions.
+    pub(super) fn open(&mut self, now: Now, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, DropReason> {
+        let mut sessions = self.current.iter_mut().chain(&mut self.others);
+        let session = sessions.find(|session| session.terms.index == header.index);
+        session.ok_or(DropReason::SealedUnknownKey)?.lanes.open(now, header, datagram)
+    }
+
+    /// Updates counters and timers for datagrams that were opened in a session. Returns an address if a handshake
+    /// should go there.
+    pub(super) fn note_received(&mut self, now: Now, index: u32, heard: OpenedStats) -> Option<SocketAddr> {
+        let OpenedStats { datagrams, frames, last, source } = heard;
+        self.opened += datagrams;
+        self.last_received_at = self.last_received_at.max(last);
+        self.no_reply_at = (self.last_sent_at > self.last_received_at).then_some(self.last_sent_at + NO_REPLY_TIMEOUT);
+        if frames > 0 && last >= self.last_sent_at {
+            self.keepalive_at.get_or_insert(last + PASSIVE_KEEPALIVE_TIMEOUT);
+        }
+        let taken = self.prefer(now, index);
+        let current = self.current.as_ref().filter(|session| session.terms.index == index)?;
+        let young = !current.terms.ours && current.age(now) < PASSIVE_KEEPALIVE_TIMEOUT;
+        self.repeat_at = None;
+        if young && (frames < datagrams || taken) {
+            // The peer has started the session, and repeats its keepalive until it gets a datagram.
+            self.keepalive_at = Some(now);
+        }
+        self.elsewhere(now, source.ip())
+    }
+
+    /// Roaming: if a datagram came from a new address, the peer may have moved. Returns that address once, for a
+    /// handshake. Only the IP address counts, since frames leave from many ports. Links with a hidden host move by
+    /// echoes instead.
+    fn elsewhere(&mut self, now: Now, source: IpAddr) -> Option<SocketAddr> {
+        let elsewhere = self.nat.is_none() && source != self.route.ip() && self.probed != Some(source);
+        if !elsewhere || !self.may_initiate(now) {
+            return None;
+        }
+        self.probed = Some(source);
+        Some(SocketAddr::new(source, self.home.port()))
+    }
+
+    /// Makes the session of a received datagram the current one, if it is better.
+    fn prefer(&mut self, now: Now, index: u32) -> bool {
+        let Some(at) = self.others.iter().position(|other| other.terms.index == index) else {
+            return false;
+        };
+        let other = &self.others[at];
+        let preferred = self.current.as_ref().is_none_or(|current| match other.crosses(current) {
+            true => !self.higher || other.terms.ours,
+            false => other.terms.made >= current.terms.made,
+        });
+        if preferred {
+            let session = self.others.remove(at);
+            self.establish(now, session);
+        }
+        preferred
+    }
+
+    /// Makes a session the current one.
+    fn establish(&mut self, now: Now, session: SealSession) {
+        (self.failure, self.changed) = (None, true);
+        if let LinkPath::Direct(route) = session.terms.route
+            && route != self.route
+        {
+            (self.route, self.probed) = (route, None);
+        }
+        if let Some(path) = &mut self.nat {
+            path.establish(now, session.terms.route, self.current.is_none());
+        }
+        let row = self.streak.filter(|_| self.current.as_ref().is_some_and(|old| now < old.end()));
+        let SessionStreak { since, handshakes } = row.unwrap_or(SessionStreak { since: now, handshakes: 0 });
+        self.streak = Some(SessionStreak { since, handshakes: handshakes + 1 });
+        self.forget_pending();
+        self.attempts = 0;
+        self.begin_at = self.peer.wanted.then(|| session.rekey_at());
+        let through = self.nat.is_none() && (session.terms.translated || self.route().translated);
+        self.nat_keepalive_at = through.then_some(now + NAT_KEEPALIVE_INTERVAL);
+        (self.no_reply_at, self.repeat_at) = (None, None);
+        if let Some(before) = self.current.replace(session) {
+            self.keep(before);
+        }
+    }
+
+    /// Stops all keepalives.
+    fn stop_keepalives(&mut self) {
+        (self.keepalive_at, self.repeat_at, self.nat_keepalive_at) = (None, None, None);
+        self.no_reply_at = None;
+    }
+
+    /// Keeps a session for opening datagrams.
+    fn keep(&mut self, session: SealSession) {
+        self.changed = true;
+        self.others.insert(0, session);
+        let room = MAX_RECEIVE_ONLY_SESSIONS.min(self.others.len());
+        self.retired.extend(self.others.drain(room..).map(|other| other.terms.index));
+    }
+
+    fn forget_pending(&mut self) {
+        self.retired.extend(self.pending.take().map(|pending| pending.index));
+    }
+
+    /// Ends expired sessions.
+    fn expire(&mut self, now: Now) {
+        let over = |session: &mut SealSession| session.end() <= now;
+        if let Some(session) = self.current.take_if(over) {
+            self.retired.push(session.terms.index);
+            self.stop_keepalives();
+            self.streak = None;
+            self.handshake_soon(now);
+        }
+        self.retired.extend(self.others.extract_if(.., over).map(|other| other.terms.index));
+    }
+
+    fn keepalive(&mut self, now: Now) -> Option<Vec<u8>> {
+        self.keepalive_at = None;
+        if self.nat_keepalive_at.is_some() {
+            self.nat_keepalive_at = Some(now + NAT_KEEPALIVE_INTERVAL);
+        }
+        let route = self.route();
+        let datagram = self.current.as_mut()?.lanes.sender(ShardId::COMMON, route)?.keepalive().ok()?;
+        self.sealed += 1;
+        Some(datagram)
+    }
+}

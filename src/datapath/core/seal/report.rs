@@ -1,0 +1,129 @@
+//! The status of each peer's session, for users.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use super::cipher::CipherSuite;
+use super::failure;
+use super::path::{LinkKind, LinkPath};
+use super::peer::PeerSessions;
+use super::punch::RelayReason;
+use crate::core::Now;
+use crate::core::node_id::NodeId;
+
+/// How long a failure is reported. Handshakes are repeated more often.
+const FAILURE_REPORT_TIME: Now = Duration::from_secs(40);
+
+/// The status of the session with one peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionReport {
+    pub node: NodeId,
+    /// The current session.
+    pub session: Option<EstablishedSession>,
+    /// Why there is no session, or why the last handshake failed: one sentence.
+    pub trouble: Option<String>,
+    /// Datagrams sealed for the peer, over all sessions.
+    pub sealed: u64,
+    /// Datagrams of the peer that were opened.
+    pub opened: u64,
+    /// Dropped datagrams, by reason. Some may only claim to come from the peer.
+    pub drops: BTreeMap<&'static str, u64>,
+    /// `None` between two public hosts.
+    pub path: Option<PeerPath>,
+}
+
+/// The way of this host's frames to a peer, if either host is hidden.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerPath {
+    Direct(SocketAddr),
+    Relayed {
+        relay: NodeId,
+        why: RelayReason,
+    },
+    /// There is no session, or no path answers.
+    Unreachable,
+}
+
+/// A session in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EstablishedSession {
+    pub suite: CipherSuite,
+    /// How long there has been a session without interruption.
+    pub age: Now,
+    /// Time since the last handshake.
+    pub handshake: Now,
+    /// Handshakes during `age`.
+    pub handshakes: u64,
+}
+
+impl PeerSessions {
+    /// `ours` are the ciphers of this host, and `is_symmetric` is about its NAT.
+    pub(super) fn report(
+        &self,
+        now: Now,
+        ours: &[CipherSuite],
+        is_symmetric: bool,
+        node_at: impl Fn(IpAddr) -> Option<NodeId>,
+    ) -> SessionReport {
+        let path = self.nat.as_ref().map(|path| {
+            let why = match path.punch.reason {
+                RelayReason::NoAnswer if is_symmetric => RelayReason::SymmetricHere,
+                RelayReason::NoAnswer if path.punch.is_peer_symmetric => RelayReason::SymmetricThere,
+                reason => reason,
+            };
+            match path.current().filter(|_| !path.is_silent && self.established(now).is_some()) {
+                Some(LinkPath::Direct(address)) => PeerPath::Direct(address),
+                Some(LinkPath::Relayed { relay, .. }) => {
+                    node_at(relay).map_or(PeerPath::Unreachable, |relay| PeerPath::Relayed { relay, why })
+                }
+                None => PeerPath::Unreachable,
+            }
+        });
+        SessionReport {
+            path,
+            node: self.peer.node,
+            session: self.established(now),
+            trouble: self.why(now, ours),
+            sealed: self.sealed,
+            opened: self.opened,
+            drops: self.drops.clone(),
+        }
+    }
+
+    fn established(&self, now: Now) -> Option<EstablishedSession> {
+        let session = self.current.as_ref().filter(|session| now < session.end())?;
+        let row = self.streak?;
+        Some(EstablishedSession {
+            suite: session.suite,
+            age: now.saturating_sub(row.since),
+            handshake: session.age(now),
+            handshakes: row.handshakes,
+        })
+    }
+
+    fn why(&self, now: Now, ours: &[CipherSuite]) -> Option<String> {
+        if self.contested {
+            return Some(failure::contested(self.home.ip()));
+        }
+        if let Some((failure, at)) = &self.failure
+            && now < *at + FAILURE_REPORT_TIME
+        {
+            return Some(failure.sentence(self.home, ours));
+        }
+        if let Some(path) = &self.nat {
+            return (path.is_silent || self.established(now).is_none()).then(|| match path.kind {
+                LinkKind::ToPublic if self.attempts == 0 && !path.is_silent => failure::beginning(self.home),
+                LinkKind::ToPublic => failure::silent(self.home, self.attempts.max(1)),
+                LinkKind::BetweenHidden if !path.has_relay => failure::no_relay(self.home.port()),
+                LinkKind::BetweenHidden | LinkKind::ToHidden => failure::hidden_silent(self.home.port()),
+            });
+        }
+        match (self.attempts, self.established(now)) {
+            _ if !self.peer.wanted => None,
+            (0, Some(_)) | (1, Some(_)) => None,
+            (0, None) => Some(failure::beginning(self.home)),
+            (attempts, _) => Some(failure::silent(self.target().map_or(self.home, LinkPath::address), attempts)),
+        }
+    }
+}

@@ -1,0 +1,279 @@
+//! NAT traversal, as far as it concerns more than one link: the choice of relays, this host's own addresses, and the
+//! answers to messages.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use zeroize::Zeroizing;
+
+use super::links::{Links, SendMode};
+use super::message::{CandidateOffer, EchoToken, LinkMessage, MAX_CANDIDATES};
+use super::path::{LinkKind, LinkPath, PathAction};
+use super::peer::{PeerSessions, SealPeer};
+use super::punch::{PunchStep, RelayReason};
+use crate::core::Now;
+use crate::core::hidden::is_in_name_range;
+use crate::core::hidden::{RELAYS_PER_HOST, is_hidden, relay_rank};
+use crate::core::keys::derive;
+use crate::core::node_id::NodeId;
+
+const MAX_LOCAL_CANDIDATES: usize = 4;
+/// Gossip datagrams that wait for the daemon, and as many that wait for a link's first handshake.
+const MAX_QUEUED_GOSSIP: usize = 256;
+/// How long gossip may wait for a handshake. A daemon greets its cluster before it has any link.
+const GOSSIP_WAIT_LIMIT: Now = Duration::from_secs(2);
+
+/// Marks the peers that hidden hosts make necessary: every peer of a hidden host, and for a public host also their
+/// relays, through which it calls them after its restart.
+pub(super) fn want_links(is_own_hidden: bool, peers: &mut [SealPeer]) {
+    let is_public = |peer: &SealPeer| !is_hidden(&peer.node, peer.vtep);
+    let mut relays = BTreeSet::new();
+    for hidden in peers.iter().filter(|peer| !is_own_hidden && !is_public(peer)) {
+        let public = peers.iter().filter(|peer| is_public(peer)).map(|peer| (peer.node, peer.vtep));
+        relays.extend(ranked(hidden.vtep, public).take(RELAYS_PER_HOST));
+    }
+    for peer in peers {
+        peer.wanted |= is_own_hidden || !is_public(peer) || relays.contains(&peer.vtep);
+    }
+}
+
+/// The VTEPs of relays in the order of [`rank_relays`](crate::core::hidden::rank_relays).
+fn ranked(name: IpAddr, relays: impl Iterator<Item = (NodeId, IpAddr)>) -> impl Iterator<Item = IpAddr> {
+    let mut all: Vec<_> = relays.map(|(node, vtep)| (relay_rank(name, &node), vtep)).collect();
+    all.sort_unstable();
+    all.into_iter().map(|(_, vtep)| vtep)
+}
+
+pub(super) struct NatTraversal {
+    /// This host's name, if it is hidden.
+    pub(super) name: Option<IpAddr>,
+    /// Whether any link has a hidden end.
+    pub(super) is_needed: bool,
+    /// The addresses of this host's interfaces.
+    pub(super) local: Vec<IpAddr>,
+    /// Where public members see this host.
+    seen: Option<SocketAddr>,
+    /// Counts the changes of `seen`. Each makes all paths due.
+    pub(super) moves: u64,
+    reported_moves: u64,
+    /// Keys the tokens of echoes.
+    secret: Zeroizing<[u8; 32]>,
+    pub(super) received: VecDeque<Vec<u8>>,
+    /// Gossip for peers without a session, with its time.
+    unsent: VecDeque<(Now, IpAddr, Vec<u8>)>,
+}
+
+impl NatTraversal {
+    pub(super) fn new(secret: Zeroizing<[u8; 32]>) -> NatTraversal {
+        let (local, received, unsent) = Default::default();
+        let (name, seen, moves, reported_moves) = (None, None, 0, 0);
+        NatTraversal { name, is_needed: false, local, seen, moves, reported_moves, secret, received, unsent }
+    }
+
+    pub(super) fn take_seen_address(&mut self) -> Option<SocketAddr> {
+        self.seen.filter(|_| std::mem::replace(&mut self.reported_moves, self.moves) != self.moves)
+    }
+
+    /// Chooses relays, and runs the timers of all paths.
+    pub(super) fn tick(&mut self, now: Now, links: &mut Links<'_>) {
+        if !self.is_needed {
+            return;
+        }
+        let relays = links.all.iter().filter(|link| link.can_relay()).map(|link| (link.peer.node, link.peer.vtep));
+        let relays: Vec<(NodeId, IpAddr)> = relays.collect();
+        let own = self.name.into_iter().flat_map(|name| ranked(name, relays.iter().copied()));
+        let own: Vec<IpAddr> = own.take(RELAYS_PER_HOST).collect();
+        for at in 0..links.all.len() {
+            let link = &links.all[at];
+            let Some(path) = &link.nat else { continue };
+            let relay = path.relay.and_then(|relay| links.by_vtep.get(&relay));
+            let is_lost = !relay.is_some_and(|relay| links.all[*relay].can_relay());
+            let is_retry = link.current.is_none() && link.attempts > 0 && link.begins(now);
+            if path.kind != LinkKind::ToPublic && (is_lost || is_retry) {
+                self.take_next_relay(now, &mut links.all[at], &relays);
+            }
+            let link = &mut links.all[at];
+            let Some(path) = &mut link.nat else { continue };
+            (path.has_relay, path.is_own_relay) = (!relays.is_empty(), own.contains(&link.peer.vtep));
+            if link.current.is_none() {
+                continue;
+            }
+            for action in path.tick(now) {
+                self.act(now, links, at, action, &relays);
+            }
+        }
+        for (since, vtep, datagram) in std::mem::take(&mut self.unsent) {
+            if now < since + GOSSIP_WAIT_LIMIT && !send_gossip(now, links, vtep, &datagram, false) {
+                self.unsent.push_back((since, vtep, datagram));
+            }
+        }
+    }
+
+    /// Takes the relay that ranks behind the present one, or else the best. Two hidden hosts rank by the lower name, so
+    /// that both directions take one relay.
+    fn take_next_relay(&self, now: Now, link: &mut PeerSessions, relays: &[(NodeId, IpAddr)]) {
+        let name = self.name.map_or(link.peer.vtep, |own| own.min(link.peer.vtep));
+        let order: Vec<IpAddr> = ranked(name, relays.iter().copied()).collect();
+        let present = link.nat.as_ref().and_then(|path| path.relay);
+        let behind = order.iter().position(|relay| Some(*relay) == present).and_then(|at| order.get(at + 1));
+        if let Some(relay) = behind.or(order.first()) {
+            link.use_relay(now, *relay);
+        }
+    }
+
+    fn act(&self, now: Now, links: &mut Links<'_>, at: usize, action: PathAction, relays: &[(NodeId, IpAddr)]) {
+        match (action, links.all[at].path()) {
+            (PathAction::Handshake, _) => links.all[at].handshake_soon(now),
+            (PathAction::NextRelay, _) => self.take_next_relay(now, &mut links.all[at], relays),
+            (PathAction::Check, Some(path)) => self.echo(now, links, (at, path), false, SendMode::Trial),
+            (PathAction::Punch(PunchStep::Offer), Some(path)) => self.offer(now, links, (at, path), false),
+            (PathAction::Punch(PunchStep::Try(candidates)), _) => {
+                for to in candidates {
+                    self.echo(now, links, (at, LinkPath::Direct(to)), false, SendMode::Trial);
+                }
+            }
+            (_, None) => {}
+        }
+    }
+
+    /// Sends a gossip datagram or a path probe. Gossip waits a moment for a session.
+    pub(super) fn gossip(&mut self, now: Now, links: &mut Links<'_>, vtep: IpAddr, datagram: Vec<u8>, is_probe: bool) {
+        if !send_gossip(now, links, vtep, &datagram, is_probe) && !is_probe {
+            if self.unsent.len() >= MAX_QUEUED_GOSSIP {
+                self.unsent.pop_front();
+            }
+            self.unsent.push_back((now, vtep, datagram));
+        }
+    }
+
+    /// Handles a message of the peer at `at`, which has come on this path.
+    pub(super) fn receive(&mut self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), message: LinkMessage) {
+        let (at, path) = from;
+        let source = if let LinkPath::Direct(source) = path { Some(source) } else { None };
+        match message {
+            LinkMessage::Gossip { datagram, .. } if self.received.len() < MAX_QUEUED_GOSSIP => {
+                self.received.push_back(datagram.to_vec());
+            }
+            LinkMessage::Echo { token, is_answer } => {
+                links.tell(now, from, &LinkMessage::EchoReply { token, seen: source }, SendMode::Trial);
+                let is_new = links.all[at].nat.as_ref().zip(source).is_some_and(|(nat, to)| nat.would_take(to));
+                if is_new && !is_answer {
+                    self.echo(now, links, from, true, SendMode::Trial);
+                }
+            }
+            LinkMessage::EchoReply { token, seen } if token == self.token(&links.all[at], path) => {
+                if let Some(seen) = seen {
+                    self.note_seen(now, links, at, seen);
+                }
+                links.all[at].nat.iter_mut().for_each(|nat| nat.confirm(path));
+            }
+            LinkMessage::Candidates(offer) => self.take_offer(now, links, from, offer),
+            _ => {}
+        }
+    }
+
+    /// Only this host can make the token of a path, and the peer learns it only by receiving there. So no member can
+    /// direct this host's frames at a stranger.
+    fn token(&self, link: &PeerSessions, path: LinkPath) -> EchoToken {
+        let mac = derive(&self.secret, &format!("{} {path:?}", link.peer.vtep));
+        std::array::from_fn(|n| mac[n])
+    }
+
+    fn echo(&self, now: Now, links: &mut Links<'_>, to: (usize, LinkPath), is_answer: bool, mode: SendMode) {
+        let token = self.token(&links.all[to.0], to.1);
+        links.tell(now, to, &LinkMessage::Echo { token, is_answer }, mode);
+    }
+
+    /// Notes where a public member sees this host. After a move, all peers must hear from the new address.
+    fn note_seen(&mut self, now: Now, links: &mut Links<'_>, at: usize, seen: SocketAddr) {
+        let Some(path) = links.all[at].nat.as_mut().filter(|path| path.kind == LinkKind::ToPublic) else { return };
+        // The mapping of an idle link may expire alone.
+        let is_telling = path.is_own_relay || path.is_silent;
+        let before = path.seen.replace(seen);
+        let before = before.filter(|before| before.ip() != seen.ip() || (*before != seen && is_telling));
+        let is_only = links.all.iter().filter_map(|link| link.nat.as_ref()?.seen).count() == 1;
+        if before.is_some() || (is_only && self.seen != Some(seen)) {
+            (self.seen, self.moves) = (Some(seen), self.moves + 1);
+        }
+        let Some(before) = before else { return };
+        let others = links.all.iter_mut().enumerate().filter(|(other, _)| *other != at);
+        for path in others.filter_map(|(_, link)| link.nat.as_mut()) {
+            // Otherwise each further member would bring the same news.
+            path.seen = None;
+            path.follow_own_move(now, before.ip() != seen.ip());
+        }
+    }
+
+    /// Whether two public members see this host at one address with different ports.
+    pub(super) fn is_symmetric(&self, links: &[PeerSessions]) -> bool {
+        let differs = |a: SocketAddr| self.seen.is_some_and(|b| a.ip() == b.ip() && a.port() != b.port());
+        seen_addresses(links).any(differs)
+    }
+
+    fn offer(&self, now: Now, links: &mut Links<'_>, to: (usize, LinkPath), is_answer: bool) {
+        let home = links.all[to.0].home;
+        let local = self.local.iter().filter(|ip| ip.is_ipv4() == home.is_ipv4()).take(MAX_LOCAL_CANDIDATES);
+        // Local addresses come first: behind one router, their path is the shorter one.
+        let mut addresses: Vec<SocketAddr> = local.map(|ip| SocketAddr::new(*ip, home.port())).collect();
+        for seen in seen_addresses(links.all).chain(self.seen).filter(|seen| seen.is_ipv4() == home.is_ipv4()) {
+            if addresses.len() < MAX_CANDIDATES && addresses.iter().all(|known| known.ip() != seen.ip()) {
+                addresses.push(seen);
+            }
+        }
+        let offer = CandidateOffer { is_answer, is_symmetric: self.is_symmetric(links.all), addresses };
+        links.tell(now, to, &LinkMessage::Candidates(offer), SendMode::Deliver);
+    }
+
+    fn take_offer(&self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), offer: CandidateOffer) {
+        let CandidateOffer { is_answer, is_symmetric, mut addresses } = offer;
+        let path = links.all[from.0].nat.as_mut().filter(|path| path.kind == LinkKind::BetweenHidden);
+        let (Some(path), LinkPath::Relayed { relay, .. }) = (path, from.1) else { return };
+        if !is_answer {
+            // The peer has lost the direct path, or has moved.
+            path.relay = Some(relay);
+            path.leave_direct(now, RelayReason::Punching);
+        } else if matches!(path.current(), Some(LinkPath::Direct(_))) {
+            return;
+        }
+        // Hosts in two homes often have the same private address.
+        addresses.retain(|address| is_candidate(*address) && !self.local.contains(&address.ip()));
+        path.punch.is_peer_symmetric = is_symmetric;
+        if let Some(ttl) = path.punch.begin(now, addresses.clone()) {
+            for to in addresses {
+                self.echo(now, links, (from.0, LinkPath::Direct(to)), false, SendMode::Opening(ttl));
+            }
+        }
+        if !is_answer {
+            self.offer(now, links, from, true);
+        }
+    }
+}
+
+/// `false` if there is no session.
+fn send_gossip(now: Now, links: &mut Links<'_>, vtep: IpAddr, datagram: &[u8], is_probe: bool) -> bool {
+    let Some(&at) = links.by_vtep.get(&vtep) else { return false };
+    let link = &mut links.all[at];
+    let Some(path) = link.path().filter(|_| link.current.is_some()) else { return false };
+    link.nat.iter_mut().for_each(|nat| nat.note_traffic());
+    let may_be_relayed = link.nat.as_ref().is_some_and(|nat| nat.kind == LinkKind::BetweenHidden);
+    let is_padded = is_probe && may_be_relayed && matches!(path, LinkPath::Direct(_));
+    let mode = if is_probe { SendMode::Trial } else { SendMode::Deliver };
+    links.tell(now, (at, path), &LinkMessage::Gossip { datagram, is_padded }, mode);
+    true
+}
+
+fn seen_addresses(links: &[PeerSessions]) -> impl Iterator<Item = SocketAddr> {
+    links.iter().filter(|link| link.can_relay()).filter_map(|link| link.nat.as_ref()?.seen)
+}
+
+/// Whether another host can be at an address. A member must not make this host send to its own services.
+fn is_candidate(address: SocketAddr) -> bool {
+    let ip = address.ip();
+    let is_special = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    };
+    !(is_special || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_in_name_range(ip))
+        && address.port() != 0
+}

@@ -1,0 +1,126 @@
+//! A DHCP server (RFC 2131), by which an unmodified VM image gets its address.
+//!
+//! The server is stateless: it offers the address in the plan, and keeps no leases.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
+use smoltcp::wire::{DhcpMessageType, DhcpOption, DhcpPacket, DhcpRepr};
+
+use super::arrival::{FrameContext, FrameVerdict};
+use super::overlay::OverlayState;
+use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
+use crate::core::frames::gateway_dns::{self, CLUSTER_DOMAIN};
+use crate::core::plan::{LocalPort, NetworkPlan};
+use crate::wire::frame::{View, protocol};
+
+/// The ports of client and server.
+const DHCP_PORTS: (u16, u16) = (68, 67);
+/// Lease time, in seconds.
+const DHCP_LEASE_SECS: u32 = 3600;
+/// The option with the client's domain (RFC 2132, section 3.17). systemd-resolved looks up single-label names only
+/// there.
+const DHCP_OPT_DOMAIN_NAME: u8 = 15;
+/// RFC 2132, section 5.1.
+const DHCP_OPT_MTU: u8 = 26;
+/// RFC 3442.
+const DHCP_OPT_CLASSLESS_ROUTES: u8 = 121;
+
+/// Whether a frame goes from the DHCP client port to the server port.
+pub(super) fn is_request(view: &View) -> bool {
+    view.protocol == protocol::UDP && !view.fragment && view.ports == DHCP_PORTS
+}
+
+impl OverlayState {
+    /// Answers a DHCPDISCOVER or DHCPREQUEST. `None` for other frames, and if there is no address to offer.
+    pub(super) fn lease(&mut self, arrival: FrameContext, port: &LocalPort, frame: &[u8]) -> Option<FrameVerdict> {
+        let FrameContext { network, view, offload, .. } = arrival;
+        if !is_request(view) || view.src != port.mac || offload.gso.is_some() {
+            return None;
+        }
+        if !arrival.udp_checksum_ok(frame) {
+            return None;
+        }
+        let (envelope, message) = answer(network, port, gateway_dns::message(frame, view))?;
+        if !self.replies.allow(arrival) {
+            return None;
+        }
+        envelope.write_datagram(&mut self.replies.frame, (DHCP_PORTS.1, DHCP_PORTS.0), &message);
+        Some(FrameVerdict::Reply(None))
+    }
+}
+
+/// Returns the reply's headers and its message.
+fn answer(network: &NetworkPlan, port: &LocalPort, message: &[u8]) -> Option<(FrameEnvelope, Vec<u8>)> {
+    let packet = DhcpPacket::new_checked(message).ok()?;
+    let asked = DhcpRepr::parse(&packet).ok()?;
+    let own = port.addresses.iter().find_map(|ip| match ip {
+        IpAddr::V4(ip) => Some(*ip),
+        IpAddr::V6(_) => None,
+    })?;
+    let subnet = network.subnet_of(own.into())?;
+    let (IpAddr::V4(gateway), IpNet::V4(net)) = (subnet.gateway, subnet.net) else {
+        return None;
+    };
+    let wanted = asked.requested_ip.unwrap_or(asked.client_ip);
+    let message_type = match asked.message_type {
+        DhcpMessageType::Discover => DhcpMessageType::Offer,
+        DhcpMessageType::Request if wanted == own => DhcpMessageType::Ack,
+        // The client has a lease from another network.
+        DhcpMessageType::Request => DhcpMessageType::Nak,
+        _ => return None,
+    };
+    let mtu = network.mtu.to_be_bytes();
+    let mut options = vec![
+        DhcpOption { kind: DHCP_OPT_DOMAIN_NAME, data: CLUSTER_DOMAIN.as_bytes() },
+        DhcpOption { kind: DHCP_OPT_MTU, data: &mtu },
+    ];
+    // Without a default route, the client needs one for each other subnet.
+    let routes = if network.leads_out() { Vec::new() } else { subnet_routes(network, gateway) };
+    // Clients concatenate the parts of a long option (RFC 3396).
+    let parts = routes.chunks(u8::MAX.into());
+    options.extend(parts.map(|data| DhcpOption { kind: DHCP_OPT_CLASSLESS_ROUTES, data }));
+    let has_lease = message_type != DhcpMessageType::Nak;
+    let reply = DhcpRepr {
+        message_type,
+        transaction_id: asked.transaction_id,
+        secs: 0,
+        client_hardware_address: asked.client_hardware_address,
+        client_ip: if has_lease { asked.client_ip } else { Ipv4Addr::UNSPECIFIED },
+        your_ip: if has_lease { own } else { Ipv4Addr::UNSPECIFIED },
+        server_ip: Ipv4Addr::UNSPECIFIED,
+        router: (has_lease && network.leads_out()).then_some(gateway),
+        subnet_mask: has_lease.then_some(net.netmask()),
+        relay_agent_ip: Ipv4Addr::UNSPECIFIED,
+        broadcast: asked.broadcast,
+        requested_ip: None,
+        client_identifier: None,
+        server_identifier: Some(gateway),
+        parameter_request_list: None,
+        dns_servers: has_lease.then(|| [gateway].into_iter().collect()),
+        max_size: None,
+        lease_duration: has_lease.then_some(DHCP_LEASE_SECS),
+        renew_duration: None,
+        rebind_duration: None,
+        additional_options: if has_lease { &options } else { &[] },
+    };
+    let mut bytes = vec![0; reply.buffer_len()];
+    reply.emit(&mut DhcpPacket::new_unchecked(&mut bytes)).ok()?;
+    let has_address = !asked.client_ip.is_unspecified() && has_lease;
+    let to = if has_address { asked.client_ip } else { Ipv4Addr::BROADCAST };
+    let (from, to) = ((network.router_mac, gateway.into()), (port.mac, to.into()));
+    Some((FrameEnvelope { from, to, hop_limit: DEFAULT_HOP_LIMIT }, bytes))
+}
+
+/// Encodes a route through `gateway` to each other IPv4 subnet.
+fn subnet_routes(network: &NetworkPlan, gateway: Ipv4Addr) -> Vec<u8> {
+    let mut routes = Vec::new();
+    for subnet in network.subnets.iter().filter(|subnet| subnet.gateway != gateway) {
+        if let IpNet::V4(net) = subnet.net {
+            routes.push(net.prefix_len());
+            routes.extend(&net.network().octets()[..net.prefix_len().div_ceil(8).into()]);
+            routes.extend(gateway.octets());
+        }
+    }
+    routes
+}

@@ -1,0 +1,86 @@
+//! Local delivery to the gateway's addresses: ping, DNS and DHCP.
+
+use super::arrival::{FrameContext, FrameVerdict};
+use super::icmp::{self, IcmpError, IcmpPeek};
+use super::overlay::OverlayState;
+use super::replies::router_address;
+use crate::core::frames::gateway_dns;
+use crate::core::plan::{ForwardTarget, PortId};
+use crate::core::stats::drops::DropReason;
+use crate::wire::frame::protocol;
+
+impl OverlayState {
+    /// Handles a packet to one of the router's own addresses. The router answers ping, DNS over UDP and DHCP, and
+    /// nothing else.
+    pub(super) fn at_router(&mut self, arrival: FrameContext, frame: &[u8]) -> FrameVerdict {
+        let (network, view) = (arrival.network, arrival.view);
+        if let ForwardTarget::Port(port) = arrival.from {
+            if gateway_dns::is_question(view) {
+                return self.dns_query(arrival, port, frame);
+            }
+            if let Some((_, port)) = arrival.plan.port(port)
+                && let Some(verdict) = self.lease(arrival, port, frame)
+            {
+                return verdict;
+            }
+            if view.fragment && matches!(view.protocol, protocol::ICMP | protocol::ICMPV6) {
+                return self.answer_long_ping(arrival, frame);
+            }
+        }
+        let seen = icmp::peek(frame, view);
+        if seen == IcmpPeek::Nothing {
+            // Programs of the host are in no subnet.
+            let router = router_address(network, view.source).or(Some(view.destination));
+            return self.replies.error_from(arrival, frame, IcmpError::PortUnreachable, router);
+        }
+        let (echo, _) = icmp::echo_types(view.source);
+        let whole = !view.fragment && arrival.packet_len() <= usize::from(network.mtu);
+        if seen != IcmpPeek::Type(echo) || !whole {
+            return FrameVerdict::Drop(DropReason::GatewayClosed);
+        }
+        let message = &frame[view.l4..view.end];
+        if arrival.offload.checksum.is_none() && !icmp::checksum_ok(frame, view, message) {
+            return FrameVerdict::Drop(arrival.malformed());
+        }
+        self.answer_ping(arrival, message)
+    }
+
+    /// Answers a fragmented echo request to the router or to a virtual IP.
+    fn answer_long_ping(&mut self, arrival: FrameContext, frame: &[u8]) -> FrameVerdict {
+        match self.pings.reassemble(arrival, frame, usize::from(u16::MAX)) {
+            // The reply is not fragmented: a container's kernel accepts packets above its MTU.
+            Ok(message) if icmp::checksum_ok(frame, arrival.view, &message) => self.answer_ping(arrival, &message),
+            Ok(_) => FrameVerdict::Drop(arrival.malformed()),
+            Err(verdict) => verdict,
+        }
+    }
+
+    /// Answers a whole ICMP message, if it is an echo request.
+    fn answer_ping(&mut self, arrival: FrameContext, message: &[u8]) -> FrameVerdict {
+        let Some((&[kind, _, _, _, rest @ ..], payload)) = message.split_first_chunk::<8>() else {
+            return FrameVerdict::Drop(arrival.malformed());
+        };
+        let (echo, reply) = icmp::echo_types(arrival.view.source);
+        if kind != echo {
+            return FrameVerdict::Drop(DropReason::GatewayClosed);
+        }
+        let envelope = arrival.answer_from(arrival.view.destination);
+        icmp::write(&mut self.replies.frame, &envelope, (reply, 0), rest, payload);
+        FrameVerdict::Reply(None)
+    }
+
+    /// Checks and rate-limits a container's DNS query to the gateway.
+    fn dns_query(&mut self, arrival: FrameContext, port: PortId, frame: &[u8]) -> FrameVerdict {
+        let FrameContext { offload, now, .. } = arrival;
+        if offload.gso.is_some() {
+            return FrameVerdict::Drop(DropReason::GatewayClosed); // no resolver does that
+        }
+        if !arrival.udp_checksum_ok(frame) {
+            return FrameVerdict::Drop(arrival.malformed());
+        }
+        match self.dns_limiter.take(port, now, 1) {
+            true => FrameVerdict::Question,
+            false => FrameVerdict::Drop(DropReason::QuestionRate),
+        }
+    }
+}

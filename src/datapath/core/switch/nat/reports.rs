@@ -1,0 +1,174 @@
+//! Updates the NAT table from the reports of the edge process, and turns its socket errors into RSTs and ICMP errors.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::packet::to_edge;
+use super::state::{Nat, NatState};
+use crate::core::balance::{GeneratedFrame, TransportPacket};
+use crate::core::conntrack::FlowKey;
+use crate::core::edge::flows::NatFlowPhase;
+use crate::core::edge::message::{EchoMessage, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure, IngressMapping};
+use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW};
+use crate::core::frames::envelope::DEFAULT_HOP_LIMIT;
+use crate::core::plan::{Egress, ForwardTarget, IngressTarget, NetworkPlan};
+use crate::core::release::Release;
+use crate::core::stats::drops::DropReason;
+use crate::core::switch::arrival::{FrameContext, FrameVerdict};
+use crate::core::switch::icmp::{IcmpError, is_link_local};
+use crate::wire::frame::{View, protocol};
+use crate::wire::vnet::Offload;
+use crate::wire::vxlan::Vni;
+
+impl Nat<'_> {
+    pub(crate) fn hear(&mut self, report: EdgeReport) {
+        match report {
+            EdgeReport::Connected { flow } => self.connected(flow),
+            EdgeReport::Failed { flow, failure } => self.failed(flow, failure),
+            EdgeReport::Error { flow, from, failure } => self.error(flow, from, failure),
+            EdgeReport::IcmpError { flow, error } => self.pass_error_in(flow, &error),
+            EdgeReport::EchoReply { flow, reply } => self.echoed(flow, &reply),
+            EdgeReport::Echoed { flow, sequence, payload } => {
+                self.echoed(flow, &EchoMessage { ttl: DEFAULT_HOP_LIMIT, traffic_class: 0, sequence, payload });
+            }
+            EdgeReport::Ended { flow } => {
+                self.close(flow);
+                self.outside.flows.end(flow, self.now);
+            }
+            EdgeReport::Known { flow, origin: EdgeFlowOrigin::Container { from, to, udp } } => {
+                let Some(vni) = Vni::new(from.vni) else { return };
+                let protocol = if udp { protocol::UDP } else { protocol::TCP };
+                let flow_key = FlowKey { vni, protocol, inside: from.at, outside: to };
+                self.known_container(flow, flow_key);
+            }
+            EdgeReport::Known { flow, origin: EdgeFlowOrigin::Client { placed: Some(at), udp, .. } } => {
+                self.known_client(flow, at, udp);
+            }
+            EdgeReport::Incoming { flow, listener, client, .. }
+            | EdgeReport::Known { flow, origin: EdgeFlowOrigin::Client { listener, client, .. } } => {
+                self.admit_client(flow, listener, client);
+            }
+            EdgeReport::ServerName { flow, name } => self.hear_server_name(flow, name),
+            EdgeReport::Complete => {
+                self.outside.complete = true;
+                self.inside.balancer.all_adopted();
+            }
+            EdgeReport::Room { flows } => self.outside.flows.set_most(flows as usize),
+            EdgeReport::Full(full) => self.outside.full.push(full),
+            EdgeReport::PortRoom(_) | EdgeReport::UdpDrops { .. } => {}
+            EdgeReport::Program { version } => self.outside.is_edge_old = Release::of(&version) < Release::of("0.3"),
+            EdgeReport::PeerLiveness { flows, answers } => {
+                flows.into_iter().for_each(|flow| self.set_peer(flow, answers));
+            }
+            EdgeReport::Hello | EdgeReport::Listening { .. } | EdgeReport::Shortage(_) => {}
+        }
+    }
+
+    /// Creates the ingress flow of an external client that has connected to a published port.
+    fn admit_client(&mut self, flow: EdgeFlowId, listener: u32, client: SocketAddr) {
+        let ingress = self.plan.entrance(listener);
+        let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
+        let Some((IngressTarget { vni, to, udp }, network)) = place else {
+            return self.outside.orders.push(EdgeOrder::End { flow });
+        };
+        // SNAT to the gateway if the container cannot reply to the client's address.
+        let ip = client.ip().to_canonical();
+        let shown = match network.subnet_of(to.ip()) {
+            Some(subnet) if ip.is_loopback() || is_link_local(ip) || ip.is_ipv4() != to.is_ipv4() => subnet.gateway,
+            _ => ip,
+        };
+        let protocol = if udp { protocol::UDP } else { protocol::TCP };
+        let outside = SocketAddr::new(shown, client.port());
+        let NatState { flows, remote_clients: visitors, .. } = self.outside;
+        let flow_key = FlowKey { vni, protocol, inside: to, outside };
+        if !flows.call(flow, flow_key, |flow_key| visitors.has_client(flow_key, self.now)) {
+            self.outside.orders.push(EdgeOrder::End { flow });
+        }
+    }
+
+    /// Takes a container's flow from the edge process. If a TFTP server has begun the flow, no daemon may have checked
+    /// the server's port yet.
+    fn known_container(&mut self, flow: EdgeFlowId, flow_key: FlowKey) {
+        let egress = self.plan.network(flow_key.vni).and_then(with_exit);
+        let allowed = egress.is_some_and(|(_, egress)| egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside));
+        match flow.0 < FIRST_INGRESS_FLOW || allowed {
+            true => self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open),
+            false => self.outside.orders.push(EdgeOrder::End { flow }),
+        }
+    }
+
+    /// Restores the flow of an external client that was connected before this daemon started.
+    fn known_client(&mut self, flow: EdgeFlowId, at: IngressMapping, udp: bool) {
+        let IngressMapping { client, service, backend } = at;
+        let Some(vni) = Vni::new(service.vni) else { return };
+        let protocol = if udp { protocol::UDP } else { protocol::TCP };
+        let flow_key = FlowKey { vni, protocol, inside: service.at, outside: client };
+        self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open);
+        if backend != service.at.ip() {
+            self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
+        }
+    }
+
+    /// The edge process has connected: forwards the container's SYN to it.
+    fn connected(&mut self, flow: EdgeFlowId) {
+        let Nat { plan, now, .. } = *self;
+        let Some(mut syn) = self.outside.flows.connected(flow) else { return };
+        let Ok(view) = View::parse(&syn) else { return };
+        let Some(flow_key) = self.outside.flows.ends(flow) else { return };
+        let Some((network, egress)) = plan.network(flow_key.vni).and_then(with_exit) else { return };
+        let from = ForwardTarget::Port(egress.port);
+        let arrival = FrameContext { plan, network, now, from, view: &view, offload: &Offload::NONE };
+        to_edge(arrival, &mut syn, egress, flow);
+        self.inside.notices.push(GeneratedFrame { vni: network.vni, target: from, frame: syn });
+    }
+
+    /// The edge process could not connect: answers the held SYN with an RST or an ICMP error.
+    fn failed(&mut self, flow: EdgeFlowId, failure: EgressFailure) {
+        let syn = self.outside.flows.connected(flow);
+        let vni = self.outside.flows.get(flow).map(|(flow_key, _)| flow_key.vni);
+        self.outside.flows.remove(flow);
+        if let (Some(syn), Some(vni)) = (syn, vni) {
+            self.answer_failure(vni, &syn, failure, None);
+        }
+    }
+
+    /// Sends a container an ICMP error about its last datagram or echo request, whose payload is gone.
+    fn error(&mut self, flow: EdgeFlowId, from: IpAddr, failure: EgressFailure) {
+        let is_udp = self.outside.flows.ends(flow).is_some_and(|flow_key| flow_key.protocol == protocol::UDP);
+        let sequence = self.outside.flows.sequence(flow).to_be_bytes();
+        let Some((flow_key, quoted)) = self.rebuild_packet(flow, if is_udp { &[] } else { &sequence }) else { return };
+        if from.is_ipv4() != flow_key.outside.is_ipv4() {
+            return; // no router answers in another family
+        }
+        // Errors from this host's own kernel have the destination as their source.
+        let router = Some(from).filter(|from| *from != flow_key.outside.ip());
+        let router = if failure == EgressFailure::Refused { Some(from) } else { router };
+        self.answer_failure(flow_key.vni, &quoted, failure, router);
+    }
+
+    /// Answers a container's packet that could not reach its destination. `from` is the router
+    /// outside that has reported the error, if any.
+    fn answer_failure(&mut self, vni: Vni, frame: &[u8], failure: EgressFailure, from: Option<IpAddr>) {
+        self.answer_with(vni, frame, |replies, arrival| match (failure, TransportPacket::read(frame, arrival.view)) {
+            (EgressFailure::Silence, _) => FrameVerdict::Consumed,
+            (EgressFailure::Refused, TransportPacket::Headed { segment: Some(_), .. }) => {
+                replies.reset(arrival, frame, DropReason::NoBackend)
+            }
+            _ => replies.error_from(arrival, frame, icmp_error(failure), from),
+        });
+    }
+}
+
+fn with_exit(network: &NetworkPlan) -> Option<(&NetworkPlan, &Egress)> {
+    Some((network, network.exit.as_deref()?))
+}
+
+fn icmp_error(failure: EgressFailure) -> IcmpError {
+    match failure {
+        EgressFailure::NoNetwork => IcmpError::NoRoute,
+        EgressFailure::NoHost | EgressFailure::Silence => IcmpError::HostUnreachable,
+        EgressFailure::Prohibited => IcmpError::Prohibited,
+        EgressFailure::Refused => IcmpError::PortUnreachable,
+        EgressFailure::TooBig(mtu) => IcmpError::TooBig(mtu),
+        EgressFailure::HopLimit => IcmpError::TimeExceeded,
+    }
+}

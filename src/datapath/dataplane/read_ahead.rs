@@ -1,0 +1,104 @@
+//! Batched reads from a TAP with io_uring. Each worker has its own ring.
+//!
+//! A TAP returns one frame for each read(2), and for small frames the system call costs more than the frame. Sandboxes
+//! often forbid io_uring, and TAPs of older kernels refuse RWF_NOWAIT. The first use shows this, and the worker then
+//! stays with read(2).
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::os::fd::RawFd;
+use std::{io, mem};
+
+use io_uring::{IoUring, opcode, types};
+
+use super::fallback::KernelFeature;
+use super::tap::Tap;
+
+/// Most frames of one call.
+const MAX_READ_AHEAD_FRAMES: usize = 32;
+/// Fits the longest frame. The odd size spreads the slots over the cache sets.
+const READ_AHEAD_SLOT_BYTES: usize = (1 << 16) + 320;
+
+#[derive(Default)]
+pub(super) struct ReadAhead {
+    /// `None` before the first use.
+    ring: Option<Box<IoUring>>,
+    refused: bool,
+    /// Whether the TAP of this batch has had fewer frames than were asked for.
+    exhausted: bool,
+    memory: Vec<u8>,
+    /// The frames that are not taken yet, with their virtio headers.
+    frames: VecDeque<Range<usize>>,
+}
+
+impl ReadAhead {
+    /// Reads up to `count` frames, unless some are left. Returns how many it has read.
+    pub(super) fn fetch(&mut self, tap: &Tap, count: usize) -> usize {
+        let is_due = self.frames.is_empty() && !self.exhausted && !self.refused;
+        let Some(fd) = is_due.then(|| tap.for_read_ahead()).flatten() else { return 0 };
+        let count = count.min(MAX_READ_AHEAD_FRAMES);
+        if let Err(e) = self.submit(fd, count) {
+            tracing::debug!("frames are read one by one, without io_uring: {e}");
+            KernelFeature::IoUring.note_missing(&e);
+            (self.ring, self.refused) = (None, true);
+        }
+        self.exhausted = self.frames.len() < count;
+        self.frames.len()
+    }
+
+    fn submit(&mut self, fd: RawFd, count: usize) -> io::Result<()> {
+        let ring = match &mut self.ring {
+            Some(ring) => ring,
+            none => {
+                self.memory = vec![0; MAX_READ_AHEAD_FRAMES * READ_AHEAD_SLOT_BYTES];
+                none.insert(Box::new(IoUring::new(MAX_READ_AHEAD_FRAMES as u32)?))
+            }
+        };
+        let mut queue = ring.submission();
+        for (n, slot) in (0..).zip(self.memory.chunks_exact_mut(READ_AHEAD_SLOT_BYTES).take(count)) {
+            // With RWF_NOWAIT the kernel does the reads within the call, one after the other, so the frames keep their
+            // order.
+            let read = opcode::Read::new(types::Fd(fd), slot.as_mut_ptr(), READ_AHEAD_SLOT_BYTES as u32)
+                .rw_flags(libc::RWF_NOWAIT);
+            // SAFETY: each read has a slot of its own. The memory is not touched until all reads are complete, and is
+            // never freed if one is missing.
+            unsafe { queue.push(&read.build().user_data(n)) }.map_err(io::Error::other)?;
+        }
+        drop(queue);
+        let mut result = ring.submit_and_wait(count).map(drop);
+        let completed = ring.completion();
+        if completed.len() < count {
+            mem::forget(mem::take(&mut self.memory));
+            return result.and(Err(io::ErrorKind::WouldBlock.into()));
+        }
+        for entry in completed {
+            let start = entry.user_data() as usize * READ_AHEAD_SLOT_BYTES;
+            match -entry.result() {
+                ..0 => self.frames.push_back(start..start + entry.result() as usize),
+                error @ (libc::EOPNOTSUPP | libc::EINVAL) => result = Err(io::Error::from_raw_os_error(error)),
+                // The TAP is empty or gone, and the next `read` says so.
+                _ => {}
+            }
+        }
+        result
+    }
+
+    /// As [`Tap::read`]. Fetched frames come first.
+    pub(super) fn read(&mut self, tap: &Tap, slot: &mut [u8]) -> io::Result<usize> {
+        match self.frames.pop_front() {
+            Some(frame) => Tap::copy(&self.memory[frame], slot),
+            None => tap.read(slot),
+        }
+    }
+
+    /// Ends a batch. The TAP keeps the frames that are left, since another worker may read it next.
+    pub(super) fn leave(&mut self, tap: &Tap) {
+        self.frames.drain(..).for_each(|frame| tap.put_back(&self.memory[frame]));
+        self.exhausted = false;
+    }
+}
+
+/// Probes io_uring reads on a TAP, so that [`fallback`](super::fallback) knows if they are missing.
+pub fn try_read_ahead(tap: &Tap) {
+    ReadAhead::default().fetch(tap, 1);
+}
