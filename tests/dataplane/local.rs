@@ -65,12 +65,12 @@ fn small_datagrams_between_two_containers_of_one_host_are_joined_on_their_way() 
         wait_until("some are joined", || {
             let numbers = sent..sent + 50;
             for n in numbers.clone() {
-                sender.send(&pattern(n)).unwrap();
+                sender.send(&u64::to_be_bytes(n)).unwrap();
             }
             for n in numbers {
                 let mut datagram = [0; 9];
                 assert_eq!(receiver.recv(&mut datagram).unwrap(), 8);
-                assert_eq!(datagram[..8], pattern(n));
+                assert_eq!(datagram[..8], u64::to_be_bytes(n));
             }
             sent += 50;
             joined() > before

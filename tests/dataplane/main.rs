@@ -27,6 +27,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrIn, sendmsg};
+use support::transfer::pattern;
 use tokio::sync::mpsc::Receiver;
 use vxmesh::core::node::TapKind;
 use vxmesh::core::plan::{LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet};
@@ -265,9 +266,23 @@ impl Lab {
     }
 }
 
-/// Returns bytes that show if data was moved, lost or duplicated.
-fn pattern(at: usize) -> [u8; 8] {
-    (at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()
+/// Writes `len` bytes that show if data was moved, lost or duplicated.
+fn write_pattern(stream: &mut TcpStream, len: usize) {
+    let mut chunk = [0; 1 << 16];
+    for at in (0..len).step_by(chunk.len()) {
+        pattern(at as u64, &mut chunk);
+        stream.write_all(&chunk).unwrap();
+    }
+}
+
+/// Reads and checks what [`write_pattern`] has written.
+fn check_pattern(stream: &mut TcpStream, len: usize) {
+    let (mut chunk, mut expected) = ([0; 1 << 16], [0; 1 << 16]);
+    for at in (0..len).step_by(chunk.len()) {
+        stream.read_exact(&mut chunk).unwrap();
+        pattern(at as u64, &mut expected);
+        assert!(chunk == expected, "wrong bytes after {at}");
+    }
 }
 
 /// Sends `len` bytes over TCP and checks every one of them.
@@ -278,24 +293,14 @@ fn transfer(from: &Netns, to: &Netns, at: IpAddr, len: usize) {
     let received = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.set_read_timeout(Some(timeout)).unwrap();
-        let (mut chunk, mut at) = ([0; 1 << 16], 0);
-        while at < len {
-            stream.read_exact(&mut chunk).unwrap();
-            for word in chunk.as_chunks::<8>().0 {
-                assert_eq!(*word, pattern(at), "byte {at}");
-                at += 8;
-            }
-        }
+        check_pattern(&mut stream, len);
         stream.write_all(b"ok").unwrap();
     });
     from.run(move || {
         let mut stream = TcpStream::connect_timeout(&at, timeout).unwrap();
         stream.set_read_timeout(Some(timeout)).unwrap();
         stream.set_write_timeout(Some(timeout)).unwrap();
-        for start in (0..len).step_by(1 << 16) {
-            let chunk: Vec<u8> = (start..start + (1 << 16)).step_by(8).flat_map(pattern).collect();
-            stream.write_all(&chunk).unwrap();
-        }
+        write_pattern(&mut stream, len);
         let mut answer = [0; 2];
         stream.read_exact(&mut answer).unwrap();
     });

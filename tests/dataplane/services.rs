@@ -133,24 +133,14 @@ fn bulk(from: &Netns, to: &Netns, vip: &str, any: &str) {
     let port = listener.local_addr().unwrap().port();
     let received = thread::spawn(move || {
         let (mut stream, peer) = listener.accept().unwrap();
-        let (mut chunk, mut at) = ([0; 1 << 16], 0);
-        while at < BULK {
-            stream.read_exact(&mut chunk).unwrap();
-            for word in chunk.as_chunks::<8>().0 {
-                assert_eq!(*word, pattern(at), "byte {at}");
-                at += 8;
-            }
-        }
+        check_pattern(&mut stream, BULK);
         stream.write_all(b"ok").unwrap();
         peer
     });
     let own = from.run(move || {
         let mut stream = TcpStream::connect((vip, port)).unwrap();
         stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
-        for start in (0..BULK).step_by(1 << 16) {
-            let chunk: Vec<u8> = (start..start + (1 << 16)).step_by(8).flat_map(pattern).collect();
-            stream.write_all(&chunk).unwrap();
-        }
+        write_pattern(&mut stream, BULK);
         stream.read_exact(&mut [0; 2]).unwrap();
         stream.local_addr().unwrap()
     });
