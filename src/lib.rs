@@ -7,8 +7,9 @@
 //! * [`api`]: the routes of that API, and the types of its requests and responses.
 //! * [`wire`]: parsers and writers for Ethernet, IP, VXLAN and the virtio-net header, with checksums, GSO, GRO and NAT.
 //!
-//! The items, signatures and fields that a released version has in these three modules stay. Structs and enums may
-//! grow, so build requests with `..Default::default()`, and give a `match` a wildcard.
+//! The items, signatures and fields that a released version has in these three modules stay. A struct or an enum
+//! gains fields or variants only if it is `#[non_exhaustive]`. Build such a request with its `new` or `Default`, and set
+//! its fields afterwards.
 //!
 //! # Internal modules
 //!

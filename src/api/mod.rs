@@ -7,8 +7,7 @@
 //!
 //! In Rust, look up a route in the table below, and send its request type with [`Client`](crate::client::Client).
 //! [`crate::client`] has a short example, and `examples/attach.rs` is a whole program that creates a network and
-//! attaches a network namespace. Where a request type implements `Default`, fill it up with `..Default::default()`,
-//! since later versions add fields.
+//! attaches a network namespace. Where a request type implements `Default`, set only the fields that you need.
 //!
 //! Any other HTTP client works too:
 //!

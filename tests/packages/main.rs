@@ -95,6 +95,11 @@ fn the_package_of_0_2_is_upgraded_under_connections() {
     upgrade_released("0.2");
 }
 
+#[test]
+fn the_package_of_0_3_is_upgraded_under_connections() {
+    upgrade_released("0.3");
+}
+
 fn upgrade_released(version: &str) {
     let Some(mut machine) = machine() else { return };
     let released = match released(version) {

@@ -2,12 +2,15 @@
 //!
 //! `VERSION/library` names every public path of that release, and uses each function, field and variant with its
 //! types. The compiler is the test: nothing here runs. `src/compat.rs` has the aliases that keep old paths alive.
+//!
+//! From 0.3 on, a record has only `api`, `client` and `wire`. It also builds, destructures and matches each exhaustive
+//! type in full, so a new field or variant fails here. Such a type grows by a wrapper, as `api::EndpointDetails` does.
 
 #![allow(unused, reason = "the recorded code is compiled, and never called")]
 #![allow(clippy::all, reason = "it is generated, and frozen")]
 
 // A new release needs a function below.
-const _: () = assert!(crate::RELEASED.len() == 2);
+const _: () = assert!(crate::RELEASED.len() == 3);
 
 fn any<T>() -> T {
     unreachable!()
@@ -19,4 +22,8 @@ async fn written_against_0_1() {
 
 async fn written_against_0_2() {
     include!("0.2/library")
+}
+
+async fn written_against_0_3() {
+    include!("0.3/library")
 }

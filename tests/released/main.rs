@@ -49,7 +49,13 @@ use support::netns::Output;
 support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
-const RELEASED: &[&str] = &["0.1", "0.2"];
+const RELEASED: &[&str] = &["0.1", "0.2", "0.3"];
+
+/// Returns today's version without its last number.
+fn release() -> &'static str {
+    let version = env!("CARGO_PKG_VERSION");
+    version.rsplit_once('.').map_or(version, |(release, _)| release)
+}
 
 /// Returns a file that was recorded of a release.
 fn recorded(version: &str, name: &str) -> PathBuf {
@@ -86,21 +92,23 @@ use released;
 
 /// Makes a test for each release of functions that take the release's version.
 macro_rules! for_each_release {
-    ($($test:ident),+ $(,)?) => {$(
-        mod $test {
-            // A new release needs a test below.
-            const _: () = assert!($crate::RELEASED.len() == 2);
-
-            #[test]
-            fn with_0_1() {
-                super::$test("0.1");
-            }
-
-            #[test]
-            fn with_0_2() {
-                super::$test("0.2");
-            }
-        }
-    )+};
+    ($($test:ident),+ $(,)?) => {
+        // A new release needs a test below.
+        const _: () = assert!($crate::RELEASED.len() == 3);
+        $($crate::for_releases!($test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3");)+
+    };
 }
 use for_each_release;
+
+/// As [`for_each_release`], for a function that holds for some releases only.
+macro_rules! for_releases {
+    ($test:ident: $($name:ident = $version:literal),+) => {
+        mod $test {$(
+            #[test]
+            fn $name() {
+                super::$test($version);
+            }
+        )+}
+    };
+}
+use for_releases;

@@ -1,14 +1,16 @@
 //! Hosts behind NAT, beside a public host of a release.
 
-use crate::{for_each_release, released};
-use support::cluster::container;
+use crate::{for_each_release, for_releases, release, released};
+use support::cluster::{all_ping, container};
 use support::host::{AUTOMATIC, Host};
 use support::internet::{Internet, NatKind};
 use support::lab::{Family, wait_members, wait_network};
 use support::problems::wait_named;
 use support::{tool, wait_until};
 
-for_each_release!(forwarded_ports_work_and_a_missing_option_is_named, hidden_hosts_and_releases_exclude_each_other);
+for_each_release!(forwarded_ports_work_and_a_missing_option_is_named);
+for_releases!(hidden_hosts_and_releases_exclude_each_other: with_0_1 = "0.1", with_0_2 = "0.2");
+for_releases!(hidden_hosts_of_both_versions_reach_each_other: with_0_3 = "0.3");
 
 fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     need!(tool("nft"));
@@ -25,8 +27,12 @@ fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
 
     let untold = routers[1].host(2, &[]);
     let joined = untold.try_line(&format!("cluster join --token {} {}", old.token(), old.vtep));
-    assert!(joined.ok() && joined.err.contains("behind NAT"), "{joined:?}");
-    wait_named(&untold, "behind NAT");
+    assert!(joined.err.contains("behind NAT"), "{joined:?}");
+    // From 0.3 on, a member tells a newcomer where it sees it, and refuses. Earlier ones admit it.
+    assert_eq!(joined.ok(), version < "0.3", "{joined:?}");
+    if joined.ok() {
+        wait_named(&untold, "behind NAT");
+    }
 }
 
 fn hidden_hosts_and_releases_exclude_each_other(version: &str) {
@@ -60,5 +66,22 @@ fn hidden_hosts_and_releases_exclude_each_other(version: &str) {
     wait_members(&[&old, &server]);
     old.ok("cluster leave");
     home.join(&server);
-    assert!(refusal(&old, &server).contains("install 0.3 here"));
+    assert!(refusal(&old, &server).contains(&format!("install {} here", release())));
+}
+
+fn hidden_hosts_of_both_versions_reach_each_other(version: &str) {
+    need!(tool("nft"));
+    let program = released!(version);
+    let internet = Internet::new(Family::V4);
+    let server = Host::start_program(&program, internet.site(1), internet.address(1, 2), &[], None);
+    let routers = [2, 3].map(|site| internet.router(site, NatKind::Home));
+    let [mut old, new] = routers.each_ref().map(|router| router.hidden_member(2, &server));
+    old.terminate();
+    old.program = program;
+    old.restart();
+    wait_members(&[&server, &old, &new]);
+    new.ok("network create app");
+    wait_network("app", &[&server, &old]);
+    let [public, old, new] = [&server, &old, &new].map(|host| container(host, "app", ""));
+    all_ping(&[&public, &old, &new]);
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use nix::net::if_::if_nametoindex;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
@@ -17,42 +19,59 @@ use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use crate::tables::{LIVE, compare};
 use crate::{RELEASED, recorded};
 use support::fabric::Fabric;
-use support::host::Host;
-use support::lab::wait_members;
+use support::host::{AUTOMATIC, Host, binary, with_mount};
+use support::lab::{UNDERLAY, wait_members};
 use support::netns::{Netns, Output};
 use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
-/// The hosts that `tests/released/record` leaves, in the order of their addresses.
-const HOSTS: [&str; 2] = ["north", "south"];
 /// A followed container that did not run when the state was recorded, and its address.
 const AWAY: (&str, &str) = ("away", "10.72.0.99");
+/// A member of the cluster of 0.3 whose state was not recorded.
+const ABSENT_HOST: &str = "h2";
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 
-/// The unpacked files of a recorded cluster.
-struct Files(TempDir);
+/// The unpacked files of a recorded host.
+struct Files {
+    name: &'static str,
+    /// The data directory.
+    data: PathBuf,
+    /// What the commands of the released program printed on this host.
+    printed: PathBuf,
+    _archive: Arc<TempDir>,
+}
 
 impl Files {
-    fn of(version: &str) -> Files {
-        let dir = tempfile::Builder::new().prefix("vxmesh-released-").tempdir().unwrap();
+    /// Returns the two hosts of a recorded cluster.
+    fn of(version: &str) -> [Files; 2] {
+        let dir = Arc::new(tempfile::Builder::new().prefix("vxmesh-released-").tempdir().unwrap());
         let mut tar = Command::new("tar");
         tar.args(["--extract", "--gzip", "--no-same-owner", "--file"]);
         tar.arg(recorded(version, "state.tar.gz")).arg("--directory").arg(dir.path());
         let output = Output::of(&mut tar);
         assert!(output.ok(), "{}", output.err);
-        Files(dir)
+        let hosts = match version {
+            "0.3" => [
+                ("h1", "state-0.3/data", "state-0.3/expected"),
+                ("h4", "state-0.3/hidden", "state-0.3/expected-hidden"),
+            ],
+            // As `tests/released/record` leaves them.
+            _ => [("north", "north/data", "north"), ("south", "south/data", "south")],
+        };
+        let path = |relative| dir.path().join(relative);
+        hosts.map(|(name, data, printed)| Files {
+            name,
+            data: path(data),
+            printed: path(printed),
+            _archive: dir.clone(),
+        })
     }
 
-    fn data(&self, host: &str) -> PathBuf {
-        self.0.path().join(host).join("data")
+    fn text(&self, file: &str) -> String {
+        fs::read_to_string(self.printed.join(file)).unwrap()
     }
 
-    fn text(&self, host: &str, file: &str) -> String {
-        fs::read_to_string(self.0.path().join(host).join(file)).unwrap()
-    }
-
-    /// Returns what a command of the released program printed on this host.
-    fn list(&self, host: &str, what: &str) -> Value {
-        serde_json::from_str(&self.text(host, &format!("{what}.json"))).unwrap()
+    fn list(&self, what: &str) -> Value {
+        serde_json::from_str(&self.text(&format!("{what}.json"))).unwrap()
     }
 }
 
@@ -72,8 +91,8 @@ fn records(database: &Database, table: &str) -> Vec<(String, Value)> {
 /// The entries that no list shows, such as ranges and votes, must be there too.
 #[test]
 fn no_rule_refuses_a_recorded_entry() {
-    for (version, host) in RELEASED.iter().flat_map(|v| HOSTS.map(|host| (v, host))) {
-        let database = database(&Files::of(version).data(host));
+    for (version, files) in RELEASED.iter().flat_map(|version| Files::of(version).map(|files| (version, files))) {
+        let (host, database) = (files.name, database(&files.data));
         let entries = TableDefinition::<&[u8], &[u8]>::new("entries");
         let table = database.begin_read().unwrap().open_table(entries).unwrap();
         let decoded = table.iter().unwrap().map(|row| {
@@ -100,14 +119,14 @@ struct Containers(BTreeMap<String, Netns>);
 impl Containers {
     /// Makes the containers that were on a host, as they were after the daemon's end, and tells the state where they
     /// are now.
-    fn restore(files: &Files, host: &str, ns: &Netns) -> Containers {
-        let database = database(&files.data(host));
+    fn restore(files: &Files, ns: &Netns) -> Containers {
+        let database = database(&files.data);
         let mut containers = BTreeMap::new();
         for (_, record) in ["attachments", "followed"].iter().flat_map(|t| records(&database, t)) {
             let sandbox = record.pointer("/1/sandbox").or(record.pointer("/1/request/sandbox"));
             if let Some(name) = sandbox.and_then(|sandbox| sandbox["netns"].as_str()) {
-                let label = name.trim_start_matches("rec-");
-                containers.entry(name.to_owned()).or_insert_with(|| Netns::new(label));
+                let name = without_directory(name);
+                containers.entry(name.to_owned()).or_insert_with(|| Netns::new(without_prefix(name)));
             }
         }
         let containers = Containers(containers);
@@ -119,7 +138,7 @@ impl Containers {
             for (key, mut record) in old {
                 record = serde_json::from_str(&containers.rename(&record.to_string())).unwrap();
                 if table == "attachments" {
-                    containers.plug_in(&mut record, ns, &files.list(host, "endpoint"));
+                    containers.plug_in(&mut record, ns, &files.list("endpoint"));
                 }
                 let bytes = serde_json::to_vec(&record).unwrap();
                 new.insert(containers.rename(&key).as_str(), bytes.as_slice()).unwrap();
@@ -131,11 +150,14 @@ impl Containers {
 
     /// Writes today's names of namespaces into a text.
     fn rename(&self, text: &str) -> String {
-        self.0.iter().fold(text.to_owned(), |text, (old, new)| text.replace(old, new.name()))
+        // An endpoint can have the name of its namespace, and keeps it.
+        let places = |name: &str| [format!(r#""netns":"{name}""#), format!("/netns/{name}")];
+        let changes = self.0.iter().flat_map(|(old, new)| places(old).into_iter().zip(places(new.name())));
+        changes.fold(text.to_owned(), |text, (old, new)| text.replace(&old, &new))
     }
 
     fn get(&self, name: &str) -> &Netns {
-        &self.0[&format!("rec-{name}")]
+        self.0.iter().find(|(old, _)| without_prefix(old) == name).unwrap().1
     }
 
     /// Makes the interface of an attachment, as the daemon left it, and notes its namespace and index.
@@ -144,7 +166,7 @@ impl Containers {
         let endpoint = endpoints.as_array().unwrap().iter().find(|e| e["id"] == id.as_str());
         let endpoint = endpoint.expect("the host has listed all its endpoints");
         let attachment = &mut record[1];
-        let named = attachment["sandbox"]["netns"].as_str();
+        let named = attachment["sandbox"]["netns"].as_str().map(without_directory);
         let ns = named.map_or(host, |name| self.0.values().find(|ns| ns.name() == name).unwrap());
         let ifname = attachment["ifname"].as_str().unwrap().to_owned();
         let mac = match attachment["kind"].as_str() {
@@ -171,59 +193,140 @@ impl Containers {
     }
 }
 
-/// Returns the differences between what a host printed then and prints now.
-fn differences(files: &Files, containers: &Containers, name: &str, host: &Host) -> Vec<String> {
-    let mut differences = Vec::new();
-    for what in ["network", "endpoint", "service", "node", "vtep"] {
-        let then = containers.rename(&files.list(name, what).to_string());
-        let of = if what == "vtep" { "blue" } else { "" };
-        let now = host.ok(&format!("{what} ls {of} --format json"));
-        let [then, now] = [then, now].map(|text| serde_json::from_str(&text).unwrap());
-        compare(&format!("{name}: {what}"), &then, &now, LIVE, &mut differences);
-    }
-    differences
+fn without_directory(netns: &str) -> &str {
+    netns.trim_start_matches("/run/netns/")
 }
+
+/// Returns the name of the container in a recorded namespace.
+fn without_prefix(netns: &str) -> &str {
+    netns.trim_start_matches("rec-").trim_start_matches("bar-")
+}
+
+/// Removes the endpoints of [`ABSENT_HOST`] from a list. While a host is down, others show less of its endpoints.
+fn without_absent(mut list: Value) -> Value {
+    if let Some(rows) = list.as_array_mut() {
+        rows.retain(|row| row["holder"]["remote"]["node"] != ABSENT_HOST);
+    }
+    list
+}
+
+/// Two daemons of today on the recorded states of a release.
+struct Restored {
+    hosts: [Host; 2],
+    containers: [Containers; 2],
+    files: [Files; 2],
+}
+
+impl Restored {
+    /// Starts each host in its namespace, with its address to advertise and more arguments.
+    fn start(version: &str, program: &Path, places: [(Netns, IpAddr, &[&str]); 2]) -> Restored {
+        let files = Files::of(version);
+        let containers = [0, 1].map(|i| Containers::restore(&files[i], &places[i].0));
+        // This container starts later.
+        places[0].0.run(&format!("ip netns del {}", containers[0].get(AWAY.0).name()));
+        let hosts = std::thread::scope(|scope| {
+            let mut files = files.iter();
+            let starts = places.map(|(ns, vtep, more)| {
+                let Files { name, data, .. } = files.next().unwrap();
+                let arguments = [&["--name", name], more].concat();
+                scope.spawn(move || Host::start_program(program, ns, vtep, &arguments, Some(data)))
+            });
+            starts.map(|host| host.join().unwrap())
+        });
+        Restored { hosts, containers, files }
+    }
+
+    /// Waits until each host prints what it printed then, but for the `ignored` fields. `lists` has the name of each
+    /// recorded list, and its command.
+    fn wait_same_lists(&self, lists: &[(&str, &str)], ignored: &[&str]) {
+        for ((host, containers), files) in self.hosts.iter().zip(&self.containers).zip(&self.files) {
+            let mut differences = Vec::new();
+            let same = holds_within(CONVERGENCE_WAIT, || {
+                differences.clear();
+                for (what, command) in lists {
+                    let then = containers.rename(&files.list(what).to_string());
+                    let now = host.ok(&format!("{command} --format json"));
+                    let [then, now] = [then, now].map(|text| without_absent(serde_json::from_str(&text).unwrap()));
+                    compare(&format!("{}: {what}", files.name), &then, &now, ignored, &mut differences);
+                }
+                differences.is_empty()
+            });
+            assert!(same, "{differences:#?}\n{}", host.log());
+        }
+    }
+
+    fn ping(&self, from: &str, to: &str) {
+        self.containers[0].get(from).ping(self.hosts[1].endpoint(to).addresses[0].addr());
+    }
+
+    fn start_the_followed_container(&self) {
+        self.hosts[0].ns.run(&format!("ip netns add {}", self.containers[0].get(AWAY.0).name()));
+        wait_until("the followed container has its endpoint again", || {
+            let back = self.hosts[0].endpoints().into_iter().find(|e| e.name == AWAY.0);
+            back.is_some_and(|e| e.addresses[0].addr().to_string() == AWAY.1)
+        });
+    }
+}
+
+const LISTS: [(&str, &str); 4] =
+    [("network", "network ls"), ("service", "service ls"), ("node", "node ls"), ("vtep", "vtep ls blue")];
 
 #[test]
 fn a_recorded_cluster_goes_on_whole() {
     need!(root());
-    for version in RELEASED {
-        let files = Files::of(version);
+    for version in RELEASED.iter().filter(|version| **version != "0.3") {
+        println!("the state of {version}");
         let fabric = Fabric::new();
-        let places = [1, 2].map(|number| fabric.plug(number));
-        let [north, south] = [0, 1].map(|i| Containers::restore(&files, HOSTS[i], &places[i]));
-        // This container starts later.
-        let away = north.get(AWAY.0).name();
-        places[0].run(&format!("ip netns del {away}"));
-
-        let start = |(i, ns): (usize, Netns)| {
-            let data = files.data(HOSTS[i]);
-            Host::start_on(ns, Fabric::vtep(i as u8 + 1), &["--name", HOSTS[i]], Some(&data))
-        };
-        let hosts: Vec<Host> = std::thread::scope(|scope| {
-            let starts = places.into_iter().enumerate().map(|place| scope.spawn(move || start(place)));
-            let starts: Vec<_> = starts.collect();
-            starts.into_iter().map(|host| host.join().unwrap()).collect()
-        });
-        wait_members(&[&hosts[0], &hosts[1]]);
-        for ((name, host), containers) in HOSTS.iter().zip(&hosts).zip([&north, &south]) {
-            let mut found = Vec::new();
-            let same = holds_within(CONVERGENCE_WAIT, || {
-                found = differences(&files, containers, name, host);
-                found.is_empty()
-            });
-            assert!(same, "{version}: {found:#?}\n{}", host.log());
-            assert_eq!(host.token(), files.text(name, "token").trim());
+        let places = [1, 2].map(|number| (fabric.plug(number), Fabric::vtep(number), &[][..]));
+        let cluster = Restored::start(version, binary().as_ref(), places);
+        wait_members(&cluster.hosts.each_ref());
+        cluster.wait_same_lists(&[&LISTS[..], &[("endpoint", "endpoint ls")]].concat(), LIVE);
+        for (host, files) in cluster.hosts.iter().zip(&cluster.files) {
+            assert_eq!(host.token(), files.text("token").trim());
         }
-
         // On a plain network and on an encrypted one.
-        for (from, to) in [("web", "db"), ("cache", "seed")] {
-            north.get(from).ping(hosts[1].endpoint(to).addresses[0].addr());
-        }
-        hosts[0].ns.run(&format!("ip netns add {away}"));
-        wait_until("the followed container has its endpoint again", || {
-            let back = hosts[0].endpoints().into_iter().find(|e| e.name == AWAY.0);
-            back.is_some_and(|e| e.addresses[0].addr().to_string() == AWAY.1)
-        });
+        cluster.ping("web", "db");
+        cluster.ping("cache", "seed");
+        cluster.start_the_followed_container();
     }
+}
+
+/// The state of 0.3 has a public host and a hidden one, with rules, labels, rates, edits from both sides of a
+/// partition, a history floor and lists of keys.
+#[test]
+fn a_public_and_a_hidden_host_of_0_3_go_on_whole() {
+    need!(root());
+    need!(fs::metadata("/etc/machine-id").map(drop).map_err(|e| format!("/etc/machine-id: {e}")));
+    let fabric = Fabric::new();
+    let [public, hidden] = [1, 4].map(|number| {
+        let ns = fabric.plug(number);
+        ns.ip(&format!("address flush dev {UNDERLAY}"));
+        ns.address(&format!("192.0.2.{number}/24"), UNDERLAY);
+        ns
+    });
+    hidden.ip("route add default via 192.0.2.250");
+    let places = [(public, [192, 0, 2, 1].into(), &[][..]), (hidden, AUTOMATIC, &["--behind-nat"][..])];
+    // On another machine, h1 would wait for a public member to tell it that it is no copy, and there is none.
+    let dir = tempfile::tempdir().unwrap();
+    let machine_id = dir.path().join("machine-id");
+    fs::write(&machine_id, "00000000000000000000000000000003\n").unwrap();
+    let (_dir, program) = with_mount(dir, &format!("--bind {} /etc/machine-id", machine_id.display()));
+    let cluster = Restored::start("0.3", &program, places);
+
+    let endpoints = cluster.files[0].list("endpoint");
+    let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
+    let inspect = format!("endpoint inspect {}", ids.join(" "));
+    let more = [("endpoint", inspect.as_str()), ("policy", "policy ls"), ("cluster", "cluster inspect")];
+    // Peers, backends and paths follow the absent host's state, and a hidden host's control port is new at each start.
+    let ignored = [LIVE, &["Peers", "backends", "path", "control"]].concat();
+    cluster.wait_same_lists(&[&LISTS[..], &more].concat(), &ignored);
+    for (host, files) in cluster.hosts.iter().zip(&cluster.files) {
+        assert_eq!(host.ok("export"), files.text("export.toml"));
+        let token = files.data.with_extension("token");
+        fs::write(&token, host.ok("cluster token -q")).unwrap();
+        let hash = Output::of(Command::new("sha256sum").arg(token)).out;
+        assert_eq!(hash[..64], files.text("token.sha256")[..64]);
+    }
+    cluster.ping("depot", "vault");
+    cluster.start_the_followed_container();
 }

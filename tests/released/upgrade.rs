@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::{for_each_release, host_of, released};
+use crate::{for_each_release, host_of, release, released};
 use support::cluster::container;
 use support::fabric::Fabric;
 use support::host::{Host, binary};
@@ -103,12 +103,6 @@ fn an_upgrade_host_by_host_loses_no_connection_and_no_request(version: &str) {
     assert!(!refused.ok() && refused.err.contains(&format!("install {} here", release())), "{refused:?}");
 }
 
-/// Returns today's version without its last number.
-fn release() -> &'static str {
-    let version = env!("CARGO_PKG_VERSION");
-    version.rsplit_once('.').map_or(version, |(release, _)| release)
-}
-
 /// Waits until the first host, which runs today's version, names exactly the hosts that are not upgraded, and the
 /// level that follows.
 fn wait_level(hosts: &[Host; 3], released: &str) {
@@ -120,7 +114,7 @@ fn wait_level(hosts: &[Host; 3], released: &str) {
         cluster["level"] == level
     });
     wait_until(&format!("status names {older:?}"), || {
-        let text = hosts[0].ok("status");
+        let text = hosts[0].ok("status --all");
         let line = text.lines().find(|line| line.trim_start().starts_with("level")).unwrap();
         let named = hosts.iter().map(|host| host.ns.name()).filter(|name| line.contains(name));
         named.eq(older.iter().copied())

@@ -266,8 +266,8 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
     holds_within(if is_new { CONVERGENCE_WAIT / 4 } else { CONVERGENCE_WAIT }, || {
         read(&hosts[0], other, &mut lines);
         series.extend(metrics(&hosts[0].metrics()));
-        let is_read = |list, today| lost(list, today).iter().all(|line| !line.contains("GET "));
-        !is_new && is_read("api", &lines) && lost("metrics", &series).is_empty()
+        let is_awaited = |line: &String| line.contains("GET ") && !line.contains("/v1/policy");
+        !is_new && !lost("api", &lines).iter().any(is_awaited) && lost("metrics", &series).is_empty()
     });
     policy(&hosts[0], &mut lines);
     remove(&hosts, &mut lines);
