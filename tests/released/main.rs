@@ -10,6 +10,7 @@
 //! | [`bytes`] | everything on disk and network is read and written as before |
 //! | [`lists`] | command line, API, metrics and configuration only grow |
 //! | [`library`] | programs for each release's Rust library compile |
+//! | [`new_types`] | the library's new types can grow |
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`mixed`] | hosts of all versions in one cluster |
 //! | [`nat`] | hosts behind NAT beside a host of the release |
@@ -32,6 +33,7 @@ mod library;
 mod lists;
 mod mixed;
 mod nat;
+mod new_types;
 mod plugins;
 mod states;
 mod tables;
