@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{self, AddressAllocator, EndpointLocation, EndpointRecord, Tables};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -141,7 +142,7 @@ impl Network {
             internal: network.internal,
             vni: network.vni,
             mtu: tables.mtu(network),
-            containers: local.map(|e| (e.id.to_string(), container(network, e))).collect(),
+            containers: local.map(|e| (e.id.to_string(), container(network, e))).into_map(),
             options: network.options.clone(),
             labels: network.labels.clone(),
             peers,

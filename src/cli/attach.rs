@@ -11,6 +11,7 @@ use super::policy::RuleFlags;
 use super::ports::{PUBLISH_HELP, PUBLISH_LONG_HELP, PUBLISH_VALUE_NAME, PublishSpec, ports};
 use crate::api;
 use crate::client::{Client, path};
+use crate::core::compact::CollectBTree;
 use crate::host::config::destination;
 use crate::wire::mac::Mac;
 
@@ -158,7 +159,7 @@ impl AttachArgs {
             resolv_conf: self.resolv_conf,
             ..Default::default()
         };
-        let (labels, rules) = (self.label.into_iter().collect(), self.rules.specs());
+        let (labels, rules) = (self.label.into_iter().into_map(), self.rules.specs());
         let rate = api::Bandwidth::new(self.rate_out.or(self.rate), self.rate_in.or(self.rate));
         send(client, &api::AttachWithPolicy { labels, rules, rate, ..request.into() }, &self.output)
     }

@@ -15,6 +15,7 @@ use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use serde::Deserialize;
 
 use crate::client::{Client, path};
+use crate::core::compact::CollectBTree;
 use crate::host::user_dirs::default_socket;
 
 /// The environment variable that has the shell's name.
@@ -66,7 +67,7 @@ fn complete(verb: &str, arg: Arg) -> Arg {
     }
     arg.add(ArgValueCompleter::new(move |begun: &OsStr| {
         let begun = begun.to_string_lossy();
-        let names: BTreeSet<String> = sources.iter().flat_map(NameSource::names).collect();
+        let names: BTreeSet<String> = sources.iter().flat_map(NameSource::names).into_set();
         let fitting = names.into_iter().filter(|name| name.starts_with(&*begun));
         fitting.map(CompletionCandidate::new).collect::<Vec<_>>()
     }))
@@ -104,11 +105,11 @@ fn known(kind: &str) -> BTreeSet<String> {
     let socket = typed.or_else(|| env::var_os("VXMESH_SOCKET")).map_or_else(default_socket, PathBuf::from);
     let client = Client::new(socket).ok();
     let found = client.and_then(|c| c.get_soon::<Vec<NamedApiObject>>(&path(&[kind]), COMPLETION_TIMEOUT));
-    found.into_iter().flatten().map(|named| named.name).collect()
+    found.into_iter().flatten().map(|named| named.name).into_set()
 }
 
 /// The named network namespaces, as `ip netns` lists them.
 fn namespaces() -> BTreeSet<String> {
     let names = fs::read_dir("/run/netns").into_iter().flatten().flatten();
-    names.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    names.filter_map(|entry| entry.file_name().into_string().ok()).into_set()
 }

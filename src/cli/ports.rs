@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::output;
 use crate::api::{Bind, ClosedPort, Known, PortRange, Protocol, PublishMode, Published, Target};
+use crate::core::compact::CollectBTree;
 
 /// The value's name in help texts.
 pub(super) const PUBLISH_VALUE_NAME: &str = "[[ADDRESS:]PORT:]TARGET[/PROTOCOL]";
@@ -60,7 +61,7 @@ pub(super) fn closed(closed: &[ClosedPort]) -> Vec<(String, String)> {
 /// Joins consecutive ports that are open, or closed for one reason.
 fn ranges<'a>(published: &[Known<Published>], closed: &'a [ClosedPort]) -> Vec<(String, Option<&'a str>)> {
     let explained = closed.iter().filter_map(|it| Some((known(&it.port)?, it.reason.as_str())));
-    let reasons: BTreeMap<&Published, &str> = explained.collect();
+    let reasons: BTreeMap<&Published, &str> = explained.into_map();
     let reason = |port: &Known<Published>| reasons.get(known(port)?).copied();
     let mut ranges = Vec::new();
     for alike in published.chunk_by(|a, b| reason(a) == reason(b)) {

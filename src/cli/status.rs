@@ -8,6 +8,7 @@ use super::output::{self, FormatArg, TableRows, row};
 use super::seal;
 use crate::api;
 use crate::client::{Client, path};
+use crate::core::compact::OrderBy;
 
 /// Show whether all is well, and each problem with what to do
 #[derive(Debug, Args)]
@@ -158,7 +159,7 @@ fn capacity(c: &api::ClusterState) -> TableRows {
 
 fn shares(shares: &[api::Share]) -> String {
     let mut shares: Vec<&api::Share> = shares.iter().collect();
-    shares.sort_by_key(|share| std::cmp::Reverse(share.owned));
+    shares.order_by_key(|share| std::cmp::Reverse(share.owned));
     let shown = shares
         .iter()
         .take(MAX_SHARES_SHOWN)

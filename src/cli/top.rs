@@ -11,6 +11,7 @@ use super::output::{self, FormatArg, OutputFormat};
 use super::traffic_text::{TrafficWarnings, abridged, bytes, count, share_width, terminal_size, warnings, wrapped};
 use crate::api::{ContainerReport, ContainerTraffic, TrafficReport};
 use crate::client::{Client, path};
+use crate::core::compact::OrderBy;
 use crate::core::tables::shown_name::without_task_id;
 
 /// Matches the workers' reporting interval.
@@ -104,7 +105,7 @@ fn containers(endpoints: &[ContainerReport], is_brief: bool) -> Vec<ContainerTra
             _ => continue,
         };
     }
-    rows.sort_by(|a, b| a.order().cmp(&b.order()));
+    rows.order_by(|a, b| a.order().cmp(&b.order()));
     rows
 }
 

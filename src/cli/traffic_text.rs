@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::output;
 use crate::api::MissingNode;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::shown_name::ELLIPSIS;
 
 /// A shorter name would say nothing.
@@ -87,7 +88,7 @@ pub(super) struct TrafficWarnings(BTreeSet<String>);
 
 impl TrafficWarnings {
     pub(super) fn tell(&mut self, missing: &[MissingNode], others: &[String]) {
-        let now: BTreeSet<String> = warnings(missing, others).into_iter().collect();
+        let now: BTreeSet<String> = warnings(missing, others).into_iter().into_set();
         now.difference(&self.0).for_each(|line| anstream::eprintln!("{line}"));
         self.0 = now;
     }

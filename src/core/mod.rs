@@ -15,6 +15,7 @@
 //! The other modules decide about frames, and are in [`vxmesh_datapath::core`].
 
 pub mod cluster;
+pub(crate) mod compact;
 pub mod dns;
 pub(crate) mod manifest;
 pub mod node;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use super::state::DaemonState;
 use super::{Control, view};
 use crate::api::{self, EndpointFilter, Sandbox};
+use crate::core::compact::OrderBy;
 use crate::core::node::NamespaceId;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Protocol, Refusal};
 use crate::host::error::Error;
@@ -33,7 +34,7 @@ impl Control {
             let away = state.host.away_endpoints(self.now()).filter(|(_, e)| passes(&e));
             all.extend(away.map(|(host, e)| away_from(self, &state, host, &e)));
         }
-        all.sort_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
+        all.order_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
         Ok(all)
     }
 

@@ -20,6 +20,7 @@ use super::state::DaemonState;
 use crate::api;
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::NodeBody;
+use crate::core::compact::CollectBTree;
 use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use crate::core::policy::RuleSpec;
@@ -179,7 +180,7 @@ impl Control {
     pub fn member_names(&self) -> BTreeSet<String> {
         let state = self.lock();
         let names = |n: &NodeBody| [n.name.clone(), n.vtep.to_string(), n.control.ip().to_string()];
-        state.nodes().flat_map(names).collect()
+        state.nodes().flat_map(names).into_set()
     }
 
     pub fn has_interface(&self, name: &str) -> bool {
@@ -277,7 +278,7 @@ impl Control {
 
     /// The ports that a service publishes at present.
     pub(crate) fn ports_of_service(&self, service: &Id) -> BTreeSet<Published> {
-        self.lock().host.tables.get_service(service).iter().flat_map(|s| s.published.iter().cloned()).collect()
+        self.lock().host.tables.get_service(service).iter().flat_map(|s| s.published.iter().cloned()).into_set()
     }
 
     /// Whether all members can read extensions. Until then, they are held back.
@@ -423,9 +424,9 @@ impl Control {
     /// A service's virtual IPs on the networks where it has endpoints.
     pub fn vips_with_backends(&self, service: &Id) -> BTreeMap<Id, BTreeSet<IpAddr>> {
         let tables = &self.lock().host.tables;
-        let vips = |network| tables.vips(service, network).copied().collect::<BTreeSet<_>>();
+        let vips = |network| tables.vips(service, network).copied().into_set();
         let all = tables.backends_of(service).map(|e| (e.network, vips(&e.network)));
-        all.filter(|(_, vips)| !vips.is_empty()).collect()
+        all.filter(|(_, vips)| !vips.is_empty()).into_map()
     }
 
     /// The ids and names of all services.

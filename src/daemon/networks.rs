@@ -9,6 +9,7 @@ use super::cluster::bootstrap::check_settled;
 use super::state::random;
 use super::{Control, view};
 use crate::api;
+use crate::core::compact::OrderBy;
 use crate::core::tables::{NetworkRecord, NewNetwork};
 use crate::host::error::Error;
 
@@ -17,7 +18,7 @@ impl Control {
     pub fn networks(&self) -> Vec<api::Network> {
         let state = self.lock();
         let mut all: Vec<_> = state.host.tables.networks().map(|n| view::network(self, &state, n)).collect();
-        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all.order_by(|a, b| a.name.cmp(&b.name));
         all
     }
 

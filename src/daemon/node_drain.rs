@@ -16,6 +16,7 @@ use super::fan_out::fan_out;
 use super::peer_query::PeerQuery;
 use crate::api;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{EndpointRecord, Id, check_list_lengths};
 use crate::host::error::{Error, blocking};
 
@@ -55,7 +56,7 @@ impl Control {
         let mut open: BTreeMap<NodeId, Vec<Id>> = {
             let machine = &self.lock().host.machine;
             let hosts = machine.up().into_iter().chain([machine.me()]).filter(|_| !backends.is_empty());
-            hosts.map(|host| (host, backends.keys().copied().collect())).collect()
+            hosts.map(|host| (host, backends.keys().copied().collect())).into_map()
         };
         let (mut reset, mut errors) = (BTreeSet::new(), BTreeMap::new());
         while !open.is_empty() && Instant::now() < last + NODE_DRAIN_ANSWER_TIMEOUT {
@@ -110,7 +111,8 @@ impl Control {
         let (state, now) = (self.lock(), Instant::now());
         let held = state.host.machine.endpoints_at(node).filter(|(.., body)| body.service.is_some());
         let deadline = |id: &Id| now + drain_timeout(&state, id, drain);
-        held.map(|(_, _, id, body)| (id, DrainedBackend { name: body.name.clone(), deadline: deadline(&id) })).collect()
+        held.map(|(_, _, id, body)| (id, DrainedBackend { name: body.name.clone(), deadline: deadline(&id) }))
+            .into_map()
     }
 
     async fn poll_host(self: &Arc<Self>, host: NodeId, backends: Vec<Id>, reset: Vec<Id>) -> Result<Vec<Id>, Error> {

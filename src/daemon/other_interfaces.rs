@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::state::{ActiveProblem, DaemonShared, locked};
+use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, NodeState, Sandbox};
 use crate::core::policy::Direction;
 use crate::core::tables::EndpointRecord;
@@ -77,7 +78,7 @@ impl OtherInterfaces {
                 sandboxes.entry(attachment.namespace).or_default().push((endpoint, attachment));
             }
         }
-        sandboxes.into_iter().filter_map(|(id, all)| Some((id, LimitedSandbox::of(host, &all)?))).collect()
+        sandboxes.into_iter().filter_map(|(id, all)| Some((id, LimitedSandbox::of(host, &all)?))).into_map()
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::state::{ActiveProblem, DaemonShared, DaemonState};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 
 impl DaemonShared {
     /// Feeds the state of data paths and sessions into the tables. Call this once a second. Blocks.
@@ -15,7 +16,7 @@ impl DaemonShared {
             let state = &mut *self.lock();
             let missing = sessions.iter().filter(|report| report.session.is_none());
             let missing: BTreeSet<NodeId> =
-                missing.map(|report| report.node).filter(|node| state.told.wants(node)).collect();
+                missing.map(|report| report.node).filter(|node| state.told.wants(node)).into_set();
             state.host.follow_reachability(self.now(), &missing)
         };
         if has_work {

@@ -7,6 +7,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 
 use super::state::{DaemonShared, locked};
+use crate::core::compact::CollectBTree;
 use crate::core::node::Sandbox;
 use crate::core::tables::{Id, Protocol, Published};
 use crate::host::interface;
@@ -49,7 +50,7 @@ impl ReplyRoutes {
     pub(super) fn refresh(&self) {
         let mut routed = locked(&self.routed);
         let rest = routed.by_endpoint.range((routed.cursor.map_or(Unbounded, Excluded), Unbounded));
-        let mut batch: BTreeSet<Id> = rest.map(|(id, _)| *id).take(REPLY_REFRESH_BATCH).collect();
+        let mut batch: BTreeSet<Id> = rest.map(|(id, _)| *id).take(REPLY_REFRESH_BATCH).into_set();
         routed.cursor = batch.last().copied().filter(|_| batch.len() == REPLY_REFRESH_BATCH);
         routed.early_checks.retain(|id, left| {
             batch.insert(*id);
@@ -110,7 +111,7 @@ impl ReplyRoutes {
 fn ranges(published: &[Published]) -> Vec<ReplyPorts> {
     let mut all = Vec::new();
     for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let ports: BTreeSet<u16> = published.iter().filter(|p| p.protocol == protocol).map(|p| p.target).collect();
+        let ports: BTreeSet<u16> = published.iter().filter(|p| p.protocol == protocol).map(|p| p.target).into_set();
         let ports = Vec::from_iter(ports);
         let mut runs: Vec<&[u16]> = ports.chunk_by(|a, b| b - a == 1).collect();
         if runs.len() > MAX_REPLY_RANGES {

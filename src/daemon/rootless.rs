@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::state::{ActiveProblem, DaemonShared, DaemonState};
 use crate::api;
+use crate::core::compact::CollectBTree;
 use crate::core::policy::Direction;
 use crate::core::tables::{EndpointRecord, Id};
 use crate::dataplane::fallback::KernelFeature;
@@ -38,7 +39,7 @@ impl DaemonShared {
         if !self.is_rootless() {
             return BTreeSet::new();
         }
-        self.lock().endpoints_here().filter(|e| is_engines_publisher(e)).map(|e| e.id).collect()
+        self.lock().endpoints_here().filter(|e| is_engines_publisher(e)).map(|e| e.id).into_set()
     }
 
     /// Waits until the engine can bind those ports of its new container that have led to another host so far.

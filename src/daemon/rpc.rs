@@ -13,6 +13,7 @@ use crate::core::cluster::entry::{NodeId, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
+use crate::core::compact::OrderBy;
 use crate::core::hidden::is_in_name_range;
 use crate::core::hidden::{RELAYS_PER_HOST, is_hidden};
 use crate::host::peer_rpc::{RpcClientConnection, RpcProof};
@@ -72,7 +73,7 @@ impl DaemonShared {
             // One more, since the hidden host may see other members up than this one.
             relays.truncate(RELAYS_PER_HOST + 1);
             let preferred = relays.len().min(RELAYS_PER_HOST);
-            relays[..preferred].sort_by_key(|relay| *relay != machine.me());
+            relays[..preferred].order_by_key(|relay| *relay != machine.me());
             relays
         };
         if relays.is_empty() {

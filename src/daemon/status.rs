@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::state::DaemonState;
 use super::{Control, cluster, problems, seal};
 use crate::api;
+use crate::core::compact::CollectBTree;
 use crate::core::node::TapKind;
 use crate::core::stats::drops::DropReason;
 use crate::dataplane::WorkerState;
@@ -17,7 +18,7 @@ impl Control {
         let state = &*self.lock();
         let counters = self.dataplane.counters();
         let mut named: BTreeMap<String, u64> =
-            counters.traffic().iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
+            counters.traffic().iter().map(|(name, n)| ((*name).to_owned(), *n)).into_map();
         named.insert("endpoints_released".to_owned(), state.released);
         named.extend(self.dns.counters().map(|(name, n)| (name.to_owned(), n)));
         let drops = DropReason::ALL.iter().map(|r| (r, counters.drops(*r))).filter(|(_, n)| *n > 0);

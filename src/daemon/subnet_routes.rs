@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use ipnet::{IpNet, Ipv6Net};
 
 use super::state::{ActiveProblem, DaemonShared, locked};
+use crate::core::compact::CollectBTree;
 use crate::core::node::Sandbox;
 use crate::core::tables::Id;
 use crate::host::interface;
@@ -103,6 +104,6 @@ impl SubnetRoutes {
             }
             Some((*id, routes))
         });
-        routes.filter(|(_, routes)| !routes.is_empty()).collect()
+        routes.filter(|(_, routes)| !routes.is_empty()).into_map()
     }
 }

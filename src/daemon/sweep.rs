@@ -9,6 +9,7 @@ use std::io;
 
 use super::Control;
 use super::state::ActiveProblem;
+use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{EndpointRecord, Id};
 use crate::host::netns;
@@ -76,7 +77,7 @@ impl Control {
             self.report_unseen(Vec::new());
             return Ok(());
         }
-        let held: BTreeSet<NamespaceId> = netns::of_processes()?.into_iter().map(|(id, _)| id).collect();
+        let held: BTreeSet<NamespaceId> = netns::of_processes()?.into_iter().map(|(id, _)| id).into_set();
         let gone = |a: &Attachment| !held.contains(&a.namespace) && !kept.contains(&a.namespace);
         let mut unseen = Vec::new();
         for (id, attachment) in missing.iter().filter(|(_, a)| gone(a)) {
@@ -86,7 +87,7 @@ impl Control {
             }
         }
         self.report_unseen(unseen);
-        let in_use: BTreeSet<NamespaceId> = self.lock().host.attachments.values().map(|a| a.namespace).collect();
+        let in_use: BTreeSet<NamespaceId> = self.lock().host.attachments.values().map(|a| a.namespace).into_set();
         netns::keep_only(|id| in_use.contains(id) && !held.contains(id));
         Ok(())
     }

@@ -15,6 +15,7 @@ use super::peer_query::PeerQuery;
 use crate::api;
 use crate::api::conditions::FlowConditions;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::release::Release;
 use crate::host::error::{Error, blocking};
 
@@ -116,7 +117,7 @@ impl Control {
         let (own, ask) = (client.clone(), |_: &NodeId, _| PeerQuery::Calls(client.clone()));
         let (told, missing) = self.ask_all(move |observer| observer.calls(&own), &ask).await?;
         let is_complete = told.iter().all(|response| response.answer.is_complete);
-        let calls: BTreeSet<api::Call> = told.into_iter().flat_map(|response| response.answer.calls).collect();
+        let calls: BTreeSet<api::Call> = told.into_iter().flat_map(|response| response.answer.calls).into_set();
         Ok(api::Calls { calls: calls.into_iter().collect(), is_complete, missing })
     }
 
@@ -139,7 +140,7 @@ impl Control {
             seen.iter_mut().zip(answer.seen).for_each(|(seen, there)| *seen |= there);
             cursors.insert(key(&node), answer.next);
         }
-        items.sort_by(|a, b| time(a).cmp(time(b)));
+        items.order_by(|a, b| time(a).cmp(time(b)));
         let earlier = items.drain(..items.len().saturating_sub(conditions.max)).count();
         coverage.left_out = coverage.left_out.saturating_add(earlier as u64);
         coverage.next = cursors.iter().map(|(node, at)| format!("{node}-{at}")).collect::<Vec<_>>().join(".");
@@ -182,7 +183,7 @@ impl Control {
                 Err(why) => missing.push(api::MissingNode { node_name: name, reason: why.to_string() }),
             }
         }
-        missing.sort_unstable_by(|a, b| a.node_name.cmp(&b.node_name));
+        missing.order_by(|a, b| a.node_name.cmp(&b.node_name));
         Ok((told, missing))
     }
 }
@@ -206,7 +207,7 @@ fn merge_traffic(
         all.warnings.extend(answer.warnings);
         all.folded_links = all.folded_links.saturating_add(answer.folded_links);
     }
-    all.containers.sort_unstable_by(|a, b| a.traffic.order().cmp(&b.traffic.order()));
+    all.containers.order_by(|a, b| a.traffic.order().cmp(&b.traffic.order()));
     join_refused_links(&mut all.links);
     let focus = query.focus.as_deref().unwrap_or_default();
     let folded = LinkFolding { max_links: MAX_CLUSTER_LINKS, focus, host: None }.apply(&mut all.links);

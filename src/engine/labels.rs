@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::settings::SettingSource;
+use crate::core::compact::OrderBy;
 use crate::core::policy::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS};
 
 /// The labels of engines that say what a container belongs to.
@@ -36,7 +37,7 @@ pub(super) fn of_endpoint(container: &BTreeMap<String, String>) -> (Labels, Vec<
     };
     let mut wanted: Vec<_> = container.iter().filter(is_wanted).collect();
     // Labels that select containers are short.
-    wanted.sort_by_key(|(key, value)| (!is_workload(key), key.len() + value.len()));
+    wanted.order_by_key(|(key, value)| (!is_workload(key), key.len() + value.len()));
     let (mut labels, mut bytes, mut left_out) = (Labels::new(), 0, Vec::new());
     for (key, value) in wanted {
         bytes += key.len() + value.len();

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
+use crate::core::compact::OrderBy;
 use crate::core::seal::CipherOffer;
 use crate::core::seal::cipher::{Aead, CipherBackend, CipherSuite};
 use crate::host::config::CipherSetting;
@@ -76,7 +77,7 @@ fn choose(
         )?,
     };
     let mut ciphers: Vec<_> = suites.into_iter().map(|suite| (suite, pace(suite))).collect();
-    ciphers.sort_by_key(|(_, pace)| *pace);
+    ciphers.order_by_key(|(_, pace)| *pace);
     Ok(CipherRanking { ciphers })
 }
 

@@ -9,6 +9,7 @@ use super::netlink::{KernelLink, Netlink};
 use super::probe::source_address;
 use super::{sock_diag, sockets};
 use crate::api::probe::{ContainerState, InterfaceState, ListeningSocket, UdpCounters};
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::tables::EndpointRecord;
 use crate::wire::protocol::Protocol;
 
@@ -78,14 +79,14 @@ impl ContainerKernel {
             Ok(listeners) => listeners,
             Err(_) => sockets::listening_here(protocol)?.into_iter().map(ListeningSocket::from).collect(),
         };
-        listeners.sort_by_key(|socket| (socket.at.port() != port, socket.at));
+        listeners.order_by_key(|socket| (socket.at.port() != port, socket.at));
         listeners.truncate(MAX_REPORTED_LISTENERS);
         let misrouted = clients.iter().filter_map(|client| match self.exit(*client) {
             RouteExit::NoRoute => Some((*client, None)),
             RouteExit::Interface(name) if Some(&name) != interface.name.as_ref() => Some((*client, Some(name))),
             _ => None,
         });
-        Ok(ContainerState { misrouted: misrouted.collect(), interface, listeners, udp: udp_counters() })
+        Ok(ContainerState { misrouted: misrouted.into_map(), interface, listeners, udp: udp_counters() })
     }
 }
 

@@ -17,6 +17,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use super::descriptors;
 use super::error::{Error, failed};
 use super::netlink::Netlink;
+use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::Refusal;
 
@@ -38,7 +39,7 @@ fn kept() -> MutexGuard<'static, Vec<Namespace>> {
 
 /// The namespaces that [`Namespace::keep`] holds open.
 pub fn all_kept() -> BTreeSet<NamespaceId> {
-    kept().iter().map(|namespace| namespace.id).collect()
+    kept().iter().map(|namespace| namespace.id).into_set()
 }
 
 /// Closes kept namespaces, except those that are `needed`.

@@ -15,6 +15,7 @@ use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 
 use super::netns;
+use crate::core::compact::CollectBTree;
 use crate::core::node::{NamespaceId, Sandbox};
 
 /// The file in the data directory.
@@ -57,7 +58,7 @@ impl NetnsPaths {
             let device = old.devices.get(&path).copied().or_else(seen)?;
             Some((path, device))
         });
-        let new = SeenNetnsPaths { boot: old.boot.clone(), devices: devices.collect() };
+        let new = SeenNetnsPaths { boot: old.boot.clone(), devices: devices.into_map() };
         if new == *old {
             return Ok(());
         }

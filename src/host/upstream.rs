@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use super::dns;
 use super::error::Error;
 use super::netlink::Netlink;
+use crate::core::compact::CollectBTree;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UpstreamRole {
@@ -19,5 +20,5 @@ pub(crate) fn find(netlink: &Netlink, dns: &[IpAddr]) -> Result<BTreeMap<IpAddr,
     let resolvers = dns::host_resolvers().into_iter().chain(dns.iter().copied());
     let resolvers = resolvers.map(|ip| (ip, UpstreamRole::Resolver));
     let gateways = netlink.gateways()?.into_iter().map(|ip| (ip, UpstreamRole::Gateway));
-    Ok(resolvers.chain(gateways).collect())
+    Ok(resolvers.chain(gateways).into_map())
 }

@@ -6,6 +6,7 @@ use ipnet::IpNet;
 use crate::api::conditions::{Selector, parse_selector};
 use crate::api::{self, DnsQueryList, TrafficReport};
 use crate::client::{Client, encode, path};
+use crate::core::compact::OrderBy;
 use crate::core::tables::shown_name::stands_for;
 
 /// The endpoint of a name or id, or all endpoints of a container that has this name on several networks.
@@ -25,7 +26,7 @@ pub(super) fn endpoints(client: &Client, reference: &str) -> anyhow::Result<Vec<
     if container.is_none() || named.iter().any(|it| it.container_id.as_ref() != container) {
         return Err(refusal);
     }
-    named.sort_unstable_by_key(|it| it.traffic.container.network.clone());
+    named.order_by_key(|it| it.traffic.container.network.clone());
     let ids = named.iter().filter_map(|it| it.traffic.container.id.as_deref());
     ids.map(|id| client.get(&path(&["endpoints", id]))).collect()
 }

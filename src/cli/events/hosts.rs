@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::super::output;
 use crate::api;
 use crate::client::{Client, path};
+use crate::core::compact::CollectBTree;
 
 /// How often new hosts are looked for, and hosts that have not answered are asked again.
 const EVENT_NODES_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -120,7 +121,7 @@ impl<'a> EventPoller<'a> {
         self.reviewed = Instant::now();
         let nodes: Vec<api::Node> = self.client.get(&path(&["nodes"]))?;
         let nodes = nodes.into_iter().filter(|node| node.this || !self.here);
-        self.nodes = nodes.map(|node| (node.id.clone(), node)).collect();
+        self.nodes = nodes.map(|node| (node.id.clone(), node)).into_map();
         for (id, node) in &self.nodes {
             if self.polling.insert(id.clone()) {
                 let place = match node.this {

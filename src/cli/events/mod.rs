@@ -12,6 +12,7 @@ use super::output::{self, FormatArg, OutputFormat};
 use super::parse;
 use crate::api;
 use crate::client::Client;
+use crate::core::compact::OrderBy;
 
 /// Show what has changed on the hosts of the cluster
 ///
@@ -55,7 +56,7 @@ impl EventsArgs {
     /// Prints events in the order of their times. Returns whether there still is a reader.
     fn print(&self, mut events: Vec<api::Event>, width: usize) -> anyhow::Result<bool> {
         events.retain(|event| self.is_in_time(event));
-        events.sort_by(|a, b| (&a.time, &a.node, a.id).cmp(&(&b.time, &b.node, b.id)));
+        events.order_by(|a, b| (&a.time, &a.node, a.id).cmp(&(&b.time, &b.node, b.id)));
         let text = match self.output.format {
             OutputFormat::Table => output::lines(lines::merge(events).iter().map(|line| line.text(width))),
             OutputFormat::Json => output::json_lines(&events)?,

@@ -1,6 +1,6 @@
 //! What an `apply` changes, in the lines of the file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anstyle::AnsiColor;
 use serde::Serialize;
@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::write::{self, TomlFields};
 use crate::api::{Manifest, ManifestOutcome, ManifestRequest};
 use crate::cli::output::escape_control;
+use crate::core::compact::CollectBTree;
 use crate::core::policy::{Direction, RuleSpec};
 use crate::core::tables::listed;
 
@@ -59,17 +60,17 @@ impl ManifestDiff {
     pub(in crate::cli) fn new(request: &ManifestRequest, outcome: &ManifestOutcome, dry_run: bool) -> ManifestDiff {
         let mut diff = ManifestDiff { dry_run, changes: Vec::new(), unchanged: 0, kept: Vec::new() };
         let kinds: [(&str, ObjectsOf); 3] = [
-            ("network", |all| all.networks.iter().map(|(name, spec)| (name.clone(), write::network(spec))).collect()),
-            ("service", |all| all.services.iter().map(|(name, spec)| (name.clone(), write::service(spec))).collect()),
+            ("network", |all| all.networks.iter().map(|(name, spec)| (name.clone(), write::network(spec))).into_map()),
+            ("service", |all| all.services.iter().map(|(name, spec)| (name.clone(), write::service(spec))).into_map()),
             ("rule", |all| {
                 let of_subject = all.rules.iter().map(|(subject, specs)| specs.iter().map(|spec| rule(subject, spec)));
-                of_subject.flatten().map(|name| (name, TomlFields::new())).collect()
+                of_subject.flatten().map(|name| (name, TomlFields::new())).into_map()
             }),
         ];
         let wanted = Manifest { rules: outcome.rules.clone(), ..request.manifest.clone() };
         for (kind, objects_of) in kinds {
             let [wanted, before, after] = [&wanted, &outcome.before, &outcome.after].map(objects_of);
-            for name in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
+            for name in before.keys().chain(after.keys()).into_set() {
                 diff.add(kind, name, wanted.get(name), before.get(name), after.get(name));
             }
         }

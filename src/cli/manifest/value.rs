@@ -7,6 +7,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::cli::parse;
+use crate::core::compact::CollectBTree;
 use crate::host::config::{invisible_character, most_similar};
 
 pub(super) type TomlValue<'a> = Spanned<DeValue<'a>>;
@@ -67,7 +68,7 @@ pub(super) fn choice<T: ValueEnum>(text: &str) -> Result<T, String> {
 /// A table, or Compose's list of `KEY=VALUE`.
 pub(super) fn labels(value: &TomlValue<'_>) -> Result<BTreeMap<String, String>, String> {
     let DeValue::Table(table) = value.get_ref() else {
-        return Ok(list(value, parse::key_value)?.into_iter().collect());
+        return Ok(list(value, parse::key_value)?.into_iter().into_map());
     };
     let mut labels = BTreeMap::new();
     add_labels("", table, &mut labels)?;

@@ -3,7 +3,6 @@
 //! All users of a host reach its loopback address, and so do other sites' pages in a browser there. Every path
 //! therefore begins with a secret token.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,6 +21,7 @@ use serde_json::value::RawValue;
 use super::output;
 use crate::api;
 use crate::client::{Client, encode, path};
+use crate::core::compact::CollectBTree;
 use crate::host::http::{self, HttpResponse};
 
 /// The files of the page, by name.
@@ -144,7 +144,7 @@ impl WebUi {
 
     /// The page's parameters are encoded anew, so it reaches no other route of the daemon than these.
     fn get(&self, route: &str, query: &str) -> HttpResponse {
-        let given: BTreeMap<_, _> = form_urlencoded::parse(query.as_bytes()).collect();
+        let given = form_urlencoded::parse(query.as_bytes()).into_map();
         let given = |name: &str| given.get(name).map_or("", |value| value.trim());
         let (id, last) = (given("id"), encode(given("last")));
         match route {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::entry::NodeId;
 use super::rpc::RpcResponse;
+use crate::core::compact::CollectBTree;
 
 released_names!(core_cluster_bootstrap);
 
@@ -62,7 +63,7 @@ pub fn decide(me: NodeId, answers: &[BootstrapAnswer]) -> BootstrapStep {
     }
     let id = |answer: &BootstrapAnswer| if let BootstrapAnswer::Waiting(id) = answer { Some(*id) } else { None };
     // A host that is on the list by two names counts once.
-    let waiting: BTreeSet<NodeId> = answers.iter().filter_map(id).collect();
+    let waiting: BTreeSet<NodeId> = answers.iter().filter_map(id).into_set();
     match answers.first() == Some(&BootstrapAnswer::Waiting(me)) && 2 * waiting.len() > answers.len() {
         true => BootstrapStep::Found,
         false => BootstrapStep::Wait,

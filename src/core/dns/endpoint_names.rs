@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::core::collections::cow_map::CowMap;
 use crate::core::collections::ranked_map::RankedMap;
+use crate::core::compact::CollectBTree;
 
 /// An endpoint with its names and addresses.
 #[derive(Clone, Copy, Debug)]
@@ -73,5 +74,5 @@ impl EndpointNames {
 
 /// The names in lower case, each once, since an alias may repeat the name.
 pub(super) fn lowered<'a>(names: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
-    names.map(str::to_ascii_lowercase).collect()
+    names.map(str::to_ascii_lowercase).into_set()
 }

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 
 use super::endpoint_names::{EndpointNames, ZoneEndpoint, lowered};
 use crate::core::collections::cow_map::CowMap;
+use crate::core::compact::OrderBy;
 use crate::wire::protocol::Protocol;
 
 /// A service. A service's names have either its virtual IPs or the addresses of its tasks. Names
@@ -223,7 +224,7 @@ impl DnsView {
     /// Makes a view of these networks' names. `subnets` are the subnets of all networks of the
     /// cluster. Queries about their addresses are never forwarded.
     pub fn new(mut zones: Vec<Arc<DnsZone>>, subnets: Arc<[IpNet]>) -> DnsView {
-        zones.sort_by(|a, b| a.name.cmp(&b.name));
+        zones.order_by(|a, b| a.name.cmp(&b.name));
         DnsView { zones, subnets, ..DnsView::default() }
     }
 
@@ -276,7 +277,7 @@ impl DnsView {
     /// Changes the view for a process of this host. It asks the gateway of network `own`.
     /// If several networks have a name, `own` comes first.
     pub fn of_host(mut self, own: &Arc<DnsZone>) -> DnsView {
-        self.zones.sort_by_key(|zone| !Arc::ptr_eq(zone, own));
+        self.zones.order_by_key(|zone| !Arc::ptr_eq(zone, own));
         self.place = DnsClientKind::Host;
         self
     }
@@ -367,7 +368,7 @@ impl DnsView {
 /// Joins the records of equal names. A service's own name wins over aliases, and over later services.
 fn join_names(mut all: Vec<(&String, &Arc<NameRecords>)>) -> BTreeMap<String, Arc<NameRecords>> {
     let mut names: BTreeMap<String, Arc<NameRecords>> = BTreeMap::new();
-    all.sort_by_key(|(_, records)| !records.exclusive);
+    all.order_by_key(|(_, records)| !records.exclusive);
     for (name, records) in all {
         match names.get_mut(name) {
             None => _ = names.insert(name.clone(), records.clone()),

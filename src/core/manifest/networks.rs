@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use super::spec::NetworkSpec;
 use super::step::ManifestStep;
+use crate::core::compact::CollectBTree;
 use crate::core::node::NetworkUpdate;
 use crate::core::tables::{NetworkRecord, NewNetwork, Refusal, Tables};
 
@@ -34,7 +35,7 @@ pub(super) fn step(
         subnets_add: spec.subnets.iter().filter(|net| !has_subnet(old, net)).copied().collect(),
         gateways: spec.gateways.iter().filter(|ip| old.pool_of(**ip).is_none()).copied().collect(),
         labels_rm: old.labels.keys().filter(|key| !labels.contains_key(*key)).cloned().collect(),
-        labels_add: labels.into_iter().filter(|(key, value)| old.labels.get(key) != Some(value)).collect(),
+        labels_add: labels.into_iter().filter(|(key, value)| old.labels.get(key) != Some(value)).into_map(),
     };
     Ok((update != NetworkUpdate::default()).then_some(ManifestStep::UpdateNetwork(old.id, update)))
 }
@@ -50,7 +51,7 @@ fn request(name: &str, spec: &NetworkSpec) -> NewNetwork {
         vni: spec.vni,
         mtu: spec.mtu,
         internal: spec.internal.unwrap_or_default(),
-        options: options.map(|(option, _)| (option.to_owned(), "true".to_owned())).collect(),
+        options: options.map(|(option, _)| (option.to_owned(), "true".to_owned())).into_map(),
         labels: spec.labels.clone().unwrap_or_default(),
         ..NewNetwork::default()
     }

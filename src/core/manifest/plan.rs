@@ -12,6 +12,7 @@ use super::services::{FreePorts, ServiceChange, is_of_swarm};
 use super::spec::{Manifest, ManifestOutcome, ManifestRefusal, ManifestRequest};
 use super::step::ManifestStep;
 use crate::core::Now;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::node::{NodeState, RecordsCopy};
 use crate::core::policy::{RuleSpec, Subject};
 use crate::core::tables::{
@@ -34,7 +35,7 @@ impl ManifestPlan {
         check_list_lengths([("networks", networks.len()), ("services", services.len()), ("subjects", rules.len())])?;
         host.check_belongs()?;
         let of_services = services.values().flat_map(|service| &service.networks);
-        let of_services: BTreeSet<String> = of_services.map(|name| name.to_ascii_lowercase()).collect();
+        let of_services: BTreeSet<String> = of_services.map(|name| name.to_ascii_lowercase()).into_set();
         Ok(host.copy_records(|network| {
             // A rule can name any container.
             !rules.is_empty() || of_services.contains(&network.name.to_ascii_lowercase()) || is_pruned(request, network)
@@ -69,7 +70,7 @@ impl ManifestPlan {
             }
         }
         // Rules go first where they can: a port that the same file publishes must not be open without them.
-        planner.steps.sort_by_key(|(_, step)| match step {
+        planner.steps.order_by_key(|(_, step)| match step {
             ManifestStep::ChangeRules { subject, .. } => is_new(subject, &before),
             _ => true,
         });
@@ -182,8 +183,8 @@ impl Planner<'_> {
     fn networks(&mut self) {
         let request = self.request;
         let mut all: Vec<_> = request.manifest.networks.iter().collect();
-        all.sort_by_key(|(_, spec)| (spec.subnets.is_empty(), spec.vni.is_none()));
-        let named: BTreeSet<u32> = all.iter().filter_map(|(_, spec)| spec.vni).map(Vni::get).collect();
+        all.order_by_key(|(_, spec)| (spec.subnets.is_empty(), spec.vni.is_none()));
+        let named: BTreeSet<u32> = all.iter().filter_map(|(_, spec)| spec.vni).map(Vni::get).into_set();
         let last_named = all.iter().rposition(|(_, spec)| spec.vni.is_some()).unwrap_or_default();
         let mut free = (FIRST_VNI..=Vni::MAX).filter(|vni| !named.contains(vni)).filter_map(Vni::new);
         for (index, (name, spec)) in all.into_iter().enumerate() {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::networks;
 use super::spec::{Manifest, ServiceSpec};
 use super::step::ManifestStep;
+use crate::core::compact::CollectBTree;
 use crate::core::node::{ServiceUpdate, Target};
 use crate::core::tables::{
     AUTO_PORT_RANGE, AddressAllocator, Id, PortRange, Protocol, Published, Refusal, ServiceCreate, ServiceRecord,
@@ -127,7 +128,7 @@ fn update(tables: &Tables, old: &ServiceRecord, new: &ServiceRecord) -> Option<M
     let target = |port: &Published| (port.target, port.protocol);
     let (had, wanted) = (BTreeSet::from_iter(&old.published), BTreeSet::from_iter(&new.published));
     // An update closes all ports with one target, so those that stay are added again.
-    let closed: BTreeSet<(u16, Protocol)> = had.difference(&wanted).map(|port| target(port)).collect();
+    let closed: BTreeSet<(u16, Protocol)> = had.difference(&wanted).map(|port| target(port)).into_set();
     let opened = new.published.iter().filter(|port| !had.contains(port) || closed.contains(&target(port)));
     let left = old.networks.iter().filter(|id| !new.is_on(id) && tables.get_network(id).is_some());
     let update = ServiceUpdate {
@@ -162,17 +163,17 @@ impl FreePorts {
     pub(super) fn new(tables: &Tables, manifest: &Manifest) -> FreePorts {
         let number = |port: &Published| Some((port.protocol, port.published.filter(|n| AUTO_PORT_RANGE.contains(n))?));
         let lists = manifest.services.values().filter_map(|spec| expand(spec.published.as_ref()?).ok());
-        let named: BTreeSet<_> = lists.flatten().filter_map(|port| number(&port)).collect();
+        let named = lists.flatten().filter_map(|port| number(&port)).into_set();
         let of_services = tables.services().flat_map(|service| &service.published);
         let published = of_services.chain(tables.endpoints().flat_map(|endpoint| &endpoint.published));
-        FreePorts { taken: published.filter_map(number).chain(named.iter().copied()).collect(), named }
+        FreePorts { taken: published.filter_map(number).chain(named.iter().copied()).into_set(), named }
     }
 
     /// The single ports, each with a number. A port without one keeps that of the same port in `old`.
     fn assign(&mut self, ranges: &[PortRange], old: &[Published]) -> Result<Vec<Published>, Refusal> {
         let mut ports = expand(ranges)?;
         let mut reusable: BTreeMap<Published, Vec<u16>> = BTreeMap::new();
-        let given: BTreeSet<&Published> = ports.iter().collect();
+        let given: BTreeSet<&Published> = ports.iter().into_set();
         for port in old.iter().rev().filter(|port| !given.contains(port)) {
             let number = port.published.filter(|number| !self.named.contains(&(port.protocol, *number)));
             reusable.entry(Published { published: None, ..port.clone() }).or_default().extend(number);

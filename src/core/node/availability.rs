@@ -9,6 +9,7 @@ use super::NodeState;
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeId, Realm};
 use crate::core::cluster::extensions::ExtensionContent;
+use crate::core::compact::CollectBTree;
 use crate::core::release::Release;
 use crate::core::tables::{EndpointLocation, Refusal};
 
@@ -50,7 +51,7 @@ impl NodeState {
             true => Some(EndpointLocation::Here),
             false => Some(EndpointLocation::Vtep(machine.replica().node(&node)?.vtep)),
         };
-        let places = drained.filter_map(place).collect();
+        let places = drained.filter_map(place).into_set();
         self.stale |= self.tables.set_drained(places);
     }
 }

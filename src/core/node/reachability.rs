@@ -1,11 +1,12 @@
 //! Tells the tables which nodes are up, but unreachable on the data path.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::NodeState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::UnreachableReason;
 
 /// How long a needed session may be missing. A lost handshake is retransmitted after a second.
@@ -16,18 +17,18 @@ impl NodeState {
     /// `without_session` are the nodes with which the data plane needs an encrypted session and has none. Call this
     /// once a second. Returns whether the tables or the cluster's state machine have work to do.
     pub fn follow_reachability(&mut self, now: Now, without_session: &BTreeSet<NodeId>) -> bool {
-        let ingress = self.tables.entrances().into_iter().copied().collect();
+        let ingress = self.tables.entrances().into_iter().copied().into_set();
         let surveys = self.machine.set_ingress_networks(now, ingress);
         let closed = self.machine.confirm_closed_paths(now);
         let suspects = self.machine.suspect_paths();
         let since = |node: &NodeId| (*node, self.no_session_since.get(node).copied().unwrap_or(now));
-        self.no_session_since = without_session.iter().filter(|node| self.machine.is_up(node)).map(since).collect();
+        self.no_session_since = without_session.iter().filter(|node| self.machine.is_up(node)).map(since).into_map();
 
         let sessions = self.failed_handshakes(now).map(|node| (node, UnreachableReason::NoSession));
         let paths = closed.into_iter().map(|node| (node, UnreachableReason::PathClosed));
         let vtep = |(node, why)| Some((self.machine.replica().node(&node)?.vtep, why));
         // A blocked path affects all networks, so it overrides a missing session.
-        let vteps: BTreeMap<_, _> = sessions.chain(paths).filter_map(vtep).collect();
+        let vteps = sessions.chain(paths).filter_map(vtep).into_map();
         self.stale |= self.tables.set_unreachable(vteps);
         self.stale || surveys || !suspects.is_empty()
     }

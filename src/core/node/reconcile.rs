@@ -11,6 +11,7 @@ use super::{DirtyRecords, EndpointOwner, NodePresence, NodeState, UndoLog, edits
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, ExtensionKey, IpamResource, NodeId};
 use crate::core::cluster::extensions::ExtensionContent;
+use crate::core::compact::CollectBTree;
 use crate::core::hidden::hidden_hosts;
 use crate::core::release::Release;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
@@ -73,7 +74,7 @@ impl NodeState {
 
     fn apply(&mut self, now: Now, changed: &BTreeSet<EntryKey>) {
         let subject = |key: &EntryKey| records::edited(&self.machine, *key).unwrap_or_else(|| records::subject(*key));
-        for key in changed.iter().map(subject).collect::<BTreeSet<_>>() {
+        for key in changed.iter().map(subject).into_set() {
             let is_own_range =
                 matches!(key, EntryKey::OwnedRanges(node, IpamResource::Pool(_, 1..)) if node == self.machine.me());
             if is_own_range || matches!(key, EntryKey::Network(_) | EntryKey::Service(_)) {
@@ -106,7 +107,7 @@ impl NodeState {
         let others = replica.members().filter(|id| *id != replica.me());
         let nodes = others.filter_map(|id| replica.node(&id));
         let able = nodes.filter(|node| Release::of(&node.program) >= Release::WITH_PARTIAL_CHECKSUMS);
-        self.stale |= self.tables.set_partial_checksums(able.map(|node| node.vtep).collect());
+        self.stale |= self.tables.set_partial_checksums(able.map(|node| node.vtep).into_set());
         let vteps: Vec<_> = replica.members().filter_map(|id| Some((id, replica.node(&id)?.vtep))).collect();
         self.stale |= self.tables.set_hidden(hidden_hosts(replica.me(), &vteps));
         // Not by the level: a newcomer counts as version 0.1 there, until its description arrives.
@@ -134,12 +135,12 @@ impl NodeState {
         self.shown.clear();
         self.tables.forget_paths();
         let keys = self.machine.replica().entries().map(|e| e.key);
-        let keys = keys.chain(self.endpoint_owners.keys()).collect();
+        let keys = keys.chain(self.endpoint_owners.keys()).into_set();
         self.note_owners(&keys);
         // In pieces, so that the records take the memory that the keys give up. The allocator would keep it otherwise.
         let mut keys = keys.into_iter().peekable();
         while keys.peek().is_some() {
-            self.apply(now, &keys.by_ref().take(KEYS_PER_PIECE).collect());
+            self.apply(now, &keys.by_ref().take(KEYS_PER_PIECE).into_set());
         }
         // Stored rules are no news.
         self.rules.changes.clear();
@@ -161,7 +162,7 @@ impl NodeState {
         }
         // The entries of the network's endpoints may have come first.
         let of_network = self.machine.endpoints_on(id);
-        let keys = of_network.map(|(node, _, endpoint, _)| EntryKey::Endpoint(node, id, endpoint)).collect();
+        let keys = of_network.map(|(node, _, endpoint, _)| EntryKey::Endpoint(node, id, endpoint)).into_set();
         self.apply(now, &keys);
     }
 
@@ -181,7 +182,7 @@ impl NodeState {
     fn apply_vips(&mut self, network: Id, service: Id) {
         let all = self.machine.replica().vips();
         let vips = all.filter(|(_, n, s, _)| (*n, *s) == (network, service));
-        let vips = vips.flat_map(|(.., vips)| vips.iter().copied()).collect();
+        let vips = vips.flat_map(|(.., vips)| vips.iter().copied()).into_set();
         self.stale |= self.tables.put_vips(&service, &network, vips);
     }
 
@@ -252,7 +253,7 @@ impl NodeState {
     /// Updates the endpoints of a node that has changed, joined, left or was removed.
     fn apply_node(&mut self, now: Now, node: NodeId) {
         let keys = self.machine.endpoints_at(node).map(|(_, network, id, _)| EntryKey::Endpoint(node, network, id));
-        let keys = keys.collect();
+        let keys = keys.into_set();
         self.apply(now, &keys);
     }
 

@@ -17,6 +17,7 @@ use crate::core::cluster::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Rea
 use crate::core::cluster::extensions::{self, ExtensionContent};
 use crate::core::cluster::state::ClusterState;
 use crate::core::collections::work;
+use crate::core::compact::CollectBTree;
 use crate::core::policy::{Labels, Rule, Subject, check_labels};
 use crate::core::tables::{Id, NetworkBody};
 
@@ -214,7 +215,7 @@ pub(super) fn write_rules(
     new: &[Rule],
 ) -> Result<(), String> {
     let key = RulesKey::of(subject);
-    let texts: BTreeSet<String> = new.iter().map(Rule::to_string).collect();
+    let texts: BTreeSet<String> = new.iter().map(Rule::to_string).into_set();
     let pages = paginate(machine, key, texts.clone());
     if pages.len() > MAX_RULE_PAGES {
         let kib = (MAX_RULE_PAGES * RULE_PAGE_BYTES) >> 10;
@@ -226,7 +227,7 @@ pub(super) fn write_rules(
         key.keys::<RuleEdit>(machine).into_iter().for_each(|edit| machine.write(now, edit, None));
     }
     if is_merged {
-        let before: BTreeSet<String> = old.rules().iter().map(Rule::to_string).collect();
+        let before: BTreeSet<String> = old.rules().iter().map(Rule::to_string).into_set();
         write_edits(machine, now, (subject, holder), before.difference(&texts), texts.difference(&before));
     } else if new.is_empty() && key.realm == Realm::Cluster {
         key.delete(machine, now);

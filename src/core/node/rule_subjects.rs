@@ -2,6 +2,7 @@
 
 use super::NodeState;
 use crate::core::Now;
+use crate::core::compact::OrderBy;
 use crate::core::policy::{Peer, Ports, Subject, Target};
 use crate::core::tables::{EndpointRecord, Id, Refusal, listed};
 
@@ -58,7 +59,7 @@ impl NodeState {
         };
         let all = self.tables.endpoints().chain(&away);
         let mut meant: Vec<_> = all.filter(|e| is_meant(&e.name, &e.id) || by_engine(e) || on_network(e)).collect();
-        meant.sort_by_key(|e| e.id);
+        meant.order_by_key(|e| e.id);
         meant.dedup_by_key(|e| e.id);
         let Some(first) = meant.first() else { return Ok(None) };
         // Another host does not tell its namespaces, so there one name on several networks counts as one container.

@@ -10,6 +10,7 @@ use super::rule_follower::RuleChange;
 use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::compact::CollectBTree;
 use crate::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_targets};
 use crate::core::release::Release;
 use crate::core::tables::{Id, NetworkRecord, NewNetwork, Refusal};
@@ -50,7 +51,7 @@ impl NodeState {
                 self.tables.subject_name(subject)
             )));
         }
-        let mut rules: BTreeMap<Rule, Rule> = old.rules().into_iter().map(|rule| (rule.enforced(), rule)).collect();
+        let mut rules: BTreeMap<Rule, Rule> = old.rules().into_iter().map(|rule| (rule.enforced(), rule)).into_map();
         remove.iter().for_each(|rule| _ = rules.remove(&rule.enforced()));
         self.replace_rules(now, subject, &old, rules.values().chain(add))
     }
@@ -67,7 +68,7 @@ impl NodeState {
         old: &StoredRules,
         rules: impl Iterator<Item = &'a Rule>,
     ) -> Result<(), Refusal> {
-        let rules: BTreeMap<Rule, &Rule> = rules.map(|rule| (rule.enforced(), rule)).collect();
+        let rules: BTreeMap<Rule, &Rule> = rules.map(|rule| (rule.enforced(), rule)).into_map();
         let (before, rules) = (old.rules(), rules.into_values().cloned().collect::<Vec<Rule>>());
         if rules == before && !old.is_pending {
             return Ok(());

@@ -8,6 +8,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeBody};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use crate::core::compact::CollectBTree;
 use crate::core::policy::{Rule, Subject};
 use crate::core::tables::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, Tables};
 
@@ -33,7 +34,7 @@ impl NodeState {
     /// Of the endpoints, which are many, the copy has those on `needed` networks and those with published ports.
     pub(crate) fn copy_records(&self, needed: impl Fn(&NetworkRecord) -> bool) -> RecordsCopy {
         let tables = &self.tables;
-        let needed: BTreeSet<Id> = tables.networks().filter(|network| needed(network)).map(|n| n.id).collect();
+        let needed: BTreeSet<Id> = tables.networks().filter(|network| needed(network)).map(|n| n.id).into_set();
         let endpoints = tables.endpoints().filter(|e| needed.contains(&e.network) || !e.published.is_empty());
         let mut vips: BTreeMap<_, BTreeSet<IpAddr>> = BTreeMap::new();
         for (_, network, service, ips) in self.machine.replica().vips() {

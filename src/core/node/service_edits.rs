@@ -8,6 +8,7 @@ use super::edits::{self, RecordEdit};
 use crate::core::cluster::entry::Realm;
 use crate::core::cluster::extensions::ExtensionContent;
 use crate::core::cluster::state::ClusterState;
+use crate::core::compact::CollectBTree;
 use crate::core::plan::Scheduler;
 use crate::core::tables::{Health, Id, MAX_PUBLISHED_PORTS, Mode, PortRange, Published, ServiceRecord};
 
@@ -66,7 +67,7 @@ pub(super) fn between(old: &ServiceRecord, new: &ServiceRecord) -> Vec<ServiceEd
         let ranges = PortRange::join(missing(&has.published, &lacks.published));
         edits.extend(ranges.into_iter().map(|range| ServiceEdit::Ports(range, is_added)));
     }
-    let weighted: BTreeSet<&Id> = old.weights.keys().chain(new.weights.keys()).collect();
+    let weighted: BTreeSet<&Id> = old.weights.keys().chain(new.weights.keys()).into_set();
     let changed = weighted.into_iter().filter(|id| old.weights.get(id) != new.weights.get(id));
     edits.extend(changed.map(|id| ServiceEdit::Weight(*id, new.weights.get(id).copied())));
     edits
@@ -74,7 +75,7 @@ pub(super) fn between(old: &ServiceRecord, new: &ServiceRecord) -> Vec<ServiceEd
 
 /// The items of `all` that `other` lacks, in their order.
 fn missing<T: Clone + Ord>(all: &[T], other: &[T]) -> impl Iterator<Item = T> {
-    let other: BTreeSet<&T> = other.iter().collect();
+    let other: BTreeSet<&T> = other.iter().into_set();
     all.iter().filter(move |item| !other.contains(item)).cloned()
 }
 

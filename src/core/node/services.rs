@@ -9,6 +9,7 @@ use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::balance::Scheduler;
 use crate::core::cluster::entry::EntryKey;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{
     EndpointRecord, Health, Id, Mode, PORTS_PER_ENTRY, Protocol, Published, Refusal, ServiceRecord, check_list_lengths,
     listed,
@@ -231,7 +232,7 @@ fn change_aliases(service: &mut ServiceRecord, request: &ServiceUpdate) -> Resul
             return Err(Refusal::Conflict(format!("service {} has no alias {alias:?}", service.name)));
         }
     }
-    let mut known: BTreeSet<String> = service.aliases.iter().map(|alias| alias.to_ascii_lowercase()).collect();
+    let mut known: BTreeSet<String> = service.aliases.iter().map(|alias| alias.to_ascii_lowercase()).into_set();
     service
         .aliases
         .extend(request.aliases_add.iter().filter(|alias| known.insert(alias.to_ascii_lowercase())).cloned());
@@ -239,8 +240,8 @@ fn change_aliases(service: &mut ServiceRecord, request: &ServiceUpdate) -> Resul
 }
 
 fn change_ports(service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<(), Refusal> {
-    let published: BTreeSet<(u16, Protocol)> = service.published.iter().map(|p| (p.target, p.protocol)).collect();
-    let removed: BTreeSet<(u16, Protocol)> = request.published_rm.iter().map(|t| (t.target, t.protocol)).collect();
+    let published: BTreeSet<(u16, Protocol)> = service.published.iter().map(|p| (p.target, p.protocol)).into_set();
+    let removed: BTreeSet<(u16, Protocol)> = request.published_rm.iter().map(|t| (t.target, t.protocol)).into_set();
     if let Some((target, protocol)) = removed.difference(&published).next() {
         return Err(Refusal::Conflict(format!(
             "service {} does not publish port {target}/{protocol}: name the port at its endpoints",

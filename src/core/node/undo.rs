@@ -6,6 +6,7 @@ use super::{Attachment, NodeState, UndoLog};
 use crate::core::Now;
 use crate::core::cluster::replica::{self, MAX_ENTRY_LEN};
 use crate::core::cluster::state::ClusterState;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{Id, Refusal};
 
 impl NodeState {
@@ -85,7 +86,7 @@ impl NodeState {
     pub fn release_incomplete(&mut self) {
         let machine = &self.machine;
         let own = machine.endpoints().filter(|(node, ..)| *node == machine.me());
-        let own: BTreeSet<Id> = own.map(|(_, _, id, _)| id).collect();
+        let own: BTreeSet<Id> = own.map(|(_, _, id, _)| id).into_set();
         let attached: Vec<Id> = self.attachments.keys().cloned().collect();
         for id in attached.iter().filter(|id| !own.contains(id)) {
             self.forget_attachment(id);

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Id, Tables};
+use crate::core::compact::CollectBTree;
 
 impl Tables {
     /// Networks whose names differ only in case, in pairs.
@@ -22,7 +23,7 @@ impl Tables {
 pub fn pairs<'a, S: Copy + Ord, I: Iterator<Item = (S, &'a str)>>(names: impl Fn() -> I) -> Vec<(S, &'a str, &'a str)> {
     // Fast path: most clusters have no upper-case names.
     let capitals = names().filter(|(_, name)| name.bytes().any(|b| b.is_ascii_uppercase()));
-    let capitals: BTreeSet<(S, String)> = capitals.map(|(scope, name)| (scope, name.to_ascii_lowercase())).collect();
+    let capitals: BTreeSet<(S, String)> = capitals.map(|(scope, name)| (scope, name.to_ascii_lowercase())).into_set();
     if capitals.is_empty() {
         return Vec::new();
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::{Id, Tables};
 use crate::core::collections::cow_map::CowMap;
+use crate::core::compact::CollectBTree;
 use crate::core::dns::{KnownNameSets, KnownNames};
 
 /// Per network.
@@ -31,7 +32,7 @@ impl Tables {
 
     /// A copy of the remembered names of all networks.
     pub fn known_names(&self) -> KnownNames {
-        self.remembered().map(|(network, names)| (network, Arc::new(names.keys().cloned().collect()))).collect()
+        self.remembered().map(|(network, names)| (network, Arc::new(names.keys().cloned().into_set()))).collect()
     }
 
     /// A snapshot of the same, which copies no name.

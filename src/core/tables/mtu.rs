@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::network::smallest_mtu;
 use super::{Id, NetworkRecord, Tables};
+use crate::core::compact::CollectBTree;
 use crate::core::hidden::{HiddenHosts, relay_overhead};
 
 impl Tables {
@@ -95,7 +96,7 @@ impl Tables {
 
     /// All VTEPs with endpoints of a network, and the foreign VTEPs.
     fn vteps_of(&self, network: &Id) -> BTreeSet<IpAddr> {
-        self.endpoints.vteps(*network).map(|(vtep, _)| vtep).chain(self.foreign(network)).collect()
+        self.endpoints.vteps(*network).map(|(vtep, _)| vtep).chain(self.foreign(network)).into_set()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Tables;
+use crate::core::compact::CollectBTree;
 use crate::core::policy::Peer;
 
 /// All in lower case.
@@ -19,8 +20,8 @@ impl Tables {
         let aliases = self.services().flat_map(|s| s.networks.iter().flat_map(|network| s.aliases_on(network)));
         let names = endpoints.chain(self.services().map(|s| &s.name)).chain(aliases);
         PeerNames {
-            names: names.map(|name| name.to_ascii_lowercase()).collect(),
-            networks: self.networks().map(|n| n.name.to_ascii_lowercase()).collect(),
+            names: names.map(|name| name.to_ascii_lowercase()).into_set(),
+            networks: self.networks().map(|n| n.name.to_ascii_lowercase()).into_set(),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::{Refusal, check_ifname};
+use crate::core::compact::OrderBy;
 use crate::wire::protocol::Protocol;
 
 /// Ports from which the daemon chooses if the user names none, as Docker Swarm does.
@@ -209,7 +210,7 @@ pub struct PortRange {
 impl PortRange {
     /// Sorts ports so that [`PortRange::join`] finds all ranges. Docker hands them over in the order of a Go map.
     pub(crate) fn sort(ports: &mut [Published]) {
-        ports.sort_by_key(|port| (port.protocol, port.mode, port.bind.clone(), port.published, port.target));
+        ports.order_by_key(|port| (port.protocol, port.mode, port.bind.clone(), port.published, port.target));
     }
 
     /// Joins consecutive ports. The order stays.

@@ -11,6 +11,7 @@ use super::index::rank;
 use super::lookups::{LookupChange, NetworkLookups, change_callers};
 use super::{Id, NetworkRecord, Tables};
 use crate::core::collections::ranked_map::RankedMap;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::dns::{DnsZone, EndpointNames, ZoneEndpoint};
 use crate::core::plan::{self, ForwardingTables, Plan, PortId};
 
@@ -20,7 +21,7 @@ impl Tables {
     pub fn plan(&mut self) -> Plan {
         self.refresh_published();
         let live = self.live();
-        let ids: BTreeSet<&Id> = live.iter().collect();
+        let ids: BTreeSet<&Id> = live.iter().into_set();
         self.cache.lookups.retain(|id, _| ids.contains(id));
         let networks: Vec<_> = live.iter().filter_map(|id| self.planned(id)).collect();
         let plan = Plan::new(self.seed, self.underlay.vtep, networks)
@@ -98,14 +99,14 @@ impl Tables {
     /// The subnets that processes of this host can reach, because a container here is on the
     /// network.
     pub fn host_subnets(&self) -> BTreeSet<IpNet> {
-        self.open_to_host().values().flat_map(|n| n.pools.iter().map(|pool| pool.net)).collect()
+        self.open_to_host().values().flat_map(|n| n.pools.iter().map(|pool| pool.net)).into_set()
     }
 
     /// The networks with containers here, except internal ones.
     pub fn open_to_host(&self) -> BTreeMap<&Id, &NetworkRecord> {
         let here = self.ports.keys().filter_map(|id| self.endpoints.get(id));
         let networks = here.filter_map(|e| self.network_of(e)).filter(|n| !n.internal);
-        networks.map(|n| (&n.id, n)).collect()
+        networks.map(|n| (&n.id, n)).into_map()
     }
 
     /// The TAP `vxmesh0`.
@@ -150,10 +151,10 @@ impl Tables {
     /// then by id.
     fn local_networks(&self) -> Vec<&NetworkRecord> {
         let endpoints = self.ports.keys().filter_map(|id| self.endpoints.get(id));
-        let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).collect();
+        let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).into_set();
         ids.extend(self.entrances());
         let mut networks: Vec<&NetworkRecord> = ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
-        networks.sort_by_key(|n| (n.vni, !n.encrypted(), &n.id));
+        networks.order_by_key(|n| (n.vni, !n.encrypted(), &n.id));
         networks
     }
 

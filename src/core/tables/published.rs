@@ -19,6 +19,7 @@ use sockets::{bind_addresses, bindings, sockets_with_targets};
 
 use super::cache::{PublishedCache, PublishedTargets};
 use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, Published, Tables};
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::plan::{IngressTarget, PublishedPorts};
 
 impl Tables {
@@ -27,7 +28,7 @@ impl Tables {
     pub fn openings(&mut self, own: &[InterfaceAddress]) -> Vec<PublishedPortState> {
         let ready = self.ready_vips();
         let mut owners: Vec<PortPublisher<'_>> = self.publishers().collect();
-        owners.sort_by_key(|owner| owner.age());
+        owners.order_by_key(|owner| owner.age());
         let standby = self.standby_endpoints();
         let mut openings = Vec::new();
         for owner in owners {
@@ -136,11 +137,11 @@ impl Tables {
     /// The virtual IPs of publishing services that have a ready backend.
     fn ready_vips(&mut self) -> BTreeSet<(Id, IpAddr)> {
         let published = self.services.values().filter(|service| !service.published.is_empty());
-        let networks: BTreeSet<Id> = published.flat_map(|s| s.networks.iter().cloned()).collect();
+        let networks: BTreeSet<Id> = published.flat_map(|s| s.networks.iter().cloned()).into_set();
         let mut ready = BTreeSet::new();
         for network in networks {
             let up: BTreeSet<IpAddr> =
-                self.vips_of(&network).iter().filter(|vip| !vip.is_down()).map(|v| v.ip).collect();
+                self.vips_of(&network).iter().filter(|vip| !vip.is_down()).map(|v| v.ip).into_set();
             let holders = self.vip_holders(&network).into_iter();
             ready.extend(holders.filter(|(ip, _)| up.contains(ip)).map(|(ip, s)| (s.id, ip)));
         }
@@ -157,7 +158,7 @@ impl Tables {
         let number = |port: &Published| (port.protocol, port.published);
         // Other hosts forward these ports to containers of their own, or nowhere.
         let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
-        let of_hosts: BTreeSet<_> = of_hosts.map(|o| number(&o.port)).collect();
+        let of_hosts = of_hosts.map(|o| number(&o.port)).into_set();
         let idle = self.idle_bindings(openings, own).into_iter();
         let open = openings.iter().filter_map(|o| Some((o, o.bindings.clone().ok()?)));
         let mut called = BTreeMap::new();
@@ -200,7 +201,7 @@ impl Tables {
         let everywhere =
             |owner: &PortPublisher<'_>| owner.published().iter().any(|port| port.mode == PublishMode::Ingress);
         let owners = self.publishers().filter(everywhere);
-        owners.filter_map(|owner| self.ingress_network_of(owner)).map(|network| &network.id).collect()
+        owners.filter_map(|owner| self.ingress_network_of(owner)).map(|network| &network.id).into_set()
     }
 
     /// Whether a change since the last plan may concern published ports.
@@ -210,7 +211,7 @@ impl Tables {
 
     /// Brings the published ports of all networks' endpoints up to date, and invalidates the networks that change.
     pub(super) fn refresh_published(&mut self) {
-        let all = || PublishedCache { stale: self.publishers().map(|o| *o.id()).collect(), ..Default::default() };
+        let all = || PublishedCache { stale: self.publishers().map(|o| *o.id()).into_set(), ..Default::default() };
         let mut cache = match self.cache.published {
             Some(_) => self.cache.published.take().unwrap_or_default(),
             None => all(),
@@ -249,15 +250,15 @@ impl Tables {
         let owner = service.into_iter().chain(endpoint).find(|owner| !owner.published().is_empty())?;
         let network = self.ingress_network_of(owner)?.id;
         let addresses: BTreeSet<IpAddr> = match owner {
-            PortPublisher::Endpoint(endpoint) => endpoint.addresses.iter().copied().collect(),
+            PortPublisher::Endpoint(endpoint) => endpoint.addresses.iter().copied().into_set(),
             PortPublisher::Service(service) => {
                 let backends = self.backends_on(&service.id, network);
-                backends.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect()
+                backends.flat_map(|endpoint| endpoint.addresses.iter().copied()).into_set()
             }
         };
         let open = owner.published().iter().filter(|port| port.protocol.opens_on_hosts());
         let ports = open.map(|port| (port.protocol.number(), port.target));
-        Some(PublishedTargets { network, addresses, ports: Arc::new(ports.collect()) })
+        Some(PublishedTargets { network, addresses, ports: Arc::new(ports.into_set()) })
     }
 
     /// The hairpin targets for another host's port, if each host forwards that port to a different container.

@@ -10,6 +10,7 @@ use super::labels::EndpointLabels;
 use super::policy_state::PolicyState;
 use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason};
 use crate::core::collections::cow_map::CowMap;
+use crate::core::compact::OrderBy;
 use crate::core::hidden::HiddenHosts;
 use crate::core::plan::{self, PortId};
 use crate::core::stats::encryption::EncryptionStats;
@@ -226,7 +227,7 @@ impl Tables {
     /// The services of a network, the oldest first.
     pub(super) fn services_on(&self, network: &Id) -> Vec<&ServiceRecord> {
         let mut services: Vec<&ServiceRecord> = self.services().filter(|s| s.is_on(network)).collect();
-        services.sort_by_key(|s| (&s.created, &s.id));
+        services.order_by_key(|s| (&s.created, &s.id));
         services
     }
 }

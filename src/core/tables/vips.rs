@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::cache::ServiceZone;
 use super::{EndpointRecord, Id, Mode, NetworkRecord, ServiceRecord, Tables};
 use crate::core::balance::{BackendHealth, Vip, VipBackend, VipSpec};
+use crate::core::compact::CollectBTree;
 use crate::core::dns::{self, DnsZone};
 
 impl Tables {
@@ -69,8 +70,8 @@ impl Tables {
     /// The virtual IPs of a network as the data plane has them, each once.
     pub(super) fn vips_of(&mut self, network: &Id) -> Vec<Arc<Vip>> {
         let holders = self.vip_holders(network).into_iter();
-        let holders: BTreeMap<IpAddr, Id> = holders.map(|(ip, s)| (ip, s.id)).collect();
-        let ids: BTreeSet<&Id> = holders.values().collect();
+        let holders: BTreeMap<IpAddr, Id> = holders.map(|(ip, s)| (ip, s.id)).into_map();
+        let ids: BTreeSet<&Id> = holders.values().into_set();
         let mut vips = Vec::new();
         for id in ids {
             if !self.cache.vips.contains_key(id) {

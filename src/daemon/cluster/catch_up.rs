@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use crate::core::cluster::entry::{EntryKey, IpamResource, NodeId};
 use crate::core::cluster::replica::SyncStep;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::compact::OrderBy;
 use crate::core::tables::{Id, NetworkRecord, Refusal, ServiceRecord};
 use crate::daemon::Control;
 use crate::daemon::state::{DaemonState, DaemonStateGuard};
@@ -103,7 +104,7 @@ impl Control {
         others.rotate_left(first);
         if machine.counters().syncs == 0 {
             let admitter = machine.replica().admission(me).nth(1);
-            others.sort_by_key(|id| Some(*id) != admitter);
+            others.order_by_key(|id| Some(*id) != admitter);
         }
         others.truncate(CATCH_UP_FAN_OUT);
         others

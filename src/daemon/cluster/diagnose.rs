@@ -18,6 +18,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::state::{ClusterState, ProbeDirection};
+use crate::core::compact::OrderBy;
 use crate::core::hidden::is_hidden;
 use crate::core::pmtu::{self, PathStatus};
 use crate::core::release::Release;
@@ -85,7 +86,7 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
         }
     };
     let (mut due, well): (Vec<NodeId>, Vec<NodeId>) = replica.others().partition(is_due);
-    due.sort_by_key(|id| diagnoses.latest.get(id).map(|last| last.at));
+    due.order_by_key(|id| diagnoses.latest.get(id).map(|last| last.at));
     // Paths without a common network are not probed, yet carry clients of published ports. Each start of a daemon is
     // therefore asked for its data port, one member at a time.
     let has_started = |id: &NodeId| {

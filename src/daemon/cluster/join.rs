@@ -9,6 +9,7 @@ use crate::core::cluster::entry::{IpamResource, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
+use crate::core::compact::OrderBy;
 use crate::core::hidden::hidden_name;
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
@@ -107,7 +108,7 @@ impl Control {
                 }
             };
             // A name may have both families, and the member listens at one of them.
-            addresses.sort_by_key(|at| at.is_ipv4() != vtep.is_ipv4());
+            addresses.order_by_key(|at| at.is_ipv4() != vtep.is_ipv4());
             let mut problem = None;
             for at in addresses {
                 let refused = |why| Error::conflict(format!("{host} did not admit this host: {why}"));

@@ -7,6 +7,7 @@ use crate::api;
 use crate::core::Now;
 use crate::core::cluster::entry::{EndpointBody, EntryKey, NodeId};
 use crate::core::cluster::state::{ClusterState, DataPathState};
+use crate::core::compact::CollectBTree;
 use crate::core::pmtu::PathStatus;
 use crate::core::release::Release;
 use crate::core::tables::{self, Id};
@@ -182,7 +183,7 @@ fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
         let held = machine.endpoints_at(holder);
         held.map(|(_, network, _, body)| (network, body.name.as_str()))
     };
-    let back: BTreeSet<(Id, &str)> = held_by(new).collect();
+    let back: BTreeSet<(Id, &str)> = held_by(new).into_set();
     let lost = held_by(*id).filter(|container| !back.contains(container));
     let names: Vec<&str> = lost.map(|(_, name)| name).take(ActiveProblem::MAX_LISTED_OBJECTS).collect();
     match names.is_empty() {

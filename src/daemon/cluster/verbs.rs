@@ -6,6 +6,7 @@ use std::thread;
 use super::view;
 use crate::api;
 use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, NodeId};
+use crate::core::compact::CollectBTree;
 use crate::core::node::LeaveAttempt;
 use crate::core::tables::{Refusal, check_list_lengths};
 use crate::daemon::Control;
@@ -108,7 +109,7 @@ impl Control {
         let members = |state: &DaemonState| -> BTreeMap<NodeId, String> {
             let machine = &state.host.machine;
             let members = machine.replica().members();
-            members.map(|id| (id, machine.name_of(&id))).collect()
+            members.map(|id| (id, machine.name_of(&id))).into_map()
         };
         // Soon after its start, this host does not know yet which nodes are lost.
         let until_known = self.lock().host.machine.until_known(self.now());

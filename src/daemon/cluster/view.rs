@@ -11,6 +11,7 @@ use crate::core::cluster::allocate;
 use crate::core::cluster::entry::{IpamResource, NodeId};
 use crate::core::cluster::owned::{NumberRange, RangeSet};
 use crate::core::cluster::state::{ClusterState, DataPathState};
+use crate::core::compact::OrderBy;
 use crate::core::ipam::IpamPool;
 use crate::core::pmtu::PathStatus;
 use crate::core::seal::SessionReport;
@@ -43,7 +44,7 @@ fn nodes(state: &DaemonState, now: Now, sessions: &[SessionReport]) -> Vec<api::
     let members = state.host.machine.replica().members();
     let of = |id| node(state, now, &sessions, id);
     let mut all: Vec<api::Node> = members.map(of).collect();
-    all.sort_by(|a, b| (!a.this, &a.name, &a.id).cmp(&(!b.this, &b.name, &b.id)));
+    all.order_by(|a, b| (!a.this, &a.name, &a.id).cmp(&(!b.this, &b.name, &b.id)));
     all
 }
 

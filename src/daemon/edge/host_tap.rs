@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use super::egress::{outside_mtus, setup};
 use super::shadowed;
+use crate::core::compact::CollectBTree;
 use crate::core::edge::{HOST_MAC, HOST_V4, HOST_V6};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
@@ -85,9 +86,9 @@ impl HostTap {
             let routes = netlink.routes()?;
             let taken = wanted.iter().filter(|net| !is_free(**net, &link, &routes));
             let why = "the host has a route of its own there, or the addresses are public";
-            let mut left_out: BTreeMap<IpNet, String> = taken.map(|net| (*net, why.to_owned())).collect();
+            let mut left_out: BTreeMap<IpNet, String> = taken.map(|net| (*net, why.to_owned())).into_map();
             left_out.extend(hidden);
-            let open = wanted.iter().copied().filter(|net| !left_out.contains_key(net)).collect();
+            let open = wanted.iter().copied().filter(|net| !left_out.contains_key(net)).into_set();
             netlink.route_to_containers(&link, &open, mtu)?;
             Ok(left_out)
         })?;

@@ -14,6 +14,7 @@ use self::ports::{ClosedPorts, RunningEdge};
 use self::process::{EdgeBinary, EdgeProcess};
 use super::state::{DaemonShared, locked};
 use crate::api;
+use crate::core::compact::CollectBTree;
 use crate::core::edge::message::{EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
 use crate::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
 use crate::core::plan::PortId;
@@ -134,7 +135,7 @@ impl EdgeSupervisor {
         let problems = problems.chain(conflicts).chain(host);
         let problems = problems.collect();
         let lingering = running.iter().flat_map(|running| running.lingering.keys());
-        let lingering = lingering.map(|binding| binding.at.port()).collect();
+        let lingering = lingering.map(|binding| binding.at.port()).into_set();
         let closed = ports::closed(&openings, failed, &lingering, problem.as_deref());
         let program = running.as_ref().map(|running| running.program.clone());
         let old = program.filter(|program| !program.is_own);
@@ -167,7 +168,7 @@ impl EdgeSupervisor {
         let own = ports::own_addresses(&self.shared)?;
         let openings = self.shared.lock().host.tables.openings(&own.0);
         let sockets = openings.iter().flat_map(|o| o.bindings.iter().flatten().map(|(at, _)| (*at, o.port.target)));
-        Ok(sockets.collect())
+        Ok(sockets.into_set())
     }
 
     /// The closed ports of a service or endpoint on this host.
@@ -312,7 +313,7 @@ impl EdgeSupervisor {
         process.set_udp_gso(self.shared.dataplane.why_no_udp_gso().is_none())?;
         let EdgeProcess { socket: control, namespace, before, program } = process;
         let made = namespace.run(|| self.make_edge_interface())?;
-        let bindings: BTreeMap<ListenSocket, u32> = before.iter().filter_map(binding).collect();
+        let bindings: BTreeMap<ListenSocket, u32> = before.iter().filter_map(binding).into_map();
         let next = bindings.values().max().map_or(0, |last| last + 1);
         let link = control.try_clone().and_then(|control| EdgeLink::new(control, before));
         let link = link.map_err(failed("cannot set up the connection to the edge process"))?;

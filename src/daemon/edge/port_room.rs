@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::core::compact::OrderBy;
 use crate::core::edge::message::EdgePortRoom;
 use crate::core::plan::IngressTarget;
 use crate::core::tables::ListenSocket;
@@ -21,7 +22,7 @@ pub(super) fn fit(
     }
     let is_lost = |binding: &ListenSocket| lost.zip(open.get(binding)).is_some_and(|(lost, number)| *number >= lost);
     let (mut left_out, mut others): (Vec<_>, Vec<_>) = wanted.keys().copied().partition(is_lost);
-    others.sort_by_key(|binding| !open.contains_key(binding));
+    others.order_by_key(|binding| !open.contains_key(binding));
     left_out.extend(others.into_iter().skip(sockets as usize));
     let reason = format!(
         "the edge process may have {files} files open, too few for all ports and connections; restart the daemon with \

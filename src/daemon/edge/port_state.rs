@@ -2,6 +2,7 @@
 
 use super::{EdgeSupervisor, ports};
 use crate::api::probe::HostPort;
+use crate::core::compact::OrderBy;
 use crate::core::tables::{PortClosedReason, Protocol};
 use crate::daemon::state::locked;
 use crate::host::error::Error;
@@ -19,7 +20,7 @@ impl EdgeSupervisor {
         };
         openings.retain(|opening| (opening.port.published, opening.port.protocol) == (Some(port), protocol));
         let underlay = own.iter().find(|(_, ip)| *ip == local).map(|(interface, _)| interface.clone());
-        own.sort_by_key(|(interface, ip)| (*ip != vtep, *ip != local, Some(interface) != underlay.as_ref()));
+        own.order_by_key(|(interface, ip)| (*ip != vtep, *ip != local, Some(interface) != underlay.as_ref()));
         let addresses = own.iter().map(|(_, ip)| *ip).take(MAX_REPORTED_ADDRESSES).collect();
         let on_underlay =
             own.iter().filter(|(interface, ip)| *ip == vtep || Some(interface) == underlay.as_ref()).count();

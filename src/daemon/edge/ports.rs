@@ -11,6 +11,7 @@ use super::orders::order;
 use super::process::EdgeBinary;
 use super::{egress, port_room, udp_ports};
 use crate::api::ClosedPort;
+use crate::core::compact::CollectBTree;
 use crate::core::edge::message::EdgeOrder;
 use crate::core::plan::{IngressTarget, PortId, UdpSourcePorts};
 use crate::core::tables::{
@@ -74,7 +75,7 @@ impl RunningEdge {
         let by_engine = shared.published_by_engine();
         let ours = openings.iter().filter(|opening| !by_engine.contains(&opening.owner));
         let mut wanted: BTreeMap<ListenSocket, IngressTarget> =
-            ours.flat_map(|opening| opening.bindings.iter().flatten()).copied().collect();
+            ours.flat_map(|opening| opening.bindings.iter().flatten()).copied().into_map();
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
         }
@@ -110,7 +111,7 @@ impl RunningEdge {
                 true => udp_ports::source_ports(&shared.options, openings, sent),
                 false => UdpSourcePorts::default(),
             };
-            egress::open(shared, host, entrances.collect(), udp_sources, (openings, own));
+            egress::open(shared, host, entrances.into_map(), udp_sources, (openings, own));
             if let Some(link) = self.link.take() {
                 shared.dataplane.set_edge(Some(link));
             }
@@ -137,7 +138,7 @@ impl RunningEdge {
         wanted: &mut BTreeMap<ListenSocket, IngressTarget>,
     ) {
         let before = std::mem::take(&mut self.lingering);
-        let taken: BTreeSet<u16> = wanted.keys().filter(|b| b.udp).map(|b| b.at.port()).collect();
+        let taken: BTreeSet<u16> = wanted.keys().filter(|b| b.udp).map(|b| b.at.port()).into_set();
         let now = Instant::now();
         for (binding, ingress) in suspended {
             let since = before.get(&binding).copied().unwrap_or(now);
@@ -207,7 +208,7 @@ impl RunningEdge {
 /// Keeps the source ports of VXLAN away from all published UDP ports, also from those that open only later.
 pub(super) fn vacate_source_ports(shared: &DaemonShared, openings: &[PublishedPortState]) {
     let udp = openings.iter().filter(|opening| opening.port.protocol == Protocol::Udp);
-    let published: BTreeSet<u16> = udp.filter_map(|opening| opening.port.published).collect();
+    let published: BTreeSet<u16> = udp.filter_map(|opening| opening.port.published).into_set();
     shared.dataplane.vacate_ports(&|port| published.contains(&port));
 }
 
@@ -226,11 +227,11 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<(Vec<InterfaceAddre
     shared.own.run(|| {
         let netlink = Netlink::open()?;
         let links = netlink.links()?;
-        let up: BTreeSet<u32> = links.iter().filter(|link| link.up).map(|link| link.index).collect();
-        let names: BTreeMap<u32, String> = links.into_iter().map(|link| (link.index, link.name)).collect();
+        let up: BTreeSet<u32> = links.iter().filter(|link| link.up).map(|link| link.index).into_set();
+        let names: BTreeMap<u32, String> = links.into_iter().map(|link| (link.index, link.name)).into_map();
         let named = |index| names.get(&index).cloned().unwrap_or_default();
         let addresses = netlink.addresses()?;
-        let up = addresses.iter().filter(|a| up.contains(&a.index)).map(|a| a.net.addr()).collect();
+        let up = addresses.iter().filter(|a| up.contains(&a.index)).map(|a| a.net.addr()).into_set();
         let public = shared.options.public_address().filter(|ip| addresses.iter().all(|a| a.net.addr() != *ip));
         let all = addresses.iter().map(|a| (named(a.index), a.net.addr()));
         Ok((all.chain(public.map(|ip| (String::new(), ip))).collect(), up))
@@ -241,7 +242,7 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<(Vec<InterfaceAddre
 pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<String> {
     let ports = failed.iter().map(|(binding, reason)| (binding.udp, reason, binding.at.port()));
     // A port can fail at several addresses.
-    let ports: BTreeSet<(bool, &String, u16)> = ports.collect();
+    let ports: BTreeSet<(bool, &String, u16)> = ports.into_set();
     let mut ranges: Vec<(bool, &String, u16, u16)> = Vec::new();
     for (udp, reason, port) in ports {
         match ranges.last_mut() {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use crate::core::compact::CollectBTree;
 use crate::core::dns::forward;
 use crate::daemon::state::DaemonShared;
 use crate::host::error::Error;
@@ -34,7 +35,7 @@ pub(super) fn find(shared: &DaemonShared, subnets: &[IpNet]) -> Result<BTreeMap<
         let why = format!("a route there would hide {what} {ip}; create the network again with another --subnet");
         Some((*net, why))
     };
-    Ok(subnets.iter().filter_map(reason).collect())
+    Ok(subnets.iter().filter_map(reason).into_map())
 }
 
 /// Whether the host means a DNS server of the network itself: the gateway's, or a container here such as Pi-hole. That

@@ -1,6 +1,6 @@
 //! Shares the host's UDP ports between published ports and containers' egress, and sizes the buffers of the former.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -11,6 +11,7 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use socket2::Socket;
 
 use super::orders::order;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::edge::UDP_BURST_BUFFER;
 use crate::core::edge::message::EdgeOrder;
 use crate::core::plan::{IngressTarget, UdpSourcePorts};
@@ -40,12 +41,12 @@ pub(super) fn source_ports(
     let taken = udp.filter_map(|opening| opening.port.published).chain([options.data_port, options.gossip_port]);
     let mut open: Vec<_> = open.filter(|(at, target, _)| at.udp && at.at.is_ipv6() == target.to.is_ipv6()).collect();
     // A program announces its own number, so that comes first if the port is published under several.
-    open.sort_by_key(|(at, target, _)| at.at.port() != target.to.port());
+    open.order_by_key(|(at, target, _)| at.at.port() != target.to.port());
     let mut published = BTreeMap::<_, Vec<_>>::new();
     for (_, IngressTarget { vni, to, .. }, listener) in open {
         published.entry((vni, to.port())).or_default().push((to.ip(), listener));
     }
-    UdpSourcePorts { ephemeral: ephemeral_ports(), reserved: reserved_ports(), taken: taken.collect(), published }
+    UdpSourcePorts { ephemeral: ephemeral_ports(), reserved: reserved_ports(), taken: taken.into_set(), published }
 }
 
 fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
@@ -56,7 +57,7 @@ fn ephemeral_ports() -> Option<RangeInclusive<u16>> {
 
 /// Tells the edge process to take containers' egress off these ports. Does not wait.
 pub(super) fn vacate(control: &Socket, ports: impl Iterator<Item = u16>) {
-    let ports: Vec<u16> = ports.collect::<BTreeSet<_>>().into_iter().collect();
+    let ports: Vec<u16> = ports.into_set().into_iter().collect();
     for ports in ports.chunks(PORTS_PER_VACATE_ORDER) {
         // A port that stays taken is retried, and this order with it.
         order(control, &EdgeOrder::Vacate { ports: ports.to_vec() }, None);

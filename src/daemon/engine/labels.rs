@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::core::compact::CollectBTree;
 use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::node::EngineLabels;
 use crate::core::policy::{Labels, RuleSpec, Subject};
@@ -77,14 +78,14 @@ impl Control {
 
     /// The endpoints of this host's engine.
     pub(crate) fn engine_endpoints(&self) -> BTreeSet<Id> {
-        self.lock().host.attachments.iter().filter(|(_, a)| a.engine).map(|(id, _)| *id).collect()
+        self.lock().host.attachments.iter().filter(|(_, a)| a.engine).map(|(id, _)| *id).into_set()
     }
 
     /// The names of the endpoints whose traffic waits for their labels.
     pub(crate) fn paused_endpoints(&self) -> BTreeMap<Id, String> {
         let host = &self.lock().host;
         let paused = host.attachments.iter().filter(|(_, a)| a.labels == EngineLabels::Awaited);
-        paused.filter_map(|(id, _)| Some((*id, host.tables.get_endpoint(id)?.name.clone()))).collect()
+        paused.filter_map(|(id, _)| Some((*id, host.tables.get_endpoint(id)?.name.clone()))).into_map()
     }
 
     /// Whether the engine's bridge has the default route of an endpoint's container.

@@ -16,6 +16,7 @@ use super::survey::{CallPath, ObservedCall, PlannedCall, Survey, SurveyPlan};
 use crate::api::probe::{HostPort, ProbeQuery};
 use crate::api::{self, Explanation, StepResult};
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::probe::MAX_PROBES;
 use crate::core::tables::{Refusal, listed};
 use crate::daemon::Control;
@@ -112,7 +113,7 @@ impl IngressTrace<'_> {
             addresses: machine.replica().node(&id).map(|node| node.vtep).into_iter().collect(),
         };
         let mut hosts: Vec<EntryHost> = machine.replica().others().chain([machine.me()]).map(host).collect();
-        hosts.sort_by(|a, b| a.name.cmp(&b.name));
+        hosts.order_by(|a, b| a.name.cmp(&b.name));
         hosts
     }
 
@@ -281,7 +282,7 @@ impl IngressTrace<'_> {
             own.all(|it| it.target.is_ready && it.seen.as_ref().is_ok_and(|seen| seen.is_empty()))
         };
         let names = survey.targets.iter().map(|it| &it.target.name).filter(|name| is_unreached(name));
-        (steps, names.cloned().collect())
+        (steps, names.cloned().into_set())
     }
 }
 
@@ -293,7 +294,7 @@ fn report_answered(steps: &mut StepLog, survey: &Survey, calls: &[&ObservedCall]
     let is_reached =
         |at: &usize| survey.has_answered(*at) && calls.iter().any(|call| survey.targets[*at].sighting(call).is_some());
     let names: BTreeSet<&String> =
-        targets.clone().filter(is_reached).map(|at| &survey.targets[at].target.name).collect();
+        targets.clone().filter(is_reached).map(|at| &survey.targets[at].target.name).into_set();
     let place = if names.is_empty() { "a container".to_owned() } else { listed(names) };
     let found = format!("{to} leads to {place}, called from host {}", steps.here);
     steps.add("connect", host, StepResult::Ok, found, None);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use crate::api::probe::{ListeningSocket, SocketQueue};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::listed;
 use crate::host::dns;
 use crate::wire::protocol::Protocol;
@@ -50,7 +51,7 @@ pub(super) fn check(name: &str, sockets: &[ListeningSocket], to: SocketAddr, pro
         );
     }
     if at_port.clone().next().is_some() {
-        let places = listed(at_port.map(|socket| socket.at.ip().to_string()).collect::<BTreeSet<_>>());
+        let places = listed(at_port.map(|socket| socket.at.ip().to_string()).into_set());
         let any = if to.is_ipv4() { "0.0.0.0" } else { "::" };
         return ListenerCheck::Closed(
             format!("{name} listens at {places} only"),
@@ -58,7 +59,7 @@ pub(super) fn check(name: &str, sockets: &[ListeningSocket], to: SocketAddr, pro
         );
     }
     let open = sockets.filter(|socket| !socket.at.ip().is_loopback());
-    let others: BTreeSet<u16> = open.map(|socket| socket.at.port()).collect();
+    let others: BTreeSet<u16> = open.map(|socket| socket.at.port()).into_set();
     let instead = match others.is_empty() {
         _ if to.ip().is_loopback() => format!("; {} is {name} itself, not its host or another container", to.ip()),
         true => String::new(),

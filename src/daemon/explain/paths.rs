@@ -9,6 +9,7 @@ use super::route::TraceTarget;
 use super::steps::StepLog;
 use crate::api::{self, StepResult};
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::Id;
 use crate::daemon::Control;
 use crate::host::error::blocking;
@@ -32,7 +33,7 @@ impl PathFinding {
 
 /// Pings the nodes of the targets.
 pub(super) async fn test(control: &Arc<Control>, targets: &[TraceTarget]) -> Vec<PathFinding> {
-    let nodes: BTreeMap<NodeId, Id> = targets.iter().filter_map(|it| Some((it.node?, it.network))).collect();
+    let nodes: BTreeMap<NodeId, Id> = targets.iter().filter_map(|it| Some((it.node?, it.network))).into_map();
     let mut sessions = None;
     if nodes.values().any(Id::is_encrypted) {
         let control = control.clone();

@@ -1,6 +1,7 @@
 //! Collects the findings of an explanation, and puts them into the order in which a packet meets them.
 
 use crate::api::{Explanation, Step, StepResult};
+use crate::core::compact::OrderBy;
 
 const STEP_ORDER: [&str; 10] =
     ["source", "name", "route", "backend", "port", "path", "policy", "interface", "listener", "connect"];
@@ -88,7 +89,7 @@ impl StepLog {
 
     fn finish(mut self, may_fold: fn(&str) -> bool) -> Explanation {
         // Of two rows that say the same, the worse one stays.
-        self.findings.sort_by_key(|it| std::cmp::Reverse(severity(it.row.result)));
+        self.findings.order_by_key(|it| std::cmp::Reverse(severity(it.row.result)));
         let mut all: Vec<Finding> = Vec::new();
         for finding in self.findings {
             let says = |row: &Step| (row.step.clone(), row.found.clone(), row.node_name.clone());
@@ -96,7 +97,7 @@ impl StepLog {
                 all.push(finding);
             }
         }
-        all.sort_by_key(|it| (rank(&it.row.step), severity(it.row.result)));
+        all.order_by_key(|it| (rank(&it.row.step), severity(it.row.result)));
         let mut steps = Vec::new();
         for kind in all.chunk_by(|a, b| (&a.row.step, a.row.result) == (&b.row.step, b.row.result)) {
             let is_folded = kind.len() > MAX_ROWS_OF_A_KIND + 1 && may_fold(&kind[0].row.step);

@@ -13,6 +13,7 @@ use super::route::TraceTarget;
 use super::source::TraceSource;
 use crate::api::probe::{ContainerState, InspectRequest, ListeningSocket, ProbeQuery, ProbeWatchRequest, TapSightings};
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 use crate::core::probe::{ProbeAnswer, ProbeSighting};
 use crate::daemon::Control;
 use crate::daemon::peer_query::PeerQuery;
@@ -277,7 +278,7 @@ impl Survey {
 
     /// The state and the listeners of each target, by its index.
     async fn inspect(&self, control: &Arc<Control>) -> Vec<Inspection> {
-        let clients: BTreeSet<IpAddr> = self.calls.iter().filter_map(|call| Some(call.client?.ip())).collect();
+        let clients: BTreeSet<IpAddr> = self.calls.iter().filter_map(|call| Some(call.client?.ip())).into_set();
         let mut asked = Vec::new();
         for (node, targets) in self.by_node() {
             asked.push(self.inspect_host(control, node, targets, clients.iter().copied().collect()));

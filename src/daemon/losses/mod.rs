@@ -16,6 +16,7 @@ use super::control::Control;
 use super::state::DaemonShared;
 use super::watchdog::every;
 use crate::core::cluster::replica::EntryRefusal;
+use crate::core::compact::CollectBTree;
 use crate::core::stats::drops::DropReason;
 
 /// Samples the counters until the runtime ends. Waits for neither the workers nor the disk.
@@ -43,7 +44,7 @@ pub(super) async fn run(control: Arc<Control>) {
 /// All counters by name, the drop reasons among them.
 fn counters(shared: &DaemonShared) -> BTreeMap<&'static str, u64> {
     let snapshot = shared.dataplane.counters();
-    let mut all: BTreeMap<_, _> = snapshot.traffic().iter().copied().collect();
+    let mut all = snapshot.traffic().iter().copied().into_map();
     all.extend(DropReason::ALL.iter().map(|reason| (reason.name(), snapshot.drops(*reason))));
     all.extend(shared.dns.counters());
     all.insert(causes::HOLDER_OVERFLOWS, shared.plan.load().holder_overflows());

@@ -16,6 +16,7 @@ use super::named::{NamedParty, bare};
 use super::refusals::RuleTexts;
 use crate::api::{Party, PartyKind};
 use crate::core::Now;
+use crate::core::compact::OrderBy;
 use crate::core::connections::LocalEndpointKey;
 use crate::core::node::{NamespaceId, NodeState, Sandbox};
 use crate::core::release::Release;
@@ -84,7 +85,7 @@ impl NameSnapshot {
             census.nodes.insert(node.vtep, (node.name.clone(), Release::of(&node.program) > Release::FIRST));
         }
         let mut local: Vec<&EndpointRecord> = host.tables.endpoints_here().collect();
-        local.sort_unstable_by(|a, b| (&a.created, &a.name, a.id).cmp(&(&b.created, &b.name, b.id)));
+        local.order_by(|a, b| (&a.created, &a.name, a.id).cmp(&(&b.created, &b.name, b.id)));
         local.into_iter().for_each(|endpoint| census.add_local(host, endpoint));
         census
     }

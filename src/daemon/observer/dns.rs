@@ -10,6 +10,7 @@ use super::named::{NamedParty, timestamp};
 use crate::api::conditions::DNS_PROTOCOL;
 use crate::api::{self, PartyKind};
 use crate::core::Now;
+use crate::core::compact::OrderBy;
 use crate::core::connections::Denial;
 use crate::core::dns::{CLUSTER_DOMAIN, DnsSummary};
 
@@ -44,7 +45,7 @@ impl AskedNames {
         }
         if self.0.len() > MAX_NAMED_ADDRESSES {
             let mut all: Vec<_> = self.0.drain().collect();
-            all.sort_unstable_by_key(|(_, known)| std::cmp::Reverse(known.used));
+            all.order_by_key(|(_, known)| std::cmp::Reverse(known.used));
             self.0.extend(all.into_iter().take(MAX_NAMED_ADDRESSES / 2));
         }
     }

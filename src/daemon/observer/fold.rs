@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use super::named::bare;
 use crate::api::{LinkReport, Party, PartyKind, RefusingRule, Verdict};
+use crate::core::compact::OrderBy;
 
 /// What links give up, in this order. The *peer* is the end whose host has not reported the link.
 #[derive(Clone, Copy)]
@@ -49,7 +50,7 @@ impl LinkFolding<'_> {
             self.fold(links, self.max_links.saturating_sub(failed.len()));
             links.extend(failed);
         }
-        links.sort_by_key(size);
+        links.order_by_key(size);
         (before - links.len()) as u64
     }
 

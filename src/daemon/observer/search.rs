@@ -10,6 +10,7 @@ use super::filter::{FlowEnd, FlowView};
 use crate::api::conditions::{FlowConditions, Selector};
 use crate::api::{ListCoverage, PartyKind};
 use crate::core::Now;
+use crate::core::compact::OrderBy;
 
 /// One host's part of [`crate::api::FlowList`] or [`crate::api::DnsQueryList`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,7 +64,7 @@ impl<'a, T: Clone> FlowSearch<'a, T> {
 
     pub(super) fn finish<U>(mut self, next: u64, show: impl Fn(&T) -> U) -> HostList<U> {
         self.trim();
-        self.latest.sort_by_key(|(began, _)| *began);
+        self.latest.order_by_key(|(began, _)| *began);
         let items = self.latest.iter().map(|(_, item)| show(item)).collect();
         HostList { items, left_out: self.left_out, next, seen: self.seen, warnings: Vec::new() }
     }

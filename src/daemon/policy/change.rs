@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::view;
 use crate::api;
 use crate::core::Now;
+use crate::core::compact::CollectBTree;
 use crate::core::node::NodeState;
 use crate::core::policy::{Action, Direction, Peer, Rule, RuleSpec, Subject, Target};
 use crate::core::tables::{Id, Refusal, Tables, listed};
@@ -72,7 +73,7 @@ fn apply(
     subjects: &[Subject],
     change: &api::PolicyChange,
 ) -> Result<api::PolicyChanged, Refusal> {
-    let add: BTreeSet<Rule> = host.resolve_rules(&change.add)?.into_iter().collect();
+    let add: BTreeSet<Rule> = host.resolve_rules(&change.add)?.into_iter().into_set();
     let add: Vec<Rule> = add.into_iter().collect();
     let mut changed = api::PolicyChanged { notes: unknown_names(&host.tables, &add), ..Default::default() };
     for (subject, mut remove) in removals(host, subjects, change)? {
@@ -86,7 +87,7 @@ fn apply(
         let (name, digest) = (host.tables.subject_name(&subject), subject.digest());
         changed.added.extend(add.iter().map(|rule| view::rule(&name, rule.id(&digest), rule)));
         changed.removed.extend(remove.iter().map(|rule| view::rule(&name, rule.id(&digest), rule)));
-        let gone: BTreeSet<Rule> = remove.iter().chain(&add).map(Rule::enforced).collect();
+        let gone: BTreeSet<Rule> = remove.iter().chain(&add).map(Rule::enforced).into_set();
         let kept = old.iter().filter(|rule| !gone.contains(&rule.enforced()));
         let new: Vec<Rule> = kept.chain(&add).cloned().collect();
         for note in consequences(host, &subject, &old, &new) {
@@ -104,13 +105,13 @@ fn apply(
 
 /// Has each of `subjects`, also without anything to remove.
 fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) -> Result<Removals, Refusal> {
-    let mut removals: Removals = subjects.iter().map(|subject| (subject.clone(), Vec::new())).collect();
+    let mut removals: Removals = subjects.iter().map(|subject| (subject.clone(), Vec::new())).into_map();
     if change.remove.is_empty() {
         return Ok(removals);
     }
     let sets = host.tables.rule_sets().filter(|(subject, _)| subjects.is_empty() || subjects.contains(subject));
     let all = sets.flat_map(|(subject, set)| set.with_ids().map(move |(id, rule)| (id.to_string(), (subject, rule))));
-    let by_id: BTreeMap<String, (&Subject, &Rule)> = all.collect();
+    let by_id: BTreeMap<String, (&Subject, &Rule)> = all.into_map();
     let mut targets = Vec::new();
     for word in &change.remove {
         let alike = by_id.range(word.clone()..).take_while(|(id, _)| id.starts_with(word.as_str()));
@@ -164,7 +165,7 @@ fn unknown_names(tables: &Tables, rules: &[Rule]) -> Vec<String> {
     }
     let names = tables.peer_names();
     let unknown: BTreeSet<String> =
-        named.into_iter().filter(|peer| names.is_unknown(peer)).map(Peer::to_string).collect();
+        named.into_iter().filter(|peer| names.is_unknown(peer)).map(Peer::to_string).into_set();
     let note = || format!("nothing is called {} yet: the rule holds for whatever gets that name", listed(&unknown));
     (!unknown.is_empty()).then(note).into_iter().collect()
 }
@@ -180,7 +181,7 @@ fn consequences(host: &NodeState, subject: &Subject, old: &[Rule], new: &[Rule])
         };
         let others = || {
             let sets = endpoints.iter().flat_map(|endpoint| tables.rule_sets_of(endpoint));
-            let sets: BTreeMap<_, _> = sets.filter(|(other, _)| *other != subject).collect();
+            let sets = sets.filter(|(other, _)| *other != subject).into_map();
             listed(sets.iter().filter(|(_, set)| closes(set.rules())).map(|(other, _)| tables.subject_name(other)))
         };
         notes.extend(match (closes(old), closes(new)) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use super::view;
 use crate::api;
 use crate::core::balance::BackendHealth;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::node::NodeState;
 use crate::core::policy::{
     Action, Attempt, Direction, Peer, PolicyVerdict, Ports, RefusalCause, Rule, RuleSpec, Subject, Target,
@@ -48,7 +49,7 @@ impl Control {
             return Err(Error::conflict(format!("{} has no container to check: attach one", check.subject)));
         }
         // A container on several networks uses the one that has the target, or else that of its default route.
-        own.sort_by_key(|endpoint| !endpoint.default_route);
+        own.order_by_key(|endpoint| !endpoint.default_route);
         let mut pairs: Vec<_> =
             own.iter().flat_map(|e| inside(tables, e, &peer).into_iter().map(move |to| (e, to))).collect();
         if pairs.is_empty() {
@@ -196,7 +197,7 @@ fn likely_ports(tables: &Tables, pairs: &[(&EndpointRecord, Counterpart<'_>)]) -
     let endpoints = pairs.iter().take(1).flat_map(|(own, other)| other.endpoints.iter().take(1).chain([own]));
     let rules = endpoints.flat_map(|endpoint| tables.rule_sets_of(endpoint)).flat_map(|(_, set)| set.rules());
     let allowed = rules.filter(|rule| rule.action == Action::Allow).filter_map(|rule| rule.target.ports.range);
-    let ports: BTreeSet<u16> = allowed.map(|(first, _)| first).collect();
+    let ports: BTreeSet<u16> = allowed.map(|(first, _)| first).into_set();
     [DEFAULT_CHECKED_PORT].into_iter().chain(ports).take(MAX_CHECKED_PORTS).collect()
 }
 

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use super::Control;
 use super::state::DaemonState;
 use crate::api;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::policy::{Labels, RuleSet, Subject};
 use crate::host::error::Error;
 
@@ -52,7 +53,7 @@ impl Control {
             let name = tables.subject_name(subject);
             rules.extend(set.with_ids().map(|(id, rule)| view::rule(&name, id, rule)));
         }
-        rules.sort_by(|a, b| a.subject.cmp(&b.subject));
+        rules.order_by(|a, b| a.subject.cmp(&b.subject));
         Ok(api::Policy { rules, warnings: self.policy_warnings(&state) })
     }
 
@@ -66,6 +67,6 @@ impl Control {
     pub(super) fn endpoint_labels(&self) -> BTreeMap<String, Labels> {
         let state = self.lock();
         let tables = &state.host.tables;
-        tables.endpoints().filter_map(|e| Some((e.id.to_string(), tables.labels_of(&e.id)?.clone()))).collect()
+        tables.endpoints().filter_map(|e| Some((e.id.to_string(), tables.labels_of(&e.id)?.clone()))).into_map()
     }
 }

@@ -13,6 +13,7 @@ use self::record::ReattachRecord;
 use super::state::{ActiveProblem, DaemonShared, DaemonState, locked};
 use crate::api;
 use crate::core::Now;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{EndpointRecord, Id};
 use crate::host::error::Error;
 use crate::host::restarted;
@@ -29,7 +30,7 @@ pub(super) struct Reattacher {
 impl Reattacher {
     pub(super) fn open(shared: Arc<DaemonShared>) -> Result<Reattacher, Error> {
         let all = shared.store.all(store::FOLLOWED)?.into_iter().map(|(_, record)| record);
-        Ok(Reattacher { all: Mutex::new(all.collect()), shared })
+        Ok(Reattacher { all: Mutex::new(all.into_map()), shared })
     }
 
     /// Stores the request, pinned to the endpoint's name, addresses and MAC.

@@ -16,6 +16,7 @@ use std::net::IpAddr;
 
 use super::state::{DaemonShared, DaemonState, LastPeerConfig};
 use crate::core::cluster::state::ClusterState;
+use crate::core::compact::CollectBTree;
 use crate::core::hidden::is_hidden;
 use crate::core::node::NodeState;
 use crate::core::seal::{SealConfig, SealPeer};
@@ -63,18 +64,18 @@ fn config(machine: &ClusterState, tables: &Tables, port: u16) -> SealConfig {
 /// The VTEPs that need a session with this one: those that share an encrypted network with it, or exchange ingress
 /// traffic of one.
 fn wanted(tables: &Tables, members: impl Iterator<Item = IpAddr>) -> BTreeSet<IpAddr> {
-    let encrypted: BTreeSet<&Id> = tables.networks().filter(|n| n.encrypted()).map(|n| &n.id).collect();
+    let encrypted: BTreeSet<&Id> = tables.networks().filter(|n| n.encrypted()).map(|n| &n.id).into_set();
     if encrypted.is_empty() {
         return BTreeSet::new();
     }
     let here = tables.endpoints_here().map(|e| &e.network);
-    let mut shared: BTreeSet<&Id> = here.filter(|id| encrypted.contains(id)).collect();
+    let mut shared: BTreeSet<&Id> = here.filter(|id| encrypted.contains(id)).into_set();
     let entrances = tables.entrances().into_iter().filter(|id| encrypted.contains(id));
-    let entrances: BTreeSet<&Id> = entrances.collect();
+    let entrances: BTreeSet<&Id> = entrances.into_set();
     // A local endpoint is on a network with published ports, whose clients may enter at any node.
     if entrances.iter().any(|id| shared.contains(id)) {
-        return members.collect();
+        return members.into_set();
     }
     shared.extend(entrances);
-    shared.into_iter().flat_map(|id| tables.vteps_with_endpoints(*id)).collect()
+    shared.into_iter().flat_map(|id| tables.vteps_with_endpoints(*id)).into_set()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::api;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::seal::{PeerPath, SessionReport};
 use crate::core::tables::{EndpointLocation, Id, NetworkRecord, Tables};
 use crate::daemon::state::{ActiveProblem, DaemonState};
@@ -31,7 +32,7 @@ impl SessionViews {
         });
         // Omit sessions with nothing to report, of which a large cluster has many.
         let paths = reports.iter().filter_map(|report| Some((report.node, path(report, &name)?)));
-        SessionViews(sessions.filter(|(_, session)| is_of_interest(session)).collect(), paths.collect())
+        SessionViews(sessions.filter(|(_, session)| is_of_interest(session)).into_map(), paths.into_map())
     }
 
     /// The path to a host, if one of the two is hidden.
@@ -69,7 +70,7 @@ fn session(report: &SessionReport, node: String, wanted: bool) -> api::Session {
         handshakes: session.map_or(0, |s| s.handshakes),
         sealed: report.sealed,
         opened: report.opened,
-        drops: report.drops.iter().map(|(reason, n)| ((*reason).to_owned(), *n)).collect(),
+        drops: report.drops.iter().map(|(reason, n)| ((*reason).to_owned(), *n)).into_map(),
         trouble: report.trouble.clone(),
     }
 }
@@ -99,9 +100,9 @@ pub(in crate::daemon) fn encrypted(
     let all = state.host.tables.networks().filter(|n| n.encrypted());
     let of = |n| network(&state.host.tables, &state.host.remote_nodes, &sessions, n, name);
     let mut networks: Vec<api::EncryptedNetwork> = all.map(of).collect();
-    networks.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    networks.order_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let mut sessions: Vec<api::Session> = sessions.0.into_values().collect();
-    sessions.sort_by(|a, b| a.node.cmp(&b.node));
+    sessions.order_by(|a, b| a.node.cmp(&b.node));
     api::Encrypted { ciphers: ciphers(ability), networks, sessions }
 }
 
@@ -124,13 +125,13 @@ pub(super) fn network(
     let read = tables.ledger(&network.id).unwrap_or_default();
     let here = tables.endpoints_of(&network.id).any(|e| e.holder == EndpointLocation::Here);
     let there = tables.endpoints_of(&network.id).filter(|_| here);
-    let there: BTreeSet<NodeId> = there.filter_map(|e| nodes.get(&e.id).copied()).collect();
+    let there: BTreeSet<NodeId> = there.filter_map(|e| nodes.get(&e.id).copied()).into_set();
     let unreachable = there.iter().filter_map(|node| {
         let reason = sessions.obstacle(node)?;
         Some(api::Unreachable { node: name(node), reason })
     });
     let mut unreachable: Vec<api::Unreachable> = unreachable.collect();
-    unreachable.sort_by(|a, b| a.node.cmp(&b.node));
+    unreachable.order_by(|a, b| a.node.cmp(&b.node));
     api::EncryptedNetwork {
         name: network.name.clone(),
         id: network.id.to_string(),

@@ -16,6 +16,7 @@ use self::view::ServiceIndex;
 use super::Control;
 use super::state::new_id;
 use crate::api;
+use crate::core::compact::OrderBy;
 use crate::core::node::ServiceNetworkChange;
 use crate::core::tables::{Id, check_list_lengths};
 use crate::host::error::Error;
@@ -27,7 +28,7 @@ impl Control {
         let survey = ServiceIndex::new(self, &state);
         let shown = state.host.tables.shown_services();
         let mut all: Vec<_> = shown.map(|s| survey.show(s)).collect();
-        all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+        all.order_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
         all
     }
 

@@ -7,6 +7,7 @@ use crate::api;
 use crate::core::Now;
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceRecord, UnreachableReason, listed,
 };
@@ -43,7 +44,7 @@ impl<'a> ServiceIndex<'a> {
         }
         let holder =
             |(network, ip): &(&'a Id, IpAddr)| Some(((*network, *ip), state.host.tables.endpoint_at(network, *ip)?));
-        let taken = vips.keys().filter_map(holder).collect();
+        let taken = vips.keys().filter_map(holder).into_map();
         let (now, machine) = (control.now(), &state.host.machine);
         let mut away = BTreeMap::<_, Vec<_>>::new();
         for (node, network, id, body) in machine.endpoints_away(now) {
@@ -59,7 +60,7 @@ impl<'a> ServiceIndex<'a> {
         let away = self.away.get(&service.id).into_iter().flatten();
         let away = away.filter_map(|endpoint| self.absent(service, *endpoint));
         let mut backends: Vec<api::Backend> = here.chain(away).collect();
-        backends.sort_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
+        backends.order_by(|a, b| (&a.network, &a.name, &a.id).cmp(&(&b.network, &b.name, &b.id)));
         let networks = service.networks.iter().filter_map(|id| {
             let network = tables.get_network(id)?;
             let vips = tables.vips(&service.id, id).filter(|_| service.mode == Mode::Vip);
@@ -264,7 +265,7 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &DaemonState) ->
 /// The services that have, or ever had, an endpoint on any node, even one that is down.
 pub(in crate::daemon) fn served(state: &DaemonState, now: Now) -> BTreeSet<Id> {
     let (tables, away) = (&state.host.tables, state.host.machine.endpoints_away(now));
-    let mut served: BTreeSet<Id> = away.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
+    let mut served: BTreeSet<Id> = away.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).into_set();
     served.extend(tables.services().map(|s| s.id).filter(|id| tables.backends_of(id).any(|e| tables.is_made(e))));
     served.extend(&state.problems.served);
     served.retain(|id| state.host.tables.get_service(id).is_some());

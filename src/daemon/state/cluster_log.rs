@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::state::ClusterState;
 use crate::core::cluster::voting::RemovalReason;
+use crate::core::compact::CollectBTree;
 
 /// The state of the cluster that was logged last.
 #[derive(Debug)]
@@ -151,7 +152,7 @@ fn members(machine: &ClusterState) -> BTreeMap<NodeId, LoggedMember> {
         let name = machine.replica().node(&id)?.name.clone();
         Some((id, LoggedMember { name, failed: machine.down_since(&id).is_some() }))
     });
-    known.collect()
+    known.into_map()
 }
 
 fn departure(machine: &ClusterState, id: &NodeId, node: String) -> ClusterLogEvent {

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, watch};
 
 use super::{ClusterRuntime, StoredIdentity};
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
+use crate::core::compact::CollectBTree;
 use crate::core::node::{self, Attachment, EndpointOwner, NodeState};
 use crate::core::tables::Id;
 use crate::host::error::Error;
@@ -127,10 +128,10 @@ impl Journal {
     pub(in crate::daemon) fn mark_unsaved(&mut self, batch: JournalBatch) {
         self.anew |= batch.anew.is_some();
         self.add(node::DirtyRecords {
-            entries: batch.entries.into_iter().map(|(key, _)| key).collect(),
-            attachments: batch.attachments.into_iter().map(|(id, _)| id).collect(),
-            vteps: batch.vteps.into_iter().map(|(id, _)| id).collect(),
-            endpoint_owners: batch.endpoint_owners.into_iter().map(|(id, _)| id).collect(),
+            entries: batch.entries.into_iter().map(|(key, _)| key).into_set(),
+            attachments: batch.attachments.into_iter().map(|(id, _)| id).into_set(),
+            vteps: batch.vteps.into_iter().map(|(id, _)| id).into_set(),
+            endpoint_owners: batch.endpoint_owners.into_iter().map(|(id, _)| id).into_set(),
         });
     }
 

@@ -41,6 +41,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
+use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
@@ -196,7 +197,7 @@ impl DaemonShared {
         tables.restore(store.all(store::VTEPS)?.into_iter().map(keyed));
         let started = Instant::now();
         let (cluster, machine) = ClusterRuntime::open(&store, &options, &underlay, started.elapsed())?;
-        let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).collect();
+        let attachments = store.all(store::ATTACHMENTS)?.into_iter().map(|(_, r)| r).into_map();
         let dns = DnsServer::open(&store, &options.dns)?;
         let dataplane = Arc::new(dataplane);
         dns.service.gates.connect(&dataplane);

@@ -20,6 +20,7 @@ use super::state::random;
 use super::{Control, cluster};
 use crate::api::{Check, PeerVerification, Verification, Verify};
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 use crate::core::stats::drops::DropReason;
 use crate::host::error::{Error, failed};
 use crate::wire::mac::Mac;
@@ -237,7 +238,7 @@ struct VerifyRun<'a> {
 impl VerifyRun<'_> {
     /// Sends frames over the network, and retransmits lost ones. Returns how many were echoed.
     fn ask(&mut self, frames: &[Vec<u8>]) -> usize {
-        let mut missing: BTreeSet<Vec<u8>> = frames.iter().map(|f| mark_of(f)).collect();
+        let mut missing: BTreeSet<Vec<u8>> = frames.iter().map(|f| mark_of(f)).into_set();
         let deadline = Instant::now() + ECHO_TIMEOUT;
         while !missing.is_empty() && Instant::now() < deadline {
             for frame in frames.iter().filter(|frame| missing.contains(&mark_of(frame))) {

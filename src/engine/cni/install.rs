@@ -1,6 +1,5 @@
 //! `vxmesh install cni`: installs the plug-in's symlink and a network's conflist.
 
-use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,6 +9,7 @@ use serde_json::{Value, json};
 use super::{CNI_PLUGIN_NAME, keys, loopback};
 use crate::api;
 use crate::client::{Client, path};
+use crate::core::compact::CollectBTree;
 use crate::engine::steps::{InstallSteps, has_mark, is_own_link, link, remove, write};
 
 /// CNI binary directories. The first is the specification's.
@@ -132,7 +132,7 @@ fn allowed(network: &str, allow: &[String], before: Option<&str>) -> Option<Valu
     let known = before.as_ref().and_then(Value::as_array).into_iter().flatten();
     let known = known.filter_map(Value::as_str);
     let all = [network].into_iter().chain(known).chain(allow.iter().map(String::as_str));
-    Some(json!(all.collect::<BTreeSet<&str>>()))
+    Some(json!(all.into_set()))
 }
 
 /// A network's conflist. Engines fill `runtimeConfig` only for the keys under `capabilities`.

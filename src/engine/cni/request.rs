@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::error::{self, CniError};
 use super::keys;
 use crate::api::{self, Origin, Published, Sandbox};
+use crate::core::compact::CollectBTree;
 use crate::core::limits::bandwidth::{Bandwidth, BitRate};
 use crate::core::policy::Labels;
 use crate::engine::containers::{self, nullable};
@@ -79,7 +80,7 @@ impl CniEnv {
             container: needed("CNI_CONTAINERID")?,
             ifname: needed("CNI_IFNAME")?,
             netns: variable("CNI_NETNS").unwrap_or_default(),
-            args: pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            args: pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into_map(),
         })
     }
 

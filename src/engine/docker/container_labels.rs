@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::api::DockerApiError;
 use super::inspect::{ContainerConfig, ContainerInspect};
 use super::state::DockerDriver;
+use crate::core::compact::CollectBTree;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::Id;
 use crate::engine::labels;
@@ -99,14 +100,14 @@ impl DockerDriver {
         let known = &mut *self.known();
         known.label_problems.retain(|id, _| local.contains(id));
         let of_endpoints = known.label_problems.values().map(|(container, _)| container);
-        of_endpoints.chain(known.unreached_labels.keys()).cloned().collect()
+        of_endpoints.chain(known.unreached_labels.keys()).cloned().into_set()
     }
 
     pub(super) fn label_problems(&self) -> Vec<String> {
         let known = self.known();
         // A container on two networks has the same problem twice.
         let of_endpoints = known.label_problems.values().map(|(_, problem)| problem);
-        let sentences: BTreeSet<&String> = of_endpoints.chain(known.unreached_labels.values()).collect();
+        let sentences: BTreeSet<&String> = of_endpoints.chain(known.unreached_labels.values()).into_set();
         let more = sentences.len().saturating_sub(MAX_LABEL_PROBLEMS);
         let more = (more > 0).then(|| format!("{more} more containers have problems with their labels"));
         sentences.into_iter().take(MAX_LABEL_PROBLEMS).cloned().chain(more).collect()

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use super::api::DockerApiError;
 use super::events::{DockerEventActor, DockerEvents};
 use super::state::DockerDriver;
+use crate::core::compact::CollectBTree;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
 use crate::host::error::blocking;
@@ -52,7 +53,7 @@ struct ListedNetworks {
 impl ListedContainer {
     fn labelled(self) -> Option<(String, Option<BTreeSet<String>>)> {
         first_setting(self.labels.keys())?;
-        Some((self.id, Some(self.network_settings.networks.into_keys().collect())))
+        Some((self.id, Some(self.network_settings.networks.into_keys().into_set())))
     }
 }
 
@@ -80,7 +81,7 @@ impl DockerDriver {
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
-        self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).collect();
+        self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
         tokio::spawn(self.clone().store_labelled());
         while let Some(event) = events.next().await {
             let DockerEventActor { id, attributes } = event.actor;
@@ -110,7 +111,7 @@ impl DockerDriver {
     /// After a reboot, dockerd starts containers before its API answers.
     async fn store_labelled(self: Arc<DockerDriver>) {
         let _turn = self.storing_labelled.lock().await;
-        let networks = self.known().labelled.values().flatten().flatten().cloned().collect();
+        let networks = self.known().labelled.values().flatten().flatten().cloned().into_set();
         let control = self.control.clone();
         if let Err(e) = blocking(move || control.keep_labelled_networks(&networks)).await {
             tracing::warn!("cannot store which networks of Docker have containers with rules: {e}");

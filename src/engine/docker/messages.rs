@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Bind, NewNetwork, Protocol, PublishMode, Published, Refusal};
 use crate::daemon::engine::HostPortRequest;
 use crate::engine::containers::{self, nullable};
@@ -133,14 +134,14 @@ impl DriverNetworkRequest {
     /// The options that the user gave.
     pub(super) fn options(&self) -> BTreeMap<String, String> {
         let given = match self.options.get(GENERIC_OPTIONS_KEY) {
-            Some(Value::Object(generic)) => generic.clone().into_iter().collect(),
+            Some(Value::Object(generic)) => generic.clone().into_iter().into_map(),
             _ => self.options.clone(),
         };
         let text = |(key, value)| match value {
             Value::String(text) => Some((key, text)),
             _ => None,
         };
-        given.into_iter().filter_map(text).collect()
+        given.into_iter().filter_map(text).into_map()
     }
 
     /// The request for a network with this name in the cluster.

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use super::api::DockerApiError;
 use super::ids::SWARM_DRIVER;
 use super::state::{DockerDriver, provide_network};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Id, NewNetwork};
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -50,7 +51,7 @@ impl DockerDriver {
             .into_iter()
             .filter(|network| network.allocator == AddressAllocator::Engine)
             .map(|network| network.id)
-            .collect();
+            .into_set();
         let listed: Vec<SwarmNetwork> = self.api.get("/networks").await?;
         for id in listed.iter().filter_map(|network| self.find_network(&network.id)) {
             gone.remove(&id);

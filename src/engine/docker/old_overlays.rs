@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::api::{DockerApi, DockerApiError};
 use super::proxy::stacks::CONTEXT_LABEL;
+use crate::core::compact::CollectBTree;
 
 /// Networks of Docker's own driver: `{"driver":["overlay"]}`.
 const OVERLAY_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlay%22%5D%7D";
@@ -33,9 +34,9 @@ pub(super) async fn problems(api: &DockerApi) -> Result<Vec<String>, DockerApiEr
     // Older clients write the networks beside the template.
     let lists = services.iter().flat_map(|s| [&s["Spec"]["TaskTemplate"]["Networks"], &s["Spec"]["Networks"]]);
     let used: BTreeSet<&str> =
-        lists.filter_map(Value::as_array).flatten().filter_map(|to| to["Target"].as_str()).collect();
+        lists.filter_map(Value::as_array).flatten().filter_map(|to| to["Target"].as_str()).into_set();
     let names: BTreeSet<String> =
-        networks.into_iter().filter(|n| used.contains(n.id.as_str())).map(|n| n.name).collect();
+        networks.into_iter().filter(|n| used.contains(n.id.as_str())).map(|n| n.name).into_set();
     let sentence = |name| {
         format!(
             "network {name} still has Docker's own overlay driver, though its stack was deployed in the context \

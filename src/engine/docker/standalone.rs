@@ -15,6 +15,7 @@ use super::api::DockerApiError;
 use super::ipam::IPAM_ADDRESS_SPACE;
 use super::state::{DockerDriver, provide_network};
 use super::{ids, messages, options};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord};
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -43,7 +44,7 @@ impl NetworkListItem {
     fn cluster_labels(&self) -> BTreeMap<String, String> {
         let ignored = self.options.iter().flatten().filter(|(key, _)| options::is_only_in_docker(key));
         let ignored = ignored.map(|(key, value)| (format!("{IGNORED_OPTION_LABEL}{key}"), value.clone()));
-        self.labels.clone().into_iter().flatten().chain(ignored).collect()
+        self.labels.clone().into_iter().flatten().chain(ignored).into_map()
     }
 }
 
@@ -59,7 +60,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
             () = sleep(NETWORK_SYNC_INTERVAL) => {}
         }
         // Before the comparison: a network that is created meanwhile starts the next one.
-        known = docker.control.all_networks().into_iter().map(|network| network.id).collect();
+        known = docker.control.all_networks().into_iter().map(|network| network.id).into_set();
         declined.retain(|id, _| known.contains(id));
         if let Err(e) = docker.reconcile_networks(&mut declined).await {
             tracing::debug!("{e}");
@@ -96,7 +97,7 @@ impl DockerDriver {
     }
 
     fn create_cluster_network(&self, new: &messages::DriverNetworkRequest) -> Result<NetworkRecord, Error> {
-        let ranges: BTreeMap<IpNet, Option<IpNet>> = self.known().subnets.iter().copied().collect();
+        let ranges: BTreeMap<IpNet, Option<IpNet>> = self.known().subnets.iter().copied().into_map();
         let range_of = |net: &IpNet| ranges.get(net).copied().flatten();
         for pool in new.pools() {
             let range = range_of(&pool.pool).unwrap_or(pool.pool);

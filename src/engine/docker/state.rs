@@ -11,6 +11,7 @@ use super::api::DockerApi;
 use super::messages::DriverEndpointInterface;
 use super::replies::DriverScope;
 use super::{ids, options};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{Id, NetworkRecord, NewNetwork};
 use crate::daemon::Control;
 use crate::host::Error;
@@ -84,7 +85,7 @@ pub(super) fn provide_network(control: &Control, id: &str, mut new: NewNetwork) 
 impl DockerDriver {
     /// Loads the stored network ids. `socket` is dockerd's.
     pub(super) fn new(control: Arc<Control>, socket: &Path) -> Result<DockerDriver, Error> {
-        let networks = control.engine_networks()?.into_iter().collect();
+        let networks = control.engine_networks()?.into_iter().into_map();
         // The stored networks count as one container's, until dockerd lists its own.
         let labelled = [(String::new(), Some(control.labelled_networks()?))].into();
         Ok(DockerDriver {

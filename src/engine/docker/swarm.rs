@@ -18,6 +18,7 @@ use super::api::DockerApiError;
 use super::ids;
 use super::proxy::PUBLISH_LABEL;
 use super::state::DockerDriver;
+use crate::core::compact::CollectBTree;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::{EngineServiceState, Id, MAX_NETWORK_ALIASES, Mode, ServiceCreate, ServiceRecord};
 use crate::engine::settings;
@@ -161,7 +162,7 @@ impl DockerDriver {
         }));
         service.engine.is_dormant =
             record.needs_no_tasks() || record.has_completed(stopping) && !self.control.has_backends(&service.id);
-        let containers = stopping.iter().filter_map(|task| task.running_container()).collect();
+        let containers = stopping.iter().filter_map(|task| task.running_container()).into_set();
         let endpoints = self.control.backends_in(&service.id, &containers);
         faults.extend(drain(&mut service, &endpoints));
         if service.engine.aliases.values().any(|aliases| aliases.len() > MAX_NETWORK_ALIASES) {
@@ -225,8 +226,9 @@ impl DockerDriver {
 /// are too many.
 fn drain(service: &mut ServiceRecord, endpoints: &[Id]) -> Option<String> {
     let mut endpoints = endpoints.iter();
-    service.weights = endpoints.by_ref().take(MAX_DRAINING_IN_ENTRY).map(|endpoint| (*endpoint, 0)).collect();
-    service.engine.stopping = endpoints.by_ref().take(MAX_DRAINING_IN_EXTENSION).map(EngineServiceState::key).collect();
+    service.weights = endpoints.by_ref().take(MAX_DRAINING_IN_ENTRY).map(|endpoint| (*endpoint, 0)).into_map();
+    service.engine.stopping =
+        endpoints.by_ref().take(MAX_DRAINING_IN_EXTENSION).map(EngineServiceState::key).into_set();
     let most = MAX_DRAINING_IN_ENTRY + MAX_DRAINING_IN_EXTENSION;
     endpoints.next().map(|_| {
         format!("stops over {most} endpoints at once, and the others get connections until their signal: stop fewer")

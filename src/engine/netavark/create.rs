@@ -7,6 +7,7 @@ use anyhow::bail;
 use super::request::NetavarkNetwork;
 use crate::api::{self, NetworkCreate};
 use crate::client::{Client, path};
+use crate::core::compact::CollectBTree;
 use crate::core::policy::parse_targets;
 use crate::engine::dual_stack;
 use crate::engine::podman_labels::network_rules;
@@ -51,7 +52,7 @@ fn check_rules(asked: &[api::RuleSpec], known: &[api::PolicyRule], network: &str
         wanted.extend(targets.iter().map(|target| (*action, *direction, bare(&target.to_string()))));
     }
     let known = known.iter().filter(|rule| !rule.dry_run).map(|rule| (rule.action, rule.direction, bare(&rule.target)));
-    let known: BTreeSet<_> = known.collect();
+    let known = known.into_set();
     let lacking = wanted.difference(&known).map(|rule| ("without", rule));
     let further = known.difference(&wanted).filter(|(action, ..)| *action == api::Action::Allow);
     if let Some((with, (action, _, target))) = lacking.chain(further.map(|rule| ("with", rule))).next() {

@@ -6,6 +6,7 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use super::DaemonOptions;
+use crate::core::compact::CollectBTree;
 
 impl DaemonOptions {
     /// Each key with its value. `null` stands for a feature that is off. The token is not an option; only its file is.
@@ -68,7 +69,7 @@ impl DaemonOptions {
             ("token-file", json!(fleet.as_ref().map(|fleet| fleet.token_file.to_string_lossy()))),
             ("forget-after", json!(forget_after.map(|time| humantime::format_duration(time).to_string()))),
         ];
-        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+        settings.into_iter().map(|(key, value)| (key.to_owned(), value)).into_map()
     }
 }
 

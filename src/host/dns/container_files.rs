@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, openat, readlinkat, statat};
 
 use super::{etc_netns, nofollow};
+use crate::core::compact::OrderBy;
 use crate::core::node::{Attachment, Sandbox};
 use crate::host::netns;
 
@@ -51,7 +52,7 @@ fn of_processes(place: &Attachment) -> Option<ResolverFiles> {
     let inside = netns::of_processes().ok()?.into_iter().filter(|(id, _)| *id == place.namespace);
     let mut roots: Vec<PathBuf> = inside.filter_map(|(_, path)| Some(path.parent()?.parent()?.join("root"))).collect();
     if let Sandbox::Pid(pid) = place.sandbox {
-        roots.sort_by_key(|root| !root.starts_with(format!("/proc/{pid}")));
+        roots.order_by_key(|root| !root.starts_with(format!("/proc/{pid}")));
     }
     roots.iter().take(MAX_PROCESSES_TRIED).find_map(|root| {
         let resolv_conf = read_in_root(root, "etc/resolv.conf").ok()?;

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::client::DnsClient;
+use crate::core::compact::CollectBTree;
 use crate::core::dns::forward::UPSTREAM_TOTAL_TIMEOUT;
 use crate::core::dns::gate::{GatedPort, NameGate, NameRefusal, ReviewedAnswer, as_server_failure};
 use crate::core::node::NodeState;
@@ -42,7 +43,7 @@ impl NameGates {
             }
         }
         let gates = ports.into_iter().filter_map(|(client, ports)| Some((client, Arc::new(NameGate::new(ports)?))));
-        let gates: GatesByClient = gates.collect();
+        let gates: GatesByClient = gates.into_map();
         self.gates.send_if_modified(|known| {
             let before = std::mem::replace(known, gates);
             !before.iter().map(mode).eq(known.iter().map(mode))

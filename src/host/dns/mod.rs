@@ -74,6 +74,7 @@ use super::error::Error;
 use super::netlink::AddressEvents;
 use super::netns::{self, Namespace};
 use super::store::{self, Store};
+use crate::core::compact::CollectBTree;
 use crate::core::dns::{DnsView, DnsZone, forward};
 use crate::core::node::{self, NamespaceId, Sandbox};
 use crate::core::plan::PortId;
@@ -124,7 +125,7 @@ impl DnsServer {
     /// cluster; the host's if there are none.
     pub(crate) fn open(store: &Store, resolvers: &[IpAddr]) -> Result<DnsServer, Error> {
         let files = store.all::<ResolvConfRecord>(store::RESOLV_CONFS)?;
-        let files = files.into_iter().map(|(path, written)| (path.into(), written)).collect();
+        let files = files.into_iter().map(|(path, written)| (path.into(), written)).into_map();
         let names = DnsServer {
             service: Arc::default(),
             served: Mutex::new(ServedSandboxes { servers: BTreeMap::new(), with_dnat_rule: BTreeMap::new(), files }),
@@ -161,7 +162,7 @@ impl DnsServer {
         let (zones, subnets) = (host.tables.zones(), host.tables.subnets());
         let known = host.tables.known_name_sets();
         let mtus: BTreeMap<&Id, u16> =
-            zones.keys().filter_map(|id| Some((id, host.tables.mtu(host.tables.get_network(id)?)))).collect();
+            zones.keys().filter_map(|id| Some((id, host.tables.mtu(host.tables.get_network(id)?)))).into_map();
         let mut seen: BTreeMap<DnsClient, Vec<Arc<DnsZone>>> = BTreeMap::new();
         let mut ports = BTreeMap::new();
         for (id, attachment) in &host.attachments {
@@ -177,12 +178,12 @@ impl DnsServer {
             }
         }
         let of_engine = host.attachments.values().filter(|attachment| attachment.engine);
-        let of_engine: BTreeSet<NamespaceId> = of_engine.map(|a| a.namespace).collect();
+        let of_engine: BTreeSet<NamespaceId> = of_engine.map(|a| a.namespace).into_set();
         let domains = host
             .attachments
             .values()
             .filter_map(|attachment| Some((attachment.namespace, attachment.origin.as_ref()?.domain.as_deref()?)));
-        let domains: BTreeMap<NamespaceId, &str> = domains.collect();
+        let domains: BTreeMap<NamespaceId, &str> = domains.into_map();
         let view = |(client, zones)| {
             let view = DnsView::new(zones, subnets.clone()).with_known_names(known.clone());
             let view = match &client {
@@ -193,7 +194,7 @@ impl DnsServer {
             };
             (client, view)
         };
-        let mut views: BTreeMap<DnsClient, DnsView> = seen.into_iter().map(view).collect();
+        let mut views: BTreeMap<DnsClient, DnsView> = seen.into_iter().map(view).into_map();
         if let Some(port) = host.tables.host_port() {
             for (network, view) in views_of_host(&host.tables, &zones) {
                 let client = DnsClient::Programs(network.id);
@@ -211,7 +212,7 @@ impl DnsServer {
 
     pub(crate) fn follow_pauses(&self, host: &node::NodeState) {
         let paused = host.attachments.values().filter(|a| a.labels == node::EngineLabels::Awaited);
-        self.paused.send_replace(paused.map(|attachment| attachment.namespace).collect());
+        self.paused.send_replace(paused.map(|attachment| attachment.namespace).into_set());
     }
 
     /// Returns the DNS client behind a TAP, and its MTU.
@@ -290,7 +291,7 @@ impl DnsServer {
         let ServedSandboxes { servers, files, .. } = served;
         let wanted = wanted.iter().filter(|(sandbox, _)| servers.contains_key(sandbox));
         let wanted: BTreeMap<&PathBuf, NamespaceId> =
-            wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).collect();
+            wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).into_map();
         let stale = files.keys().filter(|path| !wanted.contains_key(path));
         for path in stale.cloned().collect::<Vec<PathBuf>>() {
             if let Err(e) = resolv::restore(store, &path, files) {

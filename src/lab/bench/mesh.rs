@@ -10,6 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use super::lanes::BenchLane;
 use super::load::LoadEndpoint;
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox};
+use crate::core::compact::CollectBTree;
 use crate::host::descriptors;
 use crate::lab::cleanup::LabGuard;
 use crate::lab::host::LabHost;
@@ -208,7 +209,7 @@ fn create_network(host: &LabHost, name: &str, second: u8, option: Option<&str>) 
         subnets: vec![IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, second, 0, 0), 16))],
         gateways: vec![Ipv4Addr::new(10, second, 255, 254).into()],
         vni: Vni::new(4200 + u32::from(second)),
-        options: option.map(|option| (option.to_owned(), String::new())).into_iter().collect(),
+        options: option.map(|option| (option.to_owned(), String::new())).into_iter().into_map(),
         ..NetworkCreate::default()
     };
     let _: Network = host.api.post("/v1/networks", &create)?;

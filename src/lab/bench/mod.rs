@@ -52,6 +52,7 @@ use anyhow::Context;
 use super::cleanup::LabGuard;
 use super::interrupt::BlockedSignals;
 use super::privilege::{self, LabPrivilege};
+use crate::core::compact::CollectBTree;
 use crate::host::progress::ProgressLine;
 use lanes::{BenchLane, BenchLaneKind, UnderlayOffload};
 use measure::LoadMeter;
@@ -101,11 +102,11 @@ fn perform(
     report: &mut BenchReport,
 ) -> anyhow::Result<()> {
     let kinds = options.rows.iter().flat_map(|row| row.kinds.iter().map(|kind| (*kind, row.wire)));
-    let lanes = build(kinds.collect(), guard, progress, report)?;
+    let lanes = build(kinds.into_set(), guard, progress, report)?;
     let subject = |row: &BenchRow| Some((row.subject()?, row.wire));
     let baselines = match &options.baseline {
         Some(binary) => {
-            let subjects = options.rows.iter().filter_map(|row| subject(row)).collect();
+            let subjects = options.rows.iter().filter_map(|row| subject(row)).into_set();
             build(subjects, &guard.with_binary(binary), progress, report)
                 .with_context(|| format!("cannot measure the baseline {}", binary.display()))?
         }

@@ -12,6 +12,7 @@ use super::options::BenchOptions;
 use super::rows::{BenchRow, BenchTarget};
 use super::sample::BenchSample;
 use super::stats::{SampleSummary, ratios};
+use crate::core::compact::CollectBTree;
 
 released_names!(lab_bench_report);
 
@@ -167,7 +168,7 @@ impl BenchRowResult {
             unit: row.unit,
             underlay: row.wire,
             target: row.target,
-            limits: row.limits.iter().copied().collect(),
+            limits: row.limits.iter().copied().into_map(),
             subject: row.subject(),
             reference: row.reference().filter(|kind| find(Some(*kind)).is_some()),
             verdict,
@@ -242,7 +243,7 @@ fn details(samples: &[BenchSample]) -> BTreeMap<&'static str, f64> {
         all.entry(name).or_default().push(*value);
     }
     let median = |(name, values): (_, Vec<f64>)| Some((name, SampleSummary::of(&values)?.median));
-    all.into_iter().filter_map(median).collect()
+    all.into_iter().filter_map(median).into_map()
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use crate::core::compact::OrderBy;
+
 released_names!(lab_bench_stats);
 
 /// A summary of a few numbers.
@@ -23,7 +25,7 @@ impl SampleSummary {
     /// `None` for no numbers at all. NaN counts as larger than everything.
     pub fn of(values: &[f64]) -> Option<SampleSummary> {
         let mut sorted = values.to_vec();
-        sorted.sort_by(f64::total_cmp);
+        sorted.order_by(f64::total_cmp);
         Some(SampleSummary {
             median: quantile(&sorted, 0.5)?,
             min: *sorted.first()?,

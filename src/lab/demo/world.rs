@@ -7,6 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 
 use super::topology::{self, DEMO_HOSTS, DemoContainer, DemoNetwork};
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox, Status};
+use crate::core::compact::CollectBTree;
 use crate::core::stats::drops::DropReason;
 use crate::host::netns::Namespace;
 use crate::lab::bulk::{TransferLimit, VerifiedTransfer};
@@ -79,7 +80,7 @@ impl DemoLab {
             name: segment.name.to_owned(),
             subnets: segment.subnets.to_vec(),
             vni: Vni::new(segment.vni),
-            options: segment.encrypted.then(|| ("encrypted".into(), String::new())).into_iter().collect(),
+            options: segment.encrypted.then(|| ("encrypted".into(), String::new())).into_iter().into_map(),
             ..NetworkCreate::default()
         };
         host.api.post("/v1/networks", &create)

@@ -14,6 +14,7 @@ use ipnet::IpNet;
 
 use super::entry::{IpamResource, NodeId};
 use super::owned::{self, NumberRange, OwnedRanges, RangeRequest, RangeSet};
+use crate::core::compact::OrderBy;
 use crate::core::ipam::{self, IpamPool};
 use crate::core::tables::{FIRST_VNI, Refusal, listed};
 use crate::wire::vxlan::Vni;
@@ -197,7 +198,7 @@ impl IpamView {
             return Ok(block);
         }
         let mut longest_first: Vec<NumberRange> = parts.iter().collect();
-        longest_first.sort_by_key(|part| Reverse(part.count()));
+        longest_first.order_by_key(|part| Reverse(part.count()));
         for part in longest_first {
             let holders = self.holders(part, size);
             if !holders.is_empty() {

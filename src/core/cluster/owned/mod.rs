@@ -25,6 +25,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::core::compact::OrderBy;
 use crate::core::node_id::NodeId;
 pub use ranges::{NumberRange, RangeSet};
 
@@ -123,7 +124,7 @@ impl OwnedRanges {
         let taken = self.taken.get(&giver).copied().unwrap_or(0);
         let new = |g: &&RangeTransfer| g.to == me && g.number > taken;
         let mut transfers: Vec<&RangeTransfer> = theirs.given.iter().filter(new).collect();
-        transfers.sort_by_key(|g| g.number);
+        transfers.order_by_key(|g| g.number);
         let mut any = false;
         for transfer in transfers {
             if self.ranges.len() >= MAX_OWNED_FRAGMENTS {

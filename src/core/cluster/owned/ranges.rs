@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use serde::de::{self, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::core::compact::OrderBy;
 use crate::core::ipam;
 
 /// The numbers from `first` to `last`, including both: VNIs, or addresses as numbers. A range whose `last` is
@@ -167,7 +168,7 @@ impl RangeSet {
 
     /// Returns the `most` longest ranges.
     pub(super) fn largest(mut self, max: usize) -> RangeSet {
-        self.0.sort_by_key(|r| Reverse(r.count()));
+        self.0.order_by_key(|r| Reverse(r.count()));
         self.0.truncate(max);
         self.0.sort();
         self

@@ -6,6 +6,7 @@ use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use super::super::secret::identity;
 use super::super::voting::{QuorumDecision, is_majority};
 use super::{EntryRefusal, Replica, budget, rules, rumours};
+use crate::core::compact::OrderBy;
 
 /// How far a version may be ahead of all versions seen so far. The bound keeps one entry from exhausting the Lamport
 /// clock. A node writes far fewer entries than this between two that others receive.
@@ -32,7 +33,7 @@ impl Replica {
     pub fn accept(&mut self, from: NodeId, mut entries: Vec<SignedEntry>) -> usize {
         self.skip_forgotten(&mut entries);
         // Admissions come first, because other entries depend on them.
-        entries.sort_by_key(|e| (e.key, e.version));
+        entries.order_by_key(|e| (e.key, e.version));
         let few = entries.len() <= rumours::MAX_REGOSSIPED_ENTRIES;
         let (mut new, mut waiting) = (0, entries);
         loop {

@@ -12,6 +12,7 @@ use super::super::rpc::{BucketSummaries, RpcRequest, RpcResponse, SyncSummaries}
 use super::Replica;
 use super::buckets::{bucket_of, buckets_in};
 use super::rumours::encoded_len;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::release::Release;
 
 /// The most bytes of entries in one message. The rest follows in the next round.
@@ -61,7 +62,7 @@ impl Replica {
                 let first = behind.as_ref().map_or(0, bucket_of);
                 let theirs = groups.iter().flat_map(|(group, digests)| buckets_in(*group).zip(digests));
                 let differing = theirs.filter(|(at, digest)| *at >= first && self.buckets.digest(*at) != **digest);
-                let buckets: BTreeSet<u16> = differing.map(|(at, _)| at).collect();
+                let buckets: BTreeSet<u16> = differing.map(|(at, _)| at).into_set();
                 match buckets.is_empty() {
                     true => SyncStep::Compared { differs: false, exchange: None, end: None },
                     false => SyncStep::Narrow(RpcRequest::BucketKeys { buckets, behind: behind.map(Box::new) }),
@@ -112,13 +113,13 @@ impl Replica {
 
     /// Answers the first round.
     pub fn answer_digests(&self, theirs: &[(Realm, u64)], behind: Option<EntryKey>) -> SyncSummaries {
-        let theirs: BTreeMap<Realm, u64> = theirs.iter().copied().collect();
+        let theirs: BTreeMap<Realm, u64> = theirs.iter().copied().into_map();
         let mine = &self.digests;
-        let all: BTreeSet<Realm> = mine.keys().chain(theirs.keys()).copied().collect();
+        let all: BTreeSet<Realm> = mine.keys().chain(theirs.keys()).copied().into_set();
         let differ =
             |realm: &Realm| mine.get(realm) != theirs.get(realm) && behind.is_none_or(|key| key.realm() <= *realm);
         let mut of_realm: BTreeMap<Realm, Vec<&SignedEntry>> =
-            all.into_iter().filter(differ).map(|realm| (realm, Vec::new())).collect();
+            all.into_iter().filter(differ).map(|realm| (realm, Vec::new())).into_map();
         let mut part = SyncSummaries { realms: Vec::new(), have: Vec::new(), end: None };
         if of_realm.is_empty() {
             return part;
@@ -150,7 +151,7 @@ impl Replica {
         if part.realms.is_empty() {
             return None;
         }
-        let realms: BTreeSet<Realm> = part.realms.iter().copied().collect();
+        let realms: BTreeSet<Realm> = part.realms.iter().copied().into_set();
         let in_part = |e: &&SignedEntry| {
             let beyond = part.end.is_some() && sorts_after(&e.key, part.end);
             realms.contains(&e.key.realm()) && sorts_after(&e.key, behind) && !beyond
@@ -164,7 +165,7 @@ impl Replica {
         have: &[(EntryKey, EntryVersion, u64)],
         mine: impl Iterator<Item = &'a SignedEntry>,
     ) -> Option<(RpcRequest, usize)> {
-        let theirs: BTreeMap<EntryKey, (EntryVersion, u64)> = have.iter().map(|(k, v, f)| (*k, (*v, *f))).collect();
+        let theirs: BTreeMap<EntryKey, (EntryVersion, u64)> = have.iter().map(|(k, v, f)| (*k, (*v, *f))).into_map();
         // The version does not tell which of two entries counts if both have the same version, or if they are
         // about a service or an admission. Both nodes then send theirs.
         let unclear = |e: &SignedEntry, version: EntryVersion, fingerprint: u64| {
@@ -219,7 +220,7 @@ fn batch<'a>(entries: impl Iterator<Item = &'a SignedEntry>) -> Vec<SignedEntry>
         (*said, len, entry)
     };
     let mut order: Vec<(usize, usize, &SignedEntry)> = entries.map(up_to).collect();
-    order.sort_by_key(|(said, ..)| *said);
+    order.order_by_key(|(said, ..)| *said);
     let mut left = MAX_SYNC_BATCH_BYTES;
     let fits = |(_, len, _): &(usize, usize, &SignedEntry)| {
         let fits = *len <= left;
@@ -227,6 +228,6 @@ fn batch<'a>(entries: impl Iterator<Item = &'a SignedEntry>) -> Vec<SignedEntry>
         fits
     };
     let mut batch: Vec<SignedEntry> = order.into_iter().take_while(fits).map(|(.., entry)| entry.clone()).collect();
-    batch.sort_unstable_by_key(|entry| entry.key);
+    batch.order_by_key(|entry| entry.key);
     batch
 }

@@ -22,6 +22,7 @@ use postcard::ser_flavors::Flavor;
 use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use super::key_lists;
 use crate::core::collections::sorted_list::SortedList;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::Id;
 
 /// Each member's share, in bytes as [`cost`] counts them.
@@ -228,7 +229,7 @@ impl ReplicaBudget {
     /// Returns pairs of a member and its admitter, as indices into `authors`, in topological order: children before
     /// their parent. Members that have admitted each other in a cycle are left out.
     fn find_admitters(&self) -> Vec<(usize, usize)> {
-        let places: BTreeMap<&NodeId, usize> = self.authors.keys().enumerate().map(|(at, id)| (id, at)).collect();
+        let places: BTreeMap<&NodeId, usize> = self.authors.keys().enumerate().map(|(at, id)| (id, at)).into_map();
         let mut by = vec![None; places.len()];
         let mut waits_for = vec![0; places.len()];
         for (at, usage) in self.authors.values().enumerate() {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::super::entry::{EntryBody, EntryKey, ExtensionKey, NodeId, Realm, SignedEntry};
 use super::super::extensions::{self, ExtensionContent};
 use super::Replica;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::Id;
 
 /// The latest decisions stay whatever the floor says. They prove its removal to a host that returns.
@@ -61,9 +62,9 @@ impl Replica {
             EntryKey::Member(_) | EntryKey::Decision(_) => false,
             key => key != HistoryFloor::KEY && !is_shared_tombstone(entry),
         };
-        let authors: BTreeSet<NodeId> = self.entries().filter(needs_author).map(|entry| entry.author).collect();
+        let authors: BTreeSet<NodeId> = self.entries().filter(needs_author).map(|entry| entry.author).into_set();
         let pinned = self.decisions().filter(|(n, d)| *n < decision && !d.change.removed.is_disjoint(&authors));
-        HistoryFloor { decision, pinned: pinned.map(|(number, _)| number).collect() }
+        HistoryFloor { decision, pinned: pinned.map(|(number, _)| number).into_set() }
     }
 
     /// The floor without the decisions that this node has forgotten already. Two members may write floors at once, and
@@ -73,7 +74,7 @@ impl Replica {
         let floor = Some(self.history_floor()).filter(|f| f.decision < self.next_decision()).unwrap_or_default();
         let decision = floor.decision.max(self.history_start());
         let numbers = self.decisions().map(|(number, _)| number);
-        HistoryFloor { decision, pinned: numbers.filter(|n| *n < decision && floor.keeps(*n)).collect() }
+        HistoryFloor { decision, pinned: numbers.filter(|n| *n < decision && floor.keeps(*n)).into_set() }
     }
 
     /// Drops what is below the floor, if one of these changes can have moved it.
@@ -139,7 +140,7 @@ impl Replica {
             (EntryKey::Node(id), Some(EntryBody::Node(node))) if node.settled >= start => Some(EntryKey::Member(id)),
             _ => None,
         };
-        let living: BTreeSet<EntryKey> = entries.iter().filter_map(admission).collect();
+        let living: BTreeSet<EntryKey> = entries.iter().filter_map(admission).into_set();
         entries.retain(|entry| living.contains(&entry.key) || !self.is_forgotten(entry));
     }
 

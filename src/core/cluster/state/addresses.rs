@@ -19,6 +19,7 @@ use super::probes::PROBE_TARGET_REFRESH_DELAY;
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId};
+use crate::core::compact::CollectBTree;
 use crate::core::pmtu::PathStatus;
 use crate::core::tables::Id;
 
@@ -132,7 +133,7 @@ impl ClusterState {
     pub fn suspect_paths(&self) -> BTreeSet<NodeId> {
         let is_faulty = |path: DataPathState| matches!(path.standing, PathStatus::Silent(_)) || !path.is_heard;
         let up = self.data_peers().filter(|id| self.is_up(id));
-        up.filter(|id| self.data_path(id).is_some_and(is_faulty)).collect()
+        up.filter(|id| self.data_path(id).is_some_and(is_faulty)).into_set()
     }
 
     /// Tests the [`ClusterState::suspect_paths`], and returns those that earlier calls have found closed. Call this

@@ -26,6 +26,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, EntryKey, NodeBody, NodeId};
 use crate::core::cluster::rpc::{DaemonStart, RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::compact::OrderBy;
 use crate::core::hidden::is_hidden;
 
 /// How many members are asked in parallel. All clones ask the same ones, and so find each other.
@@ -355,7 +356,7 @@ fn whom_to_ask(local: &ClusterContext) -> Vec<NodeId> {
     let first = others.partition_point(|id| *id < me);
     others.rotate_left(first);
     // Hidden hosts are often off, and answer only through the others.
-    others.sort_by_key(|id| local.replica.node(id).is_some_and(|node| is_hidden(id, node.vtep)));
+    others.order_by_key(|id| local.replica.node(id).is_some_and(|node| is_hidden(id, node.vtep)));
     others.truncate(CLONE_CHECK_FAN_OUT);
     others
 }

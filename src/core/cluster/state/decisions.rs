@@ -10,6 +10,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason, is_majority};
+use crate::core::compact::CollectBTree;
 
 /// How long a removal waits for the removed nodes' ranges before it is reported as done.
 const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +21,7 @@ impl ClusterState {
     /// Begins to remove nodes. [`ClusterOutput::Removal`](super::ClusterOutput::Removal) reports the result. Fails if
     /// the removal cannot begin.
     pub fn remove(&mut self, now: Now, nodes: Vec<NodeId>) -> Result<(), String> {
-        self.begin_removal(now, nodes.into_iter().collect(), RemovalReason::Command)
+        self.begin_removal(now, nodes.into_iter().into_set(), RemovalReason::Command)
     }
 
     /// Begins to remove the members that have been silent for `limit`. Live nodes are staggered by id, so usually there
@@ -36,7 +37,7 @@ impl ClusterState {
         let turn = up.iter().filter(|id| **id < me).count() as u32;
         let is_absent =
             |id: &NodeId| !self.is_visible(now, id) && self.silence(now, id) >= limit + turn * AUTO_REMOVAL_STAGGER;
-        let mut absent: BTreeSet<NodeId> = members.into_iter().filter(is_absent).collect();
+        let mut absent: BTreeSet<NodeId> = members.into_iter().filter(is_absent).into_set();
         // Hosts that return after a recovery would remove those that went on, and nobody would hear of the split.
         absent.retain(|id| !self.disowners.contains(id));
         let voters = self.voters();
@@ -231,7 +232,7 @@ impl ClusterState {
         }
         let me = self.me();
         let is_lost = |id: &NodeId| !self.is_visible(now, id);
-        let removed: BTreeSet<NodeId> = self.local.replica.members().filter(is_lost).collect();
+        let removed: BTreeSet<NodeId> = self.local.replica.members().filter(is_lost).into_set();
         if removed.is_empty() {
             return Err("all other nodes answer, so there is nothing to recover from".to_owned());
         }

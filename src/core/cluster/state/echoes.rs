@@ -12,6 +12,7 @@ use rand_core::Rng;
 use super::{ClusterContext, GossipPacket};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::CollectBTree;
 
 /// How long the first echo may take. Shorter than the second between two rounds.
 const FIRST_ECHO_TIMEOUT: Duration = Duration::from_millis(750);
@@ -45,7 +46,7 @@ impl PathEchoes {
             let nonce = self.0.entry(*id).or_insert_with(first).nonce;
             local.send_by_data_port(vtep, &GossipPacket::probe(nonce, true, 0));
         }
-        self.0.iter().filter(|(_, echo)| echo.deadline <= now).map(|(id, _)| *id).collect()
+        self.0.iter().filter(|(_, echo)| echo.deadline <= now).map(|(id, _)| *id).into_set()
     }
 
     /// Handles the answer to any probe.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use super::ClusterState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
+use crate::core::compact::OrderBy;
 use crate::core::hidden::{is_hidden, rank_relays};
 
 impl ClusterState {
@@ -23,7 +24,7 @@ impl ClusterState {
     /// All public members, in the order in which they relay for the host with this name. Those that are down come last.
     pub(crate) fn relays_for(&self, now: Now, name: IpAddr) -> Vec<NodeId> {
         let mut relays = rank_relays(name, self.public_members());
-        relays.sort_by_key(|id| !self.is_visible(now, id));
+        relays.order_by_key(|id| !self.is_visible(now, id));
         relays
     }
 }

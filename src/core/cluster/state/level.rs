@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::ClusterState;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId};
 use crate::core::cluster::replica::HistoryFloor;
+use crate::core::compact::CollectBTree;
 use crate::core::release::Release;
 
 impl ClusterState {
@@ -33,7 +34,7 @@ impl ClusterState {
     /// Fails if another member could not reach a hidden host.
     pub(crate) fn check_level_for_hidden_host(&self) -> Result<(), String> {
         let described = self.local.replica.others().filter(|id| self.local.replica.node(id).is_some());
-        let old: BTreeSet<NodeId> = described.filter(|id| self.release_of(id) < Release::WITH_HIDDEN_HOSTS).collect();
+        let old: BTreeSet<NodeId> = described.filter(|id| self.release_of(id) < Release::WITH_HIDDEN_HOSTS).into_set();
         if old.is_empty() {
             return Ok(());
         }

@@ -15,6 +15,7 @@ use crate::core::cluster::membership::{Membership, SwimPeer};
 use crate::core::cluster::replica::Replica;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::secret::envelope::EnvelopeSealer;
+use crate::core::compact::CollectBTree;
 
 /// The limit of outstanding RPCs. Those for votes, reclaiming ranges and clone detection are exempt.
 const MAX_PENDING_RPCS: usize = 16;
@@ -78,7 +79,7 @@ impl ClusterContext {
     }
 
     pub(super) fn names_of(&self, ids: &BTreeSet<NodeId>) -> String {
-        let names: BTreeSet<String> = ids.iter().map(|id| self.name_of(id)).collect();
+        let names: BTreeSet<String> = ids.iter().map(|id| self.name_of(id)).into_set();
         names.into_iter().collect::<Vec<_>>().join(", ")
     }
 

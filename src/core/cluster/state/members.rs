@@ -12,6 +12,7 @@ use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::membership::{self, SwimPeer};
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::voting::RemovalReason;
+use crate::core::compact::CollectBTree;
 
 /// How long a member that has gone down counts as one that may come back at once.
 const RECENTLY_DOWN_WINDOW: Duration = Duration::from_secs(30);
@@ -21,7 +22,7 @@ impl ClusterState {
     /// order. This node contacts a new member as soon as it has both.
     pub(super) fn members_changed(&mut self, now: Now, changed: &BTreeSet<EntryKey>) {
         let described = |key: &EntryKey| if let EntryKey::Node(id) = key { Some(*id) } else { None };
-        let mut sought: BTreeSet<NodeId> = changed.iter().filter_map(described).collect();
+        let mut sought: BTreeSet<NodeId> = changed.iter().filter_map(described).into_set();
         if changed.iter().any(|k| matches!(k, EntryKey::Member(_) | EntryKey::Decision(_))) {
             sought.extend(self.review_members(now));
         }
@@ -35,7 +36,7 @@ impl ClusterState {
             return Vec::new();
         }
         let me = self.me();
-        let members: BTreeSet<NodeId> = self.local.replica.members().collect();
+        let members: BTreeSet<NodeId> = self.local.replica.members().into_set();
         self.local.down.retain(|id, _| members.contains(id));
         self.differing.retain(|id, _| members.contains(id));
         self.disowners.retain(|id| members.contains(id));

@@ -12,6 +12,7 @@ use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, IpamResourc
 use crate::core::cluster::owned::{NumberRange, OwnedRanges, RangeRequest, RangeSet};
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Id, NetworkBody};
 
 /// The default pool of automatic subnets, as with Docker.
@@ -125,8 +126,8 @@ impl ClusterState {
             resource,
             me: self.me(),
             used: self.used(resource),
-            peers: self.local.replica.members().map(|id| (id, peer(id))).collect(),
-            owned_ranges: self.owned_ranges(resource).map(|(id, h)| (id, h.clone())).collect(),
+            peers: self.local.replica.members().map(|id| (id, peer(id))).into_map(),
+            owned_ranges: self.owned_ranges(resource).map(|(id, h)| (id, h.clone())).into_map(),
         }
     }
 

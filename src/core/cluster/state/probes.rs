@@ -15,6 +15,7 @@ use super::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::secret::envelope;
+use crate::core::compact::CollectBTree;
 use crate::core::hidden::is_hidden;
 use crate::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use crate::core::pmtu::{self, PathStatus, PmtuProber};
@@ -131,7 +132,7 @@ impl PathProbes {
     fn refresh_targets(&mut self, local: &mut ClusterContext, now: Now) {
         let me = local.me();
         let networks_of = |node: NodeId| local.replica.endpoint_networks(node, Id::FIRST..=Id::LAST);
-        let mut mine: BTreeSet<Id> = networks_of(me).collect();
+        let mut mine: BTreeSet<Id> = networks_of(me).into_set();
         let serves_all = !mine.is_disjoint(&self.ingress_networks);
         mine.extend(&self.ingress_networks);
         let shares = |node: &NodeId| !mine.is_empty() && networks_of(*node).any(|network| mine.contains(&network));
@@ -141,7 +142,7 @@ impl PathProbes {
             .chain(claimants)
             .filter(|node| *node != me)
             .filter_map(|node| Some((node, local.replica.node(&node)?.vtep)))
-            .collect();
+            .into_map();
         self.networks = mine;
         let before = std::mem::replace(&mut self.probed, peers);
         for (id, vtep) in before.iter().filter(|(id, vtep)| self.probed.get(id) != Some(vtep)) {

@@ -14,6 +14,7 @@ use crate::core::cluster::secret::identity::verify_vote;
 use crate::core::cluster::voting::{
     AcceptorState, Ballot, MembershipChange, QuorumDecision, RemovalReason, is_majority, must_repeat,
 };
+use crate::core::compact::CollectBTree;
 
 /// How long a removal is retried. Some voters notice later than others that a node is down.
 const REMOVAL_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -85,7 +86,7 @@ impl BallotAttempt {
 
     fn votes(&self) -> BTreeMap<NodeId, NodeSignature> {
         let vote = |answer: &_| if let Some(RpcResponse::Vote(vote)) = answer { Some(*vote) } else { None };
-        self.answers.iter().filter_map(|(id, answer)| Some((*id, vote(answer)?))).collect()
+        self.answers.iter().filter_map(|(id, answer)| Some((*id, vote(answer)?))).into_map()
     }
 
     /// The next round that a quorum will accept. Takes the median of the promised rounds and not the maximum, because
@@ -240,11 +241,11 @@ impl PaxosProposer {
         else {
             return MembershipChange::of_voters(me, vote::next_voters(local, now));
         };
-        let removed = nodes.iter().filter(|id| local.replica.is_member(id)).copied().collect();
+        let removed = nodes.iter().filter(|id| local.replica.is_member(id)).copied().into_set();
         // New voters need another decision, since a voter's doubts about them must not stop the removal.
         let mut voters = &voters - &removed;
         // If voters leave faster than their seats are filled, the silent ones must not end up as half of the rest.
-        let here: BTreeSet<NodeId> = voters.iter().copied().filter(|id| *id == me || local.is_up(id)).collect();
+        let here: BTreeSet<NodeId> = voters.iter().copied().filter(|id| *id == me || local.is_up(id)).into_set();
         let has_candidates = !local.voters().contains(&me) || !seats::candidates(local, &local.voters()).is_empty();
         if !here.is_empty()
             && !is_majority(here.len(), &voters)
@@ -272,7 +273,7 @@ impl PaxosProposer {
         proposal.round = round;
         let BallotAttempt { voters, answers, .. } = attempt;
         let silent = answers.iter().filter(|(_, answer)| answer.is_none());
-        let silent: BTreeSet<NodeId> = silent.map(|(id, _)| *id).collect();
+        let silent: BTreeSet<NodeId> = silent.map(|(id, _)| *id).into_set();
         let hopeless = !is_majority(voters.len() - silent.len(), voters);
         if next < proposal.end && !hopeless {
             return;

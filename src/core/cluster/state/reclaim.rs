@@ -20,6 +20,7 @@ use crate::core::cluster::allocate;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
 use crate::core::cluster::owned::{self, OwnedRanges, RangeSet};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Id};
 
 /// The time between two attempts to collect all members' digests.
@@ -208,7 +209,7 @@ pub(super) fn tell_ranges(local: &ClusterContext, number: u64) -> Result<RpcResp
 
 fn take_rest(local: &mut ClusterContext, resource: IpamResource, extent: &RangeSet) {
     let all: BTreeMap<NodeId, OwnedRanges> =
-        local.replica.owned_ranges(resource).map(|(id, owned)| (id, owned.clone())).collect();
+        local.replica.owned_ranges(resource).map(|(id, owned)| (id, owned.clone())).into_map();
     let mut own = all.get(&local.me()).cloned().unwrap_or_default();
     if own.take_rest(extent, all.values()) {
         local.replica.write(EntryKey::OwnedRanges(local.me(), resource), Some(EntryBody::OwnedRanges(own)));

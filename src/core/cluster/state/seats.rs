@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::ClusterContext;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::compact::CollectBTree;
 use crate::core::release::Release;
 
 /// How long voters must have known a member before it may take a new seat.
@@ -81,7 +82,7 @@ impl VoterSeats {
             let is_new = local.admitted.get(id).is_none_or(|since| now < *since + SENIORITY_PERIOD);
             (is_new, local.replica.entry(&EntryKey::Member(*id)).map(|admission| admission.version), *id)
         });
-        candidates.into_iter().take(vacant).collect()
+        candidates.into_iter().take(vacant).into_set()
     }
 }
 

@@ -11,6 +11,7 @@ use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::cluster::voting::{AcceptorState, Ballot, MAX_VOTERS, MembershipChange, is_majority, must_repeat};
+use crate::core::compact::{CollectBTree, OrderBy};
 
 /// The most members that a voter vouches for.
 const MAX_VOTER_CANDIDATES: usize = 16;
@@ -119,8 +120,8 @@ pub(super) fn vouch(local: &mut ClusterContext, now: Now, seats: &mut VoterSeats
     let is_candidate = |id: &NodeId| local.replica.is_member(id) && !voters.contains(id);
     let mut proven: Vec<NodeId> = earlier.iter().copied().chain(new).filter(is_candidate).collect();
     // Dead members must not fill the list.
-    proven.sort_by_key(|id| !local.is_up(id));
-    let proven: BTreeSet<NodeId> = proven.into_iter().take(MAX_VOTER_CANDIDATES).collect();
+    proven.order_by_key(|id| !local.is_up(id));
+    let proven: BTreeSet<NodeId> = proven.into_iter().take(MAX_VOTER_CANDIDATES).into_set();
     seats.stand_ins = &seats.choose_stand_ins(local, now) - &proven;
     let vouches = &proven | &seats.stand_ins;
     let changed = vouches != node.vouches;
@@ -139,12 +140,12 @@ pub(super) fn next_voters(local: &ClusterContext, now: Now) -> BTreeSet<NodeId> 
     // A voter that was lost before this node's start has never gone down here.
     let silence = |id: &NodeId| now.saturating_sub(*local.down.get(id).unwrap_or(&local.started));
     let is_away = |id: &NodeId| !local.is_visible(now, id) && silence(id) >= VOTER_REPLACEMENT_DELAY;
-    let away: BTreeSet<NodeId> = voters.iter().copied().filter(is_away).collect();
+    let away: BTreeSet<NodeId> = voters.iter().copied().filter(is_away).into_set();
     let replacements = match !away.is_empty() && seats::fill_vacancies(local, &(&voters - &away)) {
         true => seats::candidates(local, &voters).len().max(others.len()),
         false => others.len(),
     };
-    voters = &voters - &away.into_iter().take(replacements).collect();
+    voters = &voters - &away.into_iter().take(replacements).into_set();
     let free = MAX_VOTERS - voters.len();
     voters.extend(others.into_iter().take(free));
     voters

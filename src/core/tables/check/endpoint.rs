@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use ipnet::IpNet;
 
+use crate::core::compact::OrderBy;
 use crate::core::tables::endpoint::{MAX_ALLOWED_PREFIXES, single};
 use crate::core::tables::name::{check_name, check_not_localhost};
 use crate::core::tables::network::rfc3339;
@@ -34,7 +35,7 @@ impl Tables {
         self.check_allowed(net, &new.allowed)?;
         let mut addresses = new.ips.clone();
         // IPv4 first: the MAC is made from it.
-        addresses.sort_by_key(|ip| ip.is_ipv6());
+        addresses.order_by_key(|ip| ip.is_ipv6());
         let mac = match new.mac {
             Some(mac) => self.check_mac(net, mac)?,
             None => self.derived_mac(net, &addresses, &id),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use super::owner::PortPublisher;
 use super::siblings::repeats_ports;
 use super::sockets::{ListenSocket, PortClosedReason, PublishedPortState};
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{AUTO_PORT_RANGE, Id, Protocol, Published, Refusal, Tables};
 
 /// The owner of each listening socket, by protocol (`true` for UDP), port and address.
@@ -103,7 +104,7 @@ impl Tables {
             PortPublisher::Endpoint(endpoint) => repeats_ports(endpoint, container, ports),
             PortPublisher::Service(_) => false,
         };
-        let siblings: BTreeSet<&Id> = self.publishers().filter(is_sibling).map(PortPublisher::id).collect();
+        let siblings: BTreeSet<&Id> = self.publishers().filter(is_sibling).map(PortPublisher::id).into_set();
         let is_rival = |other: &PortPublisher<'_>| !other.is_elsewhere() && !siblings.contains(other.id());
         self.settle(ports, is_rival)?;
         // Ports of `mode=host` never clash, since a scheduler may keep them apart. These are on one host.
@@ -145,7 +146,7 @@ impl Tables {
         }
         let all = self.publishers().flat_map(|owner| owner.published()).chain(ports.iter());
         let mut taken: BTreeSet<(Protocol, u16)> =
-            all.filter_map(|port| Some((port.protocol, port.published?))).collect();
+            all.filter_map(|port| Some((port.protocol, port.published?))).into_set();
         let mut numbers = BTreeMap::new();
         for port in ports.iter_mut().filter(|port| port.published.is_none()) {
             let numbers = numbers.entry(port.protocol).or_insert(AUTO_PORT_RANGE);

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::owner::PortPublisher;
+use crate::core::compact::OrderBy;
 use crate::core::tables::{EndpointRecord, Id, NetworkRecord, Published, Tables};
 
 /// Whether an endpoint belongs to this container, and publishes exactly these ports, in any order.
@@ -29,7 +30,7 @@ impl Tables {
         }
         let mut standby = BTreeMap::new();
         for (container, mut endpoints) in containers {
-            endpoints.sort_by_key(|&(e, network)| (network.internal, !e.default_route, &e.created, &e.id));
+            endpoints.order_by_key(|&(e, network)| (network.internal, !e.default_route, &e.created, &e.id));
             // `ctr` lets users choose ids, so containers of several hosts may have the same.
             let mut active: Vec<(&EndpointRecord, &NetworkRecord)> = Vec::new();
             for (endpoint, network) in endpoints {

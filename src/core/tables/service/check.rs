@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Health, Mode, Probe, ServiceRecord};
 use crate::core::balance::Scheduler;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{Id, PublishMode, Published, Refusal, ServiceBody, check_name};
 
 /// The most aliases, and the most published ports, of one service.
@@ -33,7 +34,7 @@ impl ServiceBody {
         if self.drain > MAX_SERVICE_TIMEOUT_SECS {
             return Err(invalid(format!("draining may take {MAX_SERVICE_TIMEOUT_SECS} seconds at most")));
         }
-        let networks: BTreeSet<&Id> = self.networks.iter().collect();
+        let networks: BTreeSet<&Id> = self.networks.iter().into_set();
         if networks.len() < self.networks.len() {
             return Err(invalid("a network is named twice: name it once"));
         }

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use super::dockerd::DockerdUpstream;
 use super::fields::{at, each, object};
 use super::services::to_docker;
+use crate::core::compact::CollectBTree;
 use crate::core::tables::{Bind, Published};
 
 /// Returns the published ports of those containers, by id, that are on a vxmesh network.
@@ -37,7 +38,7 @@ impl ContainerPortCache {
     /// Adds ports to the answer for `docker ps`.
     pub(super) async fn show_list(&self, dockerd: &DockerdUpstream, version: &str, list: &mut Value) {
         let Some(list) = list.as_array_mut() else { return };
-        let found = (self.find)(&list.iter().map(|c| text(&c["Id"]).to_owned()).collect());
+        let found = (self.find)(&list.iter().map(|c| text(&c["Id"]).to_owned()).into_set());
         let _ = timeout(INSPECT_TIMEOUT, self.learn(dockerd, version, found.keys())).await;
         let exposed = self.exposed.lock().unwrap_or_else(PoisonError::into_inner);
         for container in list {
@@ -88,7 +89,7 @@ impl ContainerPortCache {
     pub(super) fn show_tasks(&self, tasks: &mut Value) {
         let tasks = each(tasks);
         let id = |task: &Value| text(&task["Status"]["ContainerStatus"]["ContainerID"]).to_owned();
-        let found = (self.find)(&tasks.iter().map(id).collect());
+        let found = (self.find)(&tasks.iter().map(id).into_set());
         for task in tasks {
             let ports = found.get(&id(task)).filter(|ports| !ports.is_empty());
             let shown = ports.and_then(|_| at(task, &["Status", "PortStatus", "Ports"]));

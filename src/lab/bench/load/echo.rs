@@ -7,6 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::{LOAD_TIMEOUT, LoadEndpoint, LoadStopFlag, tcp, udp_client};
+use crate::core::compact::OrderBy;
 use crate::host::error::is_timeout_or_eintr;
 use crate::host::netns::Namespace;
 use crate::lab::bench::stats::quantile;
@@ -103,7 +104,7 @@ impl LatencyStats {
     /// Summarizes the latencies in microseconds of all requests in this time. An error calls a request `what`.
     pub(super) fn of(what: &str, mut latencies: Vec<f64>, time: Duration) -> io::Result<LatencyStats> {
         let per_second = latencies.len() as f64 / time.as_secs_f64();
-        latencies.sort_by(f64::total_cmp);
+        latencies.order_by(f64::total_cmp);
         let unanswered = || io::Error::other(format!("no {what} was answered"));
         let at = |share| quantile(&latencies, share).ok_or_else(unanswered);
         Ok(LatencyStats { per_second, p50_us: at(0.5)?, p99_us: at(0.99)? })
