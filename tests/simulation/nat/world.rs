@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use vxmesh::core::cluster::entry::ClusterSecret;
-use vxmesh::core::cluster::hidden_names::hidden_name;
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
+use vxmesh::core::hidden::hidden_name;
 use vxmesh::core::hidden::is_in_name_range;
 use vxmesh::core::seal::{PeerPath, SealConfig, SealDatagram, SealPeer, SendMode, SessionReport};
 use vxmesh::wire::vxlan::{PORT, Vni};
