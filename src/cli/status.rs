@@ -18,7 +18,7 @@ Examples:
   vxmesh status --all
   vxmesh status --check || echo 'vxmesh needs you'")]
 pub(super) struct StatusArgs {
-    /// Show encryption, free addresses, fast paths, traffic and drops too
+    /// Show all details: daemon, cluster, underlay, workers, free addresses, encryption, fast paths, traffic and drops
     #[arg(long)]
     all: bool,
     /// Exit with status 1 if there is a problem
@@ -38,16 +38,8 @@ impl StatusArgs {
     }
 }
 
-/// The verdict, the problems, and all sections that have something to say.
+/// The verdict, the problems, and a summary or all sections that have something to say.
 fn page(s: &api::Status, all: bool) -> String {
-    let mut sections = vec![("Node", node(s)), ("Cluster", cluster(&s.cluster))];
-    sections.push(("Underlay", underlay(s)));
-    if all || s.workers.len() > 1 {
-        sections.push(("Workers", workers(s)));
-    }
-    if all {
-        sections.extend(details(s));
-    }
     let bold = Style::new().bold();
     let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
     let style = bold.fg_color(Some(colour.into()));
@@ -55,7 +47,10 @@ fn page(s: &api::Status, all: bool) -> String {
     page.extend(
         s.problems.iter().map(|problem| format!("  {}{}\n", output::escape_control(&problem.what), since(problem))),
     );
-    for (title, rows) in sections.into_iter().filter(|(_, rows)| !rows.is_empty()) {
+    if !all {
+        return format!("{page}\n{}", output::columns("  ", summary(s)));
+    }
+    for (title, rows) in details(s).into_iter().filter(|(_, rows)| !rows.is_empty()) {
         page += &format!("\n{bold}{title}{bold:#}\n{}", output::columns("  ", rows));
     }
     page
@@ -76,8 +71,35 @@ fn since(problem: &api::Problem) -> String {
     }
 }
 
-fn details(s: &api::Status) -> [(&'static str, TableRows); 8] {
+/// Which host this is and what it carries. The other rows appear only if a person can act on them.
+fn summary(s: &api::Status) -> TableRows {
+    let c = &s.cluster;
+    let mut rows = vec![
+        row(["name", &s.name]),
+        row(["version", &s.version]),
+        row(["up", &output::duration(s.uptime)]),
+        row(["VTEP", &vtep(&s.underlay)]),
+    ];
+    rows.extend(behind_nat(&s.underlay));
+    rows.extend([
+        row(["nodes", &nodes(c)]),
+        row(["networks", &s.networks.to_string()]),
+        row(["services", &s.services.to_string()]),
+        // dist/debian/prerm reads this row.
+        row(["endpoints", &endpoints(s)]),
+    ]);
+    rows.extend((c.health >= OVERLOADED_HEALTH_SCORE).then(|| row(["health", &health(c.health)])));
+    rows.extend((!c.older.is_empty()).then(|| row(["level", &level(c)])));
+    rows.extend((!c.differing.is_empty()).then(|| row(["tables", &tables(c)])));
+    rows
+}
+
+fn details(s: &api::Status) -> [(&'static str, TableRows); 12] {
     [
+        ("Node", node(s)),
+        ("Cluster", cluster(&s.cluster)),
+        ("Underlay", underlay(s)),
+        ("Workers", workers(s)),
         ("Capacity", capacity(&s.cluster)),
         ("Refused", refused(&s.cluster)),
         ("Ciphers", seal::ciphers(&s.encrypted)),
@@ -90,7 +112,6 @@ fn details(s: &api::Status) -> [(&'static str, TableRows); 8] {
 }
 
 fn node(s: &api::Status) -> TableRows {
-    let endpoints = format!("{} here, {} on other hosts", s.endpoints, s.remote_endpoints);
     let mut rows = vec![
         row(["name", &s.name]),
         row(["version", &s.version]),
@@ -99,26 +120,37 @@ fn node(s: &api::Status) -> TableRows {
         row(["state in", &s.data_dir]),
         row(["networks", &s.networks.to_string()]),
         row(["services", &s.services.to_string()]),
-        row(["endpoints", &endpoints]),
+        row(["endpoints", &endpoints(s)]),
     ];
     rows.extend(s.docker.iter().map(|socket| row(["network of", socket])));
     rows
 }
 
+fn endpoints(s: &api::Status) -> String {
+    format!("{} here, {} on other hosts", s.endpoints, s.remote_endpoints)
+}
+
 fn cluster(c: &api::ClusterState) -> TableRows {
-    let tables = match &c.differing[..] {
-        [] => "the same on all hosts that were compared".to_owned(),
-        hosts => format!("differ from those of {}", hosts.join(", ")),
-    };
     vec![
         row(["id", &c.id]),
-        row(["nodes", &format!("{} of {} up", c.up, c.nodes)]),
+        row(["nodes", &nodes(c)]),
         row(["control", &c.control.to_string()]),
         row(["health", &health(c.health)]),
         row(["key", &c.key.to_string()]),
         row(["level", &level(c)]),
-        row(["tables", &tables]),
+        row(["tables", &tables(c)]),
     ]
+}
+
+fn nodes(c: &api::ClusterState) -> String {
+    format!("{} of {} up", c.up, c.nodes)
+}
+
+fn tables(c: &api::ClusterState) -> String {
+    match &c.differing[..] {
+        [] => "the same on all hosts that were compared".to_owned(),
+        hosts => format!("differ from those of {}", hosts.join(", ")),
+    }
 }
 
 /// The lowest version in the cluster, and the hosts that keep the level there.
@@ -136,11 +168,14 @@ fn named(hosts: &[String]) -> String {
     hosts.iter().take(10).cloned().chain(more).collect::<Vec<_>>().join(", ")
 }
 
+/// The local-health score from which a host needs a person's attention.
+const OVERLOADED_HEALTH_SCORE: u8 = 4;
+
 /// A local-health score (Lifeguard) and what it means.
 fn health(score: u8) -> String {
     let meaning = match score {
         0 => "keeps up",
-        1..=3 => "is late at times, and gives others more time",
+        1..OVERLOADED_HEALTH_SCORE => "is late at times, and gives others more time",
         _ => "struggles: look at this host's load and at its network",
     };
     format!("{score} ({meaning})")
@@ -183,18 +218,28 @@ fn refused(c: &api::ClusterState) -> TableRows {
 
 fn underlay(s: &api::Status) -> TableRows {
     let u = &s.underlay;
-    let behind = u.local_address.map(|local| format!(" (behind NAT, at {local})")).unwrap_or_default();
     let mut rows = vec![
-        row(["VTEP", &format!("{}{behind}", u.vtep)]),
+        row(["VTEP", &vtep(u)]),
         row(["UDP port", &u.port.to_string()]),
         row(["interface", if u.interface.is_empty() { "none yet" } else { &u.interface }]),
         row(["MTU", &u.mtu.to_string()]),
     ];
-    if let Some(nat) = &u.behind_nat {
-        rows.push(row(["seen at", &nat.public_address.map_or("unknown".to_owned(), |at| at.to_string())]));
-        rows.push(row(["relays", &if nat.relays.is_empty() { "none".to_owned() } else { nat.relays.join(", ") }]));
-    }
+    rows.extend(behind_nat(u));
     rows
+}
+
+fn vtep(u: &api::Underlay) -> String {
+    let behind = u.local_address.map(|local| format!(" (behind NAT, at {local})")).unwrap_or_default();
+    format!("{}{behind}", u.vtep)
+}
+
+/// How the other hosts reach a hidden host.
+fn behind_nat(u: &api::Underlay) -> TableRows {
+    let Some(nat) = &u.behind_nat else { return Vec::new() };
+    vec![
+        row(["seen at", &nat.public_address.map_or("unknown".to_owned(), |at| at.to_string())]),
+        row(["relays", &if nat.relays.is_empty() { "none".to_owned() } else { nat.relays.join(", ") }]),
+    ]
 }
 
 fn workers(s: &api::Status) -> TableRows {

@@ -340,10 +340,36 @@ fn vteps_are_added_listed_and_removed() {
 }
 
 #[test]
+fn a_healthy_status_is_short_and_grows_by_what_a_person_can_act_on() {
+    let page = |cluster: Value| {
+        let mut status = status();
+        status["problems"] = json!([]);
+        status["cluster"].as_object_mut().unwrap().extend(cluster.as_object().unwrap().clone());
+        ok(&run_at(&FakeDaemon::start([(200, status)]), &["status"])).to_owned()
+    };
+    let healthy = "\
+ok
+
+  name        host-a
+  version     0.1.0
+  up          1h 2m 3s
+  VTEP        192.0.2.1
+  nodes       2 of 3 up
+  networks    2
+  services    1
+  endpoints   3 here, 4 on other hosts
+";
+    assert_eq!(page(json!({ "older": [], "differing": [] })), healthy);
+    let page = page(json!({ "health": 4 }));
+    let more = page.strip_prefix(healthy).unwrap().lines().filter_map(|line| line.split_whitespace().next());
+    assert_eq!(more.collect::<Vec<_>>(), ["health", "level", "tables"]);
+}
+
+#[test]
 fn status_reads_well_and_as_json() {
     let daemon = FakeDaemon::start((0..4).map(|_| (200, status())));
     let short = run_at(&daemon, &["status"]);
-    let verdict = "1 problem\n  the underlay's MTU shrank (for 1h 2m 3s)\n\nNode\n";
+    let verdict = "1 problem\n  the underlay's MTU shrank (for 1h 2m 3s)\n\n  name ";
     assert!(ok(&short).starts_with(verdict) && !ok(&short).contains("Drops"), "{}", ok(&short));
     let check = run_at(&daemon, &["status", "--check"]);
     assert_eq!(check.status.code(), Some(1));

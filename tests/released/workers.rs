@@ -80,7 +80,7 @@ fn flows_keep_their_order(released: &Path, options: &str) {
     wait_more(&datagrams);
     let lost = datagrams.map(Numbered::finish);
     println!("lost while a daemon was away: {lost:?}");
-    wait_until("the workers are shown", || hosts[0].ok("status").contains("% busy"));
+    wait_until("the workers are shown", || hosts[0].ok("status --all").contains("% busy"));
     streams.into_iter().for_each(Transfer::finish);
 }
 

@@ -93,7 +93,7 @@ fn two_users_without_root_follow_the_page() {
     what_needs_root_says_so(a);
     // The unit's main process is the daemon itself, and the container keeps its interface.
     a.run("systemctl --user reload vxmesh; systemctl --user restart vxmesh");
-    a.run(r#"vxmesh status | grep "process *$(systemctl --user show -P MainPID vxmesh)$""#);
+    a.run(r#"vxmesh status --all | grep "process *$(systemctl --user show -P MainPID vxmesh)$""#);
     wait_until("the port answers again", || page_at(&underlay, b, 8080).starts_with(&shop));
     a_new_user_namespace_needs_a_restart(&underlay, b);
 
@@ -162,7 +162,7 @@ fn a_user_keeps_talking_to_the_daemon_of_root() {
     host.start_daemon("");
     user.refuses("vxmesh status", "permission denied at /run/vxmesh/vxmesh.sock");
     host.run("chgrp 4711 /run/vxmesh/vxmesh.sock");
-    let talks_to = |data_dir: &str| user.run("vxmesh status").contains(&format!(" {data_dir}\n"));
+    let talks_to = |data_dir: &str| user.run("vxmesh status --all").contains(&format!(" {data_dir}\n"));
     assert!(talks_to("/var/lib/vxmesh"));
     user.refuses("vxmesh daemon", "4789");
     assert!(talks_to("/var/lib/vxmesh"), "a failed start changes nothing");
