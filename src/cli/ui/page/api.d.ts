@@ -30,6 +30,7 @@ export interface Call {
   verdict: string;
   reason?: string;
   rule?: string;
+  rule_id?: string;
   dry_run?: boolean;
   sent_bytes: number;
   received_bytes: number;

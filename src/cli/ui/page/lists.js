@@ -1,6 +1,6 @@
 // The lists: the busiest relations, the refusals, and all workloads.
 
-import { byId, classes, html, share, span, update } from "./dom.js";
+import { byId, html, share, span, update } from "./dom.js";
 import { compareNames, firstFew, percent, plural, portText, size, withPorts } from "./format.js";
 import { containersOf, groupBy, isRefused, relationText, sum } from "./model.js";
 import { href, toggleLink } from "./view.js";
@@ -54,10 +54,12 @@ export function renderBusiest(links, total, view) {
 }
 
 /** Why a link or a flow has failed, or would have. @param {Call} call */
-export function refusalCause({ reason, rule, dry_run }) {
-  const words = dry_run ? "dry run: would be refused" : (reason ?? "refused");
-  const kind = classes("detail", dry_run ? "warn" : "bad");
-  return html("p", { class: kind }, words, rule && !words.includes(rule) && html("code", { class: "rule" }, rule));
+export function refusalCause({ reason, rule, rule_id, dry_run }) {
+  const quoted = rule && html("code", { class: "rule" }, rule);
+  if (dry_run) return html("p", { class: "detail warn" }, "dry run: would be refused", quoted);
+  // With an id, `rule` is the text of a deny rule. Without one, it is a sentence that says more than `reason`.
+  if (rule_id) return html("p", { class: "detail bad" }, "refused by the rule", quoted);
+  return html("p", { class: "detail bad" }, rule ?? reason ?? "refused");
 }
 
 /** The arguments with which `explain` repeats a link's call. @param {NamedLink} named */

@@ -154,6 +154,7 @@ fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
     browser.click("#pause");
 
     the_map_has_workloads_from_clients_to_servers(&browser);
+    each_refusal_has_one_cause(&browser);
     the_page_fits_other_screens(&browser);
     the_keyboard_opens_a_group_and_a_container(&browser, &shop);
     let (hash, back) = (|| browser.value("location.hash"), || browser.value("history.back()"));
@@ -200,6 +201,15 @@ fn the_map_has_workloads_from_clients_to_servers(browser: &Browser) {
     assert!(refusal.contains("agent → db:5432") && refusal.contains("deny db"), "{refusal}");
     assert_eq!(browser.count("#refused li"), 2);
     assert!(browser.text("#workloads").contains("6 containers on 3 hosts\t6 of 6 ready"));
+}
+
+fn each_refusal_has_one_cause(browser: &Browser) {
+    let denied = browser.text("#refused li");
+    assert!(denied.contains("refused by the rule") && !denied.contains("do not allow"), "{denied}");
+    // The shop has no `allow` rule.
+    let call = "{ reason: 'the rules do not allow it', rule: 'no rule allows it' }";
+    let cause = browser.value(&format!("import('./lists.js').then(it => it.refusalCause({call}).textContent)"));
+    assert_eq!(cause, "no rule allows it");
 }
 
 fn the_page_fits_other_screens(browser: &Browser) {
