@@ -6,6 +6,7 @@
 //! | `completers` | dynamic shell completion |
 //! | `sighup`, `log` | SIGHUP in helper processes; logging |
 //! | `filter`, `template` | `--filter` and `--format '{{.Name}}'`, as Docker has them |
+//! | `help` | the groups of verbs in `--help` |
 //! | `manifest` | the TOML file of `apply` and `export` |
 //! | `objects` | the common steps of `ls`, `inspect` and `rm` |
 //! | `output` | tables and JSON on stdout, failures on stderr |
@@ -40,6 +41,7 @@ mod export;
 mod filter;
 mod flow_table;
 mod flows;
+mod help;
 mod hold;
 mod install;
 mod log;
@@ -183,9 +185,11 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Like [`Parser::parse`], but abridges errors: clap quotes a bad argument however long it is.
+/// Like [`Parser::parse`], but groups the help, and abridges errors: clap quotes a bad argument however long it is.
 fn parse() -> Cli {
     Cli::try_parse().unwrap_or_else(|error| {
+        // The groups take time to render, so only a command line that has ended in help or an error gets them.
+        let error = help::with_groups(Cli::command(), GLOBAL_OPTIONS_HEADING).try_get_matches().err().unwrap_or(error);
         let (whole, is_help) = (error.to_string(), error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
         let short = abridge(&whole);
         if !error.use_stderr() || is_help || short == whole {

@@ -1,5 +1,8 @@
 //! Help, bad usage, completion and manual pages: no daemon needed.
 
+use clap::CommandFactory;
+use vxmesh::cli::Cli;
+
 use crate::{err, ok, run, text};
 
 pub(crate) const VERBS: &[&[&str]] = &[
@@ -95,17 +98,46 @@ fn every_verb_has_help_with_examples() {
     }
 }
 
+/// Returns the verbs under all headings of a help page.
+fn listed_verbs(help: &str) -> Vec<&str> {
+    let lists = help.split("ommands:\n").skip(1);
+    let lines = lists.flat_map(|list| list.lines().take_while(|line| !line.is_empty()));
+    // Further lines of long descriptions have a larger indent.
+    let lines = lines.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
+    let verbs: Vec<&str> = lines.map(|line| line.split_whitespace().next().unwrap()).collect();
+    assert!(!verbs.is_empty(), "{help}");
+    verbs
+}
+
+#[test]
+fn help_groups_the_verbs_and_begins_with_the_demo() {
+    for (arguments, status) in [(&["--help"][..], 0), (&["-h"], 0), (&["help"], 0), (&[], 2)] {
+        let output = run(arguments);
+        let help = if status == 0 { ok(&output) } else { err(&output, status) };
+        let headings: Vec<&str> = help.lines().filter_map(|line| line.strip_suffix(" commands:")).collect();
+        assert_eq!(headings, ["Common", "Management", "Troubleshooting", "Other"], "{help}");
+        assert_eq!(listed_verbs(help)[0], "demo");
+        assert!(help.contains("Global options:\n") && help.contains("--socket"), "{help}");
+    }
+}
+
+#[test]
+fn each_verb_is_in_one_group_of_the_help() {
+    let (program, help) = (Cli::command(), run(&["--help"]));
+    let verbs = program.get_subcommands().filter(|verb| !verb.is_hide_set());
+    let (mut verbs, mut listed) = (verbs.map(|verb| verb.get_name()).collect::<Vec<_>>(), listed_verbs(ok(&help)));
+    verbs.sort_unstable();
+    listed.sort_unstable();
+    assert_eq!(listed, verbs, "see VERB_GROUPS in src/cli/help.rs");
+}
+
 #[test]
 fn the_list_of_verbs_above_is_complete() {
     let mut unlisted = Vec::new();
     let groups = ["cluster", "node", "network", "endpoint", "service", "vtep", "install", "uninstall"];
     for group in std::iter::once(&[][..]).chain(groups.iter().map(std::slice::from_ref)) {
         let help = run(&[group, &["--help"]].concat());
-        let verbs = text(&help.stdout).split("Commands:\n").nth(1).unwrap();
-        let verbs = verbs.lines().take_while(|line| !line.is_empty());
-        // Further lines of long descriptions have a larger indent.
-        let verbs = verbs.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
-        for verb in verbs.map(|line| line.split_whitespace().next().unwrap()) {
+        for verb in listed_verbs(text(&help.stdout)) {
             let path = [group, &[verb]].concat();
             if verb != "help" && !VERBS.contains(&&path[..]) {
                 unlisted.push(path.join(" "));

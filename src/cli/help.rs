@@ -1,0 +1,32 @@
+//! The layout of `vxmesh --help`: verbs in groups, as `docker --help` has them. clap has headings for options only.
+
+use clap::Command;
+
+/// Each verb that is not hidden, under its heading.
+const VERB_GROUPS: &[(&str, &[&str])] = &[
+    ("Common commands", &["demo", "daemon", "install", "attach", "detach", "status"]),
+    ("Management commands", &["cluster", "node", "network", "endpoint", "service", "policy", "vtep"]),
+    ("Troubleshooting commands", &["explain", "ping", "top", "flows", "capture", "events", "ui", "doctor", "report"]),
+    ("Other commands", &["apply", "export", "tap-socket", "uninstall", "bench", "completion", "version"]),
+];
+
+/// Gives the top-level command a help page with groups of verbs, and then all options under `options_heading`.
+pub(super) fn with_groups(program: Command, options_heading: &str) -> Command {
+    let style = *program.get_styles().get_header();
+    let heading = |text: &str| format!("{style}{text}:{style:#}\n");
+    let groups = VERB_GROUPS.iter().map(|(title, verbs)| format!("{}{}\n", heading(title), list(&program, verbs)));
+    let (groups, options) = (groups.collect::<String>(), heading(options_heading));
+    program.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{groups}{options}{{options}}{{after-help}}"
+    ))
+}
+
+/// A line for each of these verbs, which clap aligns and wraps.
+fn list(program: &Command, verbs: &[&str]) -> String {
+    let verbs = verbs.iter().filter_map(|name| program.find_subcommand(name)).cloned();
+    let verbs = verbs.enumerate().map(|(place, verb)| verb.display_order(place));
+    let group = Command::new("").subcommands(verbs).disable_help_subcommand(true).max_term_width(80);
+    // clap trims the first line's indentation, unless something stands before it.
+    let page = group.help_template("-\n{subcommands}").render_help().ansi().to_string();
+    page.trim_start_matches("-\n").to_owned()
+}
