@@ -19,7 +19,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use support::{need, root};
+use support::{need, root, tool};
 use tempfile::TempDir;
 
 support::ignore_without_root!();
@@ -78,6 +78,38 @@ fn passes_and_leaves_nothing() {
     assert!(is_empty(&directory));
 }
 
+/// Runs the demo on a terminal, and returns what stays on the screen, without colours.
+fn on_a_terminal(arguments: &str) -> String {
+    let directory = TempDir::new().unwrap();
+    let line = format!("'{}' demo {arguments}", env!("CARGO_BIN_EXE_vxmesh"));
+    let mut script = Command::new("script");
+    script.args(["--quiet", "--return", "--command", &line, "/dev/null"]);
+    let output = script.env("TMPDIR", directory.path()).env("NO_COLOR", "1").output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{text}");
+    // The progress line is erased before a line is printed.
+    text.lines().map(|line| line.rsplit("\x1b[2K").next().unwrap()).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn a_terminal_gets_one_screen_and_the_next_command_unless_verbose() {
+    need!(root());
+    need!(tool("script"));
+    let [short, full] = ["", "--verbose"].map(on_a_terminal);
+    assert!(short.lines().count() <= 60, "{short}");
+    for shown in ["policy allow web-2 db-1:80 pypi.example:80", "✓ web-2 connects to pypi.example", "vxmesh explain"]
+    {
+        assert!(short.contains(shown), "{shown:?} in\n{short}");
+    }
+    assert!(short.ends_with(" demo --keep"), "{short}");
+
+    let passed = |text: &str| {
+        text.split_once(" checks passed, 0 failed").unwrap().0.rsplit(' ').next().unwrap().parse::<usize>()
+    };
+    assert_eq!(passed(&short), passed(&full));
+    assert_eq!(passed(&full), Ok(full.matches('✓').count() - 1), "{full}");
+}
+
 #[test]
 fn a_signal_takes_everything_down() {
     need!(root());
@@ -117,6 +149,9 @@ fn keep_stays_with_traffic_and_a_web_ui_until_it_is_interrupted() {
     let command = format!("exec {}", command.trim().trim_start_matches("sudo "));
     let mut ui = Command::new("sh").args(["-c", &command]).stdout(Stdio::piped()).spawn().unwrap();
     let url = BufReader::new(ui.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+    let ping = text.lines().find(|line| line.ends_with(" ping db-1")).unwrap_or_else(|| panic!("{text}"));
+    let ping = format!("{} -c 1 -w 10", ping.trim().trim_start_matches("sudo "));
+    let pinged = Command::new("sh").args(["-c", &ping]).output().unwrap();
     // No step of the demo has these calls.
     let wanted = [("web-2", "db-1"), ("db-1", "db-2")];
     let start = Instant::now();
@@ -133,6 +168,7 @@ fn keep_stays_with_traffic_and_a_web_ui_until_it_is_interrupted() {
     assert!(!is_empty(&directory));
     kill(Pid::from_raw(child.id() as i32), Signal::SIGINT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(0));
+    assert!(pinged.status.success(), "{ping}: {pinged:?}");
     assert!(is_shown, "the web UI lacks one of {wanted:?}");
     no_process_is_left(directory.path());
     assert!(is_empty(&directory));

@@ -1,8 +1,10 @@
 //! `vxmesh demo`: options of the demo in [`crate::lab::demo`].
 
-use clap::Args;
+use std::io::{self, IsTerminal};
 
-use crate::lab;
+use clap::{ArgAction, Args};
+
+use crate::lab::demo::{self, DemoDetail};
 
 /// Show what vxmesh does, on this machine, in half a minute
 ///
@@ -14,15 +16,20 @@ use crate::lab;
 #[command(after_help = "\
 Examples:
   sudo vxmesh demo
-  sudo vxmesh demo --keep")]
+  sudo vxmesh demo --keep
+  sudo vxmesh demo --verbose")]
 pub(super) struct DemoArgs {
     /// Leave the lab up with steady traffic until Ctrl-C, and print the command that opens its web UI
     #[arg(long)]
     keep: bool,
+    /// Show every command and check, as in a pipe; repeat to log to stderr too
+    #[arg(short, long, action = ArgAction::Count)]
+    verbose: u8,
 }
 
 impl DemoArgs {
     pub(super) fn run(self) -> anyhow::Result<()> {
-        lab::demo::run(self.keep)
+        let is_short = self.verbose == 0 && io::stdout().is_terminal();
+        demo::run_with(self.keep, if is_short { DemoDetail::Short } else { DemoDetail::Full })
     }
 }

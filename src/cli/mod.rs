@@ -214,7 +214,9 @@ impl Cli {
     fn run(self) -> anyhow::Result<()> {
         // These verbs start their log after they have read their options.
         if !matches!(self.verb, CliCommand::Daemon(_) | CliCommand::Edge(_)) {
-            log::start(self.verbose, "warn", LogFormat::Text);
+            // The demo's first `-v` shows its checks.
+            let verbose = self.verbose.saturating_sub(matches!(self.verb, CliCommand::Demo(_)).into());
+            log::start(verbose, "warn", LogFormat::Text);
         }
         let socket = self.socket.clone();
         let client = || Client::new(socket.unwrap_or_else(user_dirs::default_socket));

@@ -1,17 +1,24 @@
-//! The commands that `--keep` prints, with which a user looks around in the lab.
+//! The commands that the demo suggests at its end: `--keep`, and those with which a user then looks around in the lab.
 
 use std::env;
+use std::os::fd::IntoRawFd;
 use std::path::Path;
 
+use super::dns;
 use super::report::DemoReport;
 use super::topology::{self, DB_1, WEB_1};
 use super::world::DemoLab;
 use crate::lab::privilege::LabPrivilege;
 
+/// Prints the command to type after a demo whose lab is gone.
+pub(super) fn suggest_keep(report: &DemoReport, standing: LabPrivilege) {
+    report.text("\n`--verbose` shows every check. Next, keep the lab up and open its web UI:");
+    report.paste(&[&format!("{}{}", sudo(standing), program()), "demo --keep"]);
+}
+
 /// Prints how to look around in the lab, and how to end it.
 pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege) {
-    // The other terminal is the user's own, and the lab's directory is root's.
-    let sudo = if standing == LabPrivilege::Root && env::var_os("SUDO_USER").is_some() { "sudo " } else { "" };
+    let sudo = sudo(standing);
     let (program, socket) = (format!("{sudo}{}", program()), quoted(&world.hosts[0].socket()));
     let vxmesh = |verb: &str| report.paste(&[&program, &format!("--socket {socket} {verb}")]);
     report.text("\nThe lab is up, and its containers call each other. From another terminal,");
@@ -26,13 +33,28 @@ pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege
         LabPrivilege::UserNamespace => format!(" --preserve-credentials --user=/proc/{}/ns/user", std::process::id()),
     };
     report.text(format_args!("To run a program in {}, or in the namespace of another container:", WEB_1.name));
-    let (net, ping) = (format!("--net={}", namespace(&WEB_1)), format!("ping {}", DB_1.ips[0]));
-    report.paste(&[&format!("{sudo}nsenter{user}"), &net, &ping]);
+    let (nsenter, net) = (format!("{sudo}nsenter{user}"), format!("--net={}", namespace(&WEB_1)));
+    match dns::mount_namespace(&world.directory) {
+        Ok(mounts) => {
+            // The descriptor stays open until the process exits.
+            let mount = format!("--mount=/proc/{}/fd/{}", std::process::id(), mounts.into_raw_fd());
+            report.paste(&[&nsenter, &mount, &net, &format!("ping {}", DB_1.name)]);
+        }
+        Err(error) => {
+            report.paste(&[&nsenter, &net, &format!("ping {}", DB_1.ips[0])]);
+            report.text(format_args!("Names do not work there: cannot mount a resolv.conf: {error}"));
+        }
+    }
     for pair in topology::containers().chunks(2) {
         let cells: String = pair.iter().map(|role| format!("   {:7} {:24}", role.name, namespace(role))).collect();
         report.text(cells.trim_end());
     }
     report.text("Press Ctrl-C to take it down.");
+}
+
+/// What a command needs in the user's own shell, if the demo runs under sudo.
+fn sudo(standing: LabPrivilege) -> &'static str {
+    if standing == LabPrivilege::Root && env::var_os("SUDO_USER").is_some() { "sudo " } else { "" }
 }
 
 /// This program as a shell finds it. After `cargo run`, it is not in the `PATH`.

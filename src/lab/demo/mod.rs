@@ -8,10 +8,12 @@
 //! | `network` | the step that creates a network; it runs once for each |
 //! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
-//! | `policy` | the step in which a rule refuses a connection |
+//! | `policy` | the step with rules and `explain` |
+//! | `dns` | the resolver outside the cluster, and the containers' resolv.conf |
 //! | `traffic`, `explore` | for `--keep`: steady traffic, and the commands to look at it |
 //! | `report` | the output |
 
+mod dns;
 mod explore;
 mod network;
 mod outside;
@@ -32,6 +34,7 @@ use anyhow::anyhow;
 use super::cleanup::LabGuard;
 use super::interrupt::BlockedSignals;
 use super::privilege::{self, LabPrivilege};
+pub(crate) use report::DemoDetail;
 use report::DemoReport;
 use world::DemoLab;
 
@@ -43,10 +46,15 @@ const DEMO_EXIT_SIGINT: i32 = 130;
 ///
 /// SIGINT, SIGTERM and SIGHUP take the lab down and exit the process.
 pub fn run(keep: bool) -> anyhow::Result<()> {
+    run_with(keep, DemoDetail::Full)
+}
+
+/// As [`run`], with a choice of how much is printed.
+pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
     let standing = privilege::obtain()?;
     let interrupt = BlockedSignals::hold()?;
     let guard = LabGuard::new()?;
-    let mut report = DemoReport::new();
+    let mut report = DemoReport::new(detail);
 
     let exit_code = Arc::new(AtomicI32::new(DEMO_EXIT_SIGINT));
     interrupt.on_arrival({
@@ -67,7 +75,12 @@ pub fn run(keep: bool) -> anyhow::Result<()> {
     let saw = if left.exists() { Err(anyhow!("{} is left", left.display())) } else { Ok("gone") };
     report.check("the lab's directory and processes", saw);
     report.summary();
-    report.verdict()
+    report.verdict()?;
+    // In the full output, the count stays the last line, for scripts.
+    if detail == DemoDetail::Short {
+        explore::suggest_keep(&report, standing);
+    }
+    Ok(())
 }
 
 /// Runs the demo in a new lab. With `keep`, it does not return.
@@ -99,7 +112,7 @@ fn perform(
 
 fn show_logs(world: &DemoLab, report: &DemoReport) {
     for host in &world.hosts {
-        report.remark(format_args!("the end of {}'s log:", host.name));
+        report.text(format_args!("   the end of {}'s log:", host.name));
         for line in host.log_tail(15) {
             report.text(format_args!("     {line}"));
         }

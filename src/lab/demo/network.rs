@@ -1,7 +1,7 @@
 //! The demo step that creates a network and attaches its containers.
 
 use super::report::{DemoReport, time};
-use super::topology::{self, DEMO_HOSTS, DemoNetwork, ip_flags};
+use super::topology::{self, BLUE, DEMO_HOSTS, DemoNetwork, WEB_1, ip_flags};
 use super::world::DemoLab;
 
 /// Makes a network, attaches its containers, and waits until all hosts know.
@@ -14,7 +14,7 @@ pub(super) fn create(
     report.step(title);
     let subnets: String = segment.subnets.iter().map(|s| format!(" --subnet {s}")).collect();
     let first = &world.hosts[0];
-    report.command(
+    report.featured_if(segment.name == BLUE.name || segment.encrypted).command(
         &first.name,
         format_args!(
             "vxmesh network create {} --vni {}{subnets}{}",
@@ -33,7 +33,7 @@ pub(super) fn create(
         );
     }
     if let Some(name) = segment.service {
-        report.command(&first.name, format_args!("vxmesh service create {name} --network {}", segment.name));
+        report.featured().command(&first.name, format_args!("vxmesh service create {name} --network {}", segment.name));
         let vip = first.serve(name, segment.name, Vec::new());
         report.check(format_args!("{name} has a virtual IP"), vip);
         for host in &world.hosts {
@@ -42,7 +42,7 @@ pub(super) fn create(
     }
     let roles = || topology::containers().into_iter().filter(|r| r.network.name == segment.name);
     for role in roles() {
-        report.command(
+        report.featured_if(role.name == WEB_1.name).command(
             DEMO_HOSTS[role.host],
             format_args!(
                 "vxmesh attach {} --netns {} {}{}",

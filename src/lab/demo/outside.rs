@@ -39,7 +39,7 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
         .collect::<anyhow::Result<Vec<DemoServer>>>()?;
     for host in &world.hosts {
         let called = until(DEMO_PUBLISH_TIMEOUT, || sees(client, host.site.vtep, at).ok());
-        report.check(
+        report.featured_if(host.name == DEMO_HOSTS[2]).check(
             format_args!("ingress at {} keeps the client's IP", host.name),
             called.context("the backend does not see the client's address"),
         );
@@ -56,7 +56,7 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
 
 fn publish(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let name = GREEN.service.unwrap_or_default();
-    report.command(
+    report.featured().command(
         DEMO_HOSTS[0],
         format_args!("vxmesh service update {name} --publish-add {DEMO_SERVER_PORT}:{DEMO_SERVER_PORT}"),
     );

@@ -1,30 +1,41 @@
-//! The demo step for policy: a rule refuses a connection, and says so.
+//! The demo step for policy: rules allow a container and a domain, and `explain` says why another call is refused.
 
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 
 use super::report::{DemoReport, time};
 use super::sockets::{self, DEMO_SERVER_PORT, DemoServer};
 use super::topology::{DB_1, DB_2, DEMO_HOSTS, DemoContainer, WEB_2};
 use super::world::DemoLab;
-use crate::api::{Action, Direction, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, RuleSpec};
+use crate::api::{
+    Action, Direction, Explain, Explanation, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, RuleSpec,
+    StepResult,
+};
+
+/// The lab's own resolver gives both domains the address of the host outside the cluster.
+const ALLOWED_DOMAIN: &str = "pypi.example";
+const OTHER_DOMAIN: &str = "evil.example";
 
 pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    report.step("Policy: web-2 may reach db-1, and nothing else");
+    report.step("Policy: web-2 may reach db-1 and one domain, and nothing else");
     let serve = |db: &DemoContainer| anyhow::Ok(DemoServer::start(world.sandbox(db)?, db.ips[0], |_| "hello".into())?);
     let _servers = [serve(&DB_1)?, serve(&DB_2)?];
     let (host, api) = (DEMO_HOSTS[WEB_2.host], &world.host_of(&WEB_2).api);
-    let [allowed, other] = [&DB_1, &DB_2].map(|db| format!("{}:{DEMO_SERVER_PORT}", db.name));
+    let [allowed, domain, other] =
+        [DB_1.name, ALLOWED_DOMAIN, DB_2.name].map(|name| format!("{name}:{DEMO_SERVER_PORT}"));
     let subject = Some(WEB_2.name.to_owned());
 
-    report.command(host, format_args!("vxmesh policy allow {} {allowed}", WEB_2.name));
-    let add = vec![RuleSpec::new(Action::Allow, Direction::Egress, allowed)];
+    report.featured().command(host, format_args!("vxmesh policy allow {} {allowed} {domain}", WEB_2.name));
+    let add = [allowed, domain].map(|target| RuleSpec::new(Action::Allow, Direction::Egress, target)).into();
     let _: PolicyChanged =
         api.post("/v1/policy", &PolicyChange { subject: subject.clone(), add, ..Default::default() })?;
-    report.check("web-2 connects to db-1", connects(world, &DB_1));
-    report.check("web-2 is refused at db-2", is_refused(world, &DB_2));
+    report.check("web-2 connects to db-1", connects(world, DB_1.ips[0]));
+    report.check("web-2 is refused at db-2", is_refused(world, DB_2.ips[0]));
+    by_domain(world, report)?;
+    explain(world, report, &other)?;
 
     report.command(host, format_args!("vxmesh policy check {} {other}", WEB_2.name));
     let check = PolicyCheck { subject: WEB_2.name.to_owned(), target: other, ..PolicyCheck::default() };
@@ -34,23 +45,54 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
 
     report.command(host, format_args!("vxmesh policy rm {} --all", WEB_2.name));
     let _: PolicyChanged = api.post("/v1/policy", &PolicyChange { subject, replace: true, ..Default::default() })?;
-    report.check("without rules, web-2 connects to db-2", connects(world, &DB_2));
+    report.check("without rules, web-2 connects to db-2", connects(world, DB_2.ips[0]));
+    Ok(())
+}
+
+fn by_domain(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
+    let Some(outside) = world.outside() else {
+        report.remark("domains are left out: all hosts share one namespace, so there is no external host");
+        return Ok(());
+    };
+    let _server = DemoServer::start(&outside.namespace, outside.vtep, |_| "hello".into())?;
+    let sandbox = world.sandbox(&WEB_2)?;
+    let reached = sockets::resolve(sandbox, ALLOWED_DOMAIN).map_err(Into::into).and_then(|ip| connects(world, ip));
+    report.featured().check(format_args!("web-2 connects to {ALLOWED_DOMAIN}"), reached);
+    let refused = match sockets::resolve(sandbox, OTHER_DOMAIN) {
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok("no address"),
+        Err(e) => Err(e.into()),
+        Ok(ip) => Err(anyhow!("it resolves to {ip}")),
+    };
+    report.featured().check(format_args!("web-2 cannot resolve {OTHER_DOMAIN}"), refused);
+    Ok(())
+}
+
+/// Shows the steps from web-2 to a destination that the rules refuse.
+fn explain(world: &DemoLab, report: &mut DemoReport, to: &str) -> anyhow::Result<()> {
+    let host = world.host_of(&WEB_2);
+    report.featured().command(&host.name, format_args!("vxmesh explain {} {to}", WEB_2.name));
+    let told: Explanation = host.api.post("/v1/explain", &Explain { from: WEB_2.name.into(), to: to.into() })?;
+    for step in &told.steps {
+        report.featured().row(&format!("{:9}{:9}", step.step, step.result.name()), &step.found);
+    }
+    let cause = told.steps.iter().find(|step| step.result == StepResult::Failed).map(|step| step.step.as_str());
+    report.check("explain blames the rules", cause.filter(|step| *step == "policy").context("it does not"));
     Ok(())
 }
 
 /// Connects once from web-2, and returns how long the server's answer, or the error, has taken.
-fn call(world: &DemoLab, to: &DemoContainer) -> anyhow::Result<(std::io::Result<()>, Duration)> {
+fn call(world: &DemoLab, to: IpAddr) -> anyhow::Result<(std::io::Result<()>, Duration)> {
     let (start, mut first) = (Instant::now(), true);
-    let answers = sockets::connect_while(world.sandbox(&WEB_2)?, to.ips[0], move || std::mem::take(&mut first));
+    let answers = sockets::connect_while(world.sandbox(&WEB_2)?, to, move || std::mem::take(&mut first));
     Ok((answers.map(drop), start.elapsed()))
 }
 
-fn connects(world: &DemoLab, to: &DemoContainer) -> anyhow::Result<String> {
+fn connects(world: &DemoLab, to: IpAddr) -> anyhow::Result<String> {
     let (result, took) = call(world, to)?;
     result.map(|()| time(took)).context("no answer")
 }
 
-fn is_refused(world: &DemoLab, to: &DemoContainer) -> anyhow::Result<String> {
+fn is_refused(world: &DemoLab, to: IpAddr) -> anyhow::Result<String> {
     match call(world, to)? {
         (Err(e), took) if e.kind() == ErrorKind::ConnectionRefused => Ok(format!("reset after {}", time(took))),
         (Err(e), _) => bail!("no reset: {e}"),

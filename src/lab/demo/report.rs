@@ -1,5 +1,9 @@
 //! The demo's output: steps, commands, checks and a summary.
+//!
+//! The full output has all of them. The short one groups the steps into chapters, and shows only what is
+//! [featured](DemoReport::featured), and what has failed. Both run and count the same checks.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -7,6 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anstyle::{AnsiColor, Style};
+
+use crate::host::progress::ProgressLine;
 
 const TITLE: Style = Style::new().bold();
 const DIM: Style = Style::new().dimmed();
@@ -20,11 +26,25 @@ const CHECK_NAME_WIDTH: usize = 40;
 /// Where the column with the results of checks begins.
 const CHECK_RESULT_COLUMN: usize = CHECK_NAME_WIDTH + 6;
 
+/// How much the demo prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DemoDetail {
+    /// About one screen, for a person who wants to see what vxmesh does.
+    Short,
+    /// Every command and check.
+    Full,
+}
+
 /// Prints, and counts what passed and failed. Colours appear on terminals only. A closed stdout does not stop the demo.
 #[derive(Debug)]
 pub(super) struct DemoReport {
+    detail: DemoDetail,
     start: Instant,
-    step: usize,
+    /// The number of titles so far.
+    titles: usize,
+    /// Whether the short output shows the next item.
+    is_featured: Cell<bool>,
+    progress: Option<ProgressLine>,
     passed: usize,
     failed: usize,
     figures: Vec<(String, String)>,
@@ -32,8 +52,18 @@ pub(super) struct DemoReport {
 }
 
 impl DemoReport {
-    pub(super) fn new() -> DemoReport {
-        DemoReport { start: Instant::now(), step: 0, passed: 0, failed: 0, figures: Vec::new(), silent: Arc::default() }
+    pub(super) fn new(detail: DemoDetail) -> DemoReport {
+        DemoReport {
+            detail,
+            start: Instant::now(),
+            titles: 0,
+            is_featured: Cell::new(false),
+            progress: (detail == DemoDetail::Short).then(ProgressLine::new),
+            passed: 0,
+            failed: 0,
+            figures: Vec::new(),
+            silent: Arc::default(),
+        }
     }
 
     /// A flag that suppresses all output: checks would fail just because the lab is being torn down.
@@ -41,19 +71,52 @@ impl DemoReport {
         self.silent.clone()
     }
 
-    /// Prints lines without formatting.
+    /// Prints lines without formatting, also in the short output.
     pub(super) fn text(&self, text: impl Display) {
         if !self.silent.load(Ordering::Relaxed) {
+            self.progress.inspect(|progress| progress.clear());
             let mut out = anstream::stdout().lock();
             let _: io::Result<()> = writeln!(out, "{text}").and_then(|()| out.flush());
         }
     }
 
-    /// Starts the next step.
+    /// Makes the next command, remark or check part of the short output.
+    pub(super) fn featured(&mut self) -> &mut DemoReport {
+        self.featured_if(true)
+    }
+
+    pub(super) fn featured_if(&mut self, condition: bool) -> &mut DemoReport {
+        self.is_featured.set(condition);
+        self
+    }
+
+    /// Prints a command, a remark or a check, unless the short output leaves it out.
+    fn item(&self, text: impl Display) {
+        if self.is_featured.take() || self.detail == DemoDetail::Full {
+            self.text(text);
+        } else if let Some(progress) = self.progress.filter(|_| !self.silent.load(Ordering::Relaxed)) {
+            progress.show(&format!("   … {} checks passed", self.passed));
+        }
+    }
+
+    /// Starts the next chapter of the short output.
+    pub(super) fn chapter(&mut self, title: &str) {
+        if self.detail == DemoDetail::Short {
+            self.title(title);
+        }
+    }
+
+    /// Starts the next step of the full output.
     pub(super) fn step(&mut self, title: &str) {
-        self.step += 1;
+        if self.detail == DemoDetail::Full {
+            self.title(title);
+        }
+    }
+
+    fn title(&mut self, title: &str) {
+        self.titles += 1;
         let title = wrap(title.split(' '), 4, "\n    ");
-        self.text(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.step));
+        self.text(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.titles));
     }
 
     /// Shows the command that would do the same.
@@ -62,7 +125,7 @@ impl DemoReport {
         // An option stays on one line with its value.
         let command = command.to_string().replace(" --", "\n--");
         let command = wrap(command.lines(), indent + 4, &format!(" \\\n{:indent$}  ", ""));
-        self.text(format_args!("   {DIM}{host}${DIM:#} {command}"));
+        self.item(format_args!("   {DIM}{host}${DIM:#} {command}"));
     }
 
     /// Shows a command that the user can paste. A line may end after each of its parts.
@@ -71,7 +134,13 @@ impl DemoReport {
     }
 
     pub(super) fn remark(&self, text: impl Display) {
-        self.text(format_args!("   {DIM}{}{DIM:#}", wrap(text.to_string().split(' '), 3, "\n   ")));
+        self.item(format_args!("   {DIM}{}{DIM:#}", wrap(text.to_string().split(' '), 3, "\n   ")));
+    }
+
+    /// Shows a row of a table that a command has printed. The last column is wrapped.
+    pub(super) fn row(&self, columns: &str, last: &str) {
+        let indent = columns.chars().count() + 5;
+        self.item(format_args!("     {columns}{}", wrap(last.split(' '), indent, &format!("\n{:indent$}", ""))));
     }
 
     /// Reports the result of a check.
@@ -84,11 +153,12 @@ impl DemoReport {
         match saw {
             Ok(saw) => {
                 self.passed += 1;
-                self.text(format_args!("   {GOOD}✓{GOOD:#} {what}{}", in_column(saw.to_string())));
+                self.item(format_args!("   {GOOD}✓{GOOD:#} {what}{}", in_column(saw.to_string())));
             }
             Err(error) => {
                 self.failed += 1;
-                self.text(format_args!("   {BAD}✗{BAD:#} {what}{BAD}{}{BAD:#}", in_column(format!("{error:#}"))));
+                self.featured()
+                    .item(format_args!("   {BAD}✗{BAD:#} {what}{BAD}{}{BAD:#}", in_column(format!("{error:#}"))));
             }
         }
     }
@@ -101,9 +171,12 @@ impl DemoReport {
     /// Prints the figures, and how many checks passed.
     pub(super) fn summary(&self) {
         let seconds = self.start.elapsed().as_secs_f64();
-        self.text(format_args!("\n{TITLE}Summary{TITLE:#}"));
-        for (name, value) in &self.figures {
-            self.text(format_args!("   {name:CHECK_NAME_WIDTH$}   {value}"));
+        self.text("");
+        if self.detail == DemoDetail::Full {
+            self.text(format_args!("{TITLE}Summary{TITLE:#}"));
+            for (name, value) in &self.figures {
+                self.text(format_args!("   {name:CHECK_NAME_WIDTH$}   {value}"));
+            }
         }
         let (style, mark) = if self.failed == 0 { (GOOD, "✓") } else { (BAD, "✗") };
         self.text(format_args!(
@@ -184,7 +257,7 @@ mod tests {
 
     #[test]
     fn one_failure_is_a_failure() {
-        let mut report = DemoReport::new();
+        let mut report = DemoReport::new(DemoDetail::Full);
         report.silencer().store(true, Ordering::Relaxed);
         report.check("good", anyhow::Ok("fine"));
         assert!(report.verdict().is_ok());

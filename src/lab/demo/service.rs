@@ -32,7 +32,9 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
     report.check(format_args!("caller resolves {name}"), anyhow::Ok(vip));
 
     let answers = sockets::connect_while(caller, vip, times(DEMO_CONNECTIONS));
-    report.check(format_args!("caller connects to {vip}"), reached(answers, &["page-1", "page-2", "page-3"]));
+    report
+        .featured()
+        .check(format_args!("caller connects to {name} at {vip}"), reached(answers, &["page-1", "page-2", "page-3"]));
 
     report.command(DEMO_HOSTS[PAGE_2.host], format_args!("vxmesh detach {}", PAGE_2.name));
     let stop = AtomicBool::new(false);

@@ -14,7 +14,7 @@ use crate::lab::join_or_panic;
 pub(super) const DEMO_SERVER_PORT: u16 = 80;
 const DEMO_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The embedded DNS server, as a container sees it.
-const DEMO_RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
+pub(super) const DEMO_RESOLVER: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 
 /// A server in a container, which sends a word to each client. Stops when dropped.
 #[derive(Debug)]
@@ -85,8 +85,11 @@ pub(super) fn connect_while(
 
 /// Sends an A query to a container's resolver.
 pub(super) fn resolve(sandbox: &Namespace, name: &str) -> io::Result<IpAddr> {
-    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8];
-    query.extend(name.bytes());
+    let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.split('.') {
+        query.push(label.len() as u8);
+        query.extend(label.bytes());
+    }
     query.extend([0, 0, 1, 0, 1]);
     sandbox.run_io(|| {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
@@ -97,7 +100,7 @@ pub(super) fn resolve(sandbox: &Namespace, name: &str) -> io::Result<IpAddr> {
         // With a single answer, the address is at the end of the message.
         match answer[..len] {
             [_, _, _, _, _, _, 0, 1, .., a, b, c, d] => Ok(Ipv4Addr::new(a, b, c, d).into()),
-            _ => Err(io::Error::other(format!("{name} has no address"))),
+            _ => Err(io::Error::new(io::ErrorKind::NotFound, format!("{name} has no address"))),
         }
     })
 }

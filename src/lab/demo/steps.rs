@@ -29,18 +29,23 @@ pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> 
     report.text(topology::picture(&world.underlay));
     report.remark(format_args!("joined by {}", world.underlay.kind));
     if cfg!(debug_assertions) {
-        report.remark("a debug build: its figures are not representative");
+        report.featured().remark("a debug build: its figures are not representative");
     }
+    report.chapter("Three hosts form a cluster, and their containers share a network");
     start_daemons(world, report)?;
     join(world, report)?;
     create(world, report, &BLUE, "One network on all hosts, four containers on it")?;
     pings(world, report)?;
     bulk(world, report)?;
+    report.chapter("Networks are isolated from each other, and can be encrypted");
     isolation(world, report)?;
     encryption(world, report)?;
+    report.chapter("A service balances its load, and publishes a port on every host");
     service::play(world, report)?;
     outside::play(world, report)?;
+    report.chapter("Rules allow containers and domains, and explain shows why a call fails");
     super::policy::play(world, report)?;
+    report.chapter("A transfer survives a crash of the daemon");
     crash(world, report)?;
     if !keep {
         teardown(world, report)?;
@@ -68,7 +73,9 @@ fn join(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.command(&first.name, "vxmesh cluster token");
     for host in others {
         let at = first.site.vtep;
-        report.command(&host.name, format_args!("vxmesh cluster join --token … {at}"));
+        report
+            .featured_if(host.name == DEMO_HOSTS[1])
+            .command(&host.name, format_args!("vxmesh cluster join --token … {at}"));
         let start = Instant::now();
         let joined = host.join(first).map(|()| time(start.elapsed()));
         report.check(format_args!("{} is a member", host.name), joined);
@@ -107,7 +114,7 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     if let Ok(transfer) = &across {
         report.figure("one TCP stream across hosts", rate(transfer));
     }
-    report.check("web-1 to db-1, across", across.map(shown));
+    report.featured().check("TCP from web-1 to db-1, across hosts", across.map(shown));
     used.super_frames(report, "bytes per read of the TAP, across", &TAP_READ);
     used.super_frames(report, "bytes per send to the underlay", &UDP_SEND);
 
@@ -116,7 +123,7 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     if let Ok(transfer) = &within {
         report.figure("one TCP stream within a host", rate(transfer));
     }
-    report.check("web-1 to web-2, same host", within.map(shown));
+    report.check("TCP from web-1 to web-2, same host", within.map(shown));
     used.super_frames(report, "bytes per super-frame, same host", &TAP_SUPER_WRITE);
     Ok(())
 }
@@ -129,7 +136,7 @@ fn isolation(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let pings = world.ping(&RED_1, WEB_1.ips[0], 3)?;
     let after = world.status_at(&RED_1)?;
     let saw = unanswered(pings).and_then(|_| dropped(&before, &after, DropReason::NoRoute));
-    report.check("red-1 to web-1 by its gateway: refused", saw);
+    report.featured().check("red-1 to web-1 by its gateway: refused", saw);
 
     let blue = BLUE.subnets[0];
     link::add_link_route(world.sandbox(&RED_1)?, "eth0", blue)?;
@@ -173,7 +180,7 @@ fn encryption(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     if let Ok(transfer) = &across {
         report.figure("one TCP stream across hosts, encrypted", rate(transfer));
     }
-    report.check("gold-1 to gold-2, every byte checked", across.map(shown));
+    report.featured().check("TCP from gold-1 to gold-2, encrypted", across.map(shown));
 
     report.command(&host.name, format_args!("vxmesh network verify {}", GOLD.name));
     let found: Verification = host.api.post(&format!("/v1/networks/{}/verify", GOLD.name), &Verify::default())?;
@@ -195,11 +202,11 @@ fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     moved_past(32 << 20)?;
 
     let host = &mut world.hosts[WEB_1.host];
-    report.command(&host.name, format_args!("kill -9 {}", host.pid().unwrap_or_default()));
+    report.featured().command(&host.name, format_args!("kill -9 {}", host.pid().unwrap_or_default()));
     host.kill()?;
     let mark = transfer.received();
     let killed = Instant::now();
-    report.command(&host.name, format_args!("vxmesh daemon --name {} …", host.name));
+    report.featured().command(&host.name, format_args!("vxmesh daemon --name {} …", host.name));
     host.start()?;
     report.check(format_args!("{} answers again", host.name), anyhow::Ok(time(killed.elapsed())));
     let resumed = moved_past(mark + (32 << 20));
@@ -208,7 +215,7 @@ fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     if let Ok(transfer) = &done {
         report.figure("longest pause over a kill -9", time(transfer.longest_pause));
     }
-    report.check(
+    report.featured().check(
         "the transfer completes, every byte right",
         done.map(|t| format!("{}, longest pause {}", size(t.bytes as f64), time(t.longest_pause))),
     );

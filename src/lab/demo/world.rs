@@ -1,10 +1,12 @@
 //! The demo's running hosts and containers, and the operations on them.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 
+use super::dns;
 use super::topology::{self, DEMO_HOSTS, DemoContainer, DemoNetwork};
 use crate::api::{Attach, Endpoint, Network, NetworkCreate, Sandbox, Status};
 use crate::core::compact::CollectBTree;
@@ -32,6 +34,8 @@ pub(super) struct DemoLab {
     pub(super) underlay: LabUnderlay,
     pub(super) hosts: Vec<LabHost>,
     containers: Vec<(&'static DemoContainer, Namespace)>,
+    /// The lab's temporary directory, without symbolic links: the daemon refuses them in the path of a resolv.conf.
+    pub(super) directory: PathBuf,
 }
 
 impl DemoLab {
@@ -49,7 +53,12 @@ impl DemoLab {
             .into_iter()
             .map(|role| Ok((role, Namespace::new()?)))
             .collect::<std::io::Result<_>>()?;
-        Ok(DemoLab { underlay, hosts, containers })
+        let mut lab = DemoLab { underlay, hosts, containers, directory: guard.directory().canonicalize()? };
+        if let Some(UnderlaySite { namespace, vtep: IpAddr::V4(ip), .. }) = lab.outside().cloned() {
+            dns::start_upstream(&namespace, ip).context("cannot start the resolver outside the cluster")?;
+            lab.hosts.iter_mut().for_each(|host| host.flags.push(format!("--dns={ip}")));
+        }
+        Ok(lab)
     }
 
     /// The host outside the cluster. `None` if all hosts share one namespace.
@@ -89,12 +98,16 @@ impl DemoLab {
     /// Attaches a container on its host, and returns the endpoint.
     pub(super) fn attach(&self, role: &DemoContainer) -> anyhow::Result<Endpoint> {
         let sandbox = self.sandbox(role)?;
+        // `explain` looks names up by this file. If it were missing, it would get this machine's search domains.
+        let resolv_conf = self.directory.join(format!("{}.resolv.conf", role.name));
+        std::fs::write(&resolv_conf, "")?;
         let attach = Attach {
             network: role.network.name.to_owned(),
             sandbox: Sandbox::Netns(sandbox.path().display().to_string()),
             name: Some(role.name.to_owned()),
             ips: role.ips.to_vec(),
             service: role.service().map(str::to_owned),
+            resolv_conf: Some(resolv_conf.display().to_string()),
             ..Default::default()
         };
         let endpoint: Endpoint = self.host_of(role).api.post("/v1/endpoints", &attach)?;
