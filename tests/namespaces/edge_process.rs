@@ -243,7 +243,7 @@ fn a_client_is_reset_when_the_container_refuses() {
         drop(container);
         let mut client = lab.outside.enter(|| TcpStream::connect(at).unwrap());
         let local = client.local_addr().unwrap();
-        let EdgeReport::Incoming { flow, listener, client: seen, called } = lab.daemon.next() else {
+        let EdgeReport::Incoming { flow, listener, client: seen, called } = lab.daemon.next_report() else {
             panic!("no client");
         };
         assert_eq!((listener, seen), (family as u32, local));
@@ -625,7 +625,7 @@ fn clients_of_a_published_udp_port_are_told_apart() {
             let client = peer(&lab, family);
             client.connect((called, number)).unwrap();
             client.send(b"a question").unwrap();
-            let EdgeReport::Incoming { flow, listener: at, client: who, called: ip } = lab.daemon.next() else {
+            let EdgeReport::Incoming { flow, listener: at, client: who, called: ip } = lab.daemon.next_report() else {
                 panic!("no client")
             };
             assert_eq!((at, who), (listener, client.local_addr().unwrap()));

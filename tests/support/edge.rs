@@ -308,10 +308,10 @@ impl FakeEdgeDaemon {
 
     /// Waits for one report, which must be the next.
     pub fn expect(&mut self, report: &EdgeReport) {
-        assert_eq!(self.next(), *report);
+        assert_eq!(self.next_report(), *report);
     }
 
-    pub fn next(&mut self) -> EdgeReport {
+    pub fn next_report(&mut self) -> EdgeReport {
         self.until(|_| true).remove(0)
     }
 }

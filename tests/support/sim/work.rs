@@ -82,7 +82,7 @@ impl Jobs {
         self.under_way.is_empty()
     }
 
-    pub fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.under_way.len()
     }
 }
