@@ -8,8 +8,8 @@
 //! * [`wire`]: parsers and writers for Ethernet, IP, VXLAN and the virtio-net header, with checksums, GSO, GRO and NAT.
 //!
 //! The items, signatures and fields that a released version has in these three modules stay. A struct or an enum
-//! gains fields or variants only if it is `#[non_exhaustive]`. Build such a request with its `new` or `Default`, and set
-//! its fields afterwards.
+//! gains fields or variants only if it is `#[non_exhaustive]`. Build such a request with its `new` or `Default`, and
+//! set its fields afterwards.
 //!
 //! # Internal modules
 //!
