@@ -1,6 +1,8 @@
 //! Code for tests and fuzz targets: builds frames, computes checksums in a second way, and cuts and
 //! joins frames like the worker.
 
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
 use crate::wire::coalesce::{Append, Checksum, GroFlow};
 use crate::wire::frame::View;
 use crate::wire::gso::{MAX_HEADERS, Split};

@@ -35,6 +35,10 @@ impl<T: Clone> SortedList<T> {
         self.len
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// The place of the first item for which `is_before` is false.
     pub fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> ListPosition {
         note_step();

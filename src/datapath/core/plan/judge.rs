@@ -16,7 +16,7 @@ impl Plan {
 
     /// The rules of a TAP's endpoint. `None` if it has none.
     #[inline]
-    pub(crate) fn policy(&self, port: PortId) -> Option<&EndpointPolicy> {
+    pub fn policy(&self, port: PortId) -> Option<&EndpointPolicy> {
         self.policy.ports.get(port.0 as usize)?.as_deref()
     }
 
@@ -33,7 +33,7 @@ impl Plan {
     }
 
     /// Decides about a new connection of a TAP's endpoint.
-    pub(crate) fn judge(&self, port: PortId, attempt: &Attempt<'_>) -> PolicyVerdict {
+    pub fn judge(&self, port: PortId, attempt: &Attempt<'_>) -> PolicyVerdict {
         match (self.policy(port), self.port(port)) {
             (Some(policy), Some((network, _))) => policy.judge(attempt, &self.around(network)),
             _ => PolicyVerdict::Allow(None),

@@ -279,10 +279,11 @@ fn is_group(ip: IpAddr) -> bool {
     ip.is_multicast() || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast())
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, reason = "for tests")]
 impl EndpointPolicy {
     /// The policy of one subject with these rules, such as `allow ingress api:5432`.
-    pub(crate) fn of(rules: &[&str]) -> Arc<EndpointPolicy> {
+    pub fn of(rules: &[&str]) -> Arc<EndpointPolicy> {
         let rules = rules.iter().map(|rule| rule.parse().unwrap()).collect();
         let set = RuleSet::new(7, &super::Subject::Label("a".into(), "b".into()), rules, false);
         Arc::new(EndpointPolicy::new(vec![Arc::new(set)]).unwrap())

@@ -58,6 +58,7 @@ impl RuleSpec {
     }
 
     /// Sets whether the rule only reports what it would refuse.
+    #[doc(hidden)]
     pub fn with_dry_run(self, dry_run: bool) -> RuleSpec {
         RuleSpec { dry_run, ..self }
     }
