@@ -110,6 +110,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn numbers_beside_an_old_flow_rest_with_it() {
         let (mut numbers, start) = (FlowIdAllocator::new(1, None), Instant::now());
         let flows: Vec<EdgeFlowId> =

@@ -241,6 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1000))]
 
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn nothing_is_owned_twice_and_nothing_is_lost(
         hosts in 2usize..=6,
         undead: bool,

@@ -47,6 +47,7 @@ fn held(flows: &Conntrack, port: u32, range: std::ops::Range<u32>) -> usize {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_million_idle_flows_fit_into_200_mb() {
     let mut flows = Conntrack::new(1, 1 << 20);
     for n in 0..1 << 20 {

@@ -230,6 +230,7 @@ fn a_removed_container_ends_its_connections_and_leaves_none_to_the_next() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn floods_fill_their_own_share_and_all_their_packets_count() {
     let mut lab = AccountingFixture::new();
     let mut frame = Packet::udp(b"x").build(Sum::Zero);

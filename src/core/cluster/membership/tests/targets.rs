@@ -26,6 +26,7 @@ fn deaths(hosts: usize, seeds: u64) -> (Vec<Duration>, Vec<Duration>) {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_dead_host_is_detected_within_five_seconds() {
     for hosts in [2, 3, 5, 10] {
         let (first, all) = deaths(hosts, 24);
@@ -36,6 +37,7 @@ fn a_dead_host_is_detected_within_five_seconds() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn no_healthy_host_is_declared_dead_beside_a_slow_one() {
     for seed in 0..4 {
         let mut sim = Sim::settled(32, seed);
@@ -59,6 +61,7 @@ fn loss_alone_declares_nobody_dead() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn two_islands_heal_within_seconds() {
     let heal = |seed| {
         let mut sim = Sim::settled(10, seed);

@@ -24,6 +24,7 @@ fn a_large_sync_ends_when_all_is_equal_or_nothing_helps() {
 
 /// Both replicas have most of the endpoints, and each has some that the other lacks.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_network_of_a_hundred_thousand_endpoints_converges() {
     let mut replicas = cluster(8);
     replicas.iter_mut().for_each(|replica| replica.budget.limits[0].pool = usize::MAX);

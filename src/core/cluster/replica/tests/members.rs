@@ -95,6 +95,7 @@ fn more_than_half_of_the_voters_decide() {
 proptest! {
     /// Entries arrive in any order.
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn what_a_removed_node_leaves_depends_on_no_order(
         order in Just((0..8).collect::<Vec<usize>>()).prop_shuffle(),
     ) {

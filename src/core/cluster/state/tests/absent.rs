@@ -50,6 +50,7 @@ fn until_changed(mesh: &mut Mesh) -> Duration {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_node_is_given_up_after_five_silent_minutes() {
     let mut mesh = Mesh::new(3);
     assert!(!is_silent(&mesh), "it answers");

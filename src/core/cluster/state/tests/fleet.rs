@@ -228,6 +228,7 @@ fn departed_nodes_are_forgotten_and_stay_out() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_member_that_is_off_holds_the_history_and_catches_up() {
     let mut mesh = fleet(4);
     mesh.cut.insert(3);

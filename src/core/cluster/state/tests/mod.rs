@@ -238,6 +238,7 @@ fn islands_whose_keys_differ_find_each_other_soon() {
 
 /// Most lost hosts never come back. Each one is asked once before any is asked again.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn islands_find_each_other_among_the_dead() {
     for seed in 0..4 {
         let mut mesh = Mesh::seeded(10, 10 * seed);

@@ -4,6 +4,7 @@ use super::paths::endpoint;
 use super::*;
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_large_network_is_learned_part_by_part() {
     let mut mesh = Mesh::new(2);
     mesh.cut.insert(1);

@@ -44,6 +44,7 @@ fn random_datagrams_cost_no_key_exchange() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn played_back_initiations_do_not_stop_a_rekeying() {
     for backend in BACKENDS {
         let mut world = SealTestWorld::pair(backend);
