@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::core::balance::{BackendHealth, Scheduler, Vip, VipBackend, VipSpec};
-use crate::core::dns::gateway;
+use crate::core::frames::gateway_dns;
 use crate::core::plan::{
     ForwardTarget, LocalPort, NetworkPlan, NetworkPlanSpec, Plan, PortId, RemoteEndpoint, RoutedSubnet,
 };
@@ -103,7 +103,7 @@ pub fn run(mut input: &[u8]) {
             FrameVerdict::Flood => switch.targets().iter().for_each(|target| check(&frame, *target)),
             FrameVerdict::Reply(_) => assert!(View::parse(switch.reply()).is_ok()),
             FrameVerdict::Question => {
-                let answer = gateway::answer(&view, gateway::message(&frame, &view));
+                let answer = gateway_dns::answer(&view, gateway_dns::message(&frame, &view));
                 assert!(answer.is_none_or(|answer| View::parse(&answer).is_ok()));
             }
             _ => {}

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use vxmesh_fuzz::core::cluster::entry::NodeId;
-use vxmesh_fuzz::core::cluster::hidden_names::{hidden_name};
+use vxmesh_fuzz::core::hidden::hidden_name;
 use vxmesh_fuzz::core::limits::relay::RelayLimiter;
 use vxmesh_fuzz::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh_fuzz::core::seal::{

@@ -176,7 +176,7 @@ impl EndpointIndex {
         {
             on.vteps.insert((vtep, endpoint.silent), count - 1);
         }
-        if on.by_id.len() == 0 {
+        if on.by_id.is_empty() {
             self.networks.remove(&endpoint.network);
         }
         true

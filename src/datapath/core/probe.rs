@@ -39,14 +39,14 @@ pub struct ProbeSighting {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ProbePacket {
+pub enum ProbePacket {
     Request,
     Answer(ProbeAnswer),
     Acknowledgement,
 }
 
 impl ProbeSighting {
-    pub(crate) fn note(&mut self, packet: ProbePacket, direction: TapDirection, dropped: Option<DropReason>) {
+    pub fn note(&mut self, packet: ProbePacket, direction: TapDirection, dropped: Option<DropReason>) {
         match packet {
             ProbePacket::Request => self.request = true,
             // A server may reset a connection that it has accepted.
@@ -74,7 +74,7 @@ pub struct ProbeFilter {
 
 impl ProbeFilter {
     /// The index of a frame's probe in `clients`, and what the frame is for that probe.
-    pub(crate) fn classify(&self, direction: TapDirection, frame: &[u8]) -> Option<(usize, ProbePacket)> {
+    pub fn classify(&self, direction: TapDirection, frame: &[u8]) -> Option<(usize, ProbePacket)> {
         let view = View::parse(frame).ok()?;
         let is_request = direction == self.requests;
         if let Some(quote) = Quote::read(frame, &view) {

@@ -21,9 +21,9 @@ released_names!(core_edge_message);
 /// The largest message in bytes.
 pub const MAX_EDGE_MESSAGE_LEN: usize = 32 << 10;
 /// The longest echo request or reply that crosses the NAT, in bytes. Must fit into a message.
-pub(crate) const MAX_EGRESS_ECHO_LEN: usize = MAX_EDGE_MESSAGE_LEN - 64;
+pub const MAX_EGRESS_ECHO_LEN: usize = MAX_EDGE_MESSAGE_LEN - 64;
 /// The most payload bytes that an ICMP error quotes across the NAT. The error then fits 576 bytes (RFC 1812).
-pub(crate) const MAX_ICMP_QUOTE_LEN: usize = 512;
+pub const MAX_ICMP_QUOTE_LEN: usize = 512;
 
 /// An order of the daemon to the edge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
