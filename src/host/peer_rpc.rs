@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
@@ -23,6 +23,8 @@ use crate::core::cluster::secret::token::{ClusterTag, JoinToken};
 const RPC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an exchange may take after that.
 const RPC_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new host begins further attempts at a member that is too busy.
+const JOIN_RETRY_TIME: Duration = Duration::from_secs(10);
 /// How long an answer may take if other members must agree or answer first.
 pub(crate) const RPC_QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -35,19 +37,26 @@ pub(crate) enum RpcProof<'a> {
 }
 
 /// Asks a host to be admitted, by the token.
+///
+/// When a whole fleet joins at once, a small member cannot finish all handshakes in time. The timeout of either side
+/// may end such an attempt, and the member's looks like its refusal of a wrong token, except that it comes late. So
+/// late failures are tried again.
 pub(crate) async fn join(
     me: &NodeIdentity,
     token: &JoinToken,
     at: SocketAddr,
     request: &RpcRequest,
 ) -> io::Result<RpcResponse> {
-    let (proof, stream) = (RpcProof::Token(token), timeout(RPC_HANDSHAKE_TIMEOUT, TcpStream::connect(at)).await??);
-    let connection = match RpcClientConnection::over(me, proof, stream).await {
-        // When a whole fleet joins at once, a small member cannot finish all handshakes in time.
-        Err(e) if e.kind() == ErrorKind::TimedOut => RpcClientConnection::connect(me, proof, at).await,
-        connected => connected,
-    };
-    connection?.ask(request).await
+    let deadline = Instant::now() + JOIN_RETRY_TIME;
+    loop {
+        let start = Instant::now();
+        let stream = timeout(RPC_HANDSHAKE_TIMEOUT, TcpStream::connect(at)).await??;
+        let attempt = async { RpcClientConnection::over(me, RpcProof::Token(token), stream).await?.ask(request).await };
+        match attempt.await {
+            Err(_) if start.elapsed() >= RPC_HANDSHAKE_TIMEOUT && Instant::now() < deadline => {}
+            answer => return answer,
+        }
+    }
 }
 
 /// The caller's side of an authenticated connection.
@@ -300,6 +309,23 @@ mod tests {
         let at = listener.local_addr().unwrap();
         tokio::spawn(async move {
             let _ignored = listener.accept().await?;
+            serve(listener).await
+        });
+        let answer = join(&identity(3), &JoinToken::new([7; 32], TAG), at, &RpcRequest::Ping).await;
+        assert_eq!(answer.unwrap(), RpcResponse::Done);
+    }
+
+    #[tokio::test]
+    async fn a_join_is_tried_again_if_the_members_timeout_ends_it() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            // The caller takes its handshake for finished, and the member has not read the last message in time.
+            let (stream, _) = listener.accept().await?;
+            let token = JoinToken::new([7; 32], TAG);
+            let late = RpcServerConnection::accept(stream, &identity(2), TAG, &token, |_| false).await?;
+            tokio::time::sleep(RPC_HANDSHAKE_TIMEOUT).await;
+            drop(late);
             serve(listener).await
         });
         let answer = join(&identity(3), &JoinToken::new([7; 32], TAG), at, &RpcRequest::Ping).await;
