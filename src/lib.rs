@@ -27,8 +27,6 @@ pub mod cli;
 #[warn(missing_docs)]
 pub mod client;
 #[cfg_attr(not(internals), doc(hidden))]
-pub mod core;
-#[cfg_attr(not(internals), doc(hidden))]
 pub mod daemon;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod engine;
@@ -37,6 +35,8 @@ pub mod host;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod lab;
 
+#[cfg_attr(not(internals), doc(hidden))]
+pub use vxmesh_core::core;
 #[doc(inline)]
 pub use vxmesh_datapath::wire;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -1,6 +1,6 @@
-//! Code that the fuzz targets share, and the modules `api` and `core` of vxmesh.
+//! Code that the fuzz targets share, and the module `api` of vxmesh.
 //!
-//! These two are compiled here, because the whole of vxmesh takes 15 minutes to build with instrumentation.
+//! That is compiled here, because the whole of vxmesh takes 15 minutes to build with instrumentation.
 
 use testing::ones_sum;
 use wire::frame::{Net, View};
@@ -14,9 +14,6 @@ macro_rules! released_names {
 #[path = "../../src/api/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
 pub mod api;
-#[path = "../../src/core/mod.rs"]
-#[allow(dead_code, unused_imports, reason = "the daemon, which is not compiled here, uses the rest")]
-pub mod core;
 pub mod edge;
 pub mod explain;
 pub mod hosts;
@@ -25,6 +22,7 @@ pub mod outside_icmp;
 pub mod peer_query;
 pub mod switch;
 
+pub use vxmesh_core::core;
 pub use vxmesh_datapath::core::balance::testing as balance;
 pub use vxmesh_datapath::wire::{self, testing};
 

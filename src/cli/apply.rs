@@ -51,7 +51,8 @@ impl ApplyArgs {
             ensure!(!self.prune, "the file has only comments, so --prune would remove everything: check the file");
             anstream::eprintln!("warning: the file has no networks, services or rules");
         }
-        let request = ManifestRequest { manifest: files.manifest.clone(), prune: self.prune };
+        let mut request = ManifestRequest::default();
+        (request.manifest, request.prune) = (files.manifest.clone(), self.prune);
         let mut outcome: ManifestOutcome = client.post(&path(&["manifest", "check"]), &request)?;
         refuse(&outcome.refusals.iter().map(|refusal| files.locate(refusal)).collect::<Vec<_>>())?;
         if !self.dry_run {

@@ -2,24 +2,11 @@
 
 use std::time::Duration;
 
-use clap::ValueEnum;
-use clap::builder::PossibleValue;
-
 use super::ports::number;
 use crate::api;
 
 /// The default timeout of session affinity, in seconds.
 const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
-
-impl ValueEnum for api::Mode {
-    fn value_variants<'a>() -> &'a [api::Mode] {
-        &[api::Mode::Vip, api::Mode::Dnsrr]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        Some(self.name().into())
-    }
-}
 
 /// A new value, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]

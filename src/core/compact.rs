@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// `collect()` into a B-tree, by insertion.
-pub(crate) trait CollectBTree: Iterator + Sized {
+pub trait CollectBTree: Iterator + Sized {
     fn into_set(self) -> BTreeSet<Self::Item>
     where
         Self::Item: Ord,
@@ -35,7 +35,7 @@ pub(crate) trait CollectBTree: Iterator + Sized {
 impl<I: Iterator> CollectBTree for I {}
 
 /// `sort_by` and `sort_by_key`, with one copy of the sort for all callers. Both are stable.
-pub(crate) trait OrderBy<T> {
+pub trait OrderBy<T> {
     fn order_by(&mut self, compare: impl FnMut(&T, &T) -> Ordering);
 
     fn order_by_key<K: Ord>(&mut self, mut key: impl FnMut(&T) -> K) {

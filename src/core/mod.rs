@@ -15,9 +15,9 @@
 //! The other modules decide about frames, and are in [`vxmesh_datapath::core`].
 
 pub mod cluster;
-pub(crate) mod compact;
+pub mod compact;
 pub mod dns;
-pub(crate) mod manifest;
+pub mod manifest;
 pub mod node;
 pub mod tables;
 
@@ -25,6 +25,6 @@ pub use vxmesh_datapath::core::{
     Now, balance, collections, connections, conntrack, edge, frames, hidden, ipam, limits, plan, pmtu, policy, seal,
     shard, stats, switch,
 };
-pub(crate) use vxmesh_datapath::core::{capture_filter, id, keys, named, node_id, probe, release, tap_kind};
+pub use vxmesh_datapath::core::{capture_filter, id, keys, named, node_id, probe, release, tap_kind};
 
 released_names!(core);

@@ -129,7 +129,8 @@ mod tests {
     #[test]
     fn scattered_ports_share_a_rule() {
         let udp = (0..100).map(|n| Published::new(None, 5000 + 2 * n, Protocol::Udp));
-        let ports: Vec<Published> = [81, 443, 80, 80].map(|n| Published::tcp(None, n)).into_iter().chain(udp).collect();
+        let tcp = [81, 443, 80, 80].map(|n| Published::new(None, n, Protocol::Tcp));
+        let ports: Vec<Published> = tcp.into_iter().chain(udp).collect();
         assert_eq!(
             ranges(&ports),
             [(Protocol::Tcp, 80..=81), (Protocol::Tcp, 443..=443), (Protocol::Udp, 5000..=5198)]

@@ -99,7 +99,7 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
     for path in source.paths(&module) {
         let at = format!("{file}:{}", path.line);
         if let [root, other, ..] = &path.segments[..]
-            && ["crate", "vxmesh_datapath"].contains(&root.as_str())
+            && ["crate", "vxmesh_core", "vxmesh_datapath"].contains(&root.as_str())
             && other != top
             && (!allowed.contains(&other.as_str()) || other == "lab" && !LAB_USERS.contains(&file))
         {
@@ -118,9 +118,10 @@ fn offences(file: &str, text: &str, test: bool) -> Vec<String> {
     offences
 }
 
-/// Returns the module of a file: `src/datapath/core/switch/mod.rs` is `core::switch`. The two crates count as one.
+/// Returns the module of a file: `src/datapath/core/switch/mod.rs` is `core::switch`. The crates count as one.
 fn module_of(file: &str) -> Vec<String> {
     let path = file.trim_start_matches("src/").trim_start_matches("datapath/");
+    let path = path.strip_prefix("core/").filter(|root| ["lib.rs", "compat.rs"].contains(root)).unwrap_or(path);
     let path = path.trim_end_matches(".rs").trim_end_matches("/mod");
     path.split('/').filter(|s| !["lib", "main"].contains(s)).map(String::from).collect()
 }

@@ -67,7 +67,8 @@ impl ManifestDiff {
                 of_subject.flatten().map(|name| (name, TomlFields::new())).into_map()
             }),
         ];
-        let wanted = Manifest { rules: outcome.rules.clone(), ..request.manifest.clone() };
+        let mut wanted = request.manifest.clone();
+        wanted.rules.clone_from(&outcome.rules);
         for (kind, objects_of) in kinds {
             let [wanted, before, after] = [&wanted, &outcome.before, &outcome.after].map(objects_of);
             for name in before.keys().chain(after.keys()).into_set() {

@@ -84,7 +84,7 @@ impl ManifestFiles {
     }
 
     /// The daemon's refusal, with the place of its object.
-    pub(in crate::cli) fn locate(&self, ManifestRefusal { object, message }: &ManifestRefusal) -> String {
+    pub(in crate::cli) fn locate(&self, ManifestRefusal { object, message, .. }: &ManifestRefusal) -> String {
         match self.places.get(&object.to_lowercase()) {
             Some(place) => format!("{place}: {object}: {message}"),
             None => format!("{object}: {message}"),

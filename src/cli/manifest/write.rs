@@ -28,7 +28,7 @@ pub(in crate::cli) fn file(manifest: &Manifest) -> String {
 }
 
 pub(super) fn network(spec: &NetworkSpec) -> TomlFields {
-    let NetworkSpec { subnets, gateways, ip_range, vni, mtu, internal, encrypted, multicast, labels } = spec;
+    let NetworkSpec { subnets, gateways, ip_range, vni, mtu, internal, encrypted, multicast, labels, .. } = spec;
     given([
         ("subnets", (!subnets.is_empty()).then(|| list(subnets))),
         ("gateways", (!gateways.is_empty()).then(|| list(gateways))),
@@ -43,7 +43,7 @@ pub(super) fn network(spec: &NetworkSpec) -> TomlFields {
 }
 
 pub(super) fn service(spec: &ServiceSpec) -> TomlFields {
-    let ServiceSpec { networks, mode, scheduler, affinity, health, drain, aliases, published } = spec;
+    let ServiceSpec { networks, mode, scheduler, affinity, health, drain, aliases, published, .. } = spec;
     let none = || quoted("none");
     given([
         ("networks", Some(list(networks))),

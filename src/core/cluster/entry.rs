@@ -259,7 +259,7 @@ pub struct NodeBody {
 
 impl NodeBody {
     /// This description for the hidden node `id`.
-    pub(crate) fn hidden(self, id: &NodeId, family: IpAddr) -> NodeBody {
+    pub fn hidden(self, id: &NodeId, family: IpAddr) -> NodeBody {
         let vtep = hidden_name(id, family);
         NodeBody { vtep, control: (vtep, self.control.port()).into(), ..self }
     }

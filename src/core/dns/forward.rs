@@ -279,12 +279,12 @@ impl<C: Clone + Ord> Default for DnsForwarder<C> {
 }
 
 impl<C> PendingDnsQuery<C> {
-    pub(crate) fn client(&self) -> &C {
+    pub fn client(&self) -> &C {
         &self.client
     }
 
     /// The query, with the client's id.
-    pub(crate) fn message(&self) -> &[u8] {
+    pub fn message(&self) -> &[u8] {
         &self.message
     }
 

@@ -18,11 +18,11 @@ const MAX_CNAME_CHAIN_LEN: usize = 16;
 
 /// One interface of a DNS client.
 #[derive(Clone, Debug)]
-pub(crate) struct GatedPort {
-    pub(crate) port: PortId,
+pub struct GatedPort {
+    pub port: PortId,
     /// Whether its network has no egress.
-    pub(crate) internal: bool,
-    pub(crate) policy: Option<Arc<EndpointPolicy>>,
+    pub internal: bool,
+    pub policy: Option<Arc<EndpointPolicy>>,
 }
 
 /// The rules of a DNS client that concern names outside the cluster.
@@ -30,7 +30,7 @@ pub(crate) struct GatedPort {
 /// A container on several networks has one resolver. A name is asked if one of its ways out allows that: through an
 /// interface without rules, the container could reach any other resolver anyway.
 #[derive(Clone, Debug)]
-pub(crate) struct NameGate {
+pub struct NameGate {
     ports: Vec<(PortId, Arc<EndpointPolicy>)>,
     /// Whether another interface with egress has no rules about names.
     has_open_port: bool,
@@ -38,31 +38,31 @@ pub(crate) struct NameGate {
 
 /// An answer from outside, and what follows from it.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReviewedAnswer {
+pub struct ReviewedAnswer {
     /// For the client.
-    pub(crate) answer: Vec<u8>,
+    pub answer: Vec<u8>,
     /// The name that was asked for, in lower case and without the final dot. Safe to print.
-    pub(crate) name: Arc<str>,
+    pub name: Arc<str>,
     /// The interfaces at which a rule opens `addresses`. They must know before the client has the answer.
-    pub(crate) opened_at: Vec<PortId>,
-    pub(crate) addresses: Vec<IpAddr>,
+    pub opened_at: Vec<PortId>,
+    pub addresses: Vec<IpAddr>,
     /// How long the client may keep the addresses.
-    pub(crate) ttl: Duration,
-    pub(crate) refusal: Option<NameRefusal>,
+    pub ttl: Duration,
+    pub refusal: Option<NameRefusal>,
 }
 
 /// Why a name is not resolved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct NameRefusal {
-    pub(crate) port: PortId,
-    pub(crate) cause: RefusalCause,
+pub struct NameRefusal {
+    pub port: PortId,
+    pub cause: RefusalCause,
     /// Whether it is resolved nevertheless.
-    pub(crate) dry_run: bool,
+    pub dry_run: bool,
 }
 
 impl NameGate {
     /// `None` if no rule of these interfaces concerns names.
-    pub(crate) fn new(mut all: Vec<GatedPort>) -> Option<NameGate> {
+    pub fn new(mut all: Vec<GatedPort>) -> Option<NameGate> {
         if all.iter().any(|port| !port.internal) {
             all.retain(|port| !port.internal);
         }
@@ -75,17 +75,17 @@ impl NameGate {
     }
 
     /// Whether rules have not arrived yet.
-    pub(crate) fn is_pending(&self) -> bool {
+    pub fn is_pending(&self) -> bool {
         self.ports.iter().any(|(_, policy)| policy.is_pending())
     }
 
     /// Whether the rules do more than report. No other resolver may answer the client then.
-    pub(crate) fn is_enforced(&self) -> bool {
+    pub fn is_enforced(&self) -> bool {
         self.ports.iter().any(|(_, policy)| policy.enforces_names())
     }
 
     /// The response to a query that must not leave the host. `None` if it may.
-    pub(crate) fn block(&self, query: &[u8]) -> Option<Vec<u8>> {
+    pub fn block(&self, query: &[u8]) -> Option<Vec<u8>> {
         let Some(request) = DnsRequest::read(query) else { return Some(Vec::new()) };
         let name = request.question().ok().and_then(|(name, _)| key(name));
         match self.refusal(name.as_deref())? {
@@ -97,7 +97,7 @@ impl NameGate {
     }
 
     /// Reads the response that a client is about to get. One that cannot be parsed opens nothing.
-    pub(crate) fn review(&self, answer: Vec<u8>) -> ReviewedAnswer {
+    pub fn review(&self, answer: Vec<u8>) -> ReviewedAnswer {
         let message = Message::from_vec(&answer).ok().filter(|message| message.queries.len() == 1);
         let Some(mut message) = message else { return ReviewedAnswer { answer, ..ReviewedAnswer::default() } };
         let asked = message.queries[0].name().clone();
@@ -132,7 +132,7 @@ impl NameGate {
 }
 
 /// SERVFAIL in the place of a response.
-pub(crate) fn as_server_failure(answer: &[u8]) -> Vec<u8> {
+pub fn as_server_failure(answer: &[u8]) -> Vec<u8> {
     let Ok(mut message) = Message::from_vec(answer) else { return Vec::new() };
     (message.answers, message.authorities, message.additionals) = Default::default();
     message.metadata.response_code = ResponseCode::ServFail;

@@ -31,12 +31,12 @@
 
 mod endpoint_names;
 pub mod forward;
-pub(crate) mod gate;
+pub mod gate;
 mod message;
 mod records;
 mod reverse;
 mod service;
-pub(crate) mod stub;
+pub mod stub;
 mod summary;
 #[cfg(test)]
 mod tests;

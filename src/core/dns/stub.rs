@@ -9,10 +9,10 @@ use hickory_proto::rr::{Name, RecordType};
 const MAX_STUB_SERVERS: usize = 3;
 const MAX_SEARCH_DOMAINS: usize = 32;
 /// Enough for the addresses of all backends that an explanation tries, without a second query over TCP.
-pub(crate) const STUB_PAYLOAD_LEN: u16 = 8192;
+pub const STUB_PAYLOAD_LEN: u16 = 8192;
 
 /// The addresses that a hosts file has for a name.
-pub(crate) fn in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
+pub fn in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
     let address = |line: &str| {
         let mut words = line.split('#').next()?.split_whitespace();
         let ip = words.next()?;
@@ -22,16 +22,16 @@ pub(crate) fn in_hosts_file(text: &str, name: &str) -> Vec<IpAddr> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StubConfig {
+pub struct StubConfig {
     /// Never empty.
-    pub(crate) servers: Vec<IpAddr>,
+    pub servers: Vec<IpAddr>,
     search: Vec<String>,
     ndots: usize,
 }
 
 impl StubConfig {
     /// Reads a resolv.conf. Where C libraries differ, as glibc does.
-    pub(crate) fn parse(text: &str) -> StubConfig {
+    pub fn parse(text: &str) -> StubConfig {
         let mut config = StubConfig { servers: Vec::new(), search: Vec::new(), ndots: 1 };
         for line in text.lines().filter(|line| !line.starts_with(char::is_whitespace)) {
             let mut words = line.split_whitespace();
@@ -54,7 +54,7 @@ impl StubConfig {
     }
 
     /// The names that are asked for, in order.
-    pub(crate) fn candidates(&self, name: &str) -> Vec<String> {
+    pub fn candidates(&self, name: &str) -> Vec<String> {
         let domains = self.search.iter().filter(|domain| !name.ends_with('.') && *domain != ".");
         let mut all: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
         all.insert(if name.matches('.').count() >= self.ndots { 0 } else { all.len() }, name.to_owned());
@@ -63,7 +63,7 @@ impl StubConfig {
 }
 
 /// `None` if `name` is no domain name.
-pub(crate) fn query(id: u16, name: &str, kind: RecordType) -> Option<Vec<u8>> {
+pub fn query(id: u16, name: &str, kind: RecordType) -> Option<Vec<u8>> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
     message.queries.push(Query::query(Name::from_ascii(name).ok()?, kind));
@@ -73,15 +73,15 @@ pub(crate) fn query(id: u16, name: &str, kind: RecordType) -> Option<Vec<u8>> {
 
 /// A resolver's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct StubReply {
-    pub(crate) id: u16,
+pub struct StubReply {
+    pub id: u16,
     /// Empty for NXDOMAIN and NODATA. `None` if the resolver fails or refuses.
-    pub(crate) addresses: Option<Vec<IpAddr>>,
-    pub(crate) is_truncated: bool,
+    pub addresses: Option<Vec<IpAddr>>,
+    pub is_truncated: bool,
 }
 
 impl StubReply {
-    pub(crate) fn read(bytes: &[u8]) -> Option<StubReply> {
+    pub fn read(bytes: &[u8]) -> Option<StubReply> {
         let message = Message::from_vec(bytes).ok()?;
         let is_final = matches!(message.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain);
         let addresses = is_final.then(|| message.answers.iter().filter_map(|record| record.data.ip_addr()).collect());

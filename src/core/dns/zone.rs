@@ -239,7 +239,7 @@ impl DnsView {
     }
 
     /// As [`DnsView::knowing`], without a copy.
-    pub(crate) fn with_known_names(self, known: KnownNameSets) -> DnsView {
+    pub fn with_known_names(self, known: KnownNameSets) -> DnsView {
         DnsView { known, ..self }
     }
 
@@ -254,18 +254,18 @@ impl DnsView {
     }
 
     /// Also has the names that Docker's resolver knows of Swarm's networks, for callers that cannot ask it.
-    pub(crate) fn with_swarm_names(self) -> DnsView {
+    pub fn with_swarm_names(self) -> DnsView {
         DnsView { defers_to_swarm: false, ..self }
     }
 
     /// The view of an engine's container whose rules have taken the engine's resolver out of the path.
-    pub(crate) fn without_engine(self) -> DnsView {
+    pub fn without_engine(self) -> DnsView {
         let place = if self.place == DnsClientKind::Engine { DnsClientKind::Container } else { self.place };
         DnsView { place, defers_to_swarm: false, ..self }
     }
 
     /// The view of a container that is also on a bridge of Podman. All names that the bridge may have are forwarded.
-    pub(crate) fn beside_bridge(self) -> DnsView {
+    pub fn beside_bridge(self) -> DnsView {
         DnsView { place: DnsClientKind::Bridged, ..self }
     }
 

@@ -8,7 +8,7 @@ use crate::core::policy::Subject;
 use crate::core::tables::{AddressAllocator, NetworkRecord, PortRange, ServiceRecord, Tables, listed};
 
 /// All that `apply` can create again. Equal records give equal manifests, in whatever order they were made.
-pub(crate) fn export(tables: &Tables) -> ManifestExport {
+pub fn export(tables: &Tables) -> ManifestExport {
     let mut manifest = Manifest::default();
     let (mut of_swarm, mut namesakes) = (Vec::new(), Vec::new());
     for network in tables.networks() {

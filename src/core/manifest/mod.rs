@@ -22,10 +22,10 @@ mod services;
 mod spec;
 mod step;
 
-pub(crate) use self::export::export;
-pub(crate) use self::plan::ManifestPlan;
-pub(crate) use self::rules::find_subject;
+pub use self::export::export;
+pub use self::plan::ManifestPlan;
+pub use self::rules::find_subject;
 pub use self::spec::{
     Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
 };
-pub(crate) use self::step::ManifestStep;
+pub use self::step::ManifestStep;

@@ -22,15 +22,15 @@ use crate::wire::vxlan::Vni;
 
 /// The rehearsed commands of a manifest.
 #[derive(Debug)]
-pub(crate) struct ManifestPlan {
+pub struct ManifestPlan {
     /// Each with its object, as in [`ManifestRefusal::object`]. Carry them out only if there is no refusal.
-    pub(crate) steps: Vec<(String, ManifestStep)>,
-    pub(crate) outcome: ManifestOutcome,
+    pub steps: Vec<(String, ManifestStep)>,
+    pub outcome: ManifestOutcome,
 }
 
 impl ManifestPlan {
     /// Copies the records that [`ManifestPlan::rehearse`] needs, which takes too long for the daemon's lock.
-    pub(crate) fn prepare(host: &NodeState, request: &ManifestRequest) -> Result<RecordsCopy, Refusal> {
+    pub fn prepare(host: &NodeState, request: &ManifestRequest) -> Result<RecordsCopy, Refusal> {
         let Manifest { networks, services, rules } = &request.manifest;
         check_list_lengths([("networks", networks.len()), ("services", services.len()), ("subjects", rules.len())])?;
         host.check_belongs()?;
@@ -43,12 +43,7 @@ impl ManifestPlan {
     }
 
     /// `routes` are the destinations of the host's own routes.
-    pub(crate) fn rehearse(
-        now: Now,
-        records: RecordsCopy,
-        request: &ManifestRequest,
-        routes: &[IpNet],
-    ) -> ManifestPlan {
+    pub fn rehearse(now: Now, records: RecordsCopy, request: &ManifestRequest, routes: &[IpNet]) -> ManifestPlan {
         let rehearsal = Rehearsal::new(records.into_scratch_node(now), now, routes);
         let before = export(&rehearsal.host.tables).manifest;
         let mut planner = Planner { rehearsal, request, steps: Vec::new(), refusals: Vec::new() };
@@ -79,7 +74,7 @@ impl ManifestPlan {
     }
 
     /// Adds the refusals that a scratch node cannot know: those because of other members.
-    pub(crate) fn check_members(&mut self, host: &NodeState, now: Now) {
+    pub fn check_members(&mut self, host: &NodeState, now: Now) {
         let level = || host.check_can_have_rules().err().map(|refusal| refusal.to_string());
         for (object, step) in &self.steps {
             let ports = |name: &str| {

@@ -8,7 +8,7 @@ use crate::core::policy::{Peer, Ports, Rule, RuleSpec, Subject, Target};
 use crate::core::tables::{AddressAllocator, PeerNames, Refusal, Tables};
 
 /// The subject for `service:NAME`, `network:NAME`, `KEY=VALUE`, or a name that only one of both kinds has.
-pub(crate) fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refusal> {
+pub fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refusal> {
     if text.contains('=') {
         return match text.parse().map_err(Refusal::Invalid)? {
             Target { peer: Peer::Label(key, value), ports: Ports::ALL } => Ok(Subject::Label(key, value)),

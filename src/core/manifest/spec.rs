@@ -14,7 +14,7 @@ use crate::wire::vxlan::Vni;
 
 /// Networks, services and rules, by name. A manifest has no ids, so it fits any cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Manifest {
@@ -28,20 +28,20 @@ pub struct Manifest {
 
 /// A network as it should be. A field that is left out gets its default in a new network, and otherwise stays.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct NetworkSpec {
     /// All subnets. They can be added later, but not removed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub subnets: Vec<IpNet>,
     /// The router's address in some of the subnets; the first address in the others.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
     /// The part of a subnet from which addresses are allocated.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
     pub ip_range: Option<IpNet>,
     /// The VXLAN network identifier.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,7 +65,7 @@ pub struct NetworkSpec {
 
 /// A service as it should be. A field that is left out gets its default in a new service, and otherwise stays.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct ServiceSpec {
@@ -96,7 +96,7 @@ pub struct ServiceSpec {
 
 /// A manifest to check or to apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ManifestRequest {
@@ -109,7 +109,7 @@ pub struct ManifestRequest {
 
 /// The cluster's networks, services and rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ManifestExport {
     /// Fields that have their default are left out.
@@ -121,7 +121,7 @@ pub struct ManifestExport {
 
 /// What a manifest has changed, or would change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ManifestOutcome {
     /// The export before.
@@ -141,7 +141,7 @@ pub struct ManifestOutcome {
 
 /// Why one object cannot be as a manifest says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ManifestRefusal {
     /// `network NAME`, `service NAME` or `rules of SUBJECT`.

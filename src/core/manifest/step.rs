@@ -6,7 +6,7 @@ use crate::core::tables::{Id, NewNetwork, ServiceCreate};
 
 /// An ordinary command. Only objects that exist already are named by their ids: a rehearsal makes other ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ManifestStep {
+pub enum ManifestStep {
     /// With its rules, so that no container starts there before them.
     CreateNetwork(NewNetwork, Vec<RuleSpec>),
     UpdateNetwork(Id, NetworkUpdate),

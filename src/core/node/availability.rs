@@ -23,7 +23,7 @@ impl ExtensionContent for DrainedNode {
 
 impl NodeState {
     /// Drains this node, or makes it active again.
-    pub(crate) fn set_drained(&mut self, now: Now, drained: bool) -> Result<(), Refusal> {
+    pub fn set_drained(&mut self, now: Now, drained: bool) -> Result<(), Refusal> {
         self.check_belongs()?;
         if drained {
             self.check_can_drain()?;
@@ -34,11 +34,11 @@ impl NodeState {
     }
 
     /// Fails if a member would go on sending new flows to a drained node.
-    pub(crate) fn check_can_drain(&self) -> Result<(), Refusal> {
+    pub fn check_can_drain(&self) -> Result<(), Refusal> {
         self.machine.check_level(Release::WITH_NODE_DRAIN, "draining a node").map_err(Refusal::Conflict)
     }
 
-    pub(crate) fn is_drained(&self, node: NodeId) -> bool {
+    pub fn is_drained(&self, node: NodeId) -> bool {
         self.machine.addition::<DrainedNode>(Some(node), Realm::Cluster, node.id()).is_some()
     }
 

@@ -7,7 +7,7 @@ use crate::core::tables::{Id, NewNetwork};
 impl NodeState {
     /// The seed for [`NodeState::create_network`]. That of an encrypted network asks for an MTU of whole AES blocks,
     /// unless an earlier host would give the network's containers another one.
-    pub(crate) fn network_seed(&self, new: &NewNetwork, mut random: [u8; 32]) -> [u8; 32] {
+    pub fn network_seed(&self, new: &NewNetwork, mut random: [u8; 32]) -> [u8; 32] {
         if new.encrypted() && self.machine.level() >= Release::WITH_BLOCK_MTU {
             Id::mark_block_mtu(&mut random);
         }

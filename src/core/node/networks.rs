@@ -14,12 +14,12 @@ use crate::core::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refus
 
 /// A change of a network. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct NetworkUpdate {
     /// Subnets to add.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub subnets_add: Vec<IpNet>,
     /// The router's address in each new subnet; the subnet's first address if not given.
     #[serde(skip_serializing_if = "Vec::is_empty")]

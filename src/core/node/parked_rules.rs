@@ -59,7 +59,7 @@ impl NodeState {
     }
 
     /// Gives a local endpoint the rules that its container had before it stopped.
-    pub(crate) fn unpark_rules(&mut self, now: Now, endpoint: &Id, container: &str) -> Result<(), Refusal> {
+    pub fn unpark_rules(&mut self, now: Now, endpoint: &Id, container: &str) -> Result<(), Refusal> {
         let keys = self.keys_parked_for(endpoint, container);
         if keys.is_empty() {
             return Ok(());
@@ -72,12 +72,12 @@ impl NodeState {
         Ok(())
     }
 
-    pub(crate) fn has_parked_rules(&self, endpoint: &Id, container: &str) -> bool {
+    pub fn has_parked_rules(&self, endpoint: &Id, container: &str) -> bool {
         !self.keys_parked_for(endpoint, container).is_empty()
     }
 
     /// Whether a new container on a network may turn out to have rules, once its engine tells its id and its service.
-    pub(crate) fn rules_depend_on_engine(&self, network: &Id) -> bool {
+    pub fn rules_depend_on_engine(&self, network: &Id) -> bool {
         let is_here = |subject: &Subject| match subject {
             Subject::Service(id) => self.tables.get_service(id).is_some_and(|service| service.is_on(network)),
             _ => false,

@@ -25,13 +25,13 @@ pub(super) struct RuleFollower {
 
 /// A change of a subject's rules, for the event log.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RuleChange {
+pub struct RuleChange {
     /// The subject, as people write it.
-    pub(crate) name: String,
+    pub name: String,
     /// The nodes that have signed it.
-    pub(crate) authors: BTreeSet<NodeId>,
-    pub(crate) added: Vec<Rule>,
-    pub(crate) removed: Vec<Rule>,
+    pub authors: BTreeSet<NodeId>,
+    pub added: Vec<Rule>,
+    pub removed: Vec<Rule>,
 }
 
 impl RuleFollower {

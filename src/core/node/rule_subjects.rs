@@ -11,7 +11,7 @@ const MIN_SUBJECT_ID_DIGITS: usize = 8;
 
 impl NodeState {
     /// One subject, or the endpoints of one container on several networks.
-    pub(crate) fn find_subjects(&self, now: Now, text: &str) -> Result<Vec<Subject>, Refusal> {
+    pub fn find_subjects(&self, now: Now, text: &str) -> Result<Vec<Subject>, Refusal> {
         let text = text.trim();
         if text.contains('=') {
             return match text.parse().map_err(Refusal::Invalid)? {
@@ -95,7 +95,7 @@ impl NodeState {
     }
 
     /// The endpoints that obey a subject's rules.
-    pub(crate) fn endpoints_obeying<'a>(&'a self, subject: &'a Subject) -> Vec<&'a EndpointRecord> {
+    pub fn endpoints_obeying<'a>(&'a self, subject: &'a Subject) -> Vec<&'a EndpointRecord> {
         let tables = &self.tables;
         match subject {
             Subject::Endpoint(id) => tables.get_endpoint(id).into_iter().collect(),

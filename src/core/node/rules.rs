@@ -17,13 +17,13 @@ use crate::core::tables::{Id, NetworkRecord, NewNetwork, Refusal};
 
 impl NodeState {
     /// Fails if a member would not obey rules.
-    pub(crate) fn check_can_have_rules(&self) -> Result<(), Refusal> {
+    pub fn check_can_have_rules(&self) -> Result<(), Refusal> {
         self.check_belongs()?;
         self.machine.check_level(Release::WITH_POLICY, "policy").map_err(Refusal::Conflict)
     }
 
     /// Reads rules as people write them. A name that nothing has yet is fine: its container may come later.
-    pub(crate) fn resolve_rules(&self, specs: &[RuleSpec]) -> Result<Vec<Rule>, Refusal> {
+    pub fn resolve_rules(&self, specs: &[RuleSpec]) -> Result<Vec<Rule>, Refusal> {
         let (mut rules, mut names) = (Vec::new(), None);
         for RuleSpec { action, direction, target, dry_run, .. } in specs {
             for Target { peer, ports } in parse_targets(target).map_err(Refusal::Invalid)? {
@@ -57,7 +57,7 @@ impl NodeState {
     }
 
     /// Replaces all rules of a subject.
-    pub(crate) fn set_rules(&mut self, now: Now, subject: &Subject, rules: &[Rule]) -> Result<(), Refusal> {
+    pub fn set_rules(&mut self, now: Now, subject: &Subject, rules: &[Rule]) -> Result<(), Refusal> {
         self.replace_rules(now, subject, &RulesKey::of(subject).read(&self.machine), rules.iter())
     }
 
@@ -104,7 +104,7 @@ impl NodeState {
     }
 
     /// Creates a network that no host knows without its rules.
-    pub(crate) fn create_network_with_rules(
+    pub fn create_network_with_rules(
         &mut self,
         now: Now,
         new: &NewNetwork,
@@ -127,7 +127,7 @@ impl NodeState {
     }
 
     /// Replaces the labels of a local endpoint.
-    pub(crate) fn set_labels(&mut self, now: Now, id: &Id, labels: Labels) -> Result<(), Refusal> {
+    pub fn set_labels(&mut self, now: Now, id: &Id, labels: Labels) -> Result<(), Refusal> {
         check_labels(&labels).map_err(Refusal::Invalid)?;
         let endpoint = self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id));
         let Some(network) = endpoint.map(|endpoint| endpoint.network) else {
@@ -141,7 +141,7 @@ impl NodeState {
     }
 
     /// Gives labels and rules to an endpoint that is being attached. They are written with it.
-    pub(crate) fn stage_policy(&mut self, id: &Id, labels: Labels, rules: Vec<Rule>) -> Result<(), Refusal> {
+    pub fn stage_policy(&mut self, id: &Id, labels: Labels, rules: Vec<Rule>) -> Result<(), Refusal> {
         check_labels(&labels).map_err(Refusal::Invalid)?;
         if !rules.is_empty() {
             self.check_can_have_rules()?;
@@ -153,20 +153,20 @@ impl NodeState {
     }
 
     /// The labels and the own rules of an endpoint, for the one that follows it in its container.
-    pub(crate) fn policy_of(&self, id: &Id) -> (Labels, Vec<Rule>) {
+    pub fn policy_of(&self, id: &Id) -> (Labels, Vec<Rule>) {
         let labels = self.tables.labels_of(id).cloned().unwrap_or_default();
         (labels, self.tables.rules_of(&Subject::Endpoint(*id)).to_vec())
     }
 
     /// The names of members that were downgraded to a version without rules.
-    pub(crate) fn members_without_rules(&self) -> Vec<String> {
+    pub fn members_without_rules(&self) -> Vec<String> {
         let replica = self.machine.replica();
         let nodes = replica.members().filter_map(|id| replica.node(&id));
         nodes.filter(|node| Release::of(&node.program) < Release::WITH_POLICY).map(|node| node.name.clone()).collect()
     }
 
     /// Writes what was staged for an endpoint. Call this first, so that its labels are sent before its own entry.
-    pub(crate) fn write_staged_policy(&mut self, now: Now, network: Id, id: Id) -> Result<(), Refusal> {
+    pub fn write_staged_policy(&mut self, now: Now, network: Id, id: Id) -> Result<(), Refusal> {
         let Some((labels, rules)) = self.rules.staged.remove(&id) else { return Ok(()) };
         self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;
         EndpointLabels::write(&mut self.machine, now, network, id, labels);
@@ -174,7 +174,7 @@ impl NodeState {
     }
 
     /// The changes of rules since the last call, by this host and by others.
-    pub(crate) fn take_rule_changes(&mut self) -> Vec<RuleChange> {
+    pub fn take_rule_changes(&mut self) -> Vec<RuleChange> {
         std::mem::take(&mut self.rules.changes)
     }
 }

@@ -17,7 +17,7 @@ const SCRATCH_NODE_SEED: [u8; 32] = [0; 32];
 
 /// The records of a node. Copying them is quick, and signing them anew is not.
 #[derive(Debug)]
-pub(crate) struct RecordsCopy {
+pub struct RecordsCopy {
     node: NodeBody,
     underlay: LocalUnderlay,
     pools: Option<DefaultPools>,

@@ -17,7 +17,7 @@ use crate::core::tables::{
 
 /// A change of a service. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceUpdate {
     /// Networks to add the service to, by names or ids.
@@ -60,7 +60,8 @@ pub struct ServiceUpdate {
 
 impl ServiceUpdate {
     /// Refuses a request that is too large for any service.
-    pub(crate) fn check_size(&self) -> Result<(), Refusal> {
+    #[doc(hidden)]
+    pub fn check_size(&self) -> Result<(), Refusal> {
         Published::check_count(self.published_add.len().max(self.published_rm.len()))?;
         check_list_lengths([
             ("networks", self.networks_add.len().max(self.networks_rm.len())),
@@ -77,7 +78,7 @@ pub(in crate::core) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(fro
 
 /// A port at the endpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Target {
     /// The port's number.

@@ -19,7 +19,7 @@ impl Tables {
     }
 
     /// Whether an endpoint's host is drained.
-    pub(crate) fn is_drained(&self, endpoint: &EndpointRecord) -> bool {
+    pub fn is_drained(&self, endpoint: &EndpointRecord) -> bool {
         self.drained.contains(&endpoint.holder)
     }
 }

@@ -81,7 +81,7 @@ impl EndpointRecord {
     }
 
     /// Routes to the network's subnets in which the endpoint has no address, each via its gateway of that family.
-    pub(crate) fn subnet_routes(&self, network: &NetworkRecord) -> Vec<(IpNet, IpAddr)> {
+    pub fn subnet_routes(&self, network: &NetworkRecord) -> Vec<(IpNet, IpAddr)> {
         let own = || self.addresses.iter().filter_map(|ip| network.pool_of(*ip));
         let others = network.pools.iter().filter(|pool| own().all(|own| own.net != pool.net));
         let route = |to: IpNet| {
@@ -105,7 +105,7 @@ impl EndpointRecord {
 
 /// A container interface to create.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, expecting = "struct Attach")]
 pub struct NewEndpoint {
     /// Name or id of the network.
@@ -169,7 +169,7 @@ pub struct NewEndpoint {
     pub follow: bool,
     /// Addresses that the container may use besides its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub allowed: Vec<IpNet>,
     /// Metadata from the container engine's plug-in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -188,7 +188,7 @@ impl NewEndpoint {
 
 /// Where a container's interface goes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Sandbox {
     /// A network namespace: a name under /run/netns, or an absolute path.
@@ -208,7 +208,7 @@ impl Default for Sandbox {
 
 /// Metadata about a container from its engine's plug-in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Origin {
     /// The engine that runs the container, and its configuration of the network. Other engines do not know the
     /// container, and must not remove the endpoint.

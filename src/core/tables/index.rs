@@ -13,7 +13,7 @@ use crate::core::collections::sorted_list::SortedList;
 use crate::core::collections::work;
 
 /// The endpoints of one network by address. A clone is a cheap snapshot.
-pub(crate) type EndpointsByAddress = RankedMap<IpAddr, Arc<EndpointRecord>>;
+pub type EndpointsByAddress = RankedMap<IpAddr, Arc<EndpointRecord>>;
 
 /// All endpoints, also those of silent hosts. Each list is ordered by id.
 #[derive(Debug)]

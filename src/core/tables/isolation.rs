@@ -6,9 +6,9 @@
 use super::{AddressAllocator, Id, NetworkRecord, ServiceRecord, Tables};
 use crate::core::dns::ZoneRole;
 
-pub(crate) const INGRESS_NETWORK: &str = "vxmesh-ingress";
+pub const INGRESS_NETWORK: &str = "vxmesh-ingress";
 /// The network that stands in for an encrypted `ingress`.
-pub(crate) const ENCRYPTED_INGRESS_NETWORK: &str = "vxmesh-ingress-encrypted";
+pub const ENCRYPTED_INGRESS_NETWORK: &str = "vxmesh-ingress-encrypted";
 
 fn is_ingress(network: &NetworkRecord) -> bool {
     network.allocator == AddressAllocator::Engine
@@ -28,7 +28,7 @@ impl Tables {
     }
 
     /// Whether a network's members are kept apart.
-    pub(crate) fn is_isolated(&self, network: &NetworkRecord) -> bool {
+    pub fn is_isolated(&self, network: &NetworkRecord) -> bool {
         self.isolates_ingress && is_ingress(network)
     }
 

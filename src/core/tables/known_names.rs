@@ -36,7 +36,7 @@ impl Tables {
     }
 
     /// A snapshot of the same, which copies no name.
-    pub(crate) fn known_name_sets(&self) -> KnownNameSets {
+    pub fn known_name_sets(&self) -> KnownNameSets {
         self.remembered().map(|(network, names)| (network, names.clone())).collect()
     }
 

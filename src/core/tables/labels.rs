@@ -8,7 +8,7 @@ use crate::core::policy::Labels;
 
 /// A clone shares all labels, so the observer of traffic can take one after each change.
 #[derive(Clone, Debug)]
-pub(crate) struct EndpointLabels(CowMap<Id, Arc<Labels>>);
+pub struct EndpointLabels(CowMap<Id, Arc<Labels>>);
 
 impl Default for EndpointLabels {
     fn default() -> EndpointLabels {
@@ -25,7 +25,7 @@ impl EndpointLabels {
         self.0.get(endpoint).map(Arc::as_ref)
     }
 
-    pub(crate) fn shared(&self, endpoint: &Id) -> Option<Arc<Labels>> {
+    pub fn shared(&self, endpoint: &Id) -> Option<Arc<Labels>> {
         self.0.get(endpoint).cloned()
     }
 

@@ -7,7 +7,7 @@ use super::Refusal;
 const MAX_REQUEST_LIST_LEN: usize = 4096;
 
 /// Checks the lists of a request, each given by what it has and by its length.
-pub(crate) fn check_list_lengths<const N: usize>(lists: [(&str, usize); N]) -> Result<(), Refusal> {
+pub fn check_list_lengths<const N: usize>(lists: [(&str, usize); N]) -> Result<(), Refusal> {
     match lists.into_iter().find(|(_, len)| *len > MAX_REQUEST_LIST_LEN) {
         Some((what, len)) => Err(Refusal::Invalid(format!(
             "the request names {len} {what}, and {MAX_REQUEST_LIST_LEN} is the most for one request: name fewer"

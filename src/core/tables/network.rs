@@ -96,21 +96,21 @@ pub(super) fn is_on(options: &BTreeMap<String, String>, option: &str) -> bool {
 
 /// A network to create. All fields but the name are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default, expecting = "struct NetworkCreate")]
 pub struct NewNetwork {
     /// Letters, digits, `_`, `.` and `-`, the first a letter or digit; at most 63.
     pub name: String,
     /// The subnets; an IPv4 /24 of the default pool if empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub subnets: Vec<IpNet>,
     /// The router's address in each subnet; the subnet's first address if not given.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub gateways: Vec<IpAddr>,
     /// The part of a subnet from which addresses are allocated.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
     pub ip_range: Option<IpNet>,
     /// The VNI; the daemon chooses one from 4096 upwards if not given.
     #[serde(skip_serializing_if = "Option::is_none")]

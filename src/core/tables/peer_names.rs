@@ -8,14 +8,14 @@ use crate::core::policy::Peer;
 
 /// All in lower case.
 #[derive(Debug)]
-pub(crate) struct PeerNames {
+pub struct PeerNames {
     /// Of containers and services, with their aliases.
     names: BTreeSet<String>,
     networks: BTreeSet<String>,
 }
 
 impl Tables {
-    pub(crate) fn peer_names(&self) -> PeerNames {
+    pub fn peer_names(&self) -> PeerNames {
         let endpoints = self.endpoints.values().flat_map(|e| [&e.name].into_iter().chain(&e.aliases));
         let aliases = self.services().flat_map(|s| s.networks.iter().flat_map(|network| s.aliases_on(network)));
         let names = endpoints.chain(self.services().map(|s| &s.name)).chain(aliases);
@@ -42,7 +42,7 @@ impl PeerNames {
     }
 
     /// Whether a peer is a name or a network that nothing has.
-    pub(crate) fn is_unknown(&self, peer: &Peer) -> bool {
+    pub fn is_unknown(&self, peer: &Peer) -> bool {
         match peer {
             Peer::Name(name) => !self.names.contains(name),
             Peer::Network(name) => !self.networks.contains(name),

@@ -59,16 +59,16 @@ impl Tables {
         true
     }
 
-    pub(crate) fn rule_sets(&self) -> impl Iterator<Item = (&Subject, &RuleSet)> {
+    pub fn rule_sets(&self) -> impl Iterator<Item = (&Subject, &RuleSet)> {
         self.policy.sets.iter().map(|(subject, set)| (subject, &**set))
     }
 
     /// The sets that an endpoint obeys.
-    pub(crate) fn rule_sets_of(&self, endpoint: &EndpointRecord) -> impl Iterator<Item = (&Subject, &RuleSet)> {
+    pub fn rule_sets_of(&self, endpoint: &EndpointRecord) -> impl Iterator<Item = (&Subject, &RuleSet)> {
         self.policy.sets_of(endpoint).map(|(subject, set)| (subject, &**set))
     }
 
-    pub(crate) fn rule_set(&self, subject: &Subject) -> Option<&RuleSet> {
+    pub fn rule_set(&self, subject: &Subject) -> Option<&RuleSet> {
         self.policy.sets.get(subject).map(|set| &**set)
     }
 
@@ -78,46 +78,46 @@ impl Tables {
     }
 
     /// Whether a subject has rules that are not known here.
-    pub(crate) fn awaits_rules(&self, subject: &Subject) -> bool {
+    pub fn awaits_rules(&self, subject: &Subject) -> bool {
         self.rule_set(subject).is_some_and(RuleSet::is_pending)
     }
 
     /// Whether an endpoint obeys any rules: its own, or those of its service, labels or network.
-    pub(crate) fn has_rules(&self, endpoint: &EndpointRecord) -> bool {
+    pub fn has_rules(&self, endpoint: &EndpointRecord) -> bool {
         self.policy.sets_of(endpoint).next().is_some()
     }
 
-    pub(crate) fn has_label_rules(&self) -> bool {
+    pub fn has_label_rules(&self) -> bool {
         self.policy.has_label_rules()
     }
 
-    pub(crate) fn labels_of(&self, endpoint: &Id) -> Option<&Labels> {
+    pub fn labels_of(&self, endpoint: &Id) -> Option<&Labels> {
         self.policy.labels.get(endpoint)
     }
 
     /// The rules of a local endpoint in the last plan.
-    pub(crate) fn endpoint_policy(&self, endpoint: &Id) -> Option<Arc<EndpointPolicy>> {
+    pub fn endpoint_policy(&self, endpoint: &Id) -> Option<Arc<EndpointPolicy>> {
         self.policy.compiled.get(endpoint).cloned()
     }
 
     /// The rules of any endpoint, also of another host's.
-    pub(crate) fn compile_policy(&self, endpoint: &EndpointRecord) -> Option<EndpointPolicy> {
+    pub fn compile_policy(&self, endpoint: &EndpointRecord) -> Option<EndpointPolicy> {
         self.policy.compile(endpoint)
     }
 
-    pub(crate) fn find_rule(&self, id: RuleId) -> Option<(&Subject, &Rule)> {
+    pub fn find_rule(&self, id: RuleId) -> Option<(&Subject, &Rule)> {
         self.rule_sets().find_map(|(subject, set)| Some((subject, set.with_ids().find(|(own, _)| *own == id)?.1)))
     }
 
     /// A rule for people: `web: deny private`.
-    pub(crate) fn describe_rule(&self, id: RuleId) -> Option<String> {
+    pub fn describe_rule(&self, id: RuleId) -> Option<String> {
         let (subject, rule) = self.find_rule(id)?;
         let name = self.subject_name(subject);
         Some(format!("{}: {}", name.strip_prefix("container:").unwrap_or(&name), rule.enforced()))
     }
 
     /// A subject as people write it, with its kind: `service:db`.
-    pub(crate) fn subject_name(&self, subject: &Subject) -> String {
+    pub fn subject_name(&self, subject: &Subject) -> String {
         let named = |kind, id: &Id, name: Option<&String>| format!("{kind}:{}", name.map_or(id.short(), String::clone));
         match subject {
             Subject::Endpoint(id) => named("container", id, self.endpoints.get(id).map(|e| &e.name)),
@@ -128,7 +128,7 @@ impl Tables {
     }
 
     /// The verdict that an endpoint's own host would give.
-    pub(crate) fn judge(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
+    pub fn judge(&self, endpoint: &EndpointRecord, attempt: &Attempt<'_>) -> PolicyVerdict {
         let (Some(policy), Some(network)) = (self.compile_policy(endpoint), self.network_of(endpoint)) else {
             return PolicyVerdict::Allow(None);
         };
@@ -143,7 +143,7 @@ impl Tables {
     }
 
     /// Where a container's connection to a host's published port leads.
-    pub(crate) fn behind_published(&self, attempt: &Attempt<'_>) -> Option<(&NetworkRecord, SocketAddr)> {
+    pub fn behind_published(&self, attempt: &Attempt<'_>) -> Option<(&NetworkRecord, SocketAddr)> {
         let egress = self.egress.as_ref().filter(|_| attempt.direction == Direction::Egress)?;
         let target = egress.binding(SocketAddr::new(attempt.peer, attempt.port), attempt.protocol)?;
         Some((self.networks().find(|network| network.vni == target.vni)?, target.to))

@@ -21,7 +21,7 @@ const MAX_BINDS_PER_PORT: usize = 256;
 
 /// A port on hosts that is forwarded to a port of containers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Published {
     /// The port on the hosts. The daemon chooses one if it is missing in a request.
@@ -42,7 +42,7 @@ pub struct Published {
 
 /// Which hosts open a published port.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
     /// All hosts (the routing mesh). Clients are balanced over all containers.
@@ -54,7 +54,7 @@ pub enum PublishMode {
 
 /// The bind address or interface of a published port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
 pub enum Bind {
     /// At one address. Only the host with this address opens the port; for a loopback address, all
@@ -131,12 +131,14 @@ impl Published {
 
     /// A container's port as Podman and CNI name it. An unspecified `host_ip` stands for all addresses. Every host has
     /// the loopback addresses, and a user who names one means that of the container's host.
-    pub(crate) fn at_host_ip(self, host_ip: Option<IpAddr>) -> Published {
+    #[doc(hidden)]
+    pub fn at_host_ip(self, host_ip: Option<IpAddr>) -> Published {
         let port = Published { bind: host_ip.filter(|ip| !ip.is_unspecified()).map(Bind::Address), ..self };
         Published { mode: if port.is_on_loopback() { PublishMode::Host } else { port.mode }, ..port }
     }
 
-    pub(crate) fn is_on_loopback(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_on_loopback(&self) -> bool {
         matches!(self.bind, Some(Bind::Address(ip)) if ip.to_canonical().is_loopback())
     }
 
@@ -156,7 +158,8 @@ impl Published {
 
     /// Checks the number of ports of one service or endpoint. Clients do so too: a request with 65,535 ports is larger
     /// than the daemon reads.
-    pub(crate) fn check_count(count: usize) -> Result<(), Refusal> {
+    #[doc(hidden)]
+    pub fn check_count(count: usize) -> Result<(), Refusal> {
         if count > MAX_PUBLISHED_PORTS {
             return Err(Refusal::Invalid(format!(
                 "{count} ports would be published: {MAX_PUBLISHED_PORTS} is the most for one service or container"
@@ -199,7 +202,7 @@ impl Published {
 
 /// Consecutive published ports that are forwarded to consecutive ports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct PortRange {
     /// The first port.
     pub first: Published,
@@ -209,7 +212,8 @@ pub struct PortRange {
 
 impl PortRange {
     /// Sorts ports so that [`PortRange::join`] finds all ranges. Docker hands them over in the order of a Go map.
-    pub(crate) fn sort(ports: &mut [Published]) {
+    #[doc(hidden)]
+    pub fn sort(ports: &mut [Published]) {
         ports.order_by_key(|port| (port.protocol, port.mode, port.bind.clone(), port.published, port.target));
     }
 

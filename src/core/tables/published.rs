@@ -74,7 +74,7 @@ impl Tables {
     }
 
     /// The UDP sockets that are closed only because their containers' hosts are unreachable.
-    pub(crate) fn suspended_udp_bindings(
+    pub fn suspended_udp_bindings(
         &self,
         openings: &[PublishedPortState],
         own: &[InterfaceAddress],
@@ -205,7 +205,7 @@ impl Tables {
     }
 
     /// Whether a change since the last plan may concern published ports.
-    pub(crate) fn has_port_changes(&self) -> bool {
+    pub fn has_port_changes(&self) -> bool {
         self.cache.published.as_ref().is_none_or(|published| !published.stale.is_empty())
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use self::engine::EngineServiceState;
-pub(crate) use self::engine::MAX_NETWORK_ALIASES;
+pub use self::engine::MAX_NETWORK_ALIASES;
 use super::{Id, Published};
 use crate::core::balance::{BackendHealth, Scheduler};
 use crate::core::named;
@@ -46,7 +46,7 @@ pub struct ServiceRecord {
 
 /// A service to create. All fields but the name and a network are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ServiceCreate {
     /// Letters, digits, `_` and `-`, the first and last a letter or digit; at most 63.
@@ -102,7 +102,7 @@ impl ServiceCreate {
 named! {
     /// The DNS answer for a service's name.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "lowercase")]
     pub enum Mode {
         /// A virtual IP on each network, for each of the network's families.
@@ -113,9 +113,20 @@ named! {
     }
 }
 
+#[cfg(feature = "clap")]
+impl clap::ValueEnum for Mode {
+    fn value_variants<'a>() -> &'a [Mode] {
+        &[Mode::Vip, Mode::Dnsrr]
+    }
+
+    fn to_possible_value(&self) -> Option<clap::builder::PossibleValue> {
+        Some(self.name().into())
+    }
+}
+
 /// A health check. Each endpoint's own host runs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Health {
     /// The probe to send.
@@ -153,7 +164,7 @@ impl Health {
 
 /// The probe of a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Probe {
     /// A TCP connection to this port.
@@ -192,7 +203,7 @@ impl ServiceRecord {
     }
 
     /// The aliases on one network.
-    pub(crate) fn aliases_on(&self, network: &Id) -> &[String] {
+    pub fn aliases_on(&self, network: &Id) -> &[String] {
         self.engine.aliases.get(network).unwrap_or(&self.aliases)
     }
 

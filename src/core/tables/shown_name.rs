@@ -1,12 +1,12 @@
 //! The short forms in which `top` and `flows` print a container's name. Commands take them back.
 
 /// Stands for the middle of a name that does not fit its column.
-pub(crate) const ELLIPSIS: char = '…';
+pub const ELLIPSIS: char = '…';
 /// The length of the ids of Swarm's tasks and nodes.
 const SWARM_ID_LEN: usize = 25;
 
 /// A Swarm task's name without the task's id: `shop_web.1` of `shop_web.1.k3j2h4g5f6d7s8a9p0o1i2u3y`.
-pub(crate) fn without_task_id(name: &str) -> &str {
+pub fn without_task_id(name: &str) -> &str {
     match name.rsplit_once('.') {
         Some((task, id)) if task.contains('.') && id.len() == SWARM_ID_LEN => task,
         _ => name,
@@ -15,7 +15,7 @@ pub(crate) fn without_task_id(name: &str) -> &str {
 
 /// Whether `shown` is an endpoint's name in any form: whole or without its task's id, alone or with `.network`, and
 /// with [`ELLIPSIS`] for its middle.
-pub(crate) fn stands_for(shown: &str, name: &str, network: &str) -> bool {
+pub fn stands_for(shown: &str, name: &str, network: &str) -> bool {
     let is_form = |name: &str| match shown.split_once(ELLIPSIS) {
         Some((head, tail)) => {
             let forms = [name.to_ascii_lowercase(), format!("{name}.{network}").to_ascii_lowercase()];

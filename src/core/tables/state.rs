@@ -116,26 +116,26 @@ impl Tables {
     }
 
     /// The endpoints of this host, by id.
-    pub(crate) fn endpoints_here(&self) -> impl Iterator<Item = &EndpointRecord> {
+    pub fn endpoints_here(&self) -> impl Iterator<Item = &EndpointRecord> {
         self.endpoints.here()
     }
 
     /// The endpoint with an address, unless its host is silent.
-    pub(crate) fn endpoint_at(&self, network: &Id, ip: IpAddr) -> Option<&EndpointRecord> {
+    pub fn endpoint_at(&self, network: &Id, ip: IpAddr) -> Option<&EndpointRecord> {
         self.endpoints_by_address(network)?.get(&ip).map(|e| &**e).filter(|e| !e.silent)
     }
 
     /// A network's endpoints, also those of silent hosts. `None` if there are none.
-    pub(crate) fn endpoints_by_address(&self, network: &Id) -> Option<&EndpointsByAddress> {
+    pub fn endpoints_by_address(&self, network: &Id) -> Option<&EndpointsByAddress> {
         self.endpoints.by_address(network)
     }
 
-    pub(crate) fn endpoint_labels(&self) -> &EndpointLabels {
+    pub fn endpoint_labels(&self) -> &EndpointLabels {
         &self.policy.labels
     }
 
     /// The VTEPs of the other hosts with endpoints of a network, without silent hosts.
-    pub(crate) fn vteps_with_endpoints(&self, network: Id) -> impl Iterator<Item = IpAddr> {
+    pub fn vteps_with_endpoints(&self, network: Id) -> impl Iterator<Item = IpAddr> {
         self.endpoints.vteps(network).filter(|(_, silent)| !silent).map(|(vtep, _)| vtep)
     }
 

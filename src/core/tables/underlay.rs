@@ -23,7 +23,7 @@ impl LocalUnderlay {
     }
 
     /// The default MTU of a new encrypted network: whole AES blocks. No other default is lower.
-    pub(crate) fn block_mtu(&self, ipv6: bool) -> u16 {
+    pub fn block_mtu(&self, ipv6: bool) -> u16 {
         let largest = self.largest_mtu(true, ipv6);
         sealed::block_mtu(largest).max(smallest_mtu(ipv6)).min(largest)
     }

@@ -27,7 +27,7 @@ const MAX_BUCKET_SUMMARY_KEYS: usize = 2048;
 
 /// What follows from an answer in a sync.
 #[derive(Debug)]
-pub(crate) enum SyncStep {
+pub enum SyncStep {
     /// Send this request, about the same keys.
     Narrow(RpcRequest),
     /// A part of the keys is compared.
@@ -43,7 +43,7 @@ pub(crate) enum SyncStep {
 
 impl Replica {
     /// Returns the first request to a node about the keys after `behind`, in a form that the node knows.
-    pub(crate) fn begin_sync(&self, with: &NodeId, behind: Option<EntryKey>) -> RpcRequest {
+    pub fn begin_sync(&self, with: &NodeId, behind: Option<EntryKey>) -> RpcRequest {
         let has_buckets = |id| self.node(id).is_some_and(|n| Release::of(&n.program) >= Release::WITH_KEY_LISTS);
         if !has_buckets(with) || !has_buckets(&self.me()) {
             return self.ask_digests(behind);
@@ -52,7 +52,7 @@ impl Replica {
     }
 
     /// Takes an answer about the keys after `behind`. `None` if it is no comparison.
-    pub(crate) fn continue_sync(&self, behind: Option<EntryKey>, response: &RpcResponse) -> Option<SyncStep> {
+    pub fn continue_sync(&self, behind: Option<EntryKey>, response: &RpcResponse) -> Option<SyncStep> {
         Some(match response {
             RpcResponse::Summaries(part) => {
                 let (differs, exchange) = (!part.realms.is_empty(), self.ask_exchange(behind, part));

@@ -26,7 +26,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-pub(crate) use anti_entropy::SyncStep;
+pub use anti_entropy::SyncStep;
 pub(crate) use history::{HistoryFloor, MIN_KEPT_DECISIONS};
 pub use rules::{EntryRefusal, MAX_CONTAINER_ID_LEN, MAX_ENTRY_LEN, shape};
 pub(super) use rumours::MAX_DATAGRAMS_PER_ROUND;

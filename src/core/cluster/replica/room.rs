@@ -48,7 +48,7 @@ impl Replica {
     }
 
     /// A sentence for each limit that is near.
-    pub(crate) fn room_warnings(&self) -> impl Iterator<Item = String> {
+    pub fn room_warnings(&self) -> impl Iterator<Item = String> {
         self.reached_limits(ROOM_WARNING_PERCENT).map(|limit| {
             let (used, room) = self.usage(limit);
             let percent = used / (room / 100).max(1);

@@ -107,14 +107,14 @@ impl ClusterState {
     }
 
     /// Whether the voters that answer can remove a node. If not, only [`ClusterState::recover`] can.
-    pub(crate) fn can_decide(&self, now: Now) -> bool {
+    pub fn can_decide(&self, now: Now) -> bool {
         let voters = self.voters();
         let here = voters.iter().filter(|id| self.is_visible(now, id)).count();
         is_majority(here, &voters) && !vote::is_blocked(&self.local, now)
     }
 
     /// The members that have been up for a while, and do not vote.
-    pub(crate) fn on_probation(&self, now: Now) -> Vec<NodeId> {
+    pub fn on_probation(&self, now: Now) -> Vec<NodeId> {
         let (me, voters) = (self.me(), self.voters());
         let mut waiting = seats::candidates(&self.local, &voters);
         waiting.extend((!voters.contains(&me)).then_some(me));

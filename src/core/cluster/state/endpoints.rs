@@ -13,12 +13,12 @@ type HeldEndpoint<'a> = (NodeId, Id, Id, &'a EndpointBody);
 
 impl ClusterState {
     /// The endpoints of one node.
-    pub(crate) fn endpoints_at(&self, node: NodeId) -> impl Iterator<Item = HeldEndpoint<'_>> {
+    pub fn endpoints_at(&self, node: NodeId) -> impl Iterator<Item = HeldEndpoint<'_>> {
         self.endpoints_between(node, Id::FIRST, Id::LAST)
     }
 
     /// The endpoints of members that do not answer.
-    pub(crate) fn endpoints_away(&self, now: Now) -> impl Iterator<Item = HeldEndpoint<'_>> {
+    pub fn endpoints_away(&self, now: Now) -> impl Iterator<Item = HeldEndpoint<'_>> {
         let away = self.nodes_with_endpoints().filter(move |node| !self.is_visible(now, node));
         away.flat_map(|node| self.endpoints_at(node))
     }

@@ -70,7 +70,7 @@ impl ClusterState {
     /// Whether the cluster has forgotten decisions that this node lacks, so that it cannot follow later ones. This
     /// happens to a node of which the others have heard too late. All members that answer must bear the floor out,
     /// because any one of them can write it.
-    pub(crate) fn has_missed_history(&self) -> bool {
+    pub fn has_missed_history(&self) -> bool {
         let replica = &self.local.replica;
         let floor = replica.history_floor().decision;
         if floor <= replica.next_decision() {

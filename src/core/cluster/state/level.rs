@@ -32,7 +32,7 @@ impl ClusterState {
     }
 
     /// Fails if another member could not reach a hidden host.
-    pub(crate) fn check_level_for_hidden_host(&self) -> Result<(), String> {
+    pub fn check_level_for_hidden_host(&self) -> Result<(), String> {
         let described = self.local.replica.others().filter(|id| self.local.replica.node(id).is_some());
         let old: BTreeSet<NodeId> = described.filter(|id| self.release_of(id) < Release::WITH_HIDDEN_HOSTS).into_set();
         if old.is_empty() {

@@ -300,7 +300,7 @@ impl ClusterState {
     }
 
     /// Whether ranges have no owner, as those of removed nodes until they are reclaimed.
-    pub(crate) fn has_ownerless_ranges(&self) -> bool {
+    pub fn has_ownerless_ranges(&self) -> bool {
         reclaim::resources(&self.local)
             .iter()
             .any(|(resource, extent)| reclaim::has_rest(&self.local, *resource, extent))

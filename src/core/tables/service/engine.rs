@@ -7,30 +7,30 @@ use serde::{Deserialize, Serialize};
 use crate::core::tables::Id;
 
 /// The most aliases of a service on one network.
-pub(crate) const MAX_NETWORK_ALIASES: usize = 64;
+pub const MAX_NETWORK_ALIASES: usize = 64;
 
 /// Only Swarm's leader writes this. The fields are an extension's content, so new ones go at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineServiceState {
     /// Whether the service is meant to be without tasks, now or at times: it is a job, or scaled to 0.
-    pub(crate) is_dormant: bool,
+    pub is_dormant: bool,
     /// Whether the service is also on networks of other drivers.
-    pub(crate) has_foreign_networks: bool,
+    pub has_foreign_networks: bool,
     /// The aliases on each network.
-    pub(crate) aliases: BTreeMap<Id, Vec<String>>,
+    pub aliases: BTreeMap<Id, Vec<String>>,
     /// Endpoints that are about to stop, and for which the entry has no weight left. Whole ids would take four times
     /// the room.
-    pub(crate) stopping: BTreeSet<[u8; 8]>,
+    pub stopping: BTreeSet<[u8; 8]>,
 }
 
 impl EngineServiceState {
     /// An endpoint as [`EngineServiceState::stopping`] has it.
-    pub(crate) fn key(endpoint: &Id) -> [u8; 8] {
+    pub fn key(endpoint: &Id) -> [u8; 8] {
         std::array::from_fn(|index| endpoint.0[index])
     }
 
     /// Caps what another node has written: DNS keeps all of a service's addresses for each alias.
-    pub(crate) fn bounded(mut self) -> EngineServiceState {
+    pub fn bounded(mut self) -> EngineServiceState {
         self.aliases.values_mut().for_each(|aliases| aliases.truncate(MAX_NETWORK_ALIASES));
         self
     }

@@ -1,0 +1,165 @@
+//! The names that released versions had for items which have been renamed or moved since.
+//!
+//! This is the part of `src/compat.rs` for the modules of this crate.
+
+#![allow(missing_docs, reason = "each name is documented at its successor")]
+
+/// Exports the old names of a module. The unit tests are compiled without them, so vxmesh itself cannot use them.
+macro_rules! released_names {
+    ($module:ident) => {
+        #[cfg(not(test))]
+        #[doc(hidden)]
+        pub use $crate::compat::$module::*;
+    };
+}
+
+pub(crate) mod core {
+    pub use crate::core::collections::{map, replay_window as window};
+    pub use crate::core::frames::{envelope, guest_nat as guest};
+    pub use crate::core::limits::fair_queue as fair;
+    pub use crate::core::node::health;
+    pub use crate::core::stats::{drops, encryption as ledger, traffic};
+    pub use crate::core::{dns as names, shard as group};
+}
+
+pub(crate) mod core_cluster {
+    pub use crate::core::cluster::{bootstrap as fleet, extensions as additions, state as machine};
+    pub use vxmesh_datapath::core::release;
+}
+
+pub(crate) mod core_cluster_allocate {
+    pub use crate::core::cluster::allocate::{
+        ALL_IPV4 as IPV4, ALL_IPV6 as IPV6, ALL_VNIS as VNIS, CLUSTER_RESOURCES as RESOURCES, IpamError as Missing,
+        IpamResult as Choice, IpamResult as Found, IpamView as View, RangeOwner as Owner, RangeOwner as Peer,
+        RangeShortage as Share,
+    };
+}
+
+pub(crate) mod core_cluster_bootstrap {
+    pub use crate::core::cluster::bootstrap::{BootstrapAnswer as Answer, BootstrapStep as Step};
+}
+
+pub(crate) mod core_cluster_entry {
+    pub use crate::core::cluster::entry::{
+        ClusterSecret as Secret, DefaultPools as Pools, EntryBody as Body, EntryKey as Key, EntryVersion as Version,
+        ExtensionKey as Extension, IpamResource as Resource, MemberBody as Member, NodeBody as Node,
+        NodeSignature as Signature, SignedEntry as Entry,
+    };
+}
+
+pub(crate) mod core_cluster_extensions {
+    pub use crate::core::cluster::extensions::ExtensionContent as Addition;
+}
+
+pub(crate) mod core_cluster_membership {
+    pub use crate::core::cluster::membership::{
+        GOSSIP_FAN_OUT as FAN_OUT, MAX_GOSSIP_PAYLOAD as DATAGRAM, SwimOutput as Output, SwimPacket as Packet,
+        SwimPeer as Peer,
+    };
+}
+
+pub(crate) mod core_cluster_owned {
+    pub use crate::core::cluster::owned::{NumberRange as Range, RangeSet as Ranges, RangeTransfer as Transfer};
+}
+
+pub(crate) mod core_cluster_replica {
+    pub use crate::core::cluster::replica::{
+        EntryRefusal as Refusal, MAX_CONTAINER_ID_LEN as MAX_CONTAINER_ID, MAX_ENTRY_LEN as MAX_ENTRY,
+        ReplacedEntries as Replaced,
+    };
+}
+
+pub(crate) mod core_cluster_rpc {
+    pub use crate::core::cluster::rpc::{
+        DaemonStart as Started, MAX_RPC_MESSAGE_LEN as MAX_MESSAGE, RpcRequest as Request, RpcResponse as Response,
+        SyncSummaries as Summaries,
+    };
+}
+
+pub(crate) mod core_cluster_secret {
+    pub use vxmesh_datapath::core::keys::resolver;
+}
+
+pub(crate) mod core_cluster_secret_envelope {
+    pub use crate::core::cluster::secret::envelope::{
+        DatagramRefusal as Refusal, ENVELOPE_OVERHEAD as OVERHEAD, EnvelopeOpener as Opener, EnvelopeSealer as Sealer,
+    };
+}
+
+pub(crate) mod core_cluster_secret_identity {
+    pub use crate::core::cluster::secret::identity::NodeIdentity as Identity;
+}
+
+pub(crate) mod core_cluster_secret_noise {
+    pub use crate::core::cluster::secret::noise::{HandshakeKind as Kind, RpcHandshake as Handshake};
+}
+
+pub(crate) mod core_cluster_secret_replay {
+    pub use crate::core::cluster::secret::replay::{
+        GOSSIP_REPLAY_WINDOW as WINDOW, GossipReplayFilter as Replay, MAX_LIVE_REPLAY_SESSIONS as SESSIONS,
+        MAX_REPLAY_SENDERS as SENDERS, MAX_RETIRED_REPLAY_SESSIONS as RETIRED, NoncePrefix as Start,
+    };
+}
+
+pub(crate) mod core_cluster_secret_session {
+    pub use crate::core::cluster::secret::session::{NoiseFrameReader as Frames, RpcSession as Session};
+}
+
+pub(crate) mod core_cluster_secret_token {
+    pub use crate::core::cluster::secret::token::{ClusterTag as Tag, JoinToken as Token};
+}
+
+pub(crate) mod core_cluster_state {
+    pub use crate::core::cluster::state::{
+        ClusterCounters as Counters, ClusterOutput as Output, ClusterStart as Start, ClusterState as Machine,
+        DataPathState as DataPath, GossipPacket as Packet, IdentityOrigin as Origin, ProbeDirection as Way,
+    };
+}
+
+pub(crate) mod core_cluster_voting {
+    pub use crate::core::cluster::voting::{
+        AcceptorState as Record, MAX_VOTERS as MOST_VOTERS, MembershipChange as Change, QuorumDecision as Decision,
+        RemovalReason as Reason,
+    };
+}
+
+pub(crate) mod core_dns {
+    pub use crate::core::dns::{
+        CLUSTER_DOMAIN as DOMAIN, DNS_TTL as TTL, DnsTransport as Transport, DnsVerdict as Verdict, DnsView as View,
+        DnsZone as Zone, KnownNames as Known, MAX_DNS_QUERY_LEN as LARGEST_QUESTION,
+        MAX_DNS_UDP_LEN as LARGEST_DATAGRAM, ZoneEndpoint as Entry, ZoneService as Service, ZoneTask as Task,
+    };
+    pub use crate::core::frames::gateway_dns as gateway;
+}
+
+pub(crate) mod core_dns_forward {
+    pub use crate::core::dns::forward::{
+        DnsForwarder as Forwarder, MAX_CLIENT_BACKOFFS as MOST_REMEMBERED, MAX_PENDING_QUERIES as MOST_IN_FLIGHT,
+        MAX_PENDING_QUERIES_PER_CLIENT as MOST_OF_ONE, PendingDnsQuery as Question,
+        UPSTREAM_ATTEMPT_TIMEOUT as PATIENCE, UPSTREAM_BACKOFF as REST, UPSTREAM_TOTAL_TIMEOUT as BUDGET,
+        UpstreamAttempt as Attempt, UpstreamOutcome as Heard,
+    };
+}
+
+pub(crate) mod core_node {
+    pub use crate::core::cluster::allocate::RangeShortage as Share;
+    pub use crate::core::node::{
+        Allocation as Errand, AllocationStep as Step, DirtyRecords as Changes, IpamError as Missing,
+        IpamResult as Choice, LeaveAttempt as Departure, NodeState as Host, PeerRpc as Call,
+        ServiceNetworkChange as NetworkChange, UndoLog as Before,
+    };
+}
+
+pub(crate) mod core_node_health {
+    pub use crate::core::node::health::{HealthCheckAttempt as Attempt, HealthScheduler as Tests};
+}
+
+pub(crate) mod core_tables {
+    pub use crate::core::tables::{
+        AUTO_PORT_RANGE as CHOSEN, AddressAllocator as Allocator, ClientShards as Clients, EndpointLocation as Holder,
+        EndpointRecord as Endpoint, InterfaceAddress as OwnAddress, ListenSocket as Binding, LocalPorts as PortsHere,
+        LocalUnderlay as Underlay, MAX_PUBLISHED_PORTS as MOST_PORTS, NetworkRecord as Network,
+        PORTS_PER_ENTRY as IN_ENTRY, PortClosedReason as Closed, PublishedPortState as Opening,
+        ServiceMembership as Backing, ServiceRecord as Service,
+    };
+}
