@@ -1,6 +1,6 @@
 use super::read::ManifestFiles;
 use super::write;
-use crate::api::Manifest;
+use crate::api::{Manifest, NetworkSpec, ServiceSpec};
 
 /// Every key, and every form of a value that `write` makes.
 const FULL: &str = r#"# The networks, services and rules of a cluster, for `vxmesh apply -f`.
@@ -68,6 +68,15 @@ fn read(bytes: impl AsRef<[u8]>) -> Manifest {
 #[test]
 fn what_is_read_is_written_again() {
     assert_eq!(write::file(&read(FULL)), FULL);
+}
+
+/// The types are `#[non_exhaustive]` in another crate, so the compiler does not name a new field.
+#[test]
+fn every_field_is_written() {
+    let fields = |schema: schemars::Schema| schema.get("properties").unwrap().as_object().unwrap().len();
+    let full = read(FULL);
+    assert_eq!(write::network(&full.networks["web"]).len(), fields(schemars::schema_for!(NetworkSpec)));
+    assert_eq!(write::service(&full.services["shop"]).len(), fields(schemars::schema_for!(ServiceSpec)));
 }
 
 #[test]
