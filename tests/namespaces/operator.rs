@@ -136,6 +136,12 @@ fn further_attaches_take_the_next_free_interface() {
     let again = host.try_line(&format!("attach b --netns {}", container.name()));
     assert!(again.err.contains("has an interface eth1 on network b already"), "{again:?}");
 
+    // A free eth0 is taken also on a network that the container is on.
+    let other = Netns::new("other");
+    host.ok(&format!("attach a --netns {} --name first --ifname net1", other.name()));
+    host.ok(&format!("attach a --netns {} --name second", other.name()));
+    assert!(other.has_interface("eth0"));
+
     // An interface of somebody else, and two attaches at once.
     container.ip("tuntap add eth2 mode tap");
     let (running, attach) = (&host, &attach);

@@ -64,6 +64,12 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     expect(&a, "policy allow --dry-run api dbb", 0, "nothing is called dbb yet");
     expect(&a, "policy check api example.org", 0, "would be refused");
 
+    // A service is known by its name before it has backends.
+    a.ok("service create shop --network red");
+    expect(&a, "policy check service:shop db:5432", 1, "no ingress rule of db allows it");
+    a.ok("policy allow --ingress db shop:5432");
+    expect(&a, "policy check service:shop db:5432", 0, "is allowed");
+
     // A mistake changes nothing.
     expect(&a, "policy deny web 198.51.100.9 evil.org", 1, "cannot be denied by name");
     expect(&a, "policy allow web a.org db:99999", 2, "1 to 65535");
