@@ -1,8 +1,8 @@
 //! The names that released versions had for items which have been renamed or moved since.
 //!
 //! Each module here belongs to the module with its path, which takes the names in by `released_names!`. A rename of a
-//! public item adds a line here, or in the `compat.rs` of its crate. `tests/released/library.rs` fails to compile if one
-//! is missing.
+//! public item adds a line here, or in the `compat.rs` of its crate. `tests/released/library.rs` fails to compile if
+//! one is missing.
 
 #![allow(missing_docs, reason = "each name is documented at its successor")]
 

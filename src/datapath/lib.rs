@@ -2,8 +2,8 @@
 //! exports these modules under the same paths. Only those paths are promised.
 //!
 //! It is a crate because Cargo sets the optimization level for each crate: this one is compiled for speed, and
-//! `vxmesh` for size, which takes half the time. A generic function is compiled in the crate that instantiates it, so the
-//! loops of the workers and of the edge process must not be generic over a type of `vxmesh`.
+//! `vxmesh` for size, which takes half the time. A generic function is compiled in the crate that instantiates it, so
+//! the loops of the workers and of the edge process must not be generic over a type of `vxmesh`.
 
 #[macro_use]
 #[cfg_attr(test, allow(unused, unreachable_pub, reason = "see `released_names!`"))]
