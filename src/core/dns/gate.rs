@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::op::{Message, MessageType, ResponseCode};
 use hickory_proto::rr::rdata::HTTPS;
 use hickory_proto::rr::rdata::svcb::SvcParamKey;
 use hickory_proto::rr::{Name, RData, Record};
@@ -131,11 +131,11 @@ impl NameGate {
     }
 }
 
-/// SERVFAIL in the place of a response.
+/// SERVFAIL in the place of a response, or for a query.
 pub fn as_server_failure(answer: &[u8]) -> Vec<u8> {
     let Ok(mut message) = Message::from_vec(answer) else { return Vec::new() };
     (message.answers, message.authorities, message.additionals) = Default::default();
-    message.metadata.response_code = ResponseCode::ServFail;
+    (message.metadata.message_type, message.metadata.response_code) = (MessageType::Response, ResponseCode::ServFail);
     message.to_vec().unwrap_or_default()
 }
 

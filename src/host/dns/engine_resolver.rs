@@ -216,6 +216,7 @@ impl EngineRelay {
                 self.service.observe(&self.client, &answer, None);
                 EngineRoute::Answer(answer)
             }
+            _ if !self.service.gates.is_open(&self.client) => EngineRoute::Drop,
             DnsVerdict::Answer(_) | DnsVerdict::Forward(_) if query.len() <= MAX_DNS_QUERY_LEN => {
                 EngineRoute::Engine(query.to_vec())
             }

@@ -13,9 +13,11 @@ use crate::core::dns::gate::{GatedPort, NameGate, NameRefusal, ReviewedAnswer, a
 use crate::core::node::NodeState;
 use crate::dataplane::Dataplane;
 
-type GatesByClient = BTreeMap<DnsClient, Arc<NameGate>>;
+/// `None` for a client whose rules do not concern names.
+type GatesByClient = BTreeMap<DnsClient, Option<Arc<NameGate>>>;
 
-/// The clients whose rules concern names.
+/// The clients for which the outside may be asked. A query can outlive its client's attachment, and with it the rules
+/// that refuse it, so nothing is asked for any other client.
 #[derive(Debug, Default)]
 pub(crate) struct NameGates {
     /// Wakes its receivers only if a client's rules have arrived, or have begun or ceased to be enforced.
@@ -32,41 +34,51 @@ impl NameGates {
     /// Takes the rules of the host's endpoints.
     pub(super) fn publish(&self, host: &NodeState) {
         let tables = &host.tables;
-        let mut ports: BTreeMap<DnsClient, Vec<GatedPort>> = BTreeMap::new();
-        if host.attachments.keys().any(|id| tables.endpoint_policy(id).is_some()) {
-            for (id, attachment) in &host.attachments {
-                let network = tables.get_endpoint(id).and_then(|endpoint| tables.get_network(&endpoint.network));
-                let Some((port, network)) = tables.port(id).zip(network) else { continue };
-                let gated = GatedPort { port, internal: network.internal, policy: tables.endpoint_policy(id) };
-                ports.entry(DnsClient::Sandbox(attachment.namespace)).or_default().push(gated.clone());
-                ports.insert(DnsClient::Endpoint(*id), vec![gated]);
+        // With whether the client has a way out. An engine may have given its container one that is not ours.
+        let mut clients: BTreeMap<DnsClient, (Vec<GatedPort>, bool)> = BTreeMap::new();
+        for (id, attachment) in &host.attachments {
+            let Some(endpoint) = tables.get_endpoint(id) else { continue };
+            let Some((port, network)) = tables.port(id).zip(tables.get_network(&endpoint.network)) else { continue };
+            for client in [DnsClient::Sandbox(attachment.namespace), DnsClient::Endpoint(*id)] {
+                let (ports, has_egress) = clients.entry(client).or_default();
+                ports.push(GatedPort { port, internal: network.internal, policy: tables.endpoint_policy(id) });
+                *has_egress |= !network.internal || attachment.engine || endpoint.container.is_some();
             }
         }
-        let gates = ports.into_iter().filter_map(|(client, ports)| Some((client, Arc::new(NameGate::new(ports)?))));
+        let gates = clients.into_iter().filter_map(|(client, (ports, has_egress))| {
+            let gate = NameGate::new(ports).map(Arc::new);
+            (has_egress || gate.is_some()).then_some((client, gate))
+        });
         let gates: GatesByClient = gates.into_map();
         self.gates.send_if_modified(|known| {
             let before = std::mem::replace(known, gates);
-            !before.iter().map(mode).eq(known.iter().map(mode))
+            !before.iter().filter_map(mode).eq(known.iter().filter_map(mode))
         });
     }
 
     pub(super) fn of(&self, client: &DnsClient) -> Option<Arc<NameGate>> {
-        self.gates.borrow().get(client).cloned()
+        self.gates.borrow().get(client).cloned().flatten()
     }
 
     /// See [`NameGate::block`].
     pub(super) fn block(&self, client: &DnsClient, query: &[u8]) -> Option<Vec<u8>> {
-        self.of(client)?.block(query)
+        let known = self.gates.borrow().get(client).cloned();
+        known.map_or_else(|| Some(as_server_failure(query)), |gate| gate?.block(query))
+    }
+
+    /// Whether another resolver may get a client's queries.
+    pub(super) fn is_open(&self, client: &DnsClient) -> bool {
+        self.gates.borrow().get(client).is_some_and(|gate| gate.as_ref().is_none_or(|gate| !gate.is_enforced()))
     }
 
     /// Whether only this server may answer a client.
     pub(super) fn confines(&self, client: &DnsClient) -> bool {
-        self.gates.borrow().get(client).is_some_and(|gate| gate.is_enforced())
+        self.of(client).is_some_and(|gate| gate.is_enforced())
     }
 
     /// Waits until [`NameGates::confines`] is no longer `known`.
     pub(super) async fn await_change(&self, client: &DnsClient, known: bool) {
-        let is_changed = |gates: &GatesByClient| gates.get(client).is_some_and(|gate| gate.is_enforced()) != known;
+        let is_changed = |gates: &GatesByClient| gate_of(gates, client).is_some_and(NameGate::is_enforced) != known;
         // Fails only without a sender, which is `self`.
         let _ = self.gates.subscribe().wait_for(is_changed).await;
     }
@@ -74,7 +86,7 @@ impl NameGates {
     /// Waits for a client's rules, if they have not arrived. A container may ask before its engine has told its
     /// labels, and few programs try again after an error.
     pub(super) async fn settle(&self, client: &DnsClient) {
-        let has_arrived = |gates: &GatesByClient| gates.get(client).is_none_or(|gate| !gate.is_pending());
+        let has_arrived = |gates: &GatesByClient| !gate_of(gates, client).is_some_and(NameGate::is_pending);
         if !has_arrived(&self.gates.borrow()) {
             let _ = timeout(UPSTREAM_TOTAL_TIMEOUT, self.gates.subscribe().wait_for(has_arrived)).await;
         }
@@ -96,7 +108,11 @@ impl NameGates {
     }
 }
 
+fn gate_of<'a>(gates: &'a GatesByClient, client: &DnsClient) -> Option<&'a NameGate> {
+    gates.get(client)?.as_deref()
+}
+
 /// What the receivers of [`NameGates::gates`] wait for.
-fn mode<'a>((client, gate): (&'a DnsClient, &Arc<NameGate>)) -> (&'a DnsClient, bool, bool) {
-    (client, gate.is_pending(), gate.is_enforced())
+fn mode<'a>((client, gate): (&'a DnsClient, &Option<Arc<NameGate>>)) -> Option<(&'a DnsClient, bool, bool)> {
+    gate.as_ref().map(|gate| (client, gate.is_pending(), gate.is_enforced()))
 }

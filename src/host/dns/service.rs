@@ -166,7 +166,7 @@ impl DnsResponder {
     /// does not have the name, the cluster's rules apply: some names must not go upstream.
     async fn ask_bridges(&self, client: &DnsClient, transport: DnsTransport, query: &[u8]) -> Option<Vec<u8>> {
         // A bridge's resolver asks upstream for all names but its own.
-        let may_ask = || is_podman_query(query) || !self.gates.confines(client);
+        let may_ask = || is_podman_query(query) || self.gates.is_open(client);
         if let Some(bridges) = self.bridges_of(client).filter(|_| may_ask())
             && let Some(answer) = bridges.ask(transport, query).await
         {
@@ -243,11 +243,12 @@ impl PendingUpstreamQuery<'_> {
         {
             return self.query.fit(transport, answer);
         }
-        if let Some(blocked) = self.blocked() {
-            return blocked;
-        }
         // Without randomness, give up: a predictable query ID invites spoofed responses (RFC 5452).
         while let Some(id) = random() {
+            // The rules may change between two attempts.
+            if let Some(blocked) = self.blocked() {
+                return blocked;
+            }
             let attempt = service.forwarder().next(service.now(), &mut self.query, id as u16);
             let Some(attempt) = attempt else { break };
             let deadline = service.started + attempt.deadline;
@@ -283,4 +284,33 @@ impl Drop for PendingUpstreamQuery<'_> {
 
 fn random() -> Option<u64> {
     getrandom::u64().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use hickory_proto::op::{Message, MessageType, ResponseCode};
+    use hickory_proto::rr::RecordType;
+
+    use super::*;
+    use crate::core::tables::Id;
+
+    #[test]
+    fn a_query_whose_client_has_been_detached_is_not_asked_upstream() {
+        let (service, upstream) = (DnsResponder::default(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        upstream.set_nonblocking(true).unwrap();
+        service.set_upstreams(vec![upstream.local_addr().unwrap()]);
+        let (client, query) = (DnsClient::Endpoint(Id([1; 32])), dns::stub::query(7, "a.test", RecordType::A).unwrap());
+        let pending = service.begin(client.clone(), query).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let answer = Message::from_vec(&runtime.block_on(pending.forward(DnsTransport::Datagram(512)))).unwrap();
+        assert!(upstream.recv(&mut [0; 512]).is_err(), "the query has left");
+        let head = answer.metadata;
+        assert_eq!(
+            (head.id, head.message_type, head.response_code),
+            (7, MessageType::Response, ResponseCode::ServFail)
+        );
+        assert!(!service.gates.is_open(&client), "no other resolver gets it either");
+    }
 }
