@@ -10,6 +10,7 @@ use hickory_proto::rr::rdata::svcb::SvcParamKey;
 use hickory_proto::rr::{Name, RData, Record};
 
 use super::message::{DnsRequest, key};
+use super::response::read_response;
 use crate::core::plan::PortId;
 use crate::core::policy::{EndpointPolicy, PolicyVerdict, RefusalCause};
 
@@ -96,10 +97,12 @@ impl NameGate {
         }
     }
 
-    /// Reads the response that a client is about to get. One that cannot be parsed opens nothing.
+    /// Reads the response that a client is about to get. Of a malformed one, it gets only what was read here.
     pub fn review(&self, answer: Vec<u8>) -> ReviewedAnswer {
-        let message = Message::from_vec(&answer).ok().filter(|message| message.queries.len() == 1);
-        let Some(mut message) = message else { return ReviewedAnswer { answer, ..ReviewedAnswer::default() } };
+        let message = read_response(&answer).filter(|(message, _)| message.queries.len() == 1);
+        let Some((mut message, is_sound)) = message else {
+            return ReviewedAnswer { answer, ..ReviewedAnswer::default() };
+        };
         let asked = message.queries[0].name().clone();
         let name = key(&asked);
         let opens = |policy: &EndpointPolicy| {
@@ -108,7 +111,7 @@ impl NameGate {
         let (addresses, ttl) = addresses_of(&asked, &message);
         let opening = self.ports.iter().filter(|(_, policy)| !addresses.is_empty() && opens(policy));
         let opened_at = opening.map(|(port, _)| *port).collect();
-        let is_changed = self.is_enforced() && remove_ech_records(&mut message);
+        let is_changed = self.is_enforced() && (remove_ech_records(&mut message) || !is_sound);
         ReviewedAnswer {
             answer: if is_changed { message.to_vec().unwrap_or_default() } else { answer },
             refusal: self.refusal(name.as_deref()),
@@ -133,7 +136,7 @@ impl NameGate {
 
 /// SERVFAIL in the place of a response, or for a query.
 pub fn as_server_failure(answer: &[u8]) -> Vec<u8> {
-    let Ok(mut message) = Message::from_vec(answer) else { return Vec::new() };
+    let Some((mut message, _)) = read_response(answer) else { return Vec::new() };
     (message.answers, message.authorities, message.additionals) = Default::default();
     (message.metadata.message_type, message.metadata.response_code) = (MessageType::Response, ResponseCode::ServFail);
     message.to_vec().unwrap_or_default()

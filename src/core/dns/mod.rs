@@ -34,6 +34,7 @@ pub mod forward;
 pub mod gate;
 mod message;
 mod records;
+mod response;
 mod reverse;
 mod service;
 pub mod stub;

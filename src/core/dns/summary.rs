@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::op::ResponseCode;
+
+use super::response::read_response;
 
 /// A query and its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,7 +22,7 @@ pub struct DnsSummary {
 impl DnsSummary {
     /// `None` if the answer cannot be read, or has no question.
     pub fn read(answer: &[u8]) -> Option<DnsSummary> {
-        let message = Message::from_vec(answer).ok()?;
+        let (message, _) = read_response(answer)?;
         let query = message.queries.first()?;
         let name = query.name().to_ascii().to_ascii_lowercase();
         Some(DnsSummary {

@@ -68,3 +68,24 @@ fn the_address_at_the_end_of_a_chain_is_opened_for_its_own_ttl() {
     assert_eq!(review(vec![alias("a.org.", "b.net."), alias("b.net.", "a.org."), address]).opened_at, []);
     assert_eq!(gate.review(vec![0; 5]).opened_at, []);
 }
+
+#[test]
+fn the_sound_addresses_of_a_malformed_answer_are_delivered_and_opened() {
+    let gate = gate(&[(&["allow a.org"], false)]).unwrap();
+    let addresses = vec![ip("203.0.113.5"), ip("2001:db8::5")];
+    let records = addresses.iter().map(|ip| record("a.org.", 30, (*ip).into()));
+    let sound = message(MessageType::Response, "a.org.", records.collect());
+    let counting_one_more = |count_at: usize| {
+        let mut answer = sound.clone();
+        answer[count_at] += 1;
+        answer
+    };
+    let mut with_short_address = counting_one_more(7);
+    let first_record = message(MessageType::Response, "a.org.", Vec::new()).len();
+    with_short_address.splice(first_record..first_record, [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 3, 1, 2, 3]);
+    for flawed in [counting_one_more(7), counting_one_more(9), counting_one_more(11), with_short_address] {
+        assert_eq!(DnsSummary::read(&flawed).unwrap().addresses, addresses);
+        let reviewed = gate.review(flawed);
+        assert_eq!((reviewed.opened_at.len(), &reviewed.addresses, &reviewed.answer), (1, &addresses, &sound));
+    }
+}
