@@ -9,13 +9,17 @@ use hickory_proto::rr::rdata::HTTPS;
 use hickory_proto::rr::rdata::svcb::SvcParamKey;
 use hickory_proto::rr::{Name, RData, Record};
 
+use super::aliases::{Aliases, service_domain};
 use super::message::{DnsRequest, key};
 use super::response::read_response;
+use crate::core::Now;
 use crate::core::plan::PortId;
 use crate::core::policy::{EndpointPolicy, PolicyVerdict, RefusalCause};
 
 /// The most aliases between a name and its addresses. It also ends a loop.
 const MAX_CNAME_CHAIN_LEN: usize = 16;
+/// The most SRV records of an answer whose targets become aliases.
+const MAX_SERVICE_TARGETS: usize = 16;
 
 /// One interface of a DNS client.
 #[derive(Clone, Debug)]
@@ -44,8 +48,9 @@ pub struct ReviewedAnswer {
     pub answer: Vec<u8>,
     /// The name that was asked for, in lower case and without the final dot. Safe to print.
     pub name: Arc<str>,
-    /// The interfaces at which a rule opens `addresses`. They must know before the client has the answer.
-    pub opened_at: Vec<PortId>,
+    /// The interfaces at which a rule opens `addresses`, each with the allowed name: `name`, or an alias of it. They
+    /// must know before the client has the answer.
+    pub opened_at: Vec<(PortId, Arc<str>)>,
     pub addresses: Vec<IpAddr>,
     /// How long the client may keep the addresses.
     pub ttl: Duration,
@@ -86,10 +91,10 @@ impl NameGate {
     }
 
     /// The response to a query that must not leave the host. `None` if it may.
-    pub fn block(&self, query: &[u8]) -> Option<Vec<u8>> {
+    pub fn block(&self, query: &[u8], aliases: &Aliases, now: Now) -> Option<Vec<u8>> {
         let Some(request) = DnsRequest::read(query) else { return Some(Vec::new()) };
         let name = request.question().ok().and_then(|(name, _)| key(name));
-        match self.refusal(name.as_deref())? {
+        match self.refusal(&aliases.with_origins(&name.unwrap_or_default(), now))? {
             NameRefusal { dry_run: true, .. } => None,
             // The client must not conclude that the name does not exist.
             NameRefusal { cause: RefusalCause::Pending, .. } => Some(request.refuse(ResponseCode::ServFail)),
@@ -98,23 +103,34 @@ impl NameGate {
     }
 
     /// Reads the response that a client is about to get. Of a malformed one, it gets only what was read here.
-    pub fn review(&self, answer: Vec<u8>) -> ReviewedAnswer {
+    pub fn review(&self, answer: Vec<u8>, aliases: &mut Aliases, now: Now) -> ReviewedAnswer {
         let message = read_response(&answer).filter(|(message, _)| message.queries.len() == 1);
         let Some((mut message, is_sound)) = message else {
             return ReviewedAnswer { answer, ..ReviewedAnswer::default() };
         };
         let asked = message.queries[0].name().clone();
         let name = key(&asked);
-        let opens = |policy: &EndpointPolicy| {
-            name.as_deref().is_some_and(|name| matches!(policy.judge_query(name), PolicyVerdict::AllowByName(_)))
-        };
-        let (addresses, ttl) = addresses_of(&asked, &message);
-        let opening = self.ports.iter().filter(|(_, policy)| !addresses.is_empty() && opens(policy));
-        let opened_at = opening.map(|(port, _)| *port).collect();
+        let names = aliases.with_origins(name.as_deref().unwrap_or_default(), now);
+        let mut opened_at: Vec<_> =
+            names.iter().flat_map(|name| self.ports_for(name).map(|port| (port, name.clone()))).collect();
+        let (chain, records) = follow_chain(&asked, &message);
+        for (_, origin) in &opened_at {
+            chain.iter().filter_map(target_of).for_each(|(target, ttl)| aliases.learn(&target, origin, ttl, now));
+        }
+        // The client will name the service's domain in TLS and HTTP, not the target (RFC 9525, section 6.1).
+        if let Some(domain) = service_domain(&names[0]).filter(|domain| self.ports_for(domain).next().is_some()) {
+            let targets = records.iter().filter_map(target_of).take(MAX_SERVICE_TARGETS);
+            targets.for_each(|(target, ttl)| aliases.learn(&target, &domain.into(), ttl, now));
+        }
+        let found = || records.iter().filter_map(|record| Some((record.data.ip_addr()?, record.ttl)));
+        // Many clients look only at the TTL of the address, whatever those of the aliases are.
+        let ttl = Duration::from_secs(found().map(|(_, ttl)| ttl).max().unwrap_or(0).into());
+        let addresses: Vec<_> = found().map(|(ip, _)| ip).collect();
+        opened_at.retain(|_| !addresses.is_empty());
         let is_changed = self.is_enforced() && (remove_ech_records(&mut message) || !is_sound);
         ReviewedAnswer {
             answer: if is_changed { message.to_vec().unwrap_or_default() } else { answer },
-            refusal: self.refusal(name.as_deref()),
+            refusal: self.refusal(&names),
             name: name.unwrap_or_else(|| asked.to_lowercase().to_ascii().trim_end_matches('.').to_owned()).into(),
             opened_at,
             addresses,
@@ -122,16 +138,27 @@ impl NameGate {
         }
     }
 
-    /// `name` is `None` if it has bytes that no rule can have. As text, the label `a.x` in `org` would match `*.x.org`.
-    fn refusal(&self, name: Option<&str>) -> Option<NameRefusal> {
+    /// The interfaces whose rules allow a name.
+    fn ports_for<'a>(&'a self, name: &'a str) -> impl Iterator<Item = PortId> + 'a {
+        self.ports.iter().filter(move |(_, policy)| allows_by_name(policy, name)).map(|(port, _)| *port)
+    }
+
+    /// `names` has the name that is asked for, and then its aliases. It is empty text if it has bytes that no rule can
+    /// have: the label `a.x` in `org` must not match `*.x.org`.
+    fn refusal(&self, names: &[Arc<str>]) -> Option<NameRefusal> {
         let of_port = |(port, policy): &(PortId, Arc<EndpointPolicy>)| {
-            let verdict = policy.judge_query(name.unwrap_or_default());
+            let allowed = names.iter().find(|name| allows_by_name(policy, name));
+            let verdict = policy.judge_query(allowed.or(names.first())?);
             Some(NameRefusal { port: *port, cause: verdict.refusal()?, dry_run: verdict.passes() })
         };
         // The most lenient interface decides.
         let refusal = self.ports.iter().map(of_port).min_by_key(|refusal| refusal.map(|refusal| !refusal.dry_run));
         refusal.flatten().filter(|_| !self.has_open_port)
     }
+}
+
+fn allows_by_name(policy: &EndpointPolicy, name: &str) -> bool {
+    matches!(policy.judge_query(name), PolicyVerdict::AllowByName(_))
 }
 
 /// SERVFAIL in the place of a response, or for a query.
@@ -142,25 +169,30 @@ pub fn as_server_failure(answer: &[u8]) -> Vec<u8> {
     message.to_vec().unwrap_or_default()
 }
 
-/// The addresses at the end of a name's chain of aliases, and their TTL. Records beside the chain are nobody's answer.
-fn addresses_of(asked: &Name, message: &Message) -> (Vec<IpAddr>, Duration) {
-    let mut name = asked;
-    for _ in 0..=MAX_CNAME_CHAIN_LEN {
+/// The CNAME records of a name's chain, and the records at its end. Records beside the chain are nobody's answer.
+fn follow_chain<'a>(asked: &'a Name, message: &'a Message) -> (Vec<&'a Record>, Vec<&'a Record>) {
+    let (mut name, mut chain) = (asked, Vec::new());
+    while chain.len() <= MAX_CNAME_CHAIN_LEN {
         let records = || message.answers.iter().filter(move |record| record.name == *name);
         let alias = records().find_map(|record| match &record.data {
-            RData::CNAME(target) => Some(&target.0),
+            RData::CNAME(target) => Some((record, &target.0)),
             _ => None,
         });
-        if let Some(target) = alias {
-            name = target;
-            continue;
-        }
-        let found = || records().filter_map(|record| Some((record.data.ip_addr()?, record.ttl)));
-        // Many clients look only at the TTL of the address, whatever those of the aliases are.
-        let ttl = found().map(|(_, ttl)| ttl).max().unwrap_or(0);
-        return (found().map(|(ip, _)| ip).collect(), Duration::from_secs(ttl.into()));
+        let Some((record, target)) = alias else { return (chain, records().collect()) };
+        chain.push(record);
+        name = target;
     }
-    (Vec::new(), Duration::ZERO)
+    Default::default()
+}
+
+/// The name that a CNAME or SRV record leads to, and its TTL.
+fn target_of(record: &&Record) -> Option<(String, u32)> {
+    let target = match &record.data {
+        RData::CNAME(target) => &target.0,
+        RData::SRV(service) => &service.target,
+        _ => return None,
+    };
+    key(target).filter(|target| !target.is_empty()).map(|target| (target, record.ttl))
 }
 
 /// Removes the HTTPS and SVCB records (RFC 9460) that offer Encrypted Client Hello, with which a client would hide its

@@ -29,6 +29,7 @@
 //! The work for each query is bounded: a query has a few kilobytes and one name, and an
 //! answer has at most as many records as fit.
 
+pub mod aliases;
 mod endpoint_names;
 pub mod forward;
 pub mod gate;

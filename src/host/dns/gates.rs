@@ -1,13 +1,15 @@
 //! The rules about names of all DNS clients, and the way from an answer to the data plane.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::client::DnsClient;
+use crate::core::Now;
 use crate::core::compact::CollectBTree;
+use crate::core::dns::aliases::Aliases;
 use crate::core::dns::forward::UPSTREAM_TOTAL_TIMEOUT;
 use crate::core::dns::gate::{GatedPort, NameGate, NameRefusal, ReviewedAnswer, as_server_failure};
 use crate::core::node::NodeState;
@@ -22,6 +24,8 @@ type GatesByClient = BTreeMap<DnsClient, Option<Arc<NameGate>>>;
 pub(crate) struct NameGates {
     /// Wakes its receivers only if a client's rules have arrived, or have begun or ceased to be enforced.
     gates: watch::Sender<GatesByClient>,
+    /// Of clients with a gate. Locked only briefly.
+    aliases: Mutex<BTreeMap<DnsClient, Aliases>>,
     dataplane: OnceLock<Weak<Dataplane>>,
 }
 
@@ -50,10 +54,15 @@ impl NameGates {
             (has_egress || gate.is_some()).then_some((client, gate))
         });
         let gates: GatesByClient = gates.into_map();
+        self.aliases().retain(|client, _| gate_of(&gates, client).is_some());
         self.gates.send_if_modified(|known| {
             let before = std::mem::replace(known, gates);
             !before.iter().filter_map(mode).eq(known.iter().filter_map(mode))
         });
+    }
+
+    fn aliases(&self) -> MutexGuard<'_, BTreeMap<DnsClient, Aliases>> {
+        self.aliases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn of(&self, client: &DnsClient) -> Option<Arc<NameGate>> {
@@ -61,9 +70,9 @@ impl NameGates {
     }
 
     /// See [`NameGate::block`].
-    pub(super) fn block(&self, client: &DnsClient, query: &[u8]) -> Option<Vec<u8>> {
-        let known = self.gates.borrow().get(client).cloned();
-        known.map_or_else(|| Some(as_server_failure(query)), |gate| gate?.block(query))
+    pub(super) fn block(&self, client: &DnsClient, query: &[u8], now: Now) -> Option<Vec<u8>> {
+        let Some(gate) = self.gates.borrow().get(client).cloned() else { return Some(as_server_failure(query)) };
+        gate?.block(query, self.aliases().entry(client.clone()).or_default(), now)
     }
 
     /// Whether another resolver may get a client's queries.
@@ -94,15 +103,16 @@ impl NameGates {
 
     /// Opens the addresses in a response about an outside name, or reports that the name is refused. Returns what the
     /// client gets, and the refusal.
-    pub(super) fn review(&self, client: &DnsClient, answer: Vec<u8>) -> (Vec<u8>, Option<NameRefusal>) {
+    pub(super) fn review(&self, client: &DnsClient, answer: Vec<u8>, now: Now) -> (Vec<u8>, Option<NameRefusal>) {
         let Some(gate) = self.of(client) else { return (answer, None) };
-        let ReviewedAnswer { answer, name, opened_at, addresses, ttl, refusal } = gate.review(answer);
+        let ReviewedAnswer { answer, name, opened_at, addresses, ttl, refusal } =
+            gate.review(answer, self.aliases().entry(client.clone()).or_default(), now);
         let Some(dataplane) = self.dataplane.get().and_then(Weak::upgrade) else { return (answer, refusal) };
         if let Some(NameRefusal { port, cause, dry_run }) = refusal {
-            dataplane.refuse_name(port, name.clone(), cause, dry_run);
+            dataplane.refuse_name(port, name, cause, dry_run);
         }
         let is_told =
-            opened_at.iter().all(|port| dataplane.open_addresses(*port, name.clone(), addresses.clone(), ttl));
+            opened_at.into_iter().all(|(port, name)| dataplane.open_addresses(port, name, addresses.clone(), ttl));
         // The client would keep addresses that it cannot reach.
         (if is_told || !gate.is_enforced() { answer } else { as_server_failure(&answer) }, refusal)
     }

@@ -102,7 +102,7 @@ impl DnsResponder {
         let verdict = dns::answer(&self.adapt(client, view), transport, message, random().unwrap_or(0));
         let counter = match &verdict {
             DnsVerdict::Answer(_) => &self.answered,
-            DnsVerdict::Forward(query) if self.gates.block(client, query).is_some() => &self.answered,
+            DnsVerdict::Forward(query) if self.gates.block(client, query, self.now()).is_some() => &self.answered,
             DnsVerdict::Forward(_) => &self.forwarded,
             DnsVerdict::Drop => &self.dropped,
         };
@@ -120,7 +120,7 @@ impl DnsResponder {
 
     /// Applies the client's rules to an answer about an outside name, and logs what the client gets.
     pub(super) fn review(&self, client: &DnsClient, answer: Vec<u8>) -> Vec<u8> {
-        let (answer, refusal) = self.gates.review(client, answer);
+        let (answer, refusal) = self.gates.review(client, answer, self.now());
         self.observe(client, &answer, refusal);
         answer
     }
@@ -232,7 +232,7 @@ impl PendingUpstreamQuery<'_> {
 
     /// The response if the client's rules refuse the name.
     pub(super) fn blocked(&self) -> Option<Vec<u8>> {
-        self.service.gates.block(self.query.client(), self.query.message())
+        self.service.gates.block(self.query.client(), self.query.message(), self.service.now())
     }
 
     /// Asks one resolver after the other, if the client's rules allow that. Opens no address.

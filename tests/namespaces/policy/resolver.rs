@@ -9,6 +9,7 @@ use hickory_proto::rr::{Name, RData};
 
 use super::sites::{HOST, Sites, pass};
 use support::dns::{can, code, data, dig};
+use support::netns::Netns;
 use support::zone_server::{address_record, record};
 use support::{SHORT_WAIT, wait_until};
 
@@ -50,7 +51,7 @@ fn a_dry_run_resolves_what_it_would_refuse() {
 }
 
 #[test]
-fn trap_9_a_chain_of_aliases_counts_within_its_answer() {
+fn trap_9_a_chain_of_aliases_counts_for_the_container_that_was_told_it() {
     need!(can());
     let sites = Sites::allowing("www.a.test", &[]);
     let _server = sites.listen(80);
@@ -64,11 +65,16 @@ fn trap_9_a_chain_of_aliases_counts_within_its_answer() {
     sites.zone.set_records("www.a.test", chain);
     sites.zone.set("edge.cdn.test", &["203.0.113.7"]);
     assert!(!sites.reaches("203.0.113.5", 80));
+    assert_eq!(code(&sites.container, "edge.cdn.test"), "NXDOMAIN", "before the alias is told");
     assert_eq!(code(&sites.container, "www.a.test"), "NOERROR");
     assert!(sites.reaches("203.0.113.5", 80));
     assert!(!sites.reaches("203.0.113.6", 80), "an address beside the chain");
-    assert_eq!(code(&sites.container, "edge.cdn.test"), "NXDOMAIN", "an alias is no rule");
     assert!(!sites.reaches("203.0.113.7", 80));
+    assert_eq!(data(&sites.container, "edge.cdn.test"), ["203.0.113.7"]);
+    assert!(sites.reaches("203.0.113.7", 80));
+    let other = Netns::new("other");
+    sites.host.attach("red", &other, "--allow www.a.test");
+    assert_eq!(code(&other, "edge.cdn.test"), "NXDOMAIN");
 }
 
 #[test]

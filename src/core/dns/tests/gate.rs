@@ -1,9 +1,11 @@
 //! Which names a client's rules let out, and what an answer opens.
 
-use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::rdata::{CNAME, SRV};
 
 use super::*;
-use crate::core::dns::gate::{GatedPort, NameGate, as_server_failure};
+use crate::core::Now;
+use crate::core::dns::aliases::Aliases;
+use crate::core::dns::gate::{GatedPort, NameGate, ReviewedAnswer, as_server_failure};
 use crate::core::plan::PortId;
 use crate::core::policy::EndpointPolicy;
 
@@ -24,7 +26,11 @@ fn message(kind: MessageType, name: &str, answers: Vec<Record>) -> Vec<u8> {
 }
 
 fn blocks(gate: &NameGate, name: &str) -> bool {
-    gate.block(&message(MessageType::Query, name, Vec::new())).is_some()
+    gate.block(&message(MessageType::Query, name, Vec::new()), &Aliases::default(), Now::ZERO).is_some()
+}
+
+fn review(gate: &NameGate, answer: Vec<u8>) -> ReviewedAnswer {
+    gate.review(answer, &mut Aliases::default(), Now::ZERO)
 }
 
 fn record(name: &str, ttl: u32, data: RData) -> Record {
@@ -45,8 +51,8 @@ fn a_name_is_asked_if_one_way_out_allows_it() {
     assert!(gate(&[(&["deny private"], false)]).is_none());
 
     let address = record("b.org.", 30, ip("203.0.113.5").into());
-    let reviewed = two.review(message(MessageType::Response, "b.org.", vec![address]));
-    assert_eq!((reviewed.opened_at, reviewed.refusal), (vec![PortId(1)], None));
+    let reviewed = review(&two, message(MessageType::Response, "b.org.", vec![address]));
+    assert_eq!((reviewed.opened_at, reviewed.refusal), (vec![(PortId(1), "b.org".into())], None));
 }
 
 #[test]
@@ -58,15 +64,15 @@ fn a_dot_inside_a_label_matches_no_rule() {
 #[test]
 fn the_address_at_the_end_of_a_chain_is_opened_for_its_own_ttl() {
     let gate = gate(&[(&["allow a.org"], false)]).unwrap();
-    let review = |answers| gate.review(message(MessageType::Response, "A.org.", answers));
+    let answer = |answers| review(&gate, message(MessageType::Response, "A.org.", answers));
     let address = record("c.net.", 300, ip("203.0.113.5").into());
-    let reviewed = review(vec![alias("a.org.", "b.net."), alias("b.net.", "c.net."), address.clone()]);
+    let reviewed = answer(vec![alias("a.org.", "b.net."), alias("b.net.", "c.net."), address.clone()]);
     assert_eq!((&*reviewed.name, reviewed.addresses, reviewed.ttl.as_secs()), ("a.org", vec![ip("203.0.113.5")], 300));
     let failure = Message::from_vec(&as_server_failure(&reviewed.answer)).unwrap();
     assert_eq!((failure.metadata.response_code, failure.answers.len()), (ResponseCode::ServFail, 0));
 
-    assert_eq!(review(vec![alias("a.org.", "b.net."), alias("b.net.", "a.org."), address]).opened_at, []);
-    assert_eq!(gate.review(vec![0; 5]).opened_at, []);
+    assert_eq!(answer(vec![alias("a.org.", "b.net."), alias("b.net.", "a.org."), address]).opened_at, []);
+    assert_eq!(review(&gate, vec![0; 5]).opened_at, []);
 }
 
 #[test]
@@ -85,7 +91,33 @@ fn the_sound_addresses_of_a_malformed_answer_are_delivered_and_opened() {
     with_short_address.splice(first_record..first_record, [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 30, 0, 3, 1, 2, 3]);
     for flawed in [counting_one_more(7), counting_one_more(9), counting_one_more(11), with_short_address] {
         assert_eq!(DnsSummary::read(&flawed).unwrap().addresses, addresses);
-        let reviewed = gate.review(flawed);
+        let reviewed = review(&gate, flawed);
         assert_eq!((reviewed.opened_at.len(), &reviewed.addresses, &reviewed.answer), (1, &addresses, &sound));
     }
+}
+
+#[test]
+fn the_target_of_an_allowed_alias_resolves_while_the_alias_is_valid_and_opens_the_allowed_name() {
+    let allowing = gate(&[(&["allow a.org", "allow _http._tcp.a.org"], false)]).unwrap();
+    let mut aliases = Aliases::default();
+    let mut answer = |name, records| {
+        let reviewed = allowing.review(message(MessageType::Response, name, records), &mut aliases, Now::ZERO);
+        (reviewed.opened_at, reviewed.refusal)
+    };
+    let address = |name| record(name, 1, ip("203.0.113.5").into());
+    let service = RData::SRV(SRV::new(0, 0, 80, Name::from_ascii("mirror.net.").unwrap()));
+    answer("a.org.", vec![alias("a.org.", "B.net."), alias("stray.org.", "stray.net.")]);
+    answer("b.net.", vec![alias("b.net.", "c.net.")]);
+    answer("_http._tcp.a.org.", vec![record("_http._tcp.a.org.", 5, service)]);
+    answer("other.org.", vec![alias("other.org.", "other.net.")]);
+    for target in ["c.net.", "mirror.net."] {
+        assert_eq!(answer(target, vec![address(target)]), (vec![(PortId(0), "a.org".into())], None));
+    }
+    let asks = |gate: &NameGate, name, seconds| {
+        gate.block(&message(MessageType::Query, name, Vec::new()), &aliases, Now::from_secs(seconds)).is_none()
+    };
+    assert!(["b.net.", "c.net.", "mirror.net."].iter().all(|name| asks(&allowing, name, 64)));
+    assert!(!["stray.net.", "other.net.", "x.b.net."].iter().any(|name| asks(&allowing, name, 0)));
+    assert!(!asks(&allowing, "b.net.", 65), "the alias has expired");
+    assert!(!asks(&gate(&[(&["allow z.org"], false)]).unwrap(), "b.net.", 0), "its rule is gone");
 }
