@@ -17,6 +17,9 @@ pub(super) fn rule_text(tables: &Tables, denial: Denial) -> String {
         DenialCause::ServerName => {
             "the TLS server name is not an allowed name that was resolved to this address".into()
         }
+        DenialCause::AnswerExpired => {
+            "the DNS answer with this address expired hours ago; resolve the name again".into()
+        }
         DenialCause::Flood => "broadcast and multicast would also reach containers that a rule denies".into(),
         DenialCause::Opaque => "the frame is not IP, hides its ports, or goes to the MAC of another address".into(),
         DenialCause::TableFull => "the table of connections is full".into(),

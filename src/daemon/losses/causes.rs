@@ -7,8 +7,9 @@ use super::history::TrafficLoss;
 use crate::core::connections::{MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
 use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
 use crate::core::limits::bounds::{
-    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS, MAX_OPENED_ADDRESSES,
-    MAX_RETURN_PATHS, MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE, NEW_FLOW_RATE, is_overload,
+    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS,
+    MAX_NAMES_PER_OPENED_ADDRESS, MAX_OPENED_ADDRESSES, MAX_RETURN_PATHS, MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE,
+    NEW_FLOW_RATE, is_overload,
 };
 use crate::core::stats::drops::DropReason;
 use crate::daemon::state::ActiveProblem;
@@ -209,7 +210,8 @@ impl CounterSample<'_> {
             )),
             self.when("policy_addresses_evicted", "limit", Once, format!(
                 "some addresses of allowed names are closed before their time, because {MAX_OPENED_ADDRESSES} are \
-                 kept for one container at most: allow their subnets by address"
+                 kept for one container at most, with {MAX_NAMES_PER_OPENED_ADDRESS} names each: allow their subnets \
+                 by address"
             )),
             self.when("fdb_refused", "limit", Once, format!(
                 "some hosts behind a foreign VTEP are out of reach, because {MAX_FDB_ENTRIES} MACs or addresses of \

@@ -22,6 +22,8 @@ pub enum DenialCause {
     Rule(RefusalCause),
     /// The TLS server name is not one that has opened the address.
     ServerName,
+    /// A name would allow it, but the resolver gave the address too long ago.
+    AnswerExpired,
     /// A broadcast or multicast, which would also reach containers that a rule denies.
     Flood,
     /// Rules cannot tell where the frame ends up: it is not IP, hides its ports, or has another endpoint's MAC.

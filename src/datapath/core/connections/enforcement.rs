@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::account::TABLES_PER_ACCOUNT;
 use super::denial::{Denial, DenialCause, DeniedAttempt, ResolverOutcome};
 use super::judge::{ConnectionJudge, MAX_REVIEW_INTERVAL};
-use super::judgement::NO_RULES_EPOCH;
+use super::judgement::{NO_RULES_EPOCH, ServerNameState};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
 use super::rejection::PolicyNotice;
@@ -35,7 +35,13 @@ impl ConnectionTable {
                 account.epoch = policy.epoch;
             } else if std::mem::replace(&mut account.epoch, NO_RULES_EPOCH) != NO_RULES_EPOCH {
                 let open = account.records_mut(0..TABLES_PER_ACCOUNT).filter(|record| !record.is_closed());
-                open.for_each(|record| record.judgement.set_verdict(None, NO_RULES_EPOCH));
+                for ConnectionRecord { judgement, .. } in open {
+                    judgement.set_verdict(None, NO_RULES_EPOCH);
+                    // Without rules, any name is released.
+                    if judgement.server_name == ServerNameState::Awaited {
+                        judgement.server_name = ServerNameState::Unread;
+                    }
+                }
                 policy.forget(port);
             }
         }
@@ -91,12 +97,13 @@ impl ConnectionTable {
     }
 
     /// Notes what the resolver has done with a container's query for a name. Returns how many opened addresses had to
-    /// go before their time.
+    /// go while they were in use.
     pub(crate) fn note_query(&mut self, now: Now, port: PortId, name: Arc<str>, outcome: ResolverOutcome) -> usize {
         let (guard, output) = self.policy.guard_and_output(port);
         match outcome {
             ResolverOutcome::Answered { addresses, ttl } => {
                 output.has_unsaved = true;
+                let name = Arc::new(name);
                 addresses.into_iter().map(|ip| guard.opened.open(&name, ip, ttl, now)).sum()
             }
             ResolverOutcome::Refused { cause, dry_run } => {

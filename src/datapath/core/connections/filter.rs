@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use super::account::ContainerAccount;
 use super::denial::{Denial, DenialCause};
 use super::judge::ConnectionJudge;
-use super::judgement::{Judgement, SERVER_NAME_AWAITED, UNCACHED_EPOCH};
+use super::judgement::{Judgement, ServerNameState, UNCACHED_EPOCH};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
 use super::rejection::TapEnds;
-use super::ruling::{is_dhcp_request, is_https};
+use super::ruling::{has_server_name, is_dhcp_request};
 use crate::core::conntrack::TcpSegment;
 use crate::core::policy::Direction;
 use crate::core::stats::drops::DropReason;
@@ -122,11 +122,11 @@ impl FrameFilter<'_> {
     ) -> Result<(), DropReason> {
         let FrameFilter { direction, volume, .. } = *self;
         let (key, now, rules) = (record.key, self.judge.now, self.judge.rules);
-        self.judge.decide(&key, &mut record.judgement);
-        // Nobody reads the TLS name of a connection that is allowed by its address.
-        if record.judgement.denial().is_some() && event == ConnectionEvent::Syn && is_https(&key) {
-            record.judgement.server_name = SERVER_NAME_AWAITED;
-            self.judge.decide(&key, &mut record.judgement);
+        self.judge.decide(&mut record);
+        // A connection that its address allows need not show a name.
+        if record.judgement.denial().is_some() && event == ConnectionEvent::Syn && has_server_name(&key) {
+            record.judgement.server_name = ServerNameState::Awaited;
+            self.judge.decide(&mut record);
         }
         let is_recorded = event.can_begin(volume);
         let room = if replaced.is_some() { TableRoom::Plenty } else { self.room };

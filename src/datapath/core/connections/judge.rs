@@ -9,12 +9,11 @@ use std::time::Duration;
 
 use super::denial::{Denial, DenialCause, DeniedAttempt};
 use super::guard::{AllowedCall, ContainerGuard, PolicyOutput};
-use super::judgement::{Judgement, NO_RULES_EPOCH, SERVER_NAME_UNREAD, UNCACHED_EPOCH};
+use super::judgement::{Judgement, NO_RULES_EPOCH, ServerNameState, UNCACHED_EPOCH};
 use super::key::{ConnectionHasher, ConnectionKey, TapDirection};
-use super::opened::OPENED_ADDRESS_GRACE;
 use super::record::ConnectionRecord;
 use super::rejection::TapEnds;
-use super::ruling::{ContainerRules, rule_port};
+use super::ruling::{ContainerRules, has_server_name, rule_port};
 use crate::core::Now;
 use crate::core::policy::{Direction, RefusalCause};
 use crate::core::stats::traffic::TrafficVolume;
@@ -36,8 +35,8 @@ pub(super) struct ConnectionJudge<'a> {
 
 impl ConnectionJudge<'_> {
     /// Asks the rules, and stores their verdict.
-    pub(super) fn decide(&mut self, key: &ConnectionKey, judgement: &mut Judgement) {
-        let network = self.rules.network;
+    pub(super) fn decide(&mut self, record: &mut ConnectionRecord) {
+        let (network, key, judgement) = (self.rules.network, &record.key, &mut record.judgement);
         // The router is a safe way to every peer. A frame to another MAC is checked when it comes.
         if judgement.next_hop == Mac([0; 6]) {
             judgement.next_hop = network.router_mac;
@@ -50,18 +49,19 @@ impl ConnectionJudge<'_> {
         if !judgement.may_be_client(TapDirection::Sent) && !self.rules.leads_to(judgement.next_hop, peer) {
             judgement.next_hop = network.router_mac;
         }
-        if !judgement.has_passed() && self.guard.opened.len() > 0 {
-            self.guard.opened.expire(peer, self.now);
-        }
-        let ruling = self.rules.rule(key, judgement, &self.guard.opened);
+        let ruling = self.rules.rule(record, &self.guard.opened, self.now);
+        let judgement = &mut record.judgement;
         // Who is behind these addresses changes without a new plan.
         let is_ambiguous =
             network.is_shared(peer) || network.is_gateway(peer) && self.rules.governs(Direction::Ingress);
         judgement.set_verdict(ruling.denial, if is_ambiguous { UNCACHED_EPOCH } else { self.epoch });
-        if ruling.has_names && !judgement.is_refused() {
-            self.guard.opened.keep(peer, self.now, self.now + MAX_REVIEW_INTERVAL + OPENED_ADDRESS_GRACE);
+        if let Some(name) = ruling.name.as_ref().filter(|_| !judgement.is_refused()) {
+            self.guard.opened.keep(peer, name, self.now);
+            if !has_server_name(key) {
+                record.name = Some(name.clone());
+            }
         }
-        let is_lasting = ruling.denial.is_none() && !ruling.has_names && !is_ambiguous;
+        let is_lasting = ruling.denial.is_none() && ruling.name.is_none() && !is_ambiguous;
         if let Some((slot, call)) = call.filter(|(_, call)| is_lasting && judgement.next_hop == call.next_hop) {
             self.guard.allowed[slot] = Some(call);
         }
@@ -100,8 +100,11 @@ impl ConnectionJudge<'_> {
         if before.epoch == NO_RULES_EPOCH && !is_sure && self.rules.is_egress_flow(&record.key) {
             record.judgement.set_client(is_tcp.then_some(TapDirection::Sent));
         }
-        self.decide(&record.key, &mut record.judgement);
-        self.follow_verdict(record, before, None);
+        self.decide(record);
+        if before.denial().is_some_and(|denial| denial.cause == DenialCause::ServerName) {
+            blame_server_name(&mut record.judgement);
+        }
+        self.follow_verdict(record, before);
     }
 
     /// Judges a connection by the name in its TLS ClientHello. Returns whether it may go on.
@@ -110,25 +113,28 @@ impl ConnectionJudge<'_> {
         if before.is_refused() {
             return false;
         }
-        let tag = name.and_then(|name| self.guard.opened.tag_of(record.key.ends().1.ip(), name));
-        record.judgement.server_name = tag.unwrap_or(SERVER_NAME_UNREAD);
-        self.decide(&record.key, &mut record.judgement);
+        let own = record.name.iter().filter(|_| before.server_name == ServerNameState::Resolved);
+        let mut known = own.chain(self.guard.opened.names(record.key.ends().1.ip()).map(|opened| &opened.name));
+        let resolved = known.find(|known| name.is_some_and(|name| known.eq_ignore_ascii_case(name))).cloned();
+        drop(known);
+        record.judgement.server_name =
+            if resolved.is_some() { ServerNameState::Resolved } else { ServerNameState::Unresolved };
+        record.name = resolved;
+        self.decide(record);
         // In a dry run, the address may have been refused already.
-        if let Some(denial) = record.judgement.denial().filter(|denial| Some(*denial) != before.denial())
-            && denial.cause == DenialCause::Rule(RefusalCause::NotAllowed)
-        {
-            let denial = Denial { cause: DenialCause::ServerName, ..denial };
-            record.judgement.set_verdict(Some(denial), record.judgement.epoch);
+        if record.judgement.denial() != before.denial() && blame_server_name(&mut record.judgement) {
+            record.name = record.name.take().or_else(|| name.map(|name| Arc::new(name.into())));
         }
-        self.follow_verdict(record, before, name.map(Arc::from));
+        self.follow_verdict(record, before);
         self.output.has_unsaved = true;
         record.judgement.enforced_denial().is_none()
     }
 
     /// Acts on a verdict that differs from the one `before`.
-    fn follow_verdict(&mut self, record: &mut ConnectionRecord, before: Judgement, name: Option<Arc<str>>) {
+    fn follow_verdict(&mut self, record: &mut ConnectionRecord, before: Judgement) {
         let Some(denial) = record.judgement.denial().filter(|denial| Some(*denial) != before.denial()) else { return };
         let ends_now = record.judgement.is_refused() && before.has_passed() && !before.is_refused();
+        let name = record.name.as_deref().cloned();
         self.announce(&record.key, denial, name, ends_now && denial.cause != DenialCause::ServerName);
         if !ends_now {
             return;
@@ -152,7 +158,15 @@ impl ConnectionJudge<'_> {
         let server = if denial.direction == Direction::Egress { peer } else { own };
         let connection = Some((protocol, SocketAddr::new(peer.ip(), rule_port(protocol, server.port()))));
         let is_named = denial.direction == Direction::Egress && denial.cause != DenialCause::ServerName;
-        let name = name.or_else(|| self.guard.opened.names(peer.ip()).last().filter(|_| is_named).cloned());
+        let name =
+            name.or_else(|| self.guard.opened.names(peer.ip()).find(|_| is_named).map(|it| Arc::clone(&*it.name)));
         self.output.events.push(DeniedAttempt { port: self.rules.port, denial, connection, name, was_open });
     }
+}
+
+/// If no rule allows a connection, says that its server name is why. Returns whether that is so.
+fn blame_server_name(judgement: &mut Judgement) -> bool {
+    let denial = judgement.denial().filter(|denial| denial.cause == DenialCause::Rule(RefusalCause::NotAllowed));
+    let blamed = denial.map(|denial| Denial { cause: DenialCause::ServerName, ..denial });
+    blamed.inspect(|denial| judgement.set_verdict(Some(*denial), judgement.epoch)).is_some()
 }

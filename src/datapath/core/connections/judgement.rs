@@ -10,10 +10,17 @@ pub(super) const NO_RULES_EPOCH: u8 = 0;
 /// The epoch of records whose every packet must be judged. No container has it.
 pub(super) const UNCACHED_EPOCH: u8 = u8::MAX;
 
-/// In [`Judgement::server_name`]: no TLS name has been checked, and none will be.
-pub(super) const SERVER_NAME_UNREAD: u8 = 0;
-/// In [`Judgement::server_name`]: the edge process holds the connection until the name has been checked.
-pub(super) const SERVER_NAME_AWAITED: u8 = u8::MAX;
+/// What is known of the name by which a connection calls its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ServerNameState {
+    Unread,
+    /// Only a name allows the connection, so the edge process holds it until that is checked.
+    Awaited,
+    /// The resolver has given the server's address for the record's name.
+    Resolved,
+    /// The connection has another name, or none.
+    Unresolved,
+}
 
 // The first three are saved for the next daemon, so their values are frozen. If the first packet was not seen, both
 // sides count as the client, and the connection must be allowed in both directions.
@@ -35,6 +42,7 @@ enum PackedCause {
     ForeignResolver,
     Pending,
     ServerName,
+    AnswerExpired,
     Flood,
     Opaque,
     TableFull,
@@ -46,8 +54,7 @@ pub(super) struct Judgement {
     pub(super) next_hop: Mac,
     /// The verdict holds while the container has this epoch.
     pub(super) epoch: u8,
-    /// The tag of the TLS name among the names of the peer's address.
-    pub(super) server_name: u8,
+    pub(super) server_name: ServerNameState,
     cause: Option<PackedCause>,
     marks: u8,
 }
@@ -59,14 +66,20 @@ impl Judgement {
             ConnectionEvent::Syn | ConnectionEvent::Datagram => client_mark(direction),
             _ => BEGUN_BY_CONTAINER | BEGUN_BY_PEER,
         };
-        Judgement::restored(client, SERVER_NAME_UNREAD)
+        Judgement::restored(client)
     }
 
     /// The inverse of [`Judgement::saved_marks`]. Whatever the bytes are, some direction is judged.
-    pub(super) fn restored(marks: u8, server_name: u8) -> Judgement {
+    pub(super) fn restored(marks: u8) -> Judgement {
         let both = BEGUN_BY_CONTAINER | BEGUN_BY_PEER;
         let marks = marks & SAVED_MARKS | if marks & both == 0 { both } else { 0 };
-        Judgement { next_hop: Mac([0; 6]), epoch: NO_RULES_EPOCH, server_name, cause: None, marks }
+        Judgement {
+            next_hop: Mac([0; 6]),
+            epoch: NO_RULES_EPOCH,
+            server_name: ServerNameState::Unread,
+            cause: None,
+            marks,
+        }
     }
 
     pub(super) fn saved_marks(&self) -> u8 {
@@ -131,6 +144,7 @@ impl Judgement {
             PackedCause::ForeignResolver => DenialCause::Rule(RefusalCause::ForeignResolver),
             PackedCause::Pending => DenialCause::Rule(RefusalCause::Pending),
             PackedCause::ServerName => DenialCause::ServerName,
+            PackedCause::AnswerExpired => DenialCause::AnswerExpired,
             PackedCause::Flood => DenialCause::Flood,
             PackedCause::Opaque => DenialCause::Opaque,
             PackedCause::TableFull => DenialCause::TableFull,
@@ -161,6 +175,7 @@ impl Judgement {
             DenialCause::Rule(RefusalCause::ForeignResolver) => PackedCause::ForeignResolver,
             DenialCause::Rule(RefusalCause::Pending) => PackedCause::Pending,
             DenialCause::ServerName => PackedCause::ServerName,
+            DenialCause::AnswerExpired => PackedCause::AnswerExpired,
             DenialCause::Flood => PackedCause::Flood,
             DenialCause::Opaque => PackedCause::Opaque,
             DenialCause::TableFull => PackedCause::TableFull,

@@ -20,7 +20,7 @@
 //! | opened | the addresses that DNS answers have given to a container |
 //! | denial, rejection | why a connection is refused; the resets and ICMP errors for it |
 //! | enforcement | new plans, reviews of running connections, the resolver, TLS names |
-//! | saved, restart | what the next daemon gets |
+//! | saved, saved_names, restart | what the next daemon gets |
 //! | report | what the daemon gets each second |
 //!
 //! # Contracts
@@ -53,6 +53,7 @@ mod report;
 mod restart;
 mod ruling;
 mod saved;
+mod saved_names;
 #[cfg(test)]
 mod tests;
 
@@ -89,7 +90,7 @@ pub(crate) use saved::SavedContainer;
 
 released_names!(core_connections);
 
-/// The maximum number of records of one container. Its tables then take 20 MB.
+/// The maximum number of records of one container. Its tables then take 21 MB.
 pub const MAX_RECORDS_PER_CONTAINER: usize = 110_000;
 /// The maximum number of records of all containers, beside the guaranteed ones.
 pub const MAX_RECORDS_PER_HOST: usize = 250_000;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::judgement::{Judgement, NO_RULES_EPOCH};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
+use super::opened::SharedName;
 use super::report::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey};
 use crate::core::Now;
 use crate::core::conntrack::{ConntrackTimeouts, FlowSide, TcpState};
@@ -60,9 +61,11 @@ pub(super) struct ConnectionRecord {
     pub(super) state: TcpState,
     marks: u8,
     pub(super) judgement: Judgement,
+    /// The server name that the connection has shown, or on other ports the name that has allowed it.
+    pub(super) name: Option<SharedName>,
 }
 
-const _: () = assert!(size_of::<ConnectionRecord>() <= 152);
+const _: () = assert!(size_of::<ConnectionRecord>() <= 160);
 
 impl ConnectionRecord {
     /// The record for a connection's first packet, which [`ConnectionRecord::see`] must count.
@@ -96,6 +99,7 @@ impl ConnectionRecord {
             state: if sign == ConnectionEvent::Syn || is_ping { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
             marks: outgoing,
             judgement: Judgement::new(direction, sign),
+            name: None,
         }
     }
 

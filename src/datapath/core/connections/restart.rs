@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use super::judge::MAX_REVIEW_INTERVAL;
 use super::judgement::Judgement;
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
-use super::opened::{NameLease, OPENED_ADDRESS_GRACE};
 use super::record::ConnectionRecord;
-use super::saved::{SavedAddress, SavedConnection, SavedContainer};
+use super::saved::{SavedConnection, SavedContainer};
+use super::saved_names::{NameTags, TaggedNames};
 use super::{ConnectionTable, MAX_RECORDS_PER_CONTAINER, account_at};
 use crate::core::Now;
 use crate::core::conntrack::{ConntrackTimeouts, TcpState};
@@ -32,21 +31,14 @@ impl ConnectionTable {
         let mut out = Vec::new();
         for port in ports {
             let Some(((_, local), endpoint)) = plan.port(port).zip(plan.policy_owner(port)) else { continue };
-            let opened = self.policy.guard(port).into_iter().flat_map(|guard| guard.opened.iter());
-            let addresses: Vec<_> = opened
-                .filter(|(.., lease)| lease.until > now)
-                .take(budget)
-                .map(|(address, name, NameLease { tag, until })| SavedAddress {
-                    address,
-                    name: name.to_string(),
-                    tag,
-                    seconds_left: (until - now).as_secs() as u32,
-                })
-                .collect();
-            budget -= addresses.len();
+            // Addresses stay for hours, and must leave room for connections.
+            let opened = self.policy.guard(port).map_or_else(Vec::new, |guard| guard.opened.latest(budget / 2));
+            budget -= opened.len();
+            let mut tags = NameTags::default();
             let records = account(port).into_iter().flat_map(|account| account.records());
             let running = records.filter(|record| record.judgement.has_passed() && !record.is_closed());
-            let connections: Vec<_> = running.take(budget).map(saved).collect();
+            let connections: Vec<_> = running.take(budget).map(|record| saved(record, tags.tag_of(record))).collect();
+            let addresses = tags.with_opened(opened, now);
             budget -= connections.len();
             if !(addresses.is_empty() && connections.is_empty()) {
                 SavedContainer { endpoint, mac: local.mac.0, addresses, connections }.write(&mut out);
@@ -71,14 +63,11 @@ impl ConnectionTable {
         let (guard, output) = policy.guard_and_output(port);
         // The daemon's clock begins with its start.
         let elapsed = *downtime + now;
-        for SavedAddress { address, name, tag, seconds_left } in addresses {
-            let until = now + Duration::from_secs(seconds_left.into()).saturating_sub(elapsed);
-            guard.opened.restore(address, name.into(), NameLease { tag, until });
-        }
+        let names = TaggedNames::open(addresses, &mut guard.opened, elapsed, now);
         let before = account.len();
-        let records = connections.iter().filter_map(|saved| restored(saved, elapsed, now));
+        let records =
+            connections.iter().filter_map(|saved| Some(names.give(saved.server_name, restored(saved, elapsed, now)?)));
         for record in records.take(MAX_RECORDS_PER_CONTAINER.saturating_sub(before)) {
-            guard.opened.keep(record.key.ends().1.ip(), now, now + MAX_REVIEW_INTERVAL + OPENED_ADDRESS_GRACE);
             if account.find(hasher.of(&record.key), record.key).is_none() {
                 account.insert(hasher, record, now);
             }
@@ -95,7 +84,7 @@ impl ConnectionTable {
     }
 }
 
-fn saved(record: &ConnectionRecord) -> SavedConnection {
+fn saved(record: &ConnectionRecord, server_name: u8) -> SavedConnection {
     let ConnectionRecord { key, judgement, state, .. } = record;
     let (own, peer) = key.ends();
     SavedConnection {
@@ -104,7 +93,7 @@ fn saved(record: &ConnectionRecord) -> SavedConnection {
         peer,
         next_hop: judgement.next_hop.0,
         marks: judgement.saved_marks(),
-        server_name: judgement.server_name,
+        server_name,
         phase: state.phase(),
         fins: state.fins(),
     }
@@ -117,7 +106,7 @@ fn restored(saved: &SavedConnection, elapsed: Duration, now: Now) -> Option<Conn
         return None;
     }
     let key = ConnectionKey::between(saved.protocol, saved.own, saved.peer)?;
-    let mut judgement = Judgement::restored(saved.marks, saved.server_name);
+    let mut judgement = Judgement::restored(saved.marks);
     judgement.next_hop = Mac(saved.next_hop);
     judgement.note_passage();
     let (direction, event) = match [TapDirection::Sent, TapDirection::Received].map(|it| judgement.is_client(it)) {

@@ -4,28 +4,22 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::denial::{Denial, DenialCause};
-use super::judgement::{Judgement, SERVER_NAME_AWAITED};
+use super::judgement::ServerNameState;
 use super::key::{ConnectionKey, TapDirection};
-use super::opened::OpenedAddresses;
+use super::opened::{OpenedAddresses, SharedName};
+use super::record::ConnectionRecord;
+use crate::core::Now;
 use crate::core::plan::{Neighbor, NetworkPlan, Plan, PortId};
 use crate::core::policy::{Attempt, Direction, HTTPS_PORT, PolicyVerdict};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
 /// What the rules say about a connection.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Ruling {
     pub(super) denial: Option<Denial>,
-    /// Whether names of the peer's address may have played a part.
-    pub(super) has_names: bool,
-}
-
-impl Ruling {
-    /// An enforced denial beats that of a dry run.
-    fn and(self, other: Ruling) -> Ruling {
-        let denial = [self.denial, other.denial].into_iter().flatten().min_by_key(|denial| denial.dry_run);
-        Ruling { denial, has_names: self.has_names || other.has_names }
-    }
+    /// The name that allows more than the peer's address does.
+    pub(super) name: Option<SharedName>,
 }
 
 /// The rules of one container, in one plan.
@@ -43,21 +37,44 @@ impl<'a> ContainerRules<'a> {
     }
 
     /// Judges a connection in each direction in which it may have begun.
-    pub(super) fn rule(&self, key: &ConnectionKey, judgement: &Judgement, opened: &OpenedAddresses) -> Ruling {
+    pub(super) fn rule(&self, record: &ConnectionRecord, opened: &OpenedAddresses, now: Now) -> Ruling {
+        let ConnectionRecord { key, judgement, .. } = record;
         let ((own, peer), protocol) = (key.ends(), key.protocol());
         let mut ruling = Ruling::default();
         if judgement.may_be_client(TapDirection::Sent) {
-            let names = match judgement.server_name {
-                _ if opened.len() == 0 => &[],
-                tag if is_https(key) && tag != SERVER_NAME_AWAITED => opened.tagged(peer.ip(), tag),
-                _ => opened.names(peer.ip()),
-            };
-            let denial = self.egress(protocol, peer, judgement.next_hop, names);
-            ruling = Ruling { denial, has_names: !names.is_empty() };
+            ruling = self.egress_by_names(record, opened, now);
         }
         if judgement.may_be_client(TapDirection::Received) && !judgement.is_of_own_host() {
             let denial = self.ingress(protocol, SocketAddr::new(peer.ip(), own.port()), judgement.next_hop);
-            ruling = ruling.and(Ruling { denial, has_names: false });
+            ruling.denial = std::cmp::max_by_key(denial, ruling.denial, |denial| severity(*denial));
+        }
+        ruling
+    }
+
+    /// Judges a container's call by its address, and then by each name that it may be for.
+    fn egress_by_names(&self, record: &ConnectionRecord, opened: &OpenedAddresses, now: Now) -> Ruling {
+        let ConnectionRecord { key, judgement, name, .. } = record;
+        let server = key.ends().1;
+        let judge = |names: &[Arc<str>]| self.egress(key.protocol(), server, judgement.next_hop, names);
+        let mut ruling = Ruling { denial: judge(&[]), name: None };
+        if ruling.denial.is_none() {
+            return ruling;
+        }
+        let own = name.iter().filter(|_| judgement.server_name != ServerNameState::Unresolved);
+        let is_any_name = !has_server_name(key) || judgement.server_name == ServerNameState::Awaited;
+        let can_expire = !judgement.has_passed() && !is_https(key);
+        let others = opened.names(server.ip()).take_while(|_| is_any_name);
+        let others = others.map(|other| (&other.name, can_expire && other.until <= now));
+        for (name, has_expired) in own.map(|name| (name, false)).chain(others) {
+            let denial = judge(std::slice::from_ref(&**name));
+            match ruling.denial.as_mut().filter(|known| severity(denial) < severity(Some(**known))) {
+                Some(known) if has_expired => known.cause = DenialCause::AnswerExpired,
+                Some(_) => ruling = Ruling { denial, name: Some(name.clone()) },
+                None => {}
+            }
+            if ruling.denial.is_none() {
+                break;
+            }
         }
         ruling
     }
@@ -162,7 +179,12 @@ impl<'a> ContainerRules<'a> {
     }
 }
 
-pub(super) fn is_https(key: &ConnectionKey) -> bool {
+/// Whether the edge process reads the name by which such a connection calls its server.
+pub(super) fn has_server_name(key: &ConnectionKey) -> bool {
+    is_https(key)
+}
+
+fn is_https(key: &ConnectionKey) -> bool {
     key.protocol() == protocol::TCP && key.ends().1.port() == HTTPS_PORT
 }
 
@@ -190,4 +212,9 @@ fn attempt(direction: Direction, protocol: u8, at: SocketAddr, mac: Option<Mac>)
 
 fn denial(verdict: PolicyVerdict, direction: Direction) -> Option<Denial> {
     verdict.refusal().map(|cause| Denial { cause: DenialCause::Rule(cause), direction, dry_run: verdict.passes() })
+}
+
+/// An enforced denial beats that of a dry run, and that beats none.
+fn severity(denial: Option<Denial>) -> Option<bool> {
+    denial.map(|denial| !denial.dry_run)
 }

@@ -18,6 +18,8 @@ pub const MAX_FDB_ENTRIES: usize = 4096;
 pub const MAX_SHARED_ADDRESSES: usize = 4096;
 /// Pairs of name and address that DNS answers have opened for one container with rules.
 pub const MAX_OPENED_ADDRESSES: usize = 8192;
+/// The names of one such address. A new connection may ask the rules about each, and a saved name's number is a byte.
+pub const MAX_NAMES_PER_OPENED_ADDRESS: usize = 250;
 /// The share of its packets that a queue may lose. TCP finds the speed of a path by losing packets, but far fewer.
 pub const CONGESTION_PERCENT: u64 = 5;
 

@@ -20,6 +20,7 @@ const WEB_MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
 const DB_MAC: Mac = Mac([2, 0, 0, 0, 0, 3]);
 const OTHER_MAC: Mac = Mac([2, 0, 0, 0, 0, 4]);
 const ROUTER_MAC: Mac = Mac([2, 0x42, 10, 0, 0, 1]);
+const HOUR: u64 = 3600;
 const DENIED: Result<(), DropReason> = Err(DropReason::Policy);
 
 fn ip(text: &str) -> IpAddr {
@@ -227,21 +228,58 @@ fn an_icmp_error_passes_between_the_ends_of_its_connection_only() {
 }
 
 #[test]
-fn trap_8_an_address_stays_open_while_a_connection_lives_and_a_minute_more() {
+fn trap_8_an_address_stays_open_for_hours_after_its_ttl_and_its_last_connection_and_on_443_for_good() {
     let mut wall = Firewall::new(&["allow a.test"]);
-    let site = |n: u8, port| call(port, &format!("203.0.113.{n}:80"));
+    let site = |n: u8, port| call(port, &format!("203.0.113.{n}:22"));
     (1..=200).for_each(|n| _ = wall.resolve("a.test", site(n, 0).peer.ip(), 5));
-    wall.wait(64);
+    wall.wait(6 * HOUR + 4);
     wall.connect(Sent, site(1, 5000)).unwrap();
     wall.wait(2);
     assert_eq!(wall.connect(Sent, site(2, 5000)), DENIED);
-    wall.wait(3600);
+    assert_eq!(wall.table.take_denials()[0].denial.cause, DenialCause::AnswerExpired);
+    wall.wait(HOUR);
     wall.set(&["allow a.test", "allow b.test"]);
     assert_eq!(wall.tcp(Sent, site(1, 5000), RST), Ok(()));
-    wall.wait(59);
+    wall.wait(6 * HOUR - 1);
     assert_eq!([wall.connect(Sent, site(1, 5001)), wall.tcp(Sent, site(1, 5001), RST)], [Ok(()); 2]);
-    wall.wait(75);
+    wall.wait(100 * HOUR);
     assert_eq!(wall.connect(Sent, site(1, 5002)), DENIED);
+    let (mut next, https) = (wall.restarted(&["allow a.test"], 1), call(5000, "203.0.113.2:443"));
+    for wall in [&mut wall, &mut next] {
+        assert!(wall.connect(Sent, https).is_ok() && wall.hello(https, Some("a.test")));
+        assert_eq!(wall.connect(Sent, site(3, 5000)), DENIED);
+    }
+}
+
+#[test]
+fn stale_addresses_make_room_without_a_problem() {
+    let mut wall = Firewall::new(&["allow a.test"]);
+    for n in 0..2 * MAX_OPENED_ADDRESSES as u32 {
+        assert_eq!(wall.resolve("a.test", IpAddr::from((0x0b00_0000 + n).to_be_bytes()), 5), 0);
+        wall.wait(1);
+    }
+}
+
+#[test]
+fn a_running_connection_keeps_its_name_however_many_others_are_resolved() {
+    let rules = ["allow *.pages.test:443", "allow git.test"];
+    for ip in ["203.0.113.1", "[2001:db8::1]"] {
+        let mut wall = Firewall::new(&rules);
+        let [https, ssh, datagrams] = [443, 22, 123].map(|port| call(5000, &format!("{ip}:{port}")));
+        for name in ["first.pages.test", "git.test"] {
+            wall.resolve(name, https.peer.ip(), 300);
+        }
+        assert_eq!([wall.connect(Sent, https), wall.connect(Sent, ssh), wall.udp(Sent, datagrams)], [Ok(()); 3]);
+        assert!(wall.hello(https, Some("first.pages.test")));
+        (0..600).for_each(|n| _ = wall.resolve(&format!("site{n}.pages.test"), https.peer.ip(), 300));
+        wall.wait(11);
+        for wall in [&mut wall.restarted(&rules, 1), &mut wall] {
+            let mut send = || [wall.tcp(Sent, https, ACK), wall.tcp(Sent, ssh, ACK), wall.udp(Sent, datagrams)];
+            assert_eq!(send(), [Ok(()); 3]);
+            wall.set(&["allow site599.pages.test"]);
+            assert_eq!([wall.tcp(Sent, https, ACK), wall.tcp(Sent, ssh, ACK)], [DENIED; 2]);
+        }
+    }
 }
 
 #[test]
@@ -393,10 +431,11 @@ fn missing_rules_hold_packets_back_and_end_nothing() {
 fn the_next_daemon_knows_clients_and_addresses_and_believes_no_other_segment() {
     let rules = ["allow a.test", "allow ingress 10.0.0.3"];
     let mut wall = Firewall::new(&rules);
-    let (outgoing, incoming) = (call(5000, "203.0.113.1:80"), call(80, "10.0.0.3:5000"));
+    let (outgoing, incoming) = (call(5000, "203.0.113.1:22"), call(80, "10.0.0.3:5000"));
     for (n, ttl) in [(1, 5), (2, 5), (3, 600)] {
         wall.resolve("a.test", IpAddr::from([203, 0, 113, n]), ttl);
     }
+    wall.wait(6 * HOUR);
     assert_eq!([wall.connect(Sent, outgoing), wall.connect(Received, incoming)], [Ok(()); 2]);
     let mut next = wall.restarted(&rules, 100);
     next.wait(1);
