@@ -140,13 +140,14 @@ impl ContainerHistory {
         if link.outgoing && share.connections > 0 {
             self.add_call(&parties, &link);
         }
-        let key = (parties, link);
-        if share.deserves_link(link.outcome, self.links.len()) || self.links.contains_key(&key) {
+        // The parties have the name, and one site is one link however that was learned.
+        let key = (parties, TrafficLink { server_name: None, ..link });
+        if share.deserves_link(key.1.outcome, self.links.len()) || self.links.contains_key(&key) {
             return self.links.entry(key).or_default().add(share, now);
         }
-        let (parties, link) = (key.0, link.without_port());
-        let anonymous = TrafficLink { peer: None, backend: None, ..link };
-        let mut key = parties.with_workload().map_or((parties, link), |parties| (parties, anonymous));
+        let (parties, link) = (key.0, key.1.without_port());
+        let anonymous = TrafficLink { peer: None, backend: None, ..link.clone() };
+        let mut key = parties.with_workload().map_or((parties, link), |parties| (parties, anonymous.clone()));
         if key.1.peer.is_some() && self.folded.len() >= MAX_FOLDED_LINKS && !self.folded.contains_key(&key) {
             key = (key.0.with_others(), anonymous);
         }
@@ -322,7 +323,7 @@ impl TrafficHistory {
     /// The links of the last minute, but for those that another node reports.
     pub(super) fn links(&self) -> Vec<(FlowParties, TrafficLink, LinkTraffic)> {
         let all = self.containers.values().flat_map(ContainerHistory::all_links);
-        all.map(|(parties, link, sum)| (parties.clone(), *link, sum)).collect()
+        all.map(|(parties, link, sum)| (parties.clone(), link.clone(), sum)).collect()
     }
 
     /// The retained connections with numbers above `after`, in no particular order.

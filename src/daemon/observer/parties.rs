@@ -13,7 +13,7 @@ use crate::api::conditions::{DNS_PROTOCOL, protocol_name};
 use crate::api::{self, CallTarget, Fate, FlowState, Party, PartyKind, Verdict};
 use crate::core::Now;
 use crate::core::connections::{
-    ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, NEIGHBOR_PROTOCOL, TrafficLink,
+    ConnectionOutcome, ConnectionSnapshot, ConnectionStage, DenialCause, LinkTraffic, NEIGHBOR_PROTOCOL, TrafficLink,
 };
 use crate::core::policy::is_public;
 use crate::core::stats::drops::DropReason;
@@ -52,8 +52,10 @@ impl PeerNaming<'_> {
             _ if link.protocol == NEIGHBOR_PROTOCOL => RemoteParty::Address(PartyKind::Unknown, ip),
             Ok(named) => RemoteParty::Named(named),
             Err(kind) => {
-                let asked = self.asked.filter(|_| kind == PartyKind::Outside && link.outgoing);
-                let domain = asked.and_then(|asked| asked.name_of(ip, began));
+                // The site that was resolved to this address is not the one that such a connection has called.
+                let is_other_site = link.denial.is_some_and(|denial| denial.cause == DenialCause::ServerName);
+                let asked = self.asked.filter(|_| kind == PartyKind::Outside && link.outgoing && !is_other_site);
+                let domain = link.server_name.clone().or_else(|| asked?.name_of(ip, began));
                 domain.map_or(RemoteParty::Address(kind, ip), RemoteParty::Domain)
             }
         };
@@ -230,6 +232,7 @@ impl NamedFlow {
             outgoing: true,
             outcome: ConnectionOutcome::Dropped(DropReason::Policy),
             denial: Some(query.denial.filter(|denial| !denial.dry_run)?),
+            server_name: None,
             stage: ConnectionStage::Ended,
             is_reset: false,
             traffic: Default::default(),

@@ -55,7 +55,9 @@ fn trap_3_sites_that_share_an_address_are_told_apart() {
         }
     }
     sites.wait_refusal("evil.test");
-    wait_until("flows has the refusal", || sites.host.ok("flows --refused").contains(":443"));
+    let refused = || sites.host.ok("flows --refused");
+    wait_until("flows has the refusals", || ["evil.test:443", CDN].iter().all(|name| refused().contains(name)));
+    assert!(!refused().contains("a.test"), "{}", refused());
     // A rule by address asks for no name.
     expect_passed(&sites, &server, "203.0.113.9", b"SSH-2.0");
 

@@ -78,6 +78,7 @@ impl UnresolvedNeighbors {
             outgoing: true,
             outcome: ConnectionOutcome::Dropped(DropReason::UnknownNeighbour),
             denial: None,
+            server_name: None,
             stage: ConnectionStage::Ended,
             is_reset: false,
             traffic: TrafficTotals { sent: TrafficVolume { packets: requests, bytes: 0 }, ..Default::default() },

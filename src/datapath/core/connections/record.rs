@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use super::judgement::{Judgement, NO_RULES_EPOCH};
+use super::judgement::{Judgement, NO_RULES_EPOCH, ServerNameState};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::opened::SharedName;
 use super::report::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey};
@@ -291,6 +291,11 @@ impl ConnectionRecord {
             outgoing: self.has(MARK_OUTGOING),
             outcome: self.outcome(now).unwrap_or(ConnectionOutcome::Forwarded),
             denial: self.judgement.denial(),
+            server_name: self
+                .name
+                .as_deref()
+                .filter(|_| self.judgement.server_name != ServerNameState::Unread)
+                .cloned(),
             stage,
             is_reset: self.has(MARK_RESET),
             traffic,

@@ -1,6 +1,7 @@
 //! Reports about connections, for the daemon.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::denial::Denial;
@@ -50,7 +51,7 @@ pub enum ConnectionStage {
 }
 
 /// A connection from its container's point of view.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionSnapshot {
     pub owner: LocalEndpointKey,
     /// The IP protocol number.
@@ -66,6 +67,8 @@ pub struct ConnectionSnapshot {
     pub outcome: ConnectionOutcome,
     /// Why the container's policy refuses the connection, or would.
     pub denial: Option<Denial>,
+    /// The name in its first bytes, if the resolver has given `peer` for it, or if that name is refused.
+    pub server_name: Option<Arc<str>>,
     pub stage: ConnectionStage,
     /// Whether a RST has ended the connection.
     pub is_reset: bool,
@@ -83,12 +86,13 @@ impl ConnectionSnapshot {
         let ConnectionSnapshot { protocol, backend, outgoing, outcome, denial, .. } = *self;
         let server = if outgoing { self.peer } else { self.own };
         let port = Protocol::numbered(protocol).map_or(0, |_| server.port());
-        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome, denial }
+        let server_name = self.server_name.clone();
+        TrafficLink { peer: Some(self.peer.ip()), backend, outgoing, protocol, port, outcome, denial, server_name }
     }
 }
 
 /// All connections of a container that differ only in the client's port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct TrafficLink {
     /// The other end. `None` stands for all that have no link of their own; protocol and port are 0 then.
     pub peer: Option<IpAddr>,
@@ -103,17 +107,28 @@ pub struct TrafficLink {
     pub outcome: ConnectionOutcome,
     /// As [`ConnectionSnapshot::denial`].
     pub denial: Option<Denial>,
+    /// As [`ConnectionSnapshot::server_name`].
+    pub server_name: Option<Arc<str>>,
 }
 
 impl TrafficLink {
     /// The common link for all remaining traffic.
     pub fn of_others(outgoing: bool, outcome: ConnectionOutcome) -> TrafficLink {
-        TrafficLink { peer: None, backend: None, outgoing, protocol: 0, port: 0, outcome, denial: None }
+        TrafficLink {
+            peer: None,
+            backend: None,
+            outgoing,
+            protocol: 0,
+            port: 0,
+            outcome,
+            denial: None,
+            server_name: None,
+        }
     }
 
     /// The common link for all protocols and ports of this peer.
     pub fn without_port(self) -> TrafficLink {
-        TrafficLink { protocol: 0, port: 0, ..self }
+        TrafficLink { protocol: 0, port: 0, server_name: None, ..self }
     }
 }
 

@@ -454,3 +454,19 @@ fn the_next_daemon_knows_clients_and_addresses_and_believes_no_other_segment() {
     let saved = wall.table.save(&wall.plan, wall.now, 100, [WEB].into_iter());
     assert!((1..saved.len()).all(|len| !SavedContainer::read_all(&saved[..len]).1));
 }
+
+#[test]
+fn a_connection_that_is_refused_for_its_server_name_is_reported_with_that_name() {
+    for rule in ["allow a.test", "allow a.test dry-run"] {
+        let (mut wall, other_site) = (Firewall::new(&[rule]), call(5000, "203.0.113.1:443"));
+        wall.resolve("a.test", other_site.peer.ip(), 60);
+        wall.connect(Sent, other_site).unwrap();
+        wall.hello(other_site, Some("paste.test"));
+        let reports = wall.wait(30);
+        let links = reports.iter().flat_map(|report| &report.links).map(|(link, _)| link.clone());
+        let ended = reports.iter().flat_map(|report| &report.connections).map(ConnectionSnapshot::link);
+        let all: Vec<_> = links.chain(ended).map(|link| (link.denial.unwrap().cause, link.server_name)).collect();
+        assert_eq!(all, vec![(DenialCause::ServerName, Some("paste.test".into())); 2], "{rule}");
+        assert_eq!(wall.table.take_denials().len(), 1, "a review does not blame another name");
+    }
+}
