@@ -184,9 +184,8 @@ fn check(frame: &[u8], target: ForwardTarget) {
 /// Checks that no order connects a container to a forbidden destination.
 fn check_order(exit: &Egress, order: &EdgeOrder) {
     let (to, protocol) = match order {
-        EdgeOrder::Connect { to, .. } | EdgeOrder::ConnectPrivileged { to, .. } | EdgeOrder::ConnectTls { to, .. } => {
-            (*to, protocol::TCP)
-        }
+        EdgeOrder::Connect { to, .. } | EdgeOrder::ConnectPrivileged { to, .. } => (*to, protocol::TCP),
+        EdgeOrder::ConnectTls { to, .. } | EdgeOrder::ConnectHttp { to, .. } => (*to, protocol::TCP),
         EdgeOrder::Relay { to, .. } | EdgeOrder::RelayFrom { to, .. } => (*to, protocol::UDP),
         EdgeOrder::Ping { to, .. } | EdgeOrder::Echo { to, .. } => (SocketAddr::new(*to, 0), protocol::ICMP),
         _ => return,

@@ -15,7 +15,7 @@ pub(super) fn rule_text(tables: &Tables, denial: Denial) -> String {
             denial.rule().and_then(|id| tables.describe_rule(id)).unwrap_or_else(|| cause.to_string())
         }
         DenialCause::ServerName => {
-            "the TLS server name is not an allowed name that was resolved to this address".into()
+            "the TLS server name or HTTP host is not an allowed name that was resolved to this address".into()
         }
         DenialCause::AnswerExpired => {
             "the DNS answer with this address expired hours ago; resolve the name again".into()

@@ -19,3 +19,9 @@ pub fn long_hello(name: Option<&str>, share_len: usize, record_len: usize) -> Ve
 pub fn hello(name: &str) -> Vec<u8> {
     long_hello(Some(name), 32, 1 << 14)
 }
+
+/// The beginning of a server's answer that asks for a second hello (RFC 8446 section 4.1.3).
+pub fn hello_retry_request() -> Vec<u8> {
+    let random = [0xcf21ad74e59a6111be1d8c021e65b891_u128, 0xc2a211167abb8c5e079e09e2c8a8339c].map(u128::to_be_bytes);
+    [&[22, 3, 3, 0, 38, 2, 0, 0, 34, 3, 3], random.as_flattened()].concat()
+}

@@ -184,8 +184,8 @@ impl EdgeSupervisor {
         let no_gso = self.shared.dataplane.why_no_udp_gso().filter(|_| !program.knows_udp_gso());
         let harm = no_gso.map(|why| format!(", which may still use UDP_SEGMENT ({why})"));
         let mut harm = harm.unwrap_or_default();
-        if !program.reads_server_names() && self.shared.plan.load().has_policy() {
-            harm += ", so rules by name open no connection to port 443";
+        if let Some(ports) = program.unread_ports().filter(|_| self.shared.plan.load().has_policy()) {
+            harm += &format!(", so rules by name open no connection to {ports}");
         }
         let what = format!(
             "the edge process still runs vxmesh {program}{harm}: it is renewed when its {open} connections between \

@@ -46,9 +46,11 @@ impl EdgeBinary {
         self.knows_udp_gso()
     }
 
-    /// Whether the process knows [`EdgeOrder::ConnectTls`].
-    pub(super) fn reads_server_names(&self) -> bool {
-        self.knows_udp_gso()
+    /// The ports that rules by name cannot open, because the process lacks [`EdgeOrder::ConnectHttp`], or also
+    /// [`EdgeOrder::ConnectTls`].
+    pub(super) fn unread_ports(&self) -> Option<&'static str> {
+        let reads_http = self.version.as_deref().is_some_and(|version| Release::of(version) >= Release::of("0.4"));
+        (!reads_http).then(|| if self.knows_udp_gso() { "port 80" } else { "port 443 or 80" })
     }
 
     /// Whether the process knows [`EdgeOrder::UdpGso`].

@@ -9,11 +9,12 @@ use rustix::net::{Shutdown, shutdown, sockopt};
 
 use super::handover_socket::ago;
 use super::keepalive::{PeerMonitor, ProbeOutcome};
+use super::name_gate::{GateProgress, NameGate};
 use super::relay::{RelayBuffers, RelayDirection, RelaySocket};
 use super::socket::{address, reset_at_close};
-use super::tls_gate::{HelloProgress, TlsGate, peek_hello};
 use crate::core::edge::EdgeFlowId;
-use crate::core::edge::handover::{self, ProxyStage};
+use crate::core::edge::handover::{self, HandoverItem, ProxyStage};
+use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::EdgeFlowOrigin;
 
 /// How long the container may take to complete its handshake, after the server outside has accepted.
@@ -34,7 +35,7 @@ pub(super) enum ProxyOutcome {
     Reached,
     /// The server outside cannot be reached.
     Unreachable(Errno),
-    /// The daemon must judge this TLS server name.
+    /// The daemon must judge this server name.
     Asks(Option<String>),
     /// Both sides have sent their FIN, and all data is relayed.
     Over,
@@ -55,7 +56,8 @@ pub(super) struct ProxyConnection {
     pub(super) peer: PeerMonitor,
     /// Whether the outer socket has the container's own source port.
     pub(super) preserves_port: bool,
-    pub(super) gate: TlsGate,
+    /// `None` if no rule concerns its server names, or no more of them can come.
+    gate: Option<Box<NameGate>>,
 }
 
 impl ProxyConnection {
@@ -75,7 +77,7 @@ impl ProxyConnection {
             since: now,
             peer: PeerMonitor::default(),
             preserves_port: false,
-            gate: TlsGate::Open,
+            gate: None,
         }
     }
 
@@ -153,34 +155,49 @@ impl ProxyConnection {
 
     /// Relays in both directions, and passes on a half-close.
     pub(super) fn run(&mut self, tools: &mut RelayBuffers) -> ProxyOutcome {
-        match self.gate {
-            TlsGate::Open => self.try_run(tools).unwrap_or(ProxyOutcome::Reset),
-            TlsGate::Reading => self.read_hello(),
-            TlsGate::Asked => ProxyOutcome::Waits,
-        }
+        self.try_run(tools).unwrap_or(ProxyOutcome::Reset)
     }
 
-    /// Looks for the TLS server name of a held connection.
-    pub(super) fn read_hello(&mut self) -> ProxyOutcome {
-        let Some(inner) = &self.inner else { return ProxyOutcome::Waits };
-        match peek_hello(inner, &self.outer) {
-            Ok(HelloProgress::Waiting) => ProxyOutcome::Waits,
-            Ok(HelloProgress::Known(name)) => {
-                self.gate = TlsGate::Asked;
-                ProxyOutcome::Asks(name)
-            }
-            Ok(HelloProgress::Closed) => ProxyOutcome::Over,
-            Err(_) => ProxyOutcome::Reset,
+    /// Relays only `allowance` more bytes of the container, and then those that the inspector lets pass.
+    pub(super) fn hold(&mut self, inspector: NameInspector, allowance: u64) {
+        self.gate = Some(Box::new(NameGate { inspector, asked: None }));
+        self.directions[0].allowance = Some(allowance);
+    }
+
+    /// The server name that waits for its verdict.
+    pub(super) fn asked(&self) -> Option<&Option<String>> {
+        self.gate.as_ref()?.asked.as_ref()
+    }
+
+    /// Goes on, because the daemon has allowed that name.
+    pub(super) fn release(&mut self, tools: &mut RelayBuffers) -> ProxyOutcome {
+        if let Some(gate) = &mut self.gate
+            && let Some(name) = gate.asked.take()
+        {
+            gate.inspector.allow(name);
         }
+        self.peer.has_data();
+        self.run(tools)
     }
 
     fn try_run(&mut self, tools: &mut RelayBuffers) -> Result<ProxyOutcome> {
         let Some(inner) = &mut self.inner else { return Ok(ProxyOutcome::Waits) };
+        if let Some(gate) = &mut self.gate {
+            match gate.inspect(inner, &mut self.outer, &mut self.directions)? {
+                GateProgress::Relays => drop(self.gate.take_if(|gate| gate.inspector.is_done())),
+                GateProgress::Holds => return Ok(ProxyOutcome::Waits),
+                GateProgress::Asks(name) => return Ok(ProxyOutcome::Asks(name)),
+                GateProgress::Closed => return Ok(ProxyOutcome::Over),
+            }
+        }
         let [out, back] = &mut self.directions;
+        let allowance = out.allowance;
         let before = [out.is_over(), back.is_over()];
         let outer = &mut self.outer;
         let done = out.run(inner, outer, tools).inspect_err(|_| back.salvage(outer, inner, tools))?;
         let done = back.run(outer, inner, tools).inspect_err(|_| out.salvage(inner, outer, tools))? && done;
+        // No event tells of the bytes behind those that the gate has let pass.
+        let done = done && (out.allowance != Some(0) || allowance == Some(0));
         match [out.is_over(), back.is_over()] {
             [true, true] => return Ok(ProxyOutcome::Over),
             [true, _] if !before[0] => shutdown(&self.outer.socket, Shutdown::Write)?,
@@ -191,14 +208,24 @@ impl ProxyConnection {
     }
 
     /// Describes the connection for the new process, and lists its descriptors.
-    pub(super) fn export(&self, flow: EdgeFlowId, now: Instant) -> (handover::HandoverConnection, Vec<BorrowedFd<'_>>) {
+    pub(super) fn export(&self, flow: EdgeFlowId, now: Instant) -> (HandoverItem, Vec<BorrowedFd<'_>>) {
         let inner = self.inner.as_ref().map(|end| end.socket.as_fd());
         let mut descriptors: Vec<_> = [self.outer.socket.as_fd()].into_iter().chain(inner).collect();
         let directions = self.directions.each_ref().map(|direction| direction.give(&mut descriptors));
         let ProxyConnection { origin, stage, .. } = *self;
         let age = now.saturating_duration_since(self.since);
         let inner = inner.is_some();
-        (handover::HandoverConnection { flow, origin, stage, age, inner, ways: directions }, descriptors)
+        let connection = Box::new(handover::HandoverConnection { flow, origin, stage, age, inner, ways: directions });
+        let item = match self.gate.as_ref().map(|gate| gate.inspector.clone()) {
+            None => HandoverItem::Connection(connection),
+            // After a downgrade, version 0.3 can take this.
+            Some(inspector) if inspector == NameInspector::tls() => HandoverItem::HeldConnection(connection),
+            Some(inspector) => {
+                let allowance = self.directions[0].allowance.unwrap_or(0);
+                HandoverItem::InspectedConnection { connection, inspector, allowance }
+            }
+        };
+        (item, descriptors)
     }
 
     /// Takes a connection from the old process. `None` if a descriptor is missing.

@@ -8,8 +8,8 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::handover_socket::{HandoverSocket, invalid_handover};
 use super::state::EdgeState;
-use super::tls_gate::TlsGate;
 use crate::core::edge::handover::{HANDOVER_READY, HANDOVER_TAKEN, HandoverItem};
+use crate::core::edge::inspector::NameInspector;
 
 impl EdgeState {
     /// Gives everything to the new process. Returns `false` if this process has to continue.
@@ -64,10 +64,13 @@ impl EdgeState {
                 flows.into_iter().for_each(|flow| self.datagrams.take(flow, shared));
             }
             HandoverItem::Connection(connection) => {
-                self.tcp.take_over(*connection, TlsGate::Open, &mut descriptors, shared)?;
+                self.tcp.take_over(*connection, None, &mut descriptors, shared)?;
             }
             HandoverItem::HeldConnection(connection) => {
-                self.tcp.take_over(*connection, TlsGate::Reading, &mut descriptors, shared)?;
+                self.tcp.take_over(*connection, Some((NameInspector::tls(), 0)), &mut descriptors, shared)?;
+            }
+            HandoverItem::InspectedConnection { connection, inspector, allowance } => {
+                self.tcp.take_over(*connection, Some((inspector, allowance)), &mut descriptors, shared)?;
             }
             HandoverItem::Process { .. } | HandoverItem::End => return None,
         }

@@ -29,7 +29,7 @@
 //! | `tcp` | TCP connections: setup and teardown |
 //! | `listeners` | published TCP ports |
 //! | `connection` | one TCP connection |
-//! | `tls_gate` | holds a connection until its TLS server name is judged |
+//! | `name_gate` | holds bytes back until their server name is judged |
 //! | `keepalive` | TCP keepalives, and whether a peer answers |
 //! | `source_ports` | source ports of egress TCP connections |
 //! | `host_addresses` | which addresses the host has lost |
@@ -59,6 +59,7 @@ mod icmp_socket;
 mod keepalive;
 mod link;
 mod listeners;
+mod name_gate;
 mod namespace;
 mod orders;
 mod ping;
@@ -76,7 +77,6 @@ mod socket;
 mod source_ports;
 mod state;
 mod tcp;
-mod tls_gate;
 mod udp;
 mod udp_buffers;
 mod udp_drops;

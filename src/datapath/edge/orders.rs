@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 
 use super::state::EdgeState;
 use crate::core::edge::EdgeFlowId;
+use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::{EchoMessage, EdgeOrder, EdgeReport, EdgeShortage, EgressFailure};
 
 impl EdgeState {
@@ -57,9 +58,15 @@ impl EdgeState {
             EdgeOrder::ConnectTls { flow, from, to } => {
                 self.forget(flow);
                 self.tcp.connect(flow, from, to, None, &mut self.shared);
-                self.tcp.hold(flow);
+                self.tcp.hold(flow, NameInspector::tls());
             }
-            EdgeOrder::Release { flow } => self.tcp.release(flow, shared),
+            EdgeOrder::ConnectHttp { flow, from, to } => {
+                self.forget(flow);
+                self.tcp.connect(flow, from, to, None, &mut self.shared);
+                self.tcp.hold(flow, NameInspector::http());
+            }
+            EdgeOrder::Release { flow } => self.tcp.release(flow, |_| true, shared),
+            EdgeOrder::ReleaseName { flow, name } => self.tcp.release(flow, |asked| *asked == name, shared),
             EdgeOrder::ProbePeer { flow } => self.tcp.probe_peer(flow, shared.now),
             EdgeOrder::HostAddresses { addresses, first, last } => {
                 let gone = self.host_addresses.update(addresses, first, last);

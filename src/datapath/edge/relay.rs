@@ -70,6 +70,8 @@ pub(super) struct RelayDirection {
     is_bulk: bool,
     /// Whether EOF has been read.
     eof: bool,
+    /// How many more bytes may be read, if a gate limits that.
+    pub(super) allowance: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -111,7 +113,8 @@ impl RelayDirection {
     ) -> Result<bool> {
         for _ in 0..RELAY_READS_PER_TURN {
             self.write(to, tools)?;
-            if !matches!(self.rest, RelayBacklog::None) || self.eof || !from.readable || !to.writable {
+            let is_stopped = self.eof || self.allowance == Some(0);
+            if !matches!(self.rest, RelayBacklog::None) || is_stopped || !from.readable || !to.writable {
                 return Ok(true);
             }
             self.read(from, to, tools)?;
@@ -161,10 +164,13 @@ impl RelayDirection {
                 RelayBacklog::Pipe(pipes.adopt(SplicePipe { read, write }), length as usize)
             }
         };
-        Some(RelayDirection { eof: over, is_bulk: false, rest })
+        Some(RelayDirection { eof: over, is_bulk: false, rest, allowance: None })
     }
 
     fn read(&mut self, from: &mut RelaySocket, to: &mut RelaySocket, tools: &mut RelayBuffers) -> Result<()> {
+        if let Some(allowance) = self.allowance {
+            return self.read_allowed(allowance, from, to, &mut tools.buffer);
+        }
         let pipe = if self.is_bulk { tools.pipes.take() } else { None };
         if let Some(pipe) = pipe {
             return self.splice(from, pipe, &mut tools.pipes);
@@ -188,9 +194,34 @@ impl RelayDirection {
             from.readable = false;
         }
         self.eof = length == 0 || (!from.readable && from.finished);
-        let bytes = &tools.buffer[..length];
-        let written = if length == 0 { 0 } else { send_to(to, bytes, SendFlags::empty())? };
-        if written < length {
+        self.pass_on(&tools.buffer[..length], to)
+    }
+
+    /// Relays bytes that a gate has counted. An urgent one goes on as an ordinary one: the server would take it out of
+    /// the stream, and find the next request elsewhere than the gate does.
+    fn read_allowed(
+        &mut self,
+        max: u64,
+        from: &mut RelaySocket,
+        to: &mut RelaySocket,
+        buffer: &mut [u8],
+    ) -> Result<()> {
+        let buffer = &mut buffer[..max.min(RELAY_COPY_LEN as u64) as usize];
+        match retry_on_intr(|| recv(&from.socket, &mut *buffer, RecvFlags::empty())) {
+            Err(Errno::AGAIN) => from.readable = false,
+            read => {
+                let length = read?.0;
+                (self.eof, self.allowance) = (length == 0, Some(max - length as u64));
+                self.pass_on(&buffer[..length], to)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends bytes, and keeps those that the socket does not take.
+    fn pass_on(&mut self, bytes: &[u8], to: &mut RelaySocket) -> Result<()> {
+        let written = if bytes.is_empty() { 0 } else { send_to(to, bytes, SendFlags::empty())? };
+        if written < bytes.len() {
             self.rest = RelayBacklog::Bytes(bytes[written..].to_vec(), 0);
         }
         Ok(())

@@ -21,9 +21,9 @@ use super::relay::{RelayBuffers, RelaySocket};
 use super::shared::{EdgeContext, EdgeEventSource};
 use super::socket;
 use super::source_ports::SourcePortAllocator;
-use super::tls_gate::TlsGate;
 use crate::core::collections::map::{SeededMap, map};
-use crate::core::edge::handover::{self, HandoverItem, ProxyStage};
+use crate::core::edge::handover::{self, ProxyStage};
+use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::{
     ContainerSocket, EdgeFlowOrigin, EdgeReport, EdgeShortage, EgressFailure, IngressMapping,
 };
@@ -112,28 +112,30 @@ impl TcpProxy {
     }
 
     /// Makes a new connection wait for [`TcpProxy::release`].
-    pub(super) fn hold(&mut self, flow: EdgeFlowId) {
+    pub(super) fn hold(&mut self, flow: EdgeFlowId, inspector: NameInspector) {
         if let Some(connection) = self.connections.get_mut(&flow) {
-            connection.gate = TlsGate::Reading;
+            connection.hold(inspector, 0);
         }
     }
 
-    /// Relays a connection whose server name the daemon has allowed.
-    pub(super) fn release(&mut self, flow: EdgeFlowId, shared: &mut EdgeContext) {
-        if let Some(connection) = self.connections.get_mut(&flow).filter(|c| c.gate == TlsGate::Asked) {
-            connection.gate = TlsGate::Open;
-            connection.peer.has_data();
-            let outcome = connection.run(&mut self.tools);
+    /// Relays a connection that waits with a server name which the daemon has allowed.
+    pub(super) fn release(
+        &mut self,
+        flow: EdgeFlowId,
+        is_allowed: impl Fn(&Option<String>) -> bool,
+        shared: &mut EdgeContext,
+    ) {
+        if let Some(connection) = self.connections.get_mut(&flow).filter(|c| c.asked().is_some_and(is_allowed)) {
+            let outcome = connection.release(&mut self.tools);
             self.follow(flow, outcome, shared);
         }
     }
 
     /// Repeats the server names that have no verdict. The daemon may be a new one, or a full queue has lost them.
     fn ask_again(&mut self, shared: &mut EdgeContext) {
-        for flow in self.flows_where(|connection| connection.gate == TlsGate::Asked) {
-            if let Some(outcome) = self.connections.get_mut(&flow).map(ProxyConnection::read_hello) {
-                self.follow(flow, outcome, shared);
-            }
+        let asked = self.connections.iter().filter_map(|(flow, connection)| Some((*flow, connection.asked()?.clone())));
+        for (flow, name) in asked.collect::<Vec<_>>() {
+            self.follow(flow, ProxyOutcome::Asks(name), shared);
         }
     }
 
@@ -369,26 +371,24 @@ impl TcpProxy {
     /// Gives all connections to the new process.
     pub(super) fn give(&self, handover: &HandoverSocket, now: Instant) -> io::Result<()> {
         self.connections.iter().try_for_each(|(flow, connection)| {
-            let (given, descriptors) = connection.export(*flow, now);
-            let item = match connection.gate {
-                TlsGate::Open => HandoverItem::Connection(Box::new(given)),
-                TlsGate::Reading | TlsGate::Asked => HandoverItem::HeldConnection(Box::new(given)),
-            };
+            let (item, descriptors) = connection.export(*flow, now);
             handover.send_item(&item, &descriptors)
         })
     }
 
-    /// Takes a connection from the old process. `None` if that fails.
+    /// Takes a connection from the old process, with the arguments of [`ProxyConnection::hold`]. `None` if that fails.
     pub(super) fn take_over(
         &mut self,
         given: handover::HandoverConnection,
-        gate: TlsGate,
+        gate: Option<(NameInspector, u64)>,
         descriptors: &mut impl Iterator<Item = OwnedFd>,
         shared: &mut EdgeContext,
     ) -> Option<()> {
         let flow = given.flow;
         let mut connection = ProxyConnection::import(given, descriptors, shared.now, &mut self.tools)?;
-        connection.gate = gate;
+        if let Some((inspector, allowance)) = gate {
+            connection.hold(inspector, allowance);
+        }
         shared.watch(&connection.outer.socket, EdgeEventSource::Outer(flow)).ok()?;
         if let Some(inner) = &connection.inner {
             shared.watch(&inner.socket, EdgeEventSource::Inner(flow)).ok()?;

@@ -38,6 +38,7 @@
 //! | [`quote`] | the packet that an ICMP error quotes | RFC 792, 4443 |
 //! | [`nat`] | NAT: rewrites addresses and ports, with incremental checksums | RFC 1624 |
 //! | [`tls`] | the server name in a TLS ClientHello | RFC 8446, 6066 |
+//! | `http`, `host_name` | the host and the framing of HTTP/1 requests; what it shares with `tls` | RFC 9112 |
 //! | [`pcapng`] | capture files | draft-ietf-opsawg-pcapng |
 //! | [`partial`] | received frames whose checksum or segmentation offload never ran | – |
 //!
@@ -49,6 +50,8 @@ pub mod echo;
 pub mod ecn;
 pub mod frame;
 pub mod gso;
+pub(crate) mod host_name;
+pub(crate) mod http;
 pub mod mac;
 pub mod mss;
 pub mod nat;

@@ -5,12 +5,14 @@
 
 use std::borrow::Cow;
 
+use super::host_name::{Unparsed, normalized};
+
 /// The longest ClientHello that is read, in bytes, without its handshake header.
 pub const MAX_CLIENT_HELLO_LEN: usize = 16 << 10;
 /// So many bytes of a stream always decide. The surplus is for the headers of some 800 records.
 pub const MAX_CLIENT_HELLO_STREAM_LEN: usize = MAX_CLIENT_HELLO_LEN + (4 << 10);
 
-const TLS_RECORD_HEADER_LEN: usize = 5;
+pub(crate) const TLS_RECORD_HEADER_LEN: usize = 5;
 const TLS_HANDSHAKE_HEADER_LEN: usize = 4;
 /// ContentType.handshake, and the major version of all records since SSL 3.
 const TLS_HANDSHAKE_RECORD: [u8; 2] = [22, 3];
@@ -19,8 +21,9 @@ const TLS_CLIENT_HELLO: u8 = 1;
 const CLIENT_HELLO_FIXED_LEN: usize = 2 + 32;
 const SERVER_NAME_EXTENSION: [u8; 2] = [0, 0];
 const SERVER_NAME_TYPE_HOST: u8 = 0;
-/// RFC 1035, without the final dot.
-const MAX_HOST_NAME_LEN: usize = 253;
+/// The `random` that makes a ServerHello a HelloRetryRequest (RFC 8446 section 4.1.3).
+const HELLO_RETRY_RANDOM: [u8; 32] = *b"\xcf\x21\xad\x74\xe5\x9a\x61\x11\xbe\x1d\x8c\x02\x1e\x65\xb8\x91\
+    \xc2\xa2\x11\x16\x7a\xbb\x8c\x5e\x07\x9e\x09\xe2\xc8\xa8\x33\x9c";
 
 /// What the first bytes of a TCP stream say about its server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,29 +40,54 @@ pub enum ServerName {
 impl ServerName {
     /// Reads the beginning of a stream. More bytes change only the result [`ServerName::Incomplete`].
     pub fn read(stream: &[u8]) -> ServerName {
-        let stream = &stream[..stream.len().min(MAX_CLIENT_HELLO_STREAM_LEN)];
-        match client_hello(stream) {
-            Ok(hello) => host_name(&hello[TLS_HANDSHAKE_HEADER_LEN..]).map_or(ServerName::Missing, ServerName::Named),
-            Err(_) if stream.len() == MAX_CLIENT_HELLO_STREAM_LEN => ServerName::Missing,
-            Err(other) => other,
+        match read_hello(stream) {
+            Ok((name, _)) => ServerName::Named(name),
+            Err(Unparsed::Incomplete) => ServerName::Incomplete,
+            Err(Unparsed::Invalid) => ServerName::Missing,
         }
     }
 }
 
-/// Joins the records of the first handshake message, if that is a ClientHello.
-fn client_hello(mut stream: &[u8]) -> Result<Cow<'_, [u8]>, ServerName> {
+/// The server name of the ClientHello that begins a stream, and the bytes of the hello's records.
+pub(crate) fn read_hello(stream: &[u8]) -> Result<(String, usize), Unparsed> {
+    let stream = &stream[..stream.len().min(MAX_CLIENT_HELLO_STREAM_LEN)];
+    let is_whole = stream.len() == MAX_CLIENT_HELLO_STREAM_LEN;
+    let (hello, rest) = client_hello(stream).map_err(|why| if is_whole { Unparsed::Invalid } else { why })?;
+    Ok((host_name(&hello[TLS_HANDSHAKE_HEADER_LEN..]).ok_or(Unparsed::Invalid)?, stream.len() - rest.len()))
+}
+
+/// The length of the record that begins a stream, if it can be no part of a hello: ChangeCipherSpec, an alert, or early
+/// data. A client may send these between its two hellos (RFC 8446 sections 4.2.10 and 5).
+pub(crate) fn other_record_len(stream: &[u8]) -> Option<usize> {
+    let &[20 | 21 | 23, 3, _, high, low] = stream.first_chunk()? else { return None };
+    Some(TLS_RECORD_HEADER_LEN + usize::from(u16::from_be_bytes([high, low])))
+}
+
+/// Whether a server's first bytes may be a HelloRetryRequest. `None` if it takes more of them to say.
+pub(crate) fn is_hello_retry(stream: &[u8]) -> Option<bool> {
+    if *stream.first()? != TLS_HANDSHAKE_RECORD[0] {
+        return Some(false);
+    }
+    let (&[.., high, low], message) = stream.split_first_chunk::<TLS_RECORD_HEADER_LEN>()?;
+    let random_end = TLS_HANDSHAKE_HEADER_LEN + CLIENT_HELLO_FIXED_LEN;
+    let is_fragmented = usize::from(u16::from_be_bytes([high, low])) < random_end;
+    Some(is_fragmented || message.get(..random_end)?.ends_with(&HELLO_RETRY_RANDOM))
+}
+
+/// Joins the records of the first handshake message, if that is a ClientHello. Also returns what follows them.
+fn client_hello(mut stream: &[u8]) -> Result<(Cow<'_, [u8]>, &[u8]), Unparsed> {
     let mut message = Cow::Borrowed(&[][..]);
     loop {
         if stream.iter().zip(TLS_HANDSHAKE_RECORD).any(|(byte, expected)| *byte != expected) {
-            return Err(ServerName::Missing);
+            return Err(Unparsed::Invalid);
         }
-        let (header, rest) = stream.split_first_chunk::<TLS_RECORD_HEADER_LEN>().ok_or(ServerName::Incomplete)?;
+        let (header, rest) = stream.split_first_chunk::<TLS_RECORD_HEADER_LEN>().ok_or(Unparsed::Incomplete)?;
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         // RFC 8446 section 5.1 forbids empty handshake records.
         if length == 0 {
-            return Err(ServerName::Missing);
+            return Err(Unparsed::Invalid);
         }
-        let (fragment, rest) = rest.split_at_checked(length).ok_or(ServerName::Incomplete)?;
+        let (fragment, rest) = rest.split_at_checked(length).ok_or(Unparsed::Incomplete)?;
         stream = rest;
         match message.is_empty() {
             true => message = Cow::Borrowed(fragment),
@@ -72,10 +100,10 @@ fn client_hello(mut stream: &[u8]) -> Result<Cow<'_, [u8]>, ServerName> {
             || length > MAX_CLIENT_HELLO_LEN
             || message.len() > TLS_HANDSHAKE_HEADER_LEN + length
         {
-            return Err(ServerName::Missing);
+            return Err(Unparsed::Invalid);
         }
         if message.len() == TLS_HANDSHAKE_HEADER_LEN + length {
-            return Ok(message);
+            return Ok((message, stream));
         }
     }
 }
@@ -95,14 +123,7 @@ fn host_name(hello: &[u8]) -> Option<String> {
             return None;
         }
     }
-    let name = only_vector(only_vector(server_name?)?.strip_prefix(&[SERVER_NAME_TYPE_HOST])?)?;
-    // RFC 6066 forbids the final dot, but clients send it for a URL that has one.
-    let name = name.strip_suffix(b".").unwrap_or(name);
-    let is_label = |label: &[u8]| {
-        !label.is_empty() && label.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte))
-    };
-    let is_valid = name.len() <= MAX_HOST_NAME_LEN && name.split(|byte| *byte == b'.').all(is_label);
-    is_valid.then(|| name.iter().map(|byte| char::from(byte.to_ascii_lowercase())).collect())
+    normalized(only_vector(only_vector(server_name?)?.strip_prefix(&[SERVER_NAME_TYPE_HOST])?)?)
 }
 
 /// Takes a vector (RFC 8446 section 3.4) whose length has `width` bytes.

@@ -24,7 +24,7 @@ fn trap_1_a_name_opens_only_the_addresses_in_our_answer_to_this_container() {
     assert!(!sites.reaches("203.0.113.4", 80), "another container's answer");
 }
 
-/// The minutes that follow are a unit test of `core::connections`, which has a clock of its own.
+/// The hours that follow are a unit test of `core::connections`, which has a clock of its own.
 #[test]
 fn trap_8_addresses_outlive_their_ttl_and_later_answers() {
     need!(can());
@@ -47,12 +47,12 @@ fn trap_8_addresses_outlive_their_ttl_and_later_answers() {
 fn trap_17_a_restart_remembers_which_addresses_a_name_has_opened() {
     need!(can());
     let mut sites = Sites::allowing("a.test", &[]);
-    let server = sites.listen(80);
+    let server = sites.listen(22);
     sites.resolve("a.test", "203.0.113.5");
     let (client, accepted) = sites.pair(&server, "203.0.113.5");
     assert!(sites.host.terminate().success());
     sites.host.restart();
     pass(&accepted, &client, b"the server first");
     pass(&client, &accepted, b"and the client");
-    assert!(sites.reaches("203.0.113.5", 80) && !sites.reaches("203.0.113.6", 80));
+    assert!(sites.reaches("203.0.113.5", 22) && !sites.reaches("203.0.113.6", 22));
 }

@@ -7,6 +7,7 @@ use vxmesh::core::edge::handover::{
     self, HandoverConnection, HandoverDirection, HandoverItem as Item, ProxyStage as Stage, UdpSocketOwner as Owner,
     UnsentBytes,
 };
+use vxmesh::core::edge::inspector::NameInspector;
 use vxmesh::core::edge::message::{
     ContainerSocket, EchoMessage, EdgeFlowOrigin as Origin, EdgeOrder as Order, EdgePortRoom, EdgeQuotaOwner as Sharer,
     EdgeQuotaReached, EdgeReport as Report, EdgeShortage as Shortage, EgressFailure as Failure, IngressMapping,
@@ -40,6 +41,8 @@ pub(super) fn samples() -> Vec<Sample> {
         PortUnreachable: Order::PortUnreachable { flow, quote: vec![1, 2] },
         ConnectTls: Order::ConnectTls { flow, from, to },
         Release: Order::Release { flow },
+        ConnectHttp: Order::ConnectHttp { flow, from, to },
+        ReleaseName: Order::ReleaseName { flow, name: Some("a.org".to_owned()) },
     });
     let failure = Failure::Refused;
     all.extend(each!(Report {
@@ -110,6 +113,8 @@ fn handed_over(from: ContainerSocket) -> Vec<Sample> {
             HandoverDirection { over: true, rest: UnsentBytes::Pipe(500) },
         ],
     };
+    let mut inspector = NameInspector::http();
+    inspector.allow(Some("a.org".to_owned()));
     let mut all = each!(Item {
         Process: Item::Process { next: 500 },
         Listener: Item::Listener { listener: 3, v6: true },
@@ -117,7 +122,8 @@ fn handed_over(from: ContainerSocket) -> Vec<Sample> {
         Datagrams: Item::Datagrams(vec![datagrams]),
         Connection: Item::Connection(Box::new(connection.clone())),
         End: Item::End,
-        HeldConnection: Item::HeldConnection(Box::new(connection)),
+        HeldConnection: Item::HeldConnection(Box::new(connection.clone())),
+        InspectedConnection: Item::InspectedConnection { connection: Box::new(connection), inspector, allowance: 500 },
     });
     all.extend(each!(Owner { Container: Owner::Container(from), Listener: Owner::Listener(3) }));
     all.extend(each!(Stage {

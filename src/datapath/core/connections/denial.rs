@@ -20,7 +20,7 @@ pub struct Denial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DenialCause {
     Rule(RefusalCause),
-    /// The TLS server name is not one that has opened the address.
+    /// The TLS server name or HTTP host is not one that has opened the address.
     ServerName,
     /// A name would allow it, but the resolver gave the address too long ago.
     AnswerExpired,
@@ -62,7 +62,7 @@ pub struct DeniedAttempt {
     pub denial: Denial,
     /// The IP protocol number, the peer's address and the server's port. `None` for a DNS query.
     pub connection: Option<(u8, SocketAddr)>,
-    /// The name that was asked for, in DNS or in TLS. It comes from the container.
+    /// The name that was asked for, in DNS, TLS or HTTP. It comes from the container.
     pub name: Option<Arc<str>>,
     /// Whether the connection was running.
     pub was_open: bool,

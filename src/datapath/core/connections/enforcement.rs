@@ -122,7 +122,7 @@ impl ConnectionTable {
         self.policy.forget(port);
     }
 
-    /// Whether a container's TCP connection may go on with this TLS server name: the resolver must have given the
+    /// Whether a container's TCP connection may go on with this server name: the resolver must have given the
     /// server's address for this very name, and the rules must allow it. Later reviews go by this name.
     pub(crate) fn judge_server_name(
         &mut self,

@@ -107,7 +107,7 @@ impl ConnectionJudge<'_> {
         self.follow_verdict(record, before);
     }
 
-    /// Judges a connection by the name in its TLS ClientHello. Returns whether it may go on.
+    /// Judges a connection by the name in its TLS ClientHello or HTTP request. Returns whether it may go on.
     pub(super) fn check_server_name(&mut self, record: &mut ConnectionRecord, name: Option<&str>) -> bool {
         let before = record.judgement;
         if before.is_refused() {

@@ -19,7 +19,7 @@
 //! | judgement, guard | the policy state of a record, and of a container |
 //! | opened | the addresses that DNS answers have given to a container |
 //! | denial, rejection | why a connection is refused; the resets and ICMP errors for it |
-//! | enforcement | new plans, reviews of running connections, the resolver, TLS names |
+//! | enforcement | new plans, reviews of running connections, the resolver, server names |
 //! | saved, saved_names, restart | what the next daemon gets |
 //! | report | what the daemon gets each second |
 //!

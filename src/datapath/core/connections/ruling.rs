@@ -10,7 +10,7 @@ use super::opened::{OpenedAddresses, SharedName};
 use super::record::ConnectionRecord;
 use crate::core::Now;
 use crate::core::plan::{Neighbor, NetworkPlan, Plan, PortId};
-use crate::core::policy::{Attempt, Direction, HTTPS_PORT, PolicyVerdict};
+use crate::core::policy::{Attempt, Direction, HTTP_PORT, HTTPS_PORT, PolicyVerdict};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
@@ -181,7 +181,7 @@ impl<'a> ContainerRules<'a> {
 
 /// Whether the edge process reads the name by which such a connection calls its server.
 pub(super) fn has_server_name(key: &ConnectionKey) -> bool {
-    is_https(key)
+    key.protocol() == protocol::TCP && matches!(key.ends().1.port(), HTTP_PORT | HTTPS_PORT)
 }
 
 fn is_https(key: &ConnectionKey) -> bool {

@@ -13,10 +13,13 @@ use super::ruling::has_server_name;
 use super::saved::SavedAddress;
 use crate::core::Now;
 use crate::core::limits::bounds::MAX_NAMES_PER_OPENED_ADDRESS;
+use crate::core::policy::HTTP_PORT;
 
 /// The tags of connections without a name. They are frozen.
-const TAG_UNREAD: u8 = 0;
+const TAG_UNREAD: u8 = 254;
 const TAG_AWAITED: u8 = u8::MAX;
+/// Version 0.3 has read no HTTP host, so any name of the address has allowed its connections to port 80.
+const TAG_UNREAD_BY_0_3: u8 = 0;
 
 /// The names that are being saved, with their tags and their seconds left.
 #[derive(Default)]
@@ -77,6 +80,7 @@ impl TaggedNames {
             _ if !has_server_name(&record.key) => ServerNameState::Unread,
             _ if record.name.is_some() => ServerNameState::Resolved,
             TAG_AWAITED => ServerNameState::Awaited,
+            TAG_UNREAD_BY_0_3 if record.key.ends().1.port() == HTTP_PORT => ServerNameState::Awaited,
             _ => ServerNameState::Unread,
         };
         record

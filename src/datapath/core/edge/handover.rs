@@ -15,6 +15,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::EdgeFlowId;
+use super::inspector::NameInspector;
 use super::message::{ContainerSocket, EdgeFlowOrigin};
 
 released_names!(core_edge_handover);
@@ -59,6 +60,13 @@ pub enum HandoverItem {
     /// As [`HandoverItem::Connection`], for one that waits for
     /// [`EdgeOrder::Release`](super::message::EdgeOrder::Release). From version 0.3 on.
     HeldConnection(Box<HandoverConnection>),
+    /// As [`HandoverItem::Connection`], for one whose further bytes may have a server name. From version 0.4 on.
+    InspectedConnection {
+        connection: Box<HandoverConnection>,
+        inspector: NameInspector,
+        /// The container's bytes that have passed the inspector, and have not been read yet.
+        allowance: u64,
+    },
 }
 
 /// The user of a UDP socket.

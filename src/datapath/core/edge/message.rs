@@ -182,6 +182,24 @@ pub enum EdgeOrder {
         /// Of [`EdgeOrder::ConnectTls`].
         flow: EdgeFlowId,
     },
+    /// As [`EdgeOrder::ConnectTls`], for plain HTTP. The edge also reports each later request whose host is another
+    /// one. Only sent to an edge of version 0.4 or later.
+    ConnectHttp {
+        /// Chosen by the daemon.
+        flow: EdgeFlowId,
+        /// The container that connects.
+        from: ContainerSocket,
+        /// The server outside.
+        to: SocketAddr,
+    },
+    /// As [`EdgeOrder::Release`], unless the connection waits with another name by now: a repeated report gets a
+    /// second answer. Only sent to an edge of version 0.4 or later.
+    ReleaseName {
+        /// As in [`EdgeReport::ServerName`].
+        flow: EdgeFlowId,
+        /// As in [`EdgeReport::ServerName`].
+        name: Option<String>,
+    },
 }
 
 /// What the NAT leaves unchanged in an ICMP echo request or reply.
@@ -355,7 +373,7 @@ pub enum EdgeReport {
     /// A connection waits for [`EdgeOrder::Release`]. Repeated every second until then, also to the next daemon. From
     /// version 0.3 on.
     ServerName {
-        /// Of [`EdgeOrder::ConnectTls`].
+        /// Of [`EdgeOrder::ConnectTls`] or [`EdgeOrder::ConnectHttp`].
         flow: EdgeFlowId,
         /// As [`ServerName::Named`](crate::wire::tls::ServerName::Named). `None` if the connection has none.
         name: Option<String>,

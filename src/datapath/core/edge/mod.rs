@@ -15,7 +15,8 @@
 //! | [`return_paths`] | where the replies to remote clients and host processes go |
 //! | [`handshakes`] | ingress SYNs, to detect source port collisions |
 //! | `proxied_tcp` | the segments of a TCP flow that wait for its peer, or end it |
-//! | `server_name` | a TLS server name that waits for its verdict |
+//! | [`inspector`] | finds the server names in a connection: SNI, and `Host` of HTTP |
+//! | `server_name` | such a name that waits for its verdict |
 //!
 //! The NAT itself is in `core::switch::nat`.
 
@@ -23,6 +24,7 @@ pub mod flows;
 pub mod fragmentation;
 pub mod handover;
 pub mod handshakes;
+pub mod inspector;
 pub mod message;
 pub(crate) mod proxied_tcp;
 pub mod return_paths;

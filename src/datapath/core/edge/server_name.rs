@@ -1,14 +1,12 @@
-//! A TLS server name on its way from the edge process to the judge.
+//! A TLS server name or an HTTP host on its way from the edge process to the judge.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::EdgeFlowId;
-/// The edge process knows no packet format but this one.
-pub(crate) use crate::wire::tls::{MAX_CLIENT_HELLO_STREAM_LEN, ServerName};
 
-/// A TLS server name that waits for its verdict. It travels between shards as bytes.
+/// A server name that waits for its verdict. It travels between shards as bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerNameCheck {
     /// `None` if the connection has been refused already, which only remains to be reported.

@@ -30,8 +30,8 @@ mod target;
 mod tests;
 mod verdict;
 
-pub(crate) use self::endpoint::HTTPS_PORT;
 pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
+pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
 pub use self::parse::parse_targets;
 pub use self::rule::{Action, Direction, Rule, RuleId, RuleSpec, Subject};

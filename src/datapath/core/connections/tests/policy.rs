@@ -470,3 +470,17 @@ fn a_connection_that_is_refused_for_its_server_name_is_reported_with_that_name()
         assert_eq!(wall.table.take_denials().len(), 1, "a review does not blame another name");
     }
 }
+
+#[test]
+fn plain_http_without_a_host_goes_on_by_a_name_only_if_version_0_3_has_allowed_it() {
+    let (mut wall, running) = (Firewall::new(&["allow a.test", "allow internet"]), call(5000, "203.0.113.1:80"));
+    wall.resolve("a.test", running.peer.ip(), 60);
+    assert!(wall.connect(Sent, running).is_ok() && wall.hello(running, None));
+    assert_eq!(wall.restarted(&["allow a.test"], 1).tcp(Sent, running, ACK), DENIED);
+    let (mut saved, _) = SavedContainer::read_all(&wall.table.save(&wall.plan, wall.now, 100, [WEB].into_iter()));
+    saved[0].connections[0].server_name = 0;
+    let mut upgraded = Firewall::new(&["allow a.test"]);
+    upgraded.table.restore(saved, Duration::ZERO);
+    upgraded.table.adopt(&upgraded.plan, upgraded.now, WEB);
+    assert_eq!(upgraded.tcp(Sent, running, ACK), Ok(()));
+}

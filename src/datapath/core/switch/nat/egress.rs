@@ -12,6 +12,7 @@ use crate::core::edge::flows::NatFlowPhase;
 use crate::core::edge::message::{EchoMessage, EdgeOrder, MAX_EGRESS_ECHO_LEN};
 use crate::core::edge::proxied_tcp::ProxiedTcp;
 use crate::core::plan::{Egress, ForwardTarget, IngressTarget, Neighbor};
+use crate::core::policy::HTTP_PORT;
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::core::switch::icmp::{self, IcmpError, is_link_local};
@@ -191,6 +192,7 @@ impl Nat<'_> {
         }
         let is_privileged = from.at.port() < FIRST_UNPRIVILEGED_PORT && egress.rules.allow_privileged_port(to.ip());
         self.outside.orders.push(match is_privileged && !self.outside.is_edge_old {
+            _ if needs_server_name && to.port() == HTTP_PORT => EdgeOrder::ConnectHttp { flow, from, to },
             _ if needs_server_name => EdgeOrder::ConnectTls { flow, from, to },
             true => EdgeOrder::ConnectPrivileged { flow, from, to },
             false => EdgeOrder::Connect { flow, from, to },

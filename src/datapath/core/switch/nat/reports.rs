@@ -55,7 +55,10 @@ impl Nat<'_> {
             EdgeReport::Room { flows } => self.outside.flows.set_most(flows as usize),
             EdgeReport::Full(full) => self.outside.full.push(full),
             EdgeReport::PortRoom(_) | EdgeReport::UdpDrops { .. } => {}
-            EdgeReport::Program { version } => self.outside.is_edge_old = Release::of(&version) < Release::of("0.3"),
+            EdgeReport::Program { version } => {
+                self.outside.is_edge_old = Release::of(&version) < Release::of("0.3");
+                self.outside.edge_reads_http = Release::of(&version) >= Release::of("0.4");
+            }
             EdgeReport::PeerLiveness { flows, answers } => {
                 flows.into_iter().for_each(|flow| self.set_peer(flow, answers));
             }

@@ -1,14 +1,14 @@
-//! Connections to port 443 that only a name allows. Sites of one CDN share their addresses, so the edge process holds
-//! such a connection until the container's shard has judged its TLS server name.
+//! Connections to ports 443 and 80 that a name may allow. Sites of one CDN share their addresses, so the edge process
+//! holds such a connection until the container's shard has judged its TLS server name, or its HTTP host.
 
 use super::packet::OutboundPacket;
 use super::state::{Nat, NatState};
 use crate::core::conntrack::FlowKey;
-use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::EdgeOrder;
 use crate::core::edge::server_name::ServerNameCheck;
+use crate::core::edge::{EdgeFlowId, FIRST_UNPRIVILEGED_PORT};
 use crate::core::plan::{ForwardTarget, PortId};
-use crate::core::policy::{Attempt, Direction, HTTPS_PORT, PolicyVerdict};
+use crate::core::policy::{Attempt, Direction, EndpointPolicy, HTTP_PORT, HTTPS_PORT, PolicyVerdict, is_public};
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::FrameVerdict;
 use crate::wire::frame::protocol;
@@ -19,15 +19,25 @@ impl Nat<'_> {
     pub(super) fn needs_server_name(&mut self, packet: &OutboundPacket, syn: &[u8]) -> Result<bool, FrameVerdict> {
         let OutboundPacket { arrival, egress, flow_key: FlowKey { inside, outside, .. }, .. } = *packet;
         let ForwardTarget::Port(port) = arrival.from else { return Ok(false) };
+        let can_be_read = match outside.port() {
+            HTTPS_PORT => !self.outside.is_edge_old,
+            HTTP_PORT => self.outside.edge_reads_http,
+            _ => return Ok(false),
+        };
         // No name opens a published port.
-        if outside.port() != HTTPS_PORT || egress.binding(outside, protocol::TCP).is_some() {
+        if egress.binding(outside, protocol::TCP).is_some() {
             return Ok(false);
         }
         let (direction, peer, protocol) = (Direction::Egress, outside.ip(), protocol::TCP);
-        let by_address = Attempt { direction, peer, mac: None, protocol, port: HTTPS_PORT, names: &[] };
+        let by_address = Attempt { direction, peer, mac: None, protocol, port: outside.port(), names: &[] };
         match self.plan.judge(port, &by_address) {
-            PolicyVerdict::Allow(_) => Ok(false),
-            _ if !self.outside.is_edge_old => Ok(true),
+            // If the rule by address is removed, the connection goes on by its name. A held one would lose a privileged
+            // source port.
+            PolicyVerdict::Allow(_) => Ok(can_be_read
+                && self.plan.policy(port).is_some_and(EndpointPolicy::has_name_rules)
+                && is_public(peer)
+                && inside.port() >= FIRST_UNPRIVILEGED_PORT),
+            _ if can_be_read => Ok(true),
             PolicyVerdict::WouldRefuse(_) => Ok(false),
             // The edge process has not said its version yet, and TCP tries again.
             _ if !self.outside.complete => Err(FrameVerdict::Drop(DropReason::NoEdge)),
@@ -66,7 +76,11 @@ impl NatState {
         // Meanwhile, another connection may have got the id.
         let is_same = |key: FlowKey| (key.inside, key.outside) == (check.container, check.server);
         if let Some(flow) = check.flow.filter(|flow| self.flows.ends(*flow).is_some_and(is_same)) {
-            self.orders.push(if is_allowed { EdgeOrder::Release { flow } } else { EdgeOrder::End { flow } });
+            self.orders.push(match is_allowed {
+                true if self.edge_reads_http => EdgeOrder::ReleaseName { flow, name: check.name.clone() },
+                true => EdgeOrder::Release { flow },
+                false => EdgeOrder::End { flow },
+            });
         }
     }
 }

@@ -35,13 +35,15 @@ pub struct NatState {
     /// Limits of the edge process that were reached.
     pub(super) full: Vec<EdgeQuotaReached>,
     pub(super) orders: Vec<EdgeOrder>,
-    /// TLS server names that have yet to go to their containers' shards.
+    /// Server names that have yet to go to their containers' shards.
     pub(super) server_names: Vec<(PortId, ServerNameCheck)>,
     /// Whether the edge process has reported all its flows. Until then, an unknown flow may be one
     /// of them.
     pub(super) complete: bool,
     /// Whether the edge process is of 0.1 or 0.2, and does not know later orders such as `ProbePeer` and `Echo`.
     pub(super) is_edge_old: bool,
+    /// Whether it is of 0.4 or later, and knows `ConnectHttp` and `ReleaseName`.
+    pub(super) edge_reads_http: bool,
     /// Connections that were lost with an edge process, and whose containers still need a reset.
     pub(super) lost: Vec<EdgeFlowId>,
     /// The network that the last packet from outside has entered.
@@ -77,6 +79,7 @@ impl NatState {
             server_names: Vec::new(),
             complete: false,
             is_edge_old: true,
+            edge_reads_http: false,
             lost: Vec::new(),
             entered: None,
             port: None,
@@ -191,6 +194,6 @@ impl NatState {
     pub fn forget_edge(&mut self) {
         self.flows.forget_live();
         self.orders.clear();
-        (self.complete, self.is_edge_old) = (false, true);
+        (self.complete, self.is_edge_old, self.edge_reads_http) = (false, true, false);
     }
 }

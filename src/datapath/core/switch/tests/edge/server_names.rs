@@ -1,4 +1,4 @@
-//! Connections to port 443 that only a name allows.
+//! Connections to ports 443 and 80 that a name may allow.
 
 use super::*;
 use crate::core::policy::EndpointPolicy;
@@ -19,7 +19,7 @@ fn call(lab: &mut Lab, port: u16) -> FrameVerdict {
 #[test]
 fn a_verdict_reaches_only_the_connection_that_has_asked() {
     let mut lab = ruled(&["allow a.org"], "0.3.0");
-    call(&mut lab, 80);
+    call(&mut lab, 22);
     call(&mut lab, 443);
     let [EdgeOrder::Connect { flow: other, .. }, EdgeOrder::ConnectTls { flow, .. }] = lab.orders()[..] else {
         panic!("no orders")
@@ -46,5 +46,29 @@ fn an_edge_process_that_reads_no_names_gets_no_connection_that_needs_one() {
         let mut lab = ruled(rules, "0.2.0");
         call(&mut lab, 443);
         assert!(matches!(lab.orders()[..], [EdgeOrder::Connect { .. }]), "{rules:?}");
+    }
+}
+
+#[test]
+fn plain_http_shows_its_host_or_is_refused() {
+    let mut old = ruled(&["allow a.org"], "0.3.0");
+    assert_eq!((call(&mut old, 80), old.orders()), (FrameVerdict::Reply(Some(DropReason::Policy)), vec![]));
+    let (mut lab, name) = (ruled(&["allow a.org"], "0.4.0"), Some("a.org".to_owned()));
+    call(&mut lab, 80);
+    let [EdgeOrder::ConnectHttp { flow, .. }] = lab.orders()[..] else { panic!("no order") };
+    lab.hear(EdgeReport::ServerName { flow, name: name.clone() });
+    let (_, check) = lab.switch.outside.take_server_names().remove(0);
+    lab.switch.outside.conclude(&check, true);
+    assert_eq!(lab.orders(), [EdgeOrder::ReleaseName { flow, name }]);
+}
+
+#[test]
+fn a_connection_that_its_address_allows_shows_its_name_if_a_rule_has_one() {
+    for (rules, is_held) in [(&["allow a.org", "allow internet"][..], true), (&["allow internet"], false)] {
+        for port in [80, 443] {
+            let mut lab = ruled(rules, "0.4.0");
+            call(&mut lab, port);
+            assert_eq!(!matches!(lab.orders()[..], [EdgeOrder::Connect { .. }]), is_held, "{rules:?} {port}");
+        }
     }
 }

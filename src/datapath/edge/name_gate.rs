@@ -1,0 +1,94 @@
+//! Holds back an egress connection's bytes until the daemon has judged the server name that they have.
+//!
+//! The bytes are only peeked at. They stay in their socket, so a held connection takes no buffer here, and the next
+//! edge process reads the name anew.
+
+use rustix::io::{Errno, Result, retry_on_intr};
+use rustix::net::{RecvFlags, recv};
+
+use super::relay::{RelayDirection, RelaySocket};
+use crate::core::edge::inspector::{Inspection, MAX_INSPECTED_LEN, NameInspector};
+
+/// Enough of a server's first bytes for a ServerHello's `random`, or a status code.
+const SERVER_PEEK_LEN: usize = 64;
+
+#[derive(Debug)]
+pub(super) struct NameGate {
+    pub(super) inspector: NameInspector,
+    /// The name that the daemon was told, or that there is none.
+    pub(super) asked: Option<Option<String>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum GateProgress {
+    /// Both directions may go as far as their allowances do.
+    Relays,
+    Holds,
+    /// The daemon must judge this name.
+    Asks(Option<String>),
+    /// One side has closed before anything was said, as a test for an open port does.
+    Closed,
+}
+
+impl NameGate {
+    /// Looks at what both sides have sent, and sets their allowances. An error means that one has been reset.
+    pub(super) fn inspect(
+        &mut self,
+        inner: &mut RelaySocket,
+        outer: &mut RelaySocket,
+        [out, back]: &mut [RelayDirection; 2],
+    ) -> Result<GateProgress> {
+        if self.asked.is_some() {
+            return Ok(GateProgress::Holds);
+        }
+        let mut response = [0; SERVER_PEEK_LEN];
+        if self.inspector.awaits_server()
+            && let Some(len) = peek(outer, &mut response)?
+        {
+            self.inspector.read_server(&response[..len], len == 0 || outer.finished);
+        }
+        if out.allowance == Some(0) && inner.readable && !self.inspector.is_done() {
+            let mut stream = [0; MAX_INSPECTED_LEN];
+            match peek(inner, &mut stream)? {
+                None => {}
+                Some(0) if self.inspector.awaits_client() => return Ok(GateProgress::Closed),
+                // It takes a read to pass on the FIN.
+                Some(0) => out.allowance = Some(1),
+                Some(len) => match self.inspector.read_client(&stream[..len], inner.finished) {
+                    Inspection::Passes(len) => out.allowance = Some(len),
+                    Inspection::Asks(name) => return Ok(self.ask(name)),
+                },
+            }
+        }
+        if self.inspector.awaits_client() {
+            return Ok(match peek(outer, &mut [0])? {
+                None => GateProgress::Holds,
+                Some(0) => GateProgress::Closed,
+                // Neither TLS nor HTTP lets the server speak first. Its client may wait for this greeting, and hang.
+                Some(_) => self.ask(None),
+            });
+        }
+        back.allowance = self.inspector.awaits_server().then_some(0);
+        out.allowance = out.allowance.filter(|_| !self.inspector.is_done());
+        Ok(GateProgress::Relays)
+    }
+
+    fn ask(&mut self, name: Option<String>) -> GateProgress {
+        self.asked = Some(name.clone());
+        GateProgress::Asks(name)
+    }
+}
+
+/// The number of waiting bytes, and 0 at EOF. `None` if there are none yet.
+fn peek(end: &mut RelaySocket, buffer: &mut [u8]) -> Result<Option<usize>> {
+    if !end.readable {
+        return Ok(None);
+    }
+    match retry_on_intr(|| recv(&end.socket, &mut *buffer, RecvFlags::PEEK)) {
+        Err(Errno::AGAIN) => {
+            end.readable = false;
+            Ok(None)
+        }
+        read => Ok(Some(read?.0)),
+    }
+}

@@ -1,0 +1,121 @@
+//! The host and the framing of HTTP/1 requests (RFC 9112).
+//!
+//! A client that makes a server see the end of a request elsewhere can hide a request for another host in a body
+//! (request smuggling, section 11.2). So whatever servers read in different ways is invalid here.
+
+use httparse::{EMPTY_HEADER, Header, Request, Status};
+
+use super::host_name::Unparsed::{self, Incomplete, Invalid};
+use super::host_name::normalized;
+
+const MAX_HTTP_FIELDS: usize = 256;
+/// Sizes of 60 bits leave room for sums.
+const MAX_SIZE_DIGITS: usize = 15;
+const CRLF: &[u8] = b"\r\n";
+
+/// The request line and the header section.
+pub(crate) struct RequestHead {
+    pub(crate) len: usize,
+    /// Without the port, in lower case.
+    pub(crate) host: String,
+    /// `None` if the body is chunked.
+    pub(crate) body_len: Option<u64>,
+    /// Whether it asks for an upgrade to WebSocket, and to nothing else (RFC 6455 section 4.1).
+    pub(crate) is_websocket: bool,
+}
+
+impl RequestHead {
+    pub(crate) fn read(stream: &[u8]) -> Result<RequestHead, Unparsed> {
+        // Any word may be a method, but another protocol must not wait here for the end of a line.
+        if !stream.iter().take_while(|byte| **byte != b' ').all(|byte| byte.is_ascii_uppercase() || *byte == b'-') {
+            return Err(Invalid);
+        }
+        let mut fields = [EMPTY_HEADER; MAX_HTTP_FIELDS];
+        let mut request = Request::new(&mut fields);
+        let Status::Complete(len) = request.parse(stream).map_err(|_| Invalid)? else { return Err(Incomplete) };
+        RequestHead::of(&request, len).filter(|_| !has_bare_lf(&stream[..len])).ok_or(Invalid)
+    }
+
+    fn of(request: &Request, len: usize) -> Option<RequestHead> {
+        let (method, target, fields) = (request.method?, request.path?, &*request.headers);
+        let host = host_of(only_value(fields, "host").ok()??)?;
+        // The authority of a target in absolute form beats `Host` (section 3.2.2), but not at every server.
+        if !target.starts_with('/') && target != "*" {
+            let (_, rest) = target.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("http"))?;
+            host_of(rest.split(['/', '?']).next()?.as_bytes()).filter(|authority| *authority == host)?;
+        }
+        let body_len = match (only_value(fields, "transfer-encoding").ok()?, only_value(fields, "content-length").ok()?)
+        {
+            (None, None) => Some(0),
+            (None, Some(length)) => Some(number(length, 10)?),
+            (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") && request.version == Some(1) => None,
+            _ => return None,
+        };
+        // Some servers ignore the body of these methods, and take it for the next request (RFC 9110 section 9.3.1).
+        if method == "CONNECT" || matches!(method, "GET" | "HEAD") && body_len != Some(0) {
+            return None;
+        }
+        let is_websocket = method == "GET"
+            && only_value(fields, "upgrade").is_ok_and(|to| to.is_some_and(|to| to.eq_ignore_ascii_case(b"websocket")));
+        Some(RequestHead { len, host, body_len, is_websocket })
+    }
+}
+
+/// The length of a chunk's first line, and of its data (section 7.1).
+pub(crate) fn read_chunk_size(stream: &[u8]) -> Result<(usize, u64), Unparsed> {
+    let end = stream.iter().position(|byte| *byte == b'\n').ok_or(Incomplete)?;
+    let line = stream[..=end].strip_suffix(CRLF).ok_or(Invalid)?;
+    // Some servers read a quoted extension beyond the end of its line.
+    let is_plain = line.iter().all(|byte| matches!(byte, b' '..=b'~') && *byte != b'"');
+    let size = line.split(|byte| *byte == b';').next().and_then(|digits| number(digits, 16));
+    size.filter(|_| is_plain).map(|size| (end + 1, size)).ok_or(Invalid)
+}
+
+/// The length of the line end behind a chunk's data.
+pub(crate) fn read_chunk_end(stream: &[u8]) -> Result<usize, Unparsed> {
+    match stream.starts_with(CRLF) {
+        true => Ok(CRLF.len()),
+        false => Err(if CRLF.starts_with(stream) { Incomplete } else { Invalid }),
+    }
+}
+
+/// The length of the trailer section, with the empty line that ends it (section 7.1.2).
+pub(crate) fn read_trailers(stream: &[u8]) -> Result<usize, Unparsed> {
+    let mut fields = [EMPTY_HEADER; MAX_HTTP_FIELDS];
+    let parsed = httparse::parse_headers(stream, &mut fields).map_err(|_| Invalid)?;
+    let Status::Complete((len, fields)) = parsed else { return Err(Incomplete) };
+    // Some servers merge trailers into the header section.
+    if has_bare_lf(&stream[..len]) || only_value(fields, "host") != Ok(None) { Err(Invalid) } else { Ok(len) }
+}
+
+/// Whether a server's first bytes accept an upgrade. `None` if it takes more of them to say.
+pub(crate) fn is_switching_protocols(stream: &[u8]) -> Option<bool> {
+    const STATUS: &[u8] = b"HTTP/1.1 101";
+    if stream.starts_with(STATUS) { Some(true) } else { (!STATUS.starts_with(stream)).then_some(false) }
+}
+
+/// The value of a field that must not come twice.
+fn only_value<'a>(fields: &[Header<'a>], name: &str) -> Result<Option<&'a [u8]>, Unparsed> {
+    let mut named = fields.iter().filter(|field| field.name.eq_ignore_ascii_case(name));
+    let value = named.next().map(|field| field.value.trim_ascii());
+    if named.next().is_some() { Err(Invalid) } else { Ok(value) }
+}
+
+/// The name in `name` or `name:port`.
+fn host_of(authority: &[u8]) -> Option<String> {
+    let mut parts = authority.splitn(2, |byte| *byte == b':');
+    normalized(parts.next()?).filter(|_| parts.all(|port| port.iter().all(u8::is_ascii_digit)))
+}
+
+/// A number without a sign, a prefix or spaces.
+fn number(digits: &[u8], radix: u32) -> Option<u64> {
+    let digits = Some(digits).filter(|digits| (1..=MAX_SIZE_DIGITS).contains(&digits.len()))?;
+    digits
+        .iter()
+        .try_fold(0, |sum, digit| Some(sum * u64::from(radix) + u64::from(char::from(*digit).to_digit(radix)?)))
+}
+
+/// Whether a line ends without CR. Only some servers take that for its end (section 2.2).
+fn has_bare_lf(lines: &[u8]) -> bool {
+    lines.split_inclusive(|byte| *byte == b'\n').any(|line| !line.ends_with(CRLF))
+}
