@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::{Name, RData};
 
 use super::response::read_response;
 
@@ -17,6 +18,8 @@ pub struct DnsSummary {
     pub rcode: String,
     /// The addresses of the answer section, also those at the end of a CNAME chain.
     pub addresses: Vec<IpAddr>,
+    /// The targets of SRV records, written as `name` is.
+    pub service_targets: Vec<String>,
 }
 
 impl DnsSummary {
@@ -24,14 +27,23 @@ impl DnsSummary {
     pub fn read(answer: &[u8]) -> Option<DnsSummary> {
         let (message, _) = read_response(answer)?;
         let query = message.queries.first()?;
-        let name = query.name().to_ascii().to_ascii_lowercase();
+        let targets = message.answers.iter().filter_map(|record| match &record.data {
+            RData::SRV(service) => Some(plain(&service.target)),
+            _ => None,
+        });
         Some(DnsSummary {
-            name: name.strip_suffix('.').filter(|name| !name.is_empty()).unwrap_or(&name).to_owned(),
+            name: plain(query.name()),
             record_type: query.query_type().to_string(),
             rcode: mnemonic(message.metadata.response_code),
             addresses: message.answers.iter().filter_map(|record| record.data.ip_addr()).collect(),
+            service_targets: targets.collect(),
         })
     }
+}
+
+fn plain(name: &Name) -> String {
+    let name = name.to_ascii().to_ascii_lowercase();
+    name.strip_suffix('.').filter(|name| !name.is_empty()).unwrap_or(&name).to_owned()
 }
 
 /// The name that `dig` prints.

@@ -1,6 +1,6 @@
 //! A container's DNS queries, and the names that they give to addresses outside.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -12,18 +12,25 @@ use crate::api::{self, PartyKind};
 use crate::core::Now;
 use crate::core::compact::OrderBy;
 use crate::core::connections::Denial;
+use crate::core::dns::aliases::service_domain;
 use crate::core::dns::{CLUSTER_DOMAIN, DnsSummary};
 
 /// The most addresses with names, for each container. Beyond it, the half that was used least recently goes.
 const MAX_NAMED_ADDRESSES: usize = 2048;
 /// The sites of a CDN share addresses.
-const MAX_NAMES_PER_ADDRESS: usize = 4;
+const MAX_NAMES_PER_ADDRESS: usize = 16;
+/// Beyond this many targets of SRV records, the oldest go.
+const MAX_SERVICE_TARGETS: usize = 64;
 const MAX_SHOWN_ADDRESSES: usize = 16;
 
 /// The names by which a container knows addresses. They outlast the answer's TTL, as programs' caches and connections
 /// do.
 #[derive(Debug, Default)]
-pub(super) struct AskedNames(HashMap<IpAddr, AddressNames>);
+pub(super) struct AskedNames {
+    addresses: HashMap<IpAddr, AddressNames>,
+    /// The name and the target of each SRV record, the latest last.
+    services: VecDeque<(Arc<str>, String)>,
+}
 
 #[derive(Debug, Default)]
 struct AddressNames {
@@ -35,30 +42,46 @@ struct AddressNames {
 impl AskedNames {
     pub(super) fn learn(&mut self, answer: &DnsSummary, at: Now) {
         let name: Arc<str> = answer.name.as_str().into();
+        for target in answer.service_targets.iter().take(MAX_SERVICE_TARGETS) {
+            let service = (name.clone(), target.clone());
+            self.services.retain(|known| *known != service);
+            self.services.drain(..(self.services.len() + 1).saturating_sub(MAX_SERVICE_TARGETS));
+            self.services.push_back(service);
+        }
         for ip in &answer.addresses {
-            let known = self.0.entry(*ip).or_default();
+            let known = self.addresses.entry(*ip).or_default();
             known.used = at;
             if known.names.last().is_none_or(|(_, last)| *last != name) {
                 known.names.drain(..(known.names.len() + 1).saturating_sub(MAX_NAMES_PER_ADDRESS));
                 known.names.push((at, name.clone()));
             }
         }
-        if self.0.len() > MAX_NAMED_ADDRESSES {
-            let mut all: Vec<_> = self.0.drain().collect();
+        if self.addresses.len() > MAX_NAMED_ADDRESSES {
+            let mut all: Vec<_> = self.addresses.drain().collect();
             all.order_by_key(|(_, known)| std::cmp::Reverse(known.used));
-            self.0.extend(all.into_iter().take(MAX_NAMED_ADDRESSES / 2));
+            self.addresses.extend(all.into_iter().take(MAX_NAMED_ADDRESSES / 2));
         }
     }
 
     /// The name that a connection to `ip` has meant, if it began at that time: the last one asked for before.
     pub(super) fn name_of(&self, ip: IpAddr, began: Now) -> Option<Arc<str>> {
-        let names = &self.0.get(&ip)?.names;
+        let names = &self.addresses.get(&ip)?.names;
         names.iter().rfind(|(since, _)| *since <= began).or(names.first()).map(|(_, name)| name.clone())
+    }
+
+    /// All names that a program may need for a connection to `ip`. It may ask for several before it connects, or reach
+    /// the address by an SRV record and then call the server by the service's domain, as apt does.
+    pub(super) fn all_names_of(&self, ip: IpAddr) -> impl Iterator<Item = &str> {
+        let asked = self.addresses.get(&ip).into_iter().flat_map(|known| &known.names);
+        asked.flat_map(|(_, name)| {
+            let services = self.services.iter().filter(move |(_, target)| **target == **name);
+            services.flat_map(|(service, _)| service_domain(service).into_iter().chain([&**service])).chain([&**name])
+        })
     }
 
     /// Keeps the names of an address that still has traffic.
     pub(super) fn touch(&mut self, ip: IpAddr, now: Now) {
-        if let Some(known) = self.0.get_mut(&ip) {
+        if let Some(known) = self.addresses.get_mut(&ip) {
             known.used = now;
         }
     }
@@ -82,6 +105,7 @@ impl NamedQuery {
     pub(super) fn abridged(mut self) -> NamedQuery {
         self.answer.addresses.truncate(MAX_SHOWN_ADDRESSES);
         self.answer.addresses.shrink_to_fit();
+        self.answer.service_targets = Vec::new();
         self
     }
 
@@ -127,7 +151,13 @@ mod tests {
 
     fn answer(name: &str, addresses: impl IntoIterator<Item = u32>) -> DnsSummary {
         let addresses = addresses.into_iter().map(|n| n.to_be_bytes().into()).collect();
-        DnsSummary { name: name.into(), record_type: "A".into(), rcode: "NOERROR".into(), addresses }
+        DnsSummary {
+            name: name.into(),
+            record_type: "A".into(),
+            rcode: "NOERROR".into(),
+            addresses,
+            service_targets: Vec::new(),
+        }
     }
 
     #[test]
@@ -140,6 +170,6 @@ mod tests {
             names.learn(&answer("flood.example", n * 100..n * 100 + 100), s(20 + u64::from(n)));
         }
         assert_eq!([15, 25].map(|at| names.name_of(ip, s(at)).unwrap().to_string()), ["a.example", "b.example"]);
-        assert!(names.0.len() <= MAX_NAMED_ADDRESSES);
+        assert!(names.addresses.len() <= MAX_NAMED_ADDRESSES);
     }
 }

@@ -137,9 +137,7 @@ impl ContainerHistory {
         if parties.is_duplicate() {
             return self.served.add(share, now);
         }
-        if link.outgoing && share.connections > 0 {
-            self.add_call(&parties, &link);
-        }
+        self.lacks_calls |= is_call(&link, &share) && link.protocol == 0;
         // The parties have the name, and one site is one link however that was learned.
         let key = (parties, TrafficLink { server_name: None, ..link });
         if share.deserves_link(key.1.outcome, self.links.len()) || self.links.contains_key(&key) {
@@ -154,10 +152,8 @@ impl ContainerHistory {
         self.folded.entry(key).or_default().add(share, now);
     }
 
-    fn add_call(&mut self, parties: &FlowParties, link: &TrafficLink) {
-        if link.protocol == 0 {
-            self.lacks_calls = true;
-        } else if let Some(call) = parties.call(link) {
+    fn add_calls(&mut self, calls: impl IntoIterator<Item = api::Call>) {
+        for call in calls {
             match self.calls.len() < MAX_CALLS_PER_CONTAINER {
                 true => drop(self.calls.insert(call)),
                 false => self.lacks_calls |= !self.calls.contains(&call),
@@ -204,6 +200,10 @@ impl ContainerHistory {
     }
 }
 
+fn is_call(link: &TrafficLink, share: &LinkTraffic) -> bool {
+    link.outgoing && share.connections > 0
+}
+
 fn is_refused(link: &TrafficLink) -> bool {
     link.outgoing && link.outcome != ConnectionOutcome::Forwarded
 }
@@ -234,6 +234,9 @@ impl TrafficHistory {
             .unwrap_or_else(|| Arc::new(NamedParty::of(bare(PartyKind::Unknown, report.owner.mac.to_string()), true)));
         let naming = self.naming(&own, report.owner);
         let links: Vec<_> = report.links.iter().map(|(link, _)| naming.parties(link, at, at)).collect();
+        let new =
+            links.iter().zip(&report.links).filter(|(_, (link, share))| is_call(link, share) && link.protocol != 0);
+        let calls: Vec<_> = new.flat_map(|(parties, (link, _))| naming.calls(parties, link)).collect();
         let flows: Vec<_> = report.connections.into_iter().filter_map(|connection| naming.flow(connection)).collect();
         if let Some(container) = self.containers.get_mut(&own.container_id) {
             report.links.iter().filter_map(|(link, _)| link.peer).for_each(|ip| container.asked.touch(ip, now));
@@ -242,6 +245,7 @@ impl TrafficHistory {
         (past.own, past.latest, past.open) = (Some(own), (TrafficTotals::default(), report.span, now), report.open);
         past.crowded = if report.unrecorded > 0 { Some(now) } else { past.crowded };
         past.lacks_calls |= report.unrecorded > 0;
+        past.add_calls(calls);
         for (parties, (link, share)) in links.into_iter().zip(report.links) {
             past.add(parties, link, share, now);
         }
@@ -275,6 +279,7 @@ impl TrafficHistory {
             query.refusal = query.denial.map(|denial| self.directory.rules.of(denial));
             if let Some(flow) = NamedFlow::of_refused(&query).filter(|_| !past.is_repeated(&query)) {
                 let share = LinkTraffic { connections: 1, ..LinkTraffic::default() };
+                past.add_calls(flow.parties.call(&flow.connection.link()));
                 past.add(flow.parties.clone(), flow.connection.link(), share, now);
                 retain(&mut past.flows, MAX_HISTORY_PER_CONTAINER, &mut self.number, now, flow.clone());
                 refused.push(flow);
@@ -293,6 +298,11 @@ impl TrafficHistory {
     pub(super) fn name(&self, connection: ConnectionSnapshot) -> Option<NamedFlow> {
         let own = self.directory.owner(connection.owner, connection.last)?;
         self.naming(&own, connection.owner).flow(connection)
+    }
+
+    /// What rules would have to allow for an outgoing connection.
+    pub(super) fn calls_of(&self, flow: &NamedFlow) -> Vec<api::Call> {
+        self.naming(flow.own(), flow.connection.owner).calls(&flow.parties, &flow.connection.link())
     }
 
     /// Expires old data.

@@ -33,6 +33,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -264,7 +265,7 @@ impl TrafficObserver {
         let next = history.number;
         drop(history);
         if after.is_none() {
-            self.each_present(&mut |flow| see(&flow));
+            self.each_present(&mut |flow, _| see(&flow));
         }
         let epoch = self.epoch();
         Ok(search.finish(next, |flow| flow.show(epoch)))
@@ -298,7 +299,13 @@ impl TrafficObserver {
         };
         let mut calls = locked(&self.history).calls(&is_chosen);
         // The connections of the last second are in no report yet.
-        self.each_present(&mut |flow| calls.calls.extend(flow.call(&is_chosen)));
+        let mut present = BTreeSet::new();
+        self.each_present(&mut |flow, history| {
+            if flow.connection.outgoing && is_chosen(flow.own()) {
+                present.extend(history.calls_of(&flow));
+            }
+        });
+        calls.calls.extend(present);
         calls.calls.sort_unstable();
         calls.calls.dedup();
         calls.is_complete &= calls.calls.len() <= MAX_NODE_CALLS;
@@ -313,11 +320,14 @@ impl TrafficObserver {
     }
 
     /// Calls `take` for each connection in the shards' tables that no other node reports.
-    fn each_present(&self, take: &mut dyn FnMut(NamedFlow)) {
+    fn each_present(&self, take: &mut dyn FnMut(NamedFlow, &TrafficHistory)) {
         self.shared.dataplane.connections(&mut |connections| {
             self.learn_rules(connections.iter().filter_map(|connection| connection.denial));
             let history = locked(&self.history);
-            connections.into_iter().filter_map(|connection| history.name(connection)).for_each(&mut *take);
+            connections
+                .into_iter()
+                .filter_map(|connection| history.name(connection))
+                .for_each(|flow| take(flow, &history));
         });
     }
 
@@ -333,7 +343,7 @@ impl TrafficObserver {
     pub(super) fn finish(&self, timeout: Duration) {
         let Some(log) = &self.log else { return };
         let mut open = Vec::new();
-        self.each_present(&mut |flow| open.push(flow));
+        self.each_present(&mut |flow, _| open.push(flow));
         log.add(open, 0, self.epoch());
         log.finish(timeout);
     }

@@ -64,6 +64,16 @@ impl PeerNaming<'_> {
         FlowParties { own: self.own.clone(), peer, backend, outgoing: link.outgoing, refusal }
     }
 
+    /// What rules would have to allow for an outgoing link.
+    pub(super) fn calls(&self, parties: &FlowParties, link: &TrafficLink) -> Vec<api::Call> {
+        // Only the connection's own server name says which of an address's names it is for.
+        let is_guessed = matches!(parties.peer, RemoteParty::Domain(_)) && link.server_name.is_none();
+        let asked = self.asked.zip(link.peer).filter(|_| is_guessed && link.outcome == ConnectionOutcome::Forwarded);
+        let names = asked.into_iter().flat_map(|(asked, ip)| asked.all_names_of(ip));
+        let others = names.map(|name| FlowParties { peer: RemoteParty::Domain(name.into()), ..parties.clone() });
+        others.filter_map(|parties| parties.call(link)).chain(parties.call(link)).collect()
+    }
+
     /// `None` if another host reports the connection.
     pub(super) fn flow(&self, connection: ConnectionSnapshot) -> Option<NamedFlow> {
         let parties = self.parties(&connection.link(), connection.began, connection.last);
@@ -247,10 +257,9 @@ impl NamedFlow {
         Protocol::numbered(self.connection.protocol).map(|_| end.port())
     }
 
-    /// The call, if the client is a chosen local container.
-    pub(super) fn call(&self, is_chosen: &dyn Fn(&NamedParty) -> bool) -> Option<api::Call> {
-        let is_wanted = self.connection.outgoing && is_chosen(&self.parties.own);
-        is_wanted.then(|| self.parties.call(&self.connection.link())).flatten()
+    /// The local container.
+    pub(super) fn own(&self) -> &Arc<NamedParty> {
+        &self.parties.own
     }
 
     pub(super) fn view(&self, now: Now) -> FlowView<'_> {

@@ -4,10 +4,11 @@ use std::io::ErrorKind;
 use std::net::{TcpListener, UdpSocket};
 
 use hickory_proto::rr::rdata::svcb::{EchConfigList, SvcParamKey, SvcParamValue};
-use hickory_proto::rr::rdata::{CNAME, HTTPS, SVCB};
+use hickory_proto::rr::rdata::{CNAME, HTTPS, SRV, SVCB};
 use hickory_proto::rr::{Name, RData};
 
 use super::sites::{HOST, Sites, pass};
+use support::client_hello::hello;
 use support::dns::{can, code, data, dig};
 use support::netns::Netns;
 use support::zone_server::{address_record, record};
@@ -116,4 +117,33 @@ fn trap_7_a_name_opens_no_other_resolver_no_quic_and_no_encrypted_hello() {
     for question in ["a.test HTTPS", "a.test SVCB", "+tcp a.test HTTPS"] {
         assert_eq!(data(&sites.container, question), ["2 ."], "{}", dig(&sites.container, question));
     }
+}
+
+#[test]
+fn a_job_passes_under_the_rules_that_are_suggested_for_it() {
+    need!(can());
+    let sites = Sites::allowing("--ingress any", &[]);
+    let servers = [443, 80].map(|port| sites.listen(port));
+    let service = SRV::new(0, 0, 80, Name::from_ascii("cdn.test.").unwrap());
+    sites.zone.set_records("_http._tcp.mirror.test", vec![record("_http._tcp.mirror.test", RData::SRV(service))]);
+    let job = || {
+        // Two sites of one CDN, as for pip.
+        ["index.test", "files.test"].iter().for_each(|name| sites.resolve(name, "203.0.113.5"));
+        for name in ["index.test", "files.test"] {
+            let (client, accepted) = sites.pair(&servers[0], "203.0.113.5");
+            pass(&client, &accepted, &hello(name));
+        }
+        // apt calls the target of an SRV record by the mirror's name.
+        assert_eq!(data(&sites.container, "_http._tcp.mirror.test SRV"), ["0 0 80 cdn.test."]);
+        sites.resolve("cdn.test", "203.0.113.6");
+        let (client, accepted) = sites.pair(&servers[1], "203.0.113.6");
+        pass(&client, &accepted, b"GET / HTTP/1.1\r\nHost: mirror.test\r\n\r\n");
+    };
+    job();
+    let script = sites.host.ok("policy suggest box");
+    let targets = script.lines().filter_map(|line| line.strip_prefix("vxmesh policy allow box "));
+    let targets = targets.filter(|target| target.contains(".test")).collect::<Vec<_>>().join(" ");
+    assert_eq!(targets, "_http._tcp.mirror.test:80 cdn.test:80 files.test:443 index.test:443 mirror.test:80");
+    sites.host.ok(&format!("policy allow box {targets}"));
+    job();
 }
