@@ -131,7 +131,7 @@ impl NamedQuery {
 
     /// Converts to the API form. `epoch` is the zero of the data plane's clock.
     pub(super) fn show(&self, epoch: SystemTime) -> api::DnsQuery {
-        let DnsSummary { name, record_type, rcode, addresses } = self.answer.clone();
+        let DnsSummary { name, record_type, rcode, addresses, .. } = self.answer.clone();
         api::DnsQuery {
             time: timestamp(epoch, self.at),
             node_name: self.client.party.node_name.clone().unwrap_or_default(),
