@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
+use vxmesh::core::hidden::is_in_name_range;
 use vxmesh::core::limits::relay::{RelayBudget, RelayLimiter};
 use vxmesh::core::seal::cipher::{CipherBackend, CipherSuite};
 use vxmesh::core::seal::{
@@ -25,7 +26,7 @@ pub(super) struct LinkHost {
     pub(super) router: Option<usize>,
     /// Empty while the daemon is down.
     shards: Vec<ShardSessions>,
-    generation: u64,
+    pub(super) generation: u64,
     pub(super) budget: Arc<RelayBudget>,
     limiter: RelayLimiter,
     pub(super) output: Vec<SealDatagram>,
@@ -110,7 +111,8 @@ impl LinkHost {
         let mut bytes = [&vec![0; head], frame, &vec![0; tail]].concat();
         match shard.seal(now, (layout, ShardId::numbered(3)), vni, &mut bytes) {
             Ok(route) => {
-                assert!(route.translated, "a link with a hidden host has one port");
+                let is_public = !is_in_name_range(self.vtep) && !is_in_name_range(to);
+                assert!(route.translated || is_public, "a link with a hidden host has one port");
                 self.output.push(SealDatagram { to: route.to, bytes, mode: SendMode::Deliver });
             }
             Err(reason) => self.count(reason),

@@ -2,6 +2,7 @@
 
 mod host;
 mod router;
+mod stranger;
 mod world;
 
 use std::net::SocketAddr;
@@ -179,6 +180,21 @@ fn any_host_may_restart() {
         world.run(seconds(7));
         world.start(0);
         assert!(world.longest_gap(&[(0, a)], seconds(8)) <= seconds(4), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_hidden_host_may_come_back_elsewhere_with_an_earlier_clock() {
+    for seed in seeds(2) {
+        let (mut world, a, b) = two_homes(seed, 1, [Home, Symmetric]);
+        world.run(seconds(10));
+        let router = world.add_router(Home);
+        world.move_host(a, router, 2);
+        world.hosts[a].generation = 0;
+        world.start(a);
+        let flows = [(0, a), (a, 0), (a, b), (b, a)];
+        world.longest_gap(&flows, seconds(20));
+        assert!(world.longest_gap(&flows, seconds(2)) <= NO_GAP, "seed {seed}");
     }
 }
 

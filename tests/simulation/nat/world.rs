@@ -27,6 +27,14 @@ struct Flight {
     bytes: Vec<u8>,
 }
 
+/// A datagram as somebody sees it who reads the internet's hop.
+#[derive(Clone)]
+pub(super) struct Captured {
+    pub(super) from: SocketAddr,
+    pub(super) to: SocketAddr,
+    pub(super) bytes: Vec<u8>,
+}
+
 pub(super) struct NatWorld {
     pub(super) now: Duration,
     pub(super) dice: Dice,
@@ -39,6 +47,10 @@ pub(super) struct NatWorld {
     pub(super) destinations: BTreeMap<IpAddr, usize>,
     /// Bytes of the longest datagram so far.
     pub(super) longest: usize,
+    /// All datagrams that have crossed the internet, if a test asks for them.
+    pub(super) capture: Option<Vec<Captured>>,
+    /// Sends a copy of a share of them, in thousandths, from this address. It arrives before the original.
+    pub(super) racer: Option<(SocketAddr, u32)>,
     is_ipv6: bool,
     public_addresses: u8,
     flights: BTreeMap<(Duration, u64), Flight>,
@@ -58,6 +70,8 @@ impl NatWorld {
             cut,
             destinations,
             longest: 0,
+            capture: None,
+            racer: None,
             is_ipv6: seed % 3 == 2,
             public_addresses: 0,
             flights,
@@ -213,11 +227,25 @@ impl NatWorld {
             self.longest = self.longest.max(bytes.len());
             let ttl = if let SendMode::Opening(ttl) = mode { ttl } else { 64 };
             let Some((from, lan, ttl)) = self.leave(at, to, ttl) else { continue };
+            if let Some(capture) = self.capture.as_mut().filter(|_| lan.is_none() && ttl > 1) {
+                capture.push(Captured { from, to, bytes: bytes.clone() });
+                if let Some((from, share)) = self.racer
+                    && self.dice.chance(share)
+                {
+                    self.inject(Captured { from, to, bytes: bytes.clone() });
+                }
+            }
             for (delay, bytes) in self.network.carry(&mut self.dice, bytes) {
                 self.sent += 1;
                 self.flights.insert((self.now + delay, self.sent), Flight { from, to, lan, ttl, bytes });
             }
         }
+    }
+
+    /// Delivers a stranger's datagram before all that are on their way.
+    pub(super) fn inject(&mut self, Captured { from, to, bytes }: Captured) {
+        self.sent += 1;
+        self.flights.insert((self.now, self.sent), Flight { from, to, lan: None, ttl: 64, bytes });
     }
 
     /// A datagram's source, LAN and TTL at the far side of the internet's hop.

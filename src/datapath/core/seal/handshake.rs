@@ -1,4 +1,7 @@
 //! Handles incoming handshake messages: initiations, responses and cookie replies.
+//!
+//! A message's source never becomes a path by itself. A session has the path on which this host's message has left,
+//! and that is a new one only if the present path does not answer.
 
 use std::net::SocketAddr;
 
@@ -9,7 +12,7 @@ use super::noise::{
     COOKIE_NONCE_LEN, HandshakeMessage, HandshakeResponder, INITIATION_MAC1, InitiationStamp, RESPONSE_MAC1,
     ResponsePayload, SEALED_COOKIE_LEN, choose,
 };
-use super::path::LinkPath;
+use super::path::{LinkKind, LinkPath};
 use super::peer::MAX_FORGED_RESPONSES;
 use super::session::{SealSession, SessionParams};
 use crate::core::Now;
@@ -77,19 +80,12 @@ impl Seal {
             self.suspect(now, source.address(), HandshakeFailure::Identity);
             return Err((DropReason::HandshakeStranger, None));
         };
-        let source = self.links[at].path_back(source);
-        self.check_replay(now, at, source, responder.hello.stamp)?;
+        self.check_replay(now, at, responder.hello.stamp)?;
         self.answer(now, at, source, (ring, index), responder)
     }
 
     /// Replay check: an authentic initiation must have a higher [`InitiationStamp`] than the peer's last one.
-    fn check_replay(
-        &mut self,
-        now: Now,
-        at: usize,
-        source: LinkPath,
-        stamp: InitiationStamp,
-    ) -> Result<(), HandshakeDrop> {
+    fn check_replay(&mut self, now: Now, at: usize, stamp: InitiationStamp) -> Result<(), HandshakeDrop> {
         let link = &mut self.links[at];
         if link.contested {
             return Err((DropReason::HandshakeStranger, Some(at)));
@@ -98,10 +94,13 @@ impl Seal {
             link.stamp = Some((stamp, now));
             return Ok(());
         }
+        if link.admit_stale(now) {
+            return Ok(());
+        }
         // Either a replay, or the peer was rolled back to an earlier state and repeats its stamps. Its response to
-        // an initiation of this host will show which.
+        // an initiation of this host will show which. A stranger could pass that on, so it never goes to the source.
         if link.is_stale(now) {
-            self.begin(now, at, Some(source));
+            self.begin(now, at, None);
         }
         Err((DropReason::HandshakeReplay, Some(at)))
     }
@@ -117,7 +116,8 @@ impl Seal {
         let forged = (DropReason::HandshakeForged, Some(at));
         let (offered, grouped) = (responder.hello.suites.clone(), responder.hello.grouped);
         let suite = choose(&self.offer.suites, &offered);
-        let translated = source != LinkPath::Direct(self.links[at].home);
+        let back = self.links[at].path_back(source);
+        let translated = back != LinkPath::Direct(self.links[at].home);
         let suites = self.offer.suites.clone();
         let reply = ResponsePayload { suite, translated, suites, grouped: self.kind.grouped };
         let index = self.number(at);
@@ -126,7 +126,7 @@ impl Seal {
         let (mut message, split) = responder.answer(theirs, index, &reply).ok_or(forged)?;
         let key = self.shared.as_ref().and_then(|shared| shared.keys.get(&ring)).ok_or(forged)?;
         key.sign(&peer, &mut message, RESPONSE_MAC1);
-        self.send(now, source, message);
+        self.send(now, back, message);
         let terms = SessionParams {
             index,
             theirs,
@@ -134,7 +134,7 @@ impl Seal {
             ours: false,
             began: now,
             made: now,
-            route: source,
+            route: back,
             translated: false,
             grouped,
         };
@@ -144,7 +144,7 @@ impl Seal {
             link.failure = Some((HandshakeFailure::Cipher(offered), now));
             return Err((DropReason::HandshakeCipher, Some(at)));
         };
-        link.responded(now, session);
+        link.responded(now, source, session);
         self.by_index.insert(index, at);
         self.settle(at);
         Ok(())
@@ -177,7 +177,7 @@ impl Seal {
             link.failure = Some((HandshakeFailure::Identity, now));
             return Err(forged);
         };
-        let (ring, began) = (pending.ring, pending.sent);
+        let (ring, began, route) = (pending.ring, pending.sent, pending.to);
         let terms = SessionParams {
             index: receiver,
             theirs,
@@ -185,7 +185,7 @@ impl Seal {
             ours: true,
             began,
             made: now,
-            route: link.path_back(source),
+            route,
             translated: reply.translated,
             grouped: reply.grouped,
         };
@@ -197,6 +197,12 @@ impl Seal {
             self.by_index.remove(&receiver);
             return Err((DropReason::HandshakeCipher, Some(at)));
         };
+        // A hidden host answers a public one's relayed call directly. That names an address, and does not validate it.
+        if route.direct().is_none() && link.is_kind(LinkKind::ToHidden) && link.is_path_doubted() {
+            self.by_index.remove(&receiver);
+            self.begin(now, at, Some(source));
+            return Ok(());
+        }
         if let Some((bytes, to)) = link.initiated(now, session).zip(link.path()) {
             self.send(now, to, bytes);
         }

@@ -42,6 +42,13 @@ pub struct SessionKeyring {
     pub(super) is_hidden: bool,
 }
 
+impl SessionKeyring {
+    /// Whether frames for this VTEP are sealed, and go to another address.
+    pub(crate) fn is_translated(&self, vtep: IpAddr) -> bool {
+        self.peers.get(&vtep).copied().flatten().is_some_and(|(_, route)| route.translated)
+    }
+}
+
 /// A shard's sealed, opened and dropped datagrams since the last report.
 #[derive(Debug, Default)]
 pub struct SealUsage {

@@ -7,7 +7,7 @@
 //! | 1 | a gossip datagram or a path probe |
 //! | 2 | to a relay: the receiver's name, and a datagram of the link with this receiver |
 //! | 3 | from a relay: the sender's VTEP, and that datagram |
-//! | 4 | the reply to an echo: its token, and its source address and port unless it was relayed |
+//! | 4 | the reply to an echo: its token, and the reply's destination address and port unless it is relayed |
 //! | 5 | flags, and the addresses and ports at which the sender may be reached |
 //! | 6 | an echo: flags, and a token of 8 bytes |
 //! | 7 | as 1, behind as many zeros as a relay would add |
@@ -31,7 +31,7 @@ const FLAG_SYMMETRIC: u8 = 2;
 /// The most addresses in one offer: four local ones, and two at which public members see the host.
 pub(super) const MAX_CANDIDATES: usize = 6;
 
-/// Proves that a reply belongs to an echo on the same path.
+/// Random for each echo, so a reply proves that the peer has received this one.
 pub(super) type EchoToken = [u8; 8];
 
 /// The VNI of messages.

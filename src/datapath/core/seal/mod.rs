@@ -176,7 +176,7 @@ impl Seal {
     pub fn new(now: Now, grouped: bool, mut offer: CipherOffer, generation: u64, seed: [u8; 32]) -> Seal {
         let mut seeds = SeedRatchet::new(seed);
         // Not from the ratchet: the handshakes of a seed are test vectors.
-        let traversal = NatTraversal::new(derive(&seed, "vxmesh data echo tokens"));
+        let traversal = NatTraversal::new(SeedRatchet::new(*derive(&seed, "vxmesh data echo tokens")));
         offer.suites.retain(|suite| offer.backend.maker(*suite).is_some());
         Seal {
             kind: LocalSessionParams { backend: offer.backend, grouped },
@@ -324,7 +324,7 @@ impl Seal {
         let elsewhere = self.links[at].note_received(now, index, heard);
         self.settle(at);
         if elsewhere.is_some() {
-            self.begin(now, at, elsewhere.map(LinkPath::Direct));
+            self.begin(now, at, elsewhere);
         }
     }
 
@@ -498,7 +498,7 @@ impl Seal {
             let mut mac1 = [0; HANDSHAKE_MAC_LEN];
             mac1.copy_from_slice(&message[INITIATION_MAC1..][..HANDSHAKE_MAC_LEN]);
             let ring = shared.primary;
-            Ok((PendingInitiation { initiator, index, ring, mac1, sent: now, forged: 0 }, message))
+            Ok((PendingInitiation { initiator, index, ring, mac1, sent: now, to, forged: 0 }, message))
         });
         match pending {
             Ok((pending, message)) => {

@@ -1,12 +1,15 @@
 //! The path of a link with a hidden host: direct or through a relay, and the echoes that keep it true.
 //!
-//! Each host chooses the path on which it sends, and sessions do not depend on paths. A path counts once an echo has
-//! come back on it, or a handshake has used it, as in QUIC's path validation (RFC 9000 section 8.2). A datagram from a
-//! new address moves nothing by itself: anybody can send a copy from anywhere. The echoes also hold NAT mappings open.
+//! Each host chooses the path on which it sends, and sessions do not depend on paths. A path counts once the peer has
+//! answered an echo or a handshake message that *left* on it, as in QUIC's path validation (RFC 9000 section 8.2). The
+//! answer's source proves nothing: anybody can send a copy from anywhere. A stranger can also pass a challenge on, so
+//! another address gets none while the present path answers. The echoes also hold NAT mappings open.
 
+use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::message::EchoToken;
 use super::punch::{HolePunch, PunchStep, RelayReason};
 use crate::core::Now;
 
@@ -22,6 +25,10 @@ const LOST_ECHOES_TO_DOUBT: u8 = 2;
 const LOST_ECHOES_TO_HANDSHAKE: u8 = 3;
 /// After this many, the path is given up. That is 5 s after its end at the latest, and TCP retransmits after 6.2 s.
 const LOST_ECHOES_TO_GIVE_UP: u8 = 6;
+/// A reply must show that the peer is on a path now, not that it once was.
+const ECHO_LIFETIME: Now = Duration::from_secs(10);
+/// A round of hole punching sends up to 30.
+const MAX_PENDING_ECHOES: usize = 64;
 /// After a change of this host's address, the relays must find it before an offer can be answered.
 const OFFER_DELAY_AFTER_MOVE: Now = Duration::from_millis(500);
 
@@ -37,6 +44,11 @@ pub enum LinkPath {
 }
 
 impl LinkPath {
+    /// `None` for a relayed path.
+    pub(super) fn direct(self) -> Option<SocketAddr> {
+        if let LinkPath::Direct(address) = self { Some(address) } else { None }
+    }
+
     /// Stands for the other end in cookies, rate limits and counters.
     pub fn address(self) -> SocketAddr {
         match self {
@@ -77,6 +89,13 @@ pub(super) enum PathAction {
     Punch(PunchStep),
 }
 
+/// An echo without a reply so far.
+struct PendingEcho {
+    token: EchoToken,
+    path: LinkPath,
+    sent: Now,
+}
+
 pub(super) struct NatPath {
     pub(super) kind: LinkKind,
     /// The peer's VTEP and port.
@@ -91,6 +110,12 @@ pub(super) struct NatPath {
     /// When the last echo left. `None` if the next is due at once.
     checked_at: Option<Now>,
     lost_echoes: u8,
+    /// Oldest first.
+    pending_echoes: VecDeque<PendingEcho>,
+    /// Whether the peer was heard from another address since the last echo.
+    is_heard_elsewhere: bool,
+    /// The addresses in the peer's last offer of candidates.
+    pub(super) offered: Vec<IpAddr>,
     /// Whether frames or gossip have left since the last echo.
     is_used: bool,
     /// The peer is one of this host's relays, and tells it of a new address.
@@ -114,6 +139,9 @@ impl NatPath {
             published: None,
             checked_at: None,
             lost_echoes: 0,
+            pending_echoes: VecDeque::new(),
+            is_heard_elsewhere: false,
+            offered: Vec::new(),
             is_used: false,
             is_own_relay: false,
             is_silent: false,
@@ -157,8 +185,15 @@ impl NatPath {
         self.checked_at = None;
     }
 
+    /// The peer was heard from another address, so the present path may have ended (RFC 9000 section 9.3.3). Between
+    /// two hidden hosts that is normal, since each chooses its own path.
+    pub(super) fn check_soon(&mut self) {
+        self.is_heard_elsewhere = self.kind != LinkKind::BetweenHidden;
+    }
+
     fn check_at(&self) -> Now {
         let interval = match self.lost_echoes {
+            0 if self.is_heard_elsewhere => ECHO_RETRY,
             0 if self.is_used || self.is_own_relay => BUSY_CHECK_INTERVAL,
             0 => IDLE_CHECK_INTERVAL,
             _ if self.is_silent => SILENT_ECHO_RETRY,
@@ -183,6 +218,7 @@ impl NatPath {
             }
             actions.push(PathAction::Check);
             (self.checked_at, self.lost_echoes, self.is_used) = (Some(now), self.lost_echoes + 1, false);
+            self.is_heard_elsewhere = false;
         }
         actions.extend(self.punch.tick(now).map(PathAction::Punch));
         actions
@@ -223,14 +259,34 @@ impl NatPath {
         }
     }
 
-    /// Whether an echo that comes back from this address would move the link there. A hidden host has one address
-    /// towards a public one. Two hidden hosts may have several good paths, and must not alternate between them.
-    pub(super) fn would_take(&self, address: SocketAddr) -> bool {
-        let is_doubted = self.direct.is_none() || self.is_silent || self.lost_echoes >= LOST_ECHOES_TO_DOUBT;
-        self.direct != Some(address) && (self.kind == LinkKind::ToHidden || is_doubted)
+    /// Whether there is no direct path that answers.
+    pub(super) fn is_doubted(&self) -> bool {
+        self.direct.is_none() || self.is_silent || self.lost_echoes >= LOST_ECHOES_TO_DOUBT
     }
 
-    /// An echo has come back on this path.
+    /// Whether the reply to an echo to this address would move the link there. A public peer has signed its VTEP, so
+    /// that one is better than any other.
+    pub(super) fn would_take(&self, address: SocketAddr) -> bool {
+        let is_vtep = self.kind == LinkKind::ToPublic && address == self.home;
+        self.direct != Some(address) && (is_vtep || self.is_doubted())
+    }
+
+    /// Records an echo that leaves on this path.
+    pub(super) fn note_echo(&mut self, now: Now, token: EchoToken, path: LinkPath) {
+        self.pending_echoes.retain(|echo| now < echo.sent + ECHO_LIFETIME);
+        if self.pending_echoes.len() >= MAX_PENDING_ECHOES {
+            self.pending_echoes.pop_front();
+        }
+        self.pending_echoes.push_back(PendingEcho { token, path, sent: now });
+    }
+
+    /// The path that a reply validates, wherever it comes from (RFC 9000 section 8.2.3). Each token counts once.
+    pub(super) fn take_echo(&mut self, now: Now, token: EchoToken) -> Option<LinkPath> {
+        let at = self.pending_echoes.iter().position(|echo| echo.token == token && now < echo.sent + ECHO_LIFETIME)?;
+        self.pending_echoes.remove(at).map(|echo| echo.path)
+    }
+
+    /// The peer has answered what left on this path.
     pub(super) fn confirm(&mut self, path: LinkPath) {
         if let LinkPath::Direct(address) = path
             && self.would_take(address)
@@ -242,10 +298,11 @@ impl NatPath {
         }
     }
 
-    /// A handshake has used this path. `is_first`: there was no session before it.
+    /// The peer has answered a handshake message that left on this path. `is_first`: there was no session before it.
     pub(super) fn establish(&mut self, now: Now, path: LinkPath, is_first: bool) {
         match path {
-            LinkPath::Direct(address) => self.take_direct(address),
+            LinkPath::Direct(address) if is_first => self.take_direct(address),
+            LinkPath::Direct(_) => {}
             LinkPath::Relayed { relay, .. } => {
                 self.relay = Some(relay);
                 if is_first {

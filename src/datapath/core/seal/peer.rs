@@ -52,6 +52,8 @@ const NAT_KEEPALIVE_INTERVAL: Now = Duration::from_secs(25);
 /// Most sessions that only open datagrams. There is usually one. If responses are lost, the peer
 /// repeats its initiation, and each makes a session.
 const MAX_RECEIVE_ONLY_SESSIONS: usize = 4;
+/// From this initiation without a session on, a public peer may be at another address than its route.
+const INITIATIONS_TO_DOUBT: u32 = 2;
 /// Most forged responses to one initiation that are decrypted.
 pub(super) const MAX_FORGED_RESPONSES: u32 = 4;
 
@@ -75,6 +77,8 @@ pub(super) struct PendingInitiation {
     pub(super) ring: u32,
     pub(super) mac1: [u8; HANDSHAKE_MAC_LEN],
     pub(super) sent: Now,
+    /// The path that a response validates.
+    pub(super) to: LinkPath,
     /// Responses that were not authentic.
     pub(super) forged: u32,
 }
@@ -91,7 +95,7 @@ pub(super) struct PeerSessions {
     pub(super) peer: SealPeer,
     /// The address and port of the peer's VTEP.
     pub(super) home: SocketAddr,
-    /// The address of the peer in the last handshake.
+    /// The address that the last handshake has validated.
     pub(super) route: SocketAddr,
     /// Takes the place of `route` if either host is hidden.
     pub(super) nat: Option<NatPath>,
@@ -120,9 +124,10 @@ pub(super) struct PeerSessions {
     /// When the last frame was sealed, and when the last datagram was opened. Shards report both late, in any order.
     last_sent_at: Now,
     last_received_at: Now,
-    /// Another address that the peer was heard from. This host has sent an initiation there,
-    /// without an answer so far.
-    probed: Option<IpAddr>,
+    /// The last other address that the peer was heard from. Each causes one check of the route.
+    heard_at: Option<IpAddr>,
+    /// That address, until it has had its one initiation or the route has answered.
+    candidate: Option<SocketAddr>,
     cookie: Option<(HandshakeCookie, Now)>,
     pub(super) streak: Option<SessionStreak>,
     /// Why and when the last handshake failed.
@@ -160,7 +165,8 @@ impl PeerSessions {
             nat_keepalive_at: None,
             last_sent_at: Now::ZERO,
             last_received_at: Now::ZERO,
-            probed: None,
+            heard_at: None,
+            candidate: None,
             cookie: None,
             streak: None,
             failure: None,
@@ -237,7 +243,7 @@ impl PeerSessions {
         self.sessions().map(|session| session.terms.index).chain(self.pending.iter().map(|p| p.index))
     }
 
-    fn is_kind(&self, kind: LinkKind) -> bool {
+    pub(super) fn is_kind(&self, kind: LinkKind) -> bool {
         self.nat.as_ref().is_some_and(|path| path.kind == kind)
     }
 
@@ -260,15 +266,40 @@ impl PeerSessions {
         self.nat.as_ref().filter(|path| path.kind != LinkKind::ToPublic && self.current.is_some())?.current()
     }
 
-    /// The path for the answer to a handshake message. A public host that calls through a relay is answered directly,
-    /// and so learns the address.
+    /// The path for the answer to an initiation or an echo. Anybody may have sent a copy of it, so an unknown source
+    /// gets the answer only if the present path is in doubt. A public host that calls through a relay is answered
+    /// directly, and so learns the address.
     pub(super) fn path_back(&self, source: LinkPath) -> LinkPath {
         match source {
             LinkPath::Relayed { relay, .. } if self.is_kind(LinkKind::BetweenHidden) => {
                 LinkPath::Relayed { relay, peer: self.peer.vtep }
             }
             LinkPath::Relayed { .. } => LinkPath::Direct(self.home),
-            direct => direct,
+            LinkPath::Direct(address) if address == self.home && self.is_public() => source,
+            LinkPath::Direct(_) => self.path().filter(|_| !self.is_path_doubted()).unwrap_or(source),
+        }
+    }
+
+    /// Whether the peer accepts datagrams at its VTEP.
+    fn is_public(&self) -> bool {
+        self.nat.as_ref().is_none_or(|path| path.kind == LinkKind::ToPublic)
+    }
+
+    /// Whether the present path has failed to answer. Only this host's own challenges count, which are echoes or else
+    /// initiations: the response to a replayed initiation goes unanswered on the best of paths.
+    pub(super) fn is_path_doubted(&self) -> bool {
+        match &self.nat {
+            Some(path) if self.current.is_some() => path.is_doubted(),
+            _ => !self.is_public() || self.attempts >= INITIATIONS_TO_DOUBT,
+        }
+    }
+
+    /// Challenges the present path soon, because the peer was heard on another. Hosts before 0.3 know no echoes.
+    pub(super) fn check_path(&mut self, now: Now) {
+        let soon = now + INITIATION_RETRY;
+        match &mut self.nat {
+            Some(path) => path.check_soon(),
+            None => self.begin_at = Some(self.begin_at.map_or(soon, |at| at.min(soon))),
         }
     }
 
@@ -292,10 +323,11 @@ impl PeerSessions {
         self.begin_at = self.begin_at.map(|at| at.min(soonest));
     }
 
-    /// Where to send the next initiation. Goes to the address where the peer was last heard, and
-    /// every other time to the peer's VTEP. `None` for a hidden peer without an address or a relay.
+    /// Where to send the next initiation. Goes to the route, every other time to the peer's VTEP, and to a candidate
+    /// once both have failed. `None` for a hidden peer without an address or a relay.
     pub(super) fn target(&self) -> Option<LinkPath> {
         match &self.nat {
+            None if self.candidate.is_some() && self.is_path_doubted() => self.candidate.map(LinkPath::Direct),
             None => Some(LinkPath::Direct(if self.attempts.is_multiple_of(2) { self.route } else { self.home })),
             Some(path) => path.handshake_target(self.attempts),
         }
@@ -350,12 +382,21 @@ impl PeerSessions {
         }
     }
 
-    /// Whether to answer an old initiation with one of this host. An initiation that may just have
-    /// been delayed or duplicated gets no answer.
+    /// Whether an old initiation is a reason for one of this host. One that may just have been delayed or duplicated
+    /// is not.
     pub(super) fn is_stale(&self, now: Now) -> bool {
         let settled = self.stamp.is_some_and(|(_, at)| at + MIN_INITIATION_INTERVAL <= now);
         let known = self.peer.wanted || self.current.is_some();
         settled && known && self.may_initiate(now)
+    }
+
+    /// Lets an old initiation of a hidden peer pass now and then, if its path was given up. This host may have no way
+    /// to call one that comes back with an earlier clock. Only the initiator can use the response.
+    pub(super) fn admit_stale(&mut self, now: Now) -> bool {
+        let is_lost = |path: &NatPath| path.kind == LinkKind::ToHidden && (path.is_silent || self.current.is_none());
+        let is_lost = self.nat.as_ref().is_some_and(is_lost);
+        let stamp = self.stamp.as_mut().filter(|(_, at)| is_lost && *at + MIN_INITIATION_INTERVAL <= now);
+        stamp.map(|(_, at)| *at = now).is_some()
     }
 
     /// Records that an initiation was sent, or could not be made, and schedules the retransmission with backoff and
@@ -365,6 +406,7 @@ impl PeerSessions {
         // A public host cannot tell a hidden one that it is back, and all their gossip waits for the link.
         let doublings = self.nat.as_ref().map_or(4, |path| if path.kind == LinkKind::ToPublic { 1 } else { 2 });
         let wait = INITIATION_RETRY * (1 << self.attempts.min(doublings));
+        self.candidate = self.candidate.filter(|_| !self.is_path_doubted());
         self.attempts = self.attempts.saturating_add(1);
         self.begun = Some(now);
         self.begin_at = self.peer.wanted.then(|| now + wait + Duration::from_millis(jitter.into()));
@@ -397,14 +439,18 @@ impl PeerSessions {
         self.keepalive(now)
     }
 
-    /// Adds a session that the peer has started. If the peer does not use it soon, this host starts
-    /// its own.
-    pub(super) fn responded(&mut self, now: Now, session: SealSession) {
-        self.attempts = 0;
-        self.begin_at = self.begin_at.map(|at| match self.current {
-            Some(_) => at.max(now + SESSION_CONFIRM_TIMEOUT),
-            None => now + SESSION_CONFIRM_TIMEOUT,
-        });
+    /// Adds a session that the peer has started from `source`. If the peer does not use it soon, this host starts its
+    /// own.
+    pub(super) fn responded(&mut self, now: Now, source: LinkPath, session: SealSession) {
+        if source.direct().is_some() && source != session.terms.route {
+            self.check_path(now);
+        } else {
+            self.attempts = 0;
+            self.begin_at = self.begin_at.map(|at| match self.current {
+                Some(_) => at.max(now + SESSION_CONFIRM_TIMEOUT),
+                None => now + SESSION_CONFIRM_TIMEOUT,
+            });
+        }
         self.keep(session);
     }
 
@@ -465,9 +511,9 @@ impl PeerSessions {
         session.ok_or(DropReason::SealedUnknownKey)?.lanes.open(now, header, datagram)
     }
 
-    /// Updates counters and timers for datagrams that were opened in a session. Returns an address if a handshake
-    /// should go there.
-    pub(super) fn note_received(&mut self, now: Now, index: u32, heard: OpenedStats) -> Option<SocketAddr> {
+    /// Updates counters and timers for datagrams that were opened in a session. Returns a path if a handshake should
+    /// take it.
+    pub(super) fn note_received(&mut self, now: Now, index: u32, heard: OpenedStats) -> Option<LinkPath> {
         let OpenedStats { datagrams, frames, last, source } = heard;
         self.opened += datagrams;
         self.last_received_at = self.last_received_at.max(last);
@@ -486,16 +532,16 @@ impl PeerSessions {
         self.elsewhere(now, source.ip())
     }
 
-    /// Roaming: if a datagram came from a new address, the peer may have moved. Returns that address once, for a
-    /// handshake. Only the IP address counts, since frames leave from many ports. Links with a hidden host move by
-    /// echoes instead.
-    fn elsewhere(&mut self, now: Now, source: IpAddr) -> Option<SocketAddr> {
-        let elsewhere = self.nat.is_none() && source != self.route.ip() && self.probed != Some(source);
+    /// Roaming: if a datagram came from a new address, the peer may have moved, or a stranger's copy was faster.
+    /// Returns the path for a handshake that tells which. Only the IP address counts, since frames leave from many
+    /// ports. Links with a hidden host move by echoes instead.
+    fn elsewhere(&mut self, now: Now, source: IpAddr) -> Option<LinkPath> {
+        let elsewhere = self.nat.is_none() && source != self.route.ip() && self.heard_at != Some(source);
         if !elsewhere || !self.may_initiate(now) {
             return None;
         }
-        self.probed = Some(source);
-        Some(SocketAddr::new(source, self.home.port()))
+        (self.heard_at, self.candidate) = (Some(source), Some(SocketAddr::new(source, self.home.port())));
+        if source == self.home.ip() { Some(LinkPath::Direct(self.home)) } else { self.target() }
     }
 
     /// Makes the session of a received datagram the current one, if it is better.
@@ -517,11 +563,11 @@ impl PeerSessions {
 
     /// Makes a session the current one.
     fn establish(&mut self, now: Now, session: SealSession) {
-        (self.failure, self.changed) = (None, true);
+        (self.failure, self.candidate, self.changed) = (None, None, true);
         if let LinkPath::Direct(route) = session.terms.route
             && route != self.route
         {
-            (self.route, self.probed) = (route, None);
+            (self.route, self.heard_at) = (route, None);
         }
         if let Some(path) = &mut self.nat {
             path.establish(now, session.terms.route, self.current.is_none());

@@ -39,7 +39,7 @@ pub(super) struct SessionParams {
     pub(super) began: Now,
     /// When the keys were agreed on.
     pub(super) made: Now,
-    /// The path of the peer's handshake message.
+    /// The path on which this host's handshake message has left. A session in use proves that it leads to the peer.
     pub(super) route: LinkPath,
     /// The peer sees this host behind NAT.
     pub(super) translated: bool,

@@ -5,18 +5,17 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use zeroize::Zeroizing;
-
 use super::links::{Links, SendMode};
 use super::message::{CandidateOffer, EchoToken, LinkMessage, MAX_CANDIDATES};
 use super::path::{LinkKind, LinkPath, PathAction};
 use super::peer::{PeerSessions, SealPeer};
 use super::punch::{PunchStep, RelayReason};
+use super::seeds::SeedRatchet;
 use crate::core::Now;
 use crate::core::hidden::is_in_name_range;
 use crate::core::hidden::{RELAYS_PER_HOST, is_hidden, relay_rank};
-use crate::core::keys::derive;
 use crate::core::node_id::NodeId;
+use crate::wire::sealed;
 
 const MAX_LOCAL_CANDIDATES: usize = 4;
 /// Gossip datagrams that wait for the daemon, and as many that wait for a link's first handshake.
@@ -57,18 +56,17 @@ pub(super) struct NatTraversal {
     /// Counts the changes of `seen`. Each makes all paths due.
     pub(super) moves: u64,
     reported_moves: u64,
-    /// Keys the tokens of echoes.
-    secret: Zeroizing<[u8; 32]>,
+    echo_tokens: SeedRatchet,
     pub(super) received: VecDeque<Vec<u8>>,
     /// Gossip for peers without a session, with its time.
     unsent: VecDeque<(Now, IpAddr, Vec<u8>)>,
 }
 
 impl NatTraversal {
-    pub(super) fn new(secret: Zeroizing<[u8; 32]>) -> NatTraversal {
+    pub(super) fn new(echo_tokens: SeedRatchet) -> NatTraversal {
         let (local, received, unsent) = Default::default();
         let (name, seen, moves, reported_moves) = (None, None, 0, 0);
-        NatTraversal { name, is_needed: false, local, seen, moves, reported_moves, secret, received, unsent }
+        NatTraversal { name, is_needed: false, local, seen, moves, reported_moves, echo_tokens, received, unsent }
     }
 
     pub(super) fn take_seen_address(&mut self) -> Option<SocketAddr> {
@@ -122,7 +120,7 @@ impl NatTraversal {
         }
     }
 
-    fn act(&self, now: Now, links: &mut Links<'_>, at: usize, action: PathAction, relays: &[(NodeId, IpAddr)]) {
+    fn act(&mut self, now: Now, links: &mut Links<'_>, at: usize, action: PathAction, relays: &[(NodeId, IpAddr)]) {
         match (action, links.all[at].path()) {
             (PathAction::Handshake, _) => links.all[at].handshake_soon(now),
             (PathAction::NextRelay, _) => self.take_next_relay(now, &mut links.all[at], relays),
@@ -149,20 +147,14 @@ impl NatTraversal {
 
     /// Handles a message of the peer at `at`, which has come on this path.
     pub(super) fn receive(&mut self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), message: LinkMessage) {
-        let (at, path) = from;
-        let source = if let LinkPath::Direct(source) = path { Some(source) } else { None };
+        let at = from.0;
         match message {
             LinkMessage::Gossip { datagram, .. } if self.received.len() < MAX_QUEUED_GOSSIP => {
                 self.received.push_back(datagram.to_vec());
             }
-            LinkMessage::Echo { token, is_answer } => {
-                links.tell(now, from, &LinkMessage::EchoReply { token, seen: source }, SendMode::Trial);
-                let is_new = links.all[at].nat.as_ref().zip(source).is_some_and(|(nat, to)| nat.would_take(to));
-                if is_new && !is_answer {
-                    self.echo(now, links, from, true, SendMode::Trial);
-                }
-            }
-            LinkMessage::EchoReply { token, seen } if token == self.token(&links.all[at], path) => {
+            LinkMessage::Echo { token, is_answer } => self.answer_echo(now, links, from, token, is_answer),
+            LinkMessage::EchoReply { token, seen } => {
+                let Some(path) = links.all[at].nat.as_mut().and_then(|nat| nat.take_echo(now, token)) else { return };
                 if let Some(seen) = seen {
                     self.note_seen(now, links, at, seen);
                 }
@@ -173,15 +165,36 @@ impl NatTraversal {
         }
     }
 
-    /// Only this host can make the token of a path, and the peer learns it only by receiving there. So no member can
-    /// direct this host's frames at a stranger.
-    fn token(&self, link: &PeerSessions, path: LinkPath) -> EchoToken {
-        let mac = derive(&self.secret, &format!("{} {path:?}", link.peer.vtep));
-        std::array::from_fn(|n| mac[n])
+    fn answer_echo(
+        &mut self,
+        now: Now,
+        links: &mut Links<'_>,
+        (at, source): (usize, LinkPath),
+        token: EchoToken,
+        is_answer: bool,
+    ) {
+        let link = &mut links.all[at];
+        let back = link.path_back(source);
+        if back != source {
+            link.check_path(now);
+        }
+        let nat = link.nat.as_ref().zip(source.direct());
+        let is_new = nat.is_some_and(|(nat, address)| nat.would_take(address));
+        // Two hidden hosts may use different paths, and 0.3 takes a reply only on the path of its echo.
+        let is_offered = back != source && nat.is_some_and(|(nat, address)| nat.offered.contains(&address.ip()));
+        for to in [back].into_iter().chain(is_offered.then_some(source)) {
+            links.tell(now, (at, to), &LinkMessage::EchoReply { token, seen: to.direct() }, SendMode::Trial);
+        }
+        if is_new && !is_answer {
+            self.echo(now, links, (at, source), true, SendMode::Trial);
+        }
     }
 
-    fn echo(&self, now: Now, links: &mut Links<'_>, to: (usize, LinkPath), is_answer: bool, mode: SendMode) {
-        let token = self.token(&links.all[to.0], to.1);
+    /// The peer learns the token only by receiving on the path. So no member can direct this host's frames at a
+    /// stranger.
+    fn echo(&mut self, now: Now, links: &mut Links<'_>, to: (usize, LinkPath), is_answer: bool, mode: SendMode) {
+        let token = self.echo_tokens.number().to_be_bytes();
+        links.all[to.0].nat.iter_mut().for_each(|nat| nat.note_echo(now, token, to.1));
         links.tell(now, to, &LinkMessage::Echo { token, is_answer }, mode);
     }
 
@@ -225,10 +238,11 @@ impl NatTraversal {
         links.tell(now, to, &LinkMessage::Candidates(offer), SendMode::Deliver);
     }
 
-    fn take_offer(&self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), offer: CandidateOffer) {
+    fn take_offer(&mut self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), offer: CandidateOffer) {
         let CandidateOffer { is_answer, is_symmetric, mut addresses } = offer;
         let path = links.all[from.0].nat.as_mut().filter(|path| path.kind == LinkKind::BetweenHidden);
         let (Some(path), LinkPath::Relayed { relay, .. }) = (path, from.1) else { return };
+        path.offered = addresses.iter().map(SocketAddr::ip).collect();
         if !is_answer {
             // The peer has lost the direct path, or has moved.
             path.relay = Some(relay);
@@ -255,6 +269,11 @@ fn send_gossip(now: Now, links: &mut Links<'_>, vtep: IpAddr, datagram: &[u8], i
     let Some(&at) = links.by_vtep.get(&vtep) else { return false };
     let link = &mut links.all[at];
     let Some(path) = link.path().filter(|_| link.current.is_some()) else { return false };
+    // Public hosts exchange no messages, and those before 0.3 know none.
+    if is_probe && link.nat.is_none() {
+        links.send(now, path, [&[sealed::PROBE], datagram].concat(), SendMode::Trial);
+        return true;
+    }
     link.nat.iter_mut().for_each(|nat| nat.note_traffic());
     let may_be_relayed = link.nat.as_ref().is_some_and(|nat| nat.kind == LinkKind::BetweenHidden);
     let is_padded = is_probe && may_be_relayed && matches!(path, LinkPath::Direct(_));

@@ -186,7 +186,7 @@ impl ShardForwarder {
                 if let Some(seen) = seal.take_seen_address() {
                     shared.seen_address.send_replace(Some(seen));
                 }
-                if let Some(keyring) = shared.is_sharded().then(|| seal.take_keyring()).flatten() {
+                if let Some(keyring) = seal.take_keyring() {
                     shared.keyring.store(Arc::new(keyring));
                     // Idle shards must wipe old keys too.
                     shared.wake_all();

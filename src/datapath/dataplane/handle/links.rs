@@ -11,10 +11,12 @@ use crate::dataplane::command::ShardCommand;
 use crate::dataplane::shared::LinkGossip;
 
 impl Dataplane {
-    /// Sends a gossip datagram or a path probe in the link with a VTEP, if either host is hidden. `false` if the
-    /// datagram must take the control port. [`Dataplane::probes`] brings those of other hosts.
+    /// Sends a gossip datagram or a path probe in the link with a VTEP, if either host is hidden. A probe also
+    /// follows sealed frames that go to another address than the VTEP. `false` if the caller must send the datagram.
+    /// [`Dataplane::probes`] brings those of other hosts.
     pub fn send_in_link(&self, vtep: IpAddr, datagram: &[u8], is_probe: bool) -> bool {
-        let takes_link = self.shared.plan.load().seals_all_to(vtep);
+        let takes_link =
+            self.shared.plan.load().seals_all_to(vtep) || is_probe && self.shared.keyring.load().is_translated(vtep);
         if takes_link {
             // A datagram that finds the queue full is lost.
             let _ = self.shared.gossip.push(LinkGossip { vtep, datagram: datagram.to_vec(), is_probe });

@@ -53,7 +53,7 @@ fn a_peer_that_moves_is_asked_where_it_is_heard() {
             world.run(seconds(30));
             world.host(mover).outside = elsewhere(7, PORT);
             world.send(mover, other, b"from elsewhere").unwrap();
-            world.run(millis(20));
+            world.run(seconds(4));
             assert_eq!(route(&mut world, other, mover).to, elsewhere(7, PORT));
             assert!(world.talks(1, 2));
             // And back.
@@ -68,7 +68,7 @@ fn a_peer_that_moves_is_asked_where_it_is_heard() {
 }
 
 #[test]
-fn an_address_that_does_not_answer_is_asked_once() {
+fn copies_of_frames_from_elsewhere_cost_one_handshake_on_the_route() {
     for backend in BACKENDS {
         let mut world = SealTestWorld::pair(backend);
         world.run(seconds(30));
@@ -79,8 +79,8 @@ fn an_address_that_does_not_answer_is_asked_once() {
             world.play(2, elsewhere(9, FRAME_SOURCE_PORT), &bytes).unwrap();
             world.run(seconds(1));
         }
-        let asked = world.log.iter().filter(|packet| packet.to == elsewhere(9, PORT)).count();
-        assert_eq!(asked, 1);
+        assert!(world.log.iter().all(|packet| packet.to != elsewhere(9, PORT)));
+        assert_eq!(world.count(sealed::INITIATION), 2);
         assert_eq!(route(&mut world, 2, 1).to, address(1));
         assert!(world.talks(1, 2));
     }
@@ -97,13 +97,52 @@ fn a_relayed_initiation_moves_nothing() {
         let (from, to) = if lost.from == address(1) { (1, 2) } else { (2, 1) };
         world.play(to, elsewhere(6, 666), &lost.bytes).unwrap();
         world.drain();
-        assert_eq!(world.last(sealed::RESPONSE).to, elsewhere(6, 666));
-        assert_eq!(route(&mut world, to, from).to, address(from), "not before it is used");
+        assert_eq!(world.last(sealed::RESPONSE).to, address(from));
         world.run(seconds(30));
         assert!(world.talks(1, 2));
         assert_eq!(route(&mut world, to, from).to, address(from));
         assert_eq!(world.report(1, 2).session.unwrap().handshakes, 2);
     }
+}
+
+#[test]
+fn the_source_of_a_response_moves_nothing() {
+    let mut world = SealTestWorld::pair(CipherBackend::Ring);
+    world.eats.insert(sealed::RESPONSE, 1);
+    world.run(millis(50));
+    let lost = world.last(sealed::RESPONSE);
+    let (from, to) = if lost.from == address(1) { (1, 2) } else { (2, 1) };
+    world.play(to, elsewhere(6, 666), &lost.bytes).unwrap();
+    assert_eq!(route(&mut world, to, from).to, address(from));
+    world.run(millis(50));
+    assert!(world.talks(1, 2));
+}
+
+#[test]
+fn a_translator_may_take_another_port() {
+    for (inside, other) in [(1, 2), (2, 1)] {
+        let mut world = SealTestWorld::pair(CipherBackend::Ring);
+        world.host(inside).outside = elsewhere(1, 60_001);
+        world.run(seconds(30));
+        world.host(inside).outside = elsewhere(1, 60_002);
+        world.send(inside, other, b"without an answer").unwrap();
+        world.run(seconds(20));
+        assert_eq!(route(&mut world, other, inside).to, elsewhere(1, 60_002));
+        assert!(world.talks(1, 2));
+    }
+}
+
+#[test]
+fn a_path_probe_takes_the_route_of_the_frames() {
+    let mut world = SealTestWorld::pair(CipherBackend::Ring);
+    world.host(2).outside = elsewhere(1, 60_001);
+    world.run(seconds(10));
+    assert!(!world.host(2).seal.take_keyring().unwrap().is_translated(address(1).ip()));
+    let (now, seal) = (world.now, &mut world.host(1).seal);
+    assert!(seal.take_keyring().unwrap().is_translated(address(2).ip()));
+    seal.send_gossip(now, address(2).ip(), vec![7; 3], true);
+    let probe = seal.output().unwrap();
+    assert_eq!((probe.to, probe.bytes), (elsewhere(1, 60_001), vec![sealed::PROBE, 7, 7, 7]));
 }
 
 #[test]
