@@ -103,7 +103,7 @@ fn a_connection_has_both_directions_and_is_reported_once_after_its_last_packet()
         lab.send(&tcp(flag::ACK | flag::FIN, 0));
         lab.receive(&tcp(flag::ACK, 0));
         let reports = lab.wait(5);
-        let [told] = reports[0].connections[..] else { panic!("{reports:?}") };
+        let [told] = &reports[0].connections[..] else { panic!("{reports:?}") };
         assert_eq!((told.peer, told.own.port()), (peer.parse::<SocketAddr>().unwrap(), 40_000));
         assert_eq!(
             (told.outgoing, told.outcome, told.stage),

@@ -27,7 +27,7 @@ fn a_call_to_an_address_that_nobody_has_is_a_dropped_connection() {
         let mut lab = AccountingFixture::new();
         (0..3).for_each(|_| lab.pass(WEB, TapDirection::Sent, &request));
         let reports = lab.wait(5);
-        let [failed] = reports[0].connections[..] else { panic!("{reports:?}") };
+        let [failed] = &reports[0].connections[..] else { panic!("{reports:?}") };
         let dropped = ConnectionOutcome::Dropped(DropReason::UnknownNeighbour);
         assert_eq!((failed.peer.ip().to_string(), failed.outcome), (target.to_owned(), dropped));
         assert_eq!((sum(&reports).connections, lab.table.due()), (1, None));
