@@ -1,5 +1,5 @@
 //! Benchmarks the AEAD ciphers, and chooses those that this host offers, the fastest first. AES-GCM and AEGIS are
-//! offered only if the CPU has AES instructions.
+//! offered only if the CPU has AES instructions, and each cipher only if it passes a known-answer test.
 
 use std::fmt;
 use std::hint::black_box;
@@ -56,7 +56,7 @@ impl fmt::Display for CipherRanking {
 fn choose(
     wanted: CipherSetting,
     is_supported: impl Fn(CipherSuite) -> bool,
-    pace: impl Fn(CipherSuite) -> Duration,
+    pace: impl Fn(CipherSuite) -> Option<Duration>,
 ) -> Result<CipherRanking, Error> {
     let only = |suite, refusal: &str| match is_supported(suite) {
         true => Ok(vec![suite]),
@@ -76,7 +76,13 @@ fn choose(
              use auto or chacha20-poly1305",
         )?,
     };
-    let mut ciphers: Vec<_> = suites.into_iter().map(|suite| (suite, pace(suite))).collect();
+    let mut ciphers: Vec<_> = suites.into_iter().filter_map(|suite| Some((suite, pace(suite)?))).collect();
+    if ciphers.is_empty() {
+        return Err(Error::invalid(
+            "this CPU computes every cipher that --cipher allows wrongly: use --cipher auto, or another CPU model \
+             for this virtual machine",
+        ));
+    }
     ciphers.order_by_key(|(_, pace)| *pace);
     Ok(CipherRanking { ciphers })
 }
@@ -100,12 +106,17 @@ fn is_supported(suite: CipherSuite) -> bool {
     return suite == CipherSuite::ChaCha20Poly1305;
 }
 
-/// How long sealing a full packet takes.
-fn time_per_frame(suite: CipherSuite) -> Duration {
-    let Some(make) = CIPHER_BACKEND.maker(suite) else { return Duration::MAX };
+/// How long sealing a full packet takes. `None` if the result is wrong: QEMU 7.2 with `-cpu max` announces VAES, and
+/// miscomputes its 256-bit instructions.
+fn time_per_frame(suite: CipherSuite) -> Option<Duration> {
+    let make = CIPHER_BACKEND.maker(suite)?;
+    if !suite.passes_self_test(make) {
+        tracing::warn!("{} is not offered: it fails its known-answer test on this CPU", suite.name());
+        return None;
+    }
     // Any key will do: no sealed frame leaves this function.
     let key = make(&Zeroizing::new([0; 32]));
-    (0..CIPHER_BENCH_ROUNDS).map(|_| time_round(&*key)).min().unwrap_or(Duration::MAX) / CIPHER_BENCH_FRAMES
+    (0..CIPHER_BENCH_ROUNDS).map(|_| time_round(&*key) / CIPHER_BENCH_FRAMES).min()
 }
 
 fn time_round(key: &dyn Aead) -> Duration {
@@ -128,7 +139,7 @@ mod tests {
     /// `supported` are the ciphers of a CPU, the fastest first.
     fn chosen(wanted: CipherSetting, supported: &[CipherSuite]) -> Result<Vec<CipherSuite>, Error> {
         let place = |suite| supported.iter().position(|other| *other == suite);
-        let pace = |suite| Duration::from_nanos(300) * (place(suite).unwrap() as u32 + 1);
+        let pace = |suite| Some(Duration::from_nanos(300) * (place(suite).unwrap() as u32 + 1));
         let ability = choose(wanted, |suite| place(suite).is_some(), pace)?;
         assert_eq!(ability.offer().backend, CipherBackend::Ring);
         assert!(ability.to_string().starts_with(ability.ciphers[0].0.name()), "{ability}");
@@ -153,6 +164,14 @@ mod tests {
             let refused = chosen(wanted, cpu).unwrap_err().to_string();
             assert!(refused.contains("needs a processor with AES instructions"), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_cipher_that_the_cpu_computes_wrongly_is_not_offered() {
+        let choose = |wanted| choose(wanted, |_| true, |suite| (suite != AEGIS).then_some(Duration::ZERO));
+        assert_eq!(choose(CipherSetting::Auto).unwrap().offer().suites, [CHACHA, AES]);
+        let refused = choose(CipherSetting::Aegis256X2).unwrap_err().to_string();
+        assert!(refused.contains("wrongly"), "{refused}");
     }
 
     #[test]

@@ -8,11 +8,15 @@ mod portable;
 pub(super) mod tests;
 mod wiped;
 
+use blake2::{Blake2s256, Digest};
 use zeroize::Zeroizing;
 
 pub use self::aead::Aead;
 
 released_names!(core_seal_cipher);
+
+/// Long enough for the libraries' widest vector loops, and no multiple of a block.
+const SELF_TEST_TEXT_LEN: usize = 1453;
 
 /// A cipher suite. The discriminant is its number in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -36,6 +40,25 @@ impl CipherSuite {
             CipherSuite::Aes256Gcm => "AES-256-GCM",
             CipherSuite::Aegis256X2 => "AEGIS-256X2",
         }
+    }
+
+    /// A known-answer test: whether `make`'s keys seal and open as this cipher must, and refuse a wrong tag.
+    pub fn passes_self_test(self, make: AeadConstructor) -> bool {
+        // The first half of BLAKE2s over ciphertext and tag. OpenSSL has computed the first two, and a Python
+        // transcription of the specification the third.
+        let expected: u128 = match self {
+            CipherSuite::ChaCha20Poly1305 => 0x8726_2dcc_1bb9_4767_526c_78db_a96c_a45b,
+            CipherSuite::Aes256Gcm => 0x8308_69bf_e704_7e0c_4444_1564_3948_b98f,
+            CipherSuite::Aegis256X2 => 0x8381_ca09_d191_b744_460b_21c7_a55d_9c0d,
+        };
+        let key = make(&Zeroizing::new(std::array::from_fn(|n| n as u8)));
+        let plaintext: [u8; SELF_TEST_TEXT_LEN] = std::array::from_fn(|n| n as u8);
+        let (header, mut text) = (&plaintext[..14], plaintext);
+        let tag = key.seal(1, header, &mut text);
+        Blake2s256::new().chain_update(text).chain_update(tag).finalize().starts_with(&expected.to_be_bytes())
+            && !key.open(1, header, &mut { text }, &tag.map(|byte| !byte))
+            && key.open(1, header, &mut text, &tag)
+            && text == plaintext
     }
 
     /// Datagrams that one key seals before a new key is needed.

@@ -164,3 +164,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn only_the_right_cipher_passes_a_self_test() {
+    for (backend, suite) in every() {
+        for tested in CipherSuite::ALL {
+            let passes = tested.passes_self_test(backend.maker(suite).unwrap());
+            assert_eq!(passes, *tested == suite, "{backend:?}: {suite:?} as {tested:?}");
+        }
+    }
+}
