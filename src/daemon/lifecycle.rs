@@ -184,7 +184,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     let mut secret = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *secret).map_err(failed("the system has no random bytes"))?;
     let facts = tables::LocalUnderlay { vtep: underlay.vtep, mtu: underlay.mtu };
-    let tables = Tables::new(seed, facts);
+    let tables = Tables::new(seed, facts).with_complete_checksums(options.partial_checksums == OffloadMode::Off);
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(seed, underlay.vtep, [])));
     let config = dataplane::DataplaneConfig {
         vtep: options.bound_address(underlay.vtep),

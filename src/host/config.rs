@@ -83,6 +83,8 @@ pub struct DaemonOptions {
     pub offload: OffloadMode,
     /// UDP_SEGMENT on the underlay.
     pub udp_gso: OffloadMode,
+    /// Whether TCP segments to other nodes may have partial checksums.
+    pub partial_checksums: OffloadMode,
     /// Whether TCP super-frames to containers may exceed 64 KiB.
     pub big_tcp: OffloadMode,
     /// The number of threads that carry frames of containers.
@@ -152,6 +154,7 @@ impl DaemonOptions {
             gossip_port,
             offload,
             udp_gso,
+            partial_checksums,
             big_tcp,
             workers,
             cipher,
@@ -178,6 +181,7 @@ impl DaemonOptions {
             ("gossip-port", *gossip_port != self.gossip_port),
             ("offload", *offload != self.offload),
             ("udp-gso", *udp_gso != self.udp_gso),
+            ("partial-checksums", *partial_checksums != self.partial_checksums),
             ("big-tcp", *big_tcp != self.big_tcp),
             ("workers", *workers != self.workers),
             ("cipher", *cipher != self.cipher),
@@ -246,6 +250,7 @@ impl DaemonSettings {
             gossip_port,
             offload: self.offload.unwrap_or_default(),
             udp_gso: self.udp_gso.unwrap_or_default(),
+            partial_checksums: self.partial_checksums.unwrap_or_default(),
             big_tcp: self.big_tcp.unwrap_or_default(),
             workers: self.workers.unwrap_or_default().count(),
             dns: self.dns.unwrap_or_default(),

@@ -65,6 +65,19 @@ fn a_foreign_vtep_gets_complete_checksums() {
     assert_eq!((cable.partial_checksums(), kernels.snmp("TcpInCsumErrors")), (0, 0));
 }
 
+#[test]
+fn a_host_with_partial_checksums_off_sends_complete_ones() {
+    need!(root());
+    let (cable, pair) = cluster(TapKind::Plain, binary(), &["--partial-checksums", "off"]);
+    pair.create("plain", 7, "--subnet 10.1.0.0/24 --subnet fd01::/64");
+    let [web, db] = ["web", "db"].map(Netns::new);
+    pair.on_a("plain", &web, "");
+    for address in pair.on_b("plain", &db, "").addresses {
+        transfer(&web, &db, address.addr(), 1 << 20);
+    }
+    assert_eq!(cable.partial_checksums(), 0);
+}
+
 /// 200 MB on every path, compared byte by byte.
 mod long {
     use std::io::{Read, Write};

@@ -27,7 +27,7 @@ impl Tables {
         let plan = Plan::new(self.seed, self.underlay.vtep, networks)
             .with_policy(self.planned_policy(&live))
             .with_hidden(self.hidden.clone())
-            .with_partial_checksums(self.partial_checksums.iter().copied());
+            .with_partial_checksums(self.partial_checksums.iter().copied().filter(|_| !self.completes_checksums));
         if self.entrances().is_empty() {
             self.cache.callers = None;
             return plan;
@@ -39,6 +39,11 @@ impl Tables {
     /// Sets the VTEPs of the nodes that take partial TCP checksums. Returns whether they have changed.
     pub fn set_partial_checksums(&mut self, vteps: BTreeSet<IpAddr>) -> bool {
         std::mem::replace(&mut self.partial_checksums, vteps) != self.partial_checksums
+    }
+
+    /// Whether all nodes get complete TCP checksums, also those that take partial ones.
+    pub fn with_complete_checksums(self, completes_checksums: bool) -> Tables {
+        Tables { completes_checksums, ..self }
     }
 
     /// A network in the data plane's form.

@@ -37,6 +37,8 @@ pub struct Tables {
     pub(super) drained: BTreeSet<EndpointLocation>,
     /// The VTEPs of nodes that take partial TCP checksums.
     pub(super) partial_checksums: BTreeSet<IpAddr>,
+    /// Whether this host sends them none.
+    pub(super) completes_checksums: bool,
     pub(super) hidden: Arc<HiddenHosts>,
     /// Whether all nodes keep the members of ingress networks apart.
     pub(super) isolates_ingress: bool,
@@ -68,6 +70,7 @@ impl Tables {
             unreachable: BTreeMap::new(),
             drained: BTreeSet::new(),
             partial_checksums: BTreeSet::new(),
+            completes_checksums: false,
             hidden: Arc::default(),
             isolates_ingress: true,
             runtime: BTreeMap::new(),

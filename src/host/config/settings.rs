@@ -47,6 +47,9 @@ pub struct DaemonSettings {
     /// UDP segmentation offload, to other hosts and to the outside [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     pub udp_gso: Option<OffloadMode>,
+    /// Partial inner TCP checksums to other nodes [default: auto]
+    #[arg(long, value_enum, value_name = "MODE")]
+    pub partial_checksums: Option<OffloadMode>,
     /// TCP frames above 64 KiB to containers [default: auto]
     #[arg(long, value_enum, value_name = "MODE")]
     pub big_tcp: Option<OffloadMode>,
@@ -123,6 +126,7 @@ impl DaemonSettings {
             gossip_port: self.gossip_port.or(below.gossip_port),
             offload: self.offload.or(below.offload),
             udp_gso: self.udp_gso.or(below.udp_gso),
+            partial_checksums: self.partial_checksums.or(below.partial_checksums),
             big_tcp: self.big_tcp.or(below.big_tcp),
             workers: self.workers.or(below.workers),
             dns: self.dns.or(below.dns),
