@@ -1,5 +1,6 @@
 //! The daemon's lifecycle: startup, background tasks, signals and graceful shutdown.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,9 +19,9 @@ use super::reload::{self, LoadOptions};
 use super::server::ApiSocket;
 use super::state::{self, DaemonShared};
 use super::systemd::{self, notify};
-use super::{Control, address, change, dns, metrics, policy_events};
+use super::{Control, address, change, dns, metrics, policy_events, restore};
 use crate::core::plan::Plan;
-use crate::core::tables::{self, Tables};
+use crate::core::tables::{self, Id, Tables};
 use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
 use crate::host::big_tcp;
 use crate::host::ciphers::CipherRanking;
@@ -31,6 +32,7 @@ use crate::host::error::{Error, failed};
 use crate::host::fd_store;
 use crate::host::flows::{self, FlowCheckpointer, Fsync};
 use crate::host::netns::Namespace;
+use crate::host::sockets;
 use crate::host::store::{self, Store};
 
 /// The limit for each step of the shutdown, such as finishing pending requests.
@@ -170,7 +172,7 @@ async fn run_until_signal(
     let left = flows::save(&control.options.data_dir, &flows, Fsync::Yes);
     let judged = connections::save(&control.options.data_dir, &judged, Fsync::Yes);
     left.map_err(failed("cannot save the flows of services for the next start"))?;
-    judged.map_err(failed("cannot save the connections of containers with rules for the next start"))?;
+    judged.map_err(failed("cannot save the connections of containers for the next start"))?;
     served
 }
 
@@ -208,13 +210,31 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     shared.lock().problems.address = no_address;
     let control = Control::new(Arc::new(shared), ability)?;
     restore_flows(&control);
-    connections::restore(&control.dataplane, &control.options.data_dir);
+    let saved = connections::restore(&control.dataplane, &control.options.data_dir);
     control.restore(held);
+    restore_unsaved_connections(&control, &saved);
     // Last, so that the probe does not lengthen a restart's outage.
     if control.options.big_tcp == OffloadMode::Auto {
         control.dataplane.allow_big_tcp(big_tcp::probe());
     }
     Ok((control, events))
+}
+
+/// Asks the kernels of containers without rules who has begun their connections. Version 0.3 has not saved that, and
+/// neither has a daemon that was killed.
+fn restore_unsaved_connections(shared: &DaemonShared, saved: &BTreeSet<Id>) {
+    let unsaved: Vec<Id> = shared.lock().host.attachments.keys().filter(|id| !saved.contains(id)).copied().collect();
+    restore::in_threads(&unsaved, |id| {
+        let found = {
+            let state = shared.lock();
+            state.host.tables.port(id).zip(state.attached(id))
+        };
+        let Some((port, (endpoint, attachment, _))) = found else { return };
+        match sockets::established_in(&attachment, &endpoint.addresses) {
+            Ok(sockets) => shared.dataplane.restore_sockets(port, &sockets),
+            Err(e) => tracing::debug!(endpoint = endpoint.name, "cannot list the container's connections: {e}"),
+        }
+    });
 }
 
 /// Restores the previous daemon's conntrack entries, each into its client's shard.

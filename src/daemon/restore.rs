@@ -160,7 +160,7 @@ impl Control {
     }
 }
 
-fn in_threads<T: Sync>(ids: &[T], work: impl Fn(&T) + Sync) {
+pub(super) fn in_threads<T: Sync>(ids: &[T], work: impl Fn(&T) + Sync) {
     thread::scope(|scope| {
         for part in ids.chunks(ids.len().div_ceil(MAX_RESTORE_THREADS).max(1)) {
             scope.spawn(|| part.iter().for_each(&work));

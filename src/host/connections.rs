@@ -1,20 +1,25 @@
 //! Persists what policy knows of connections and DNS answers across daemon restarts, in a file in the data directory.
 //! As with [`flows`], a daemon saves all of it when it exits, and checkpoints while it runs.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::Instant;
 
 use super::flows::{self, FLOW_CHECKPOINT_MAX_AGE, Fsync, MAX_CHECKPOINT_FLOWS};
+use crate::core::compact::CollectBTree;
+use crate::core::tables::Id;
 use crate::dataplane::Dataplane;
 
 const CONNECTIONS_FILE: &str = "connections";
 
-/// Gives the data plane what the previous daemon has saved.
-pub(crate) fn restore(dataplane: &Dataplane, dir: &Path) {
-    if !dataplane.restore_connections(&flows::read_file(dir, CONNECTIONS_FILE)) {
+/// Gives the data plane what the previous daemon has saved. Returns the endpoints that it is about.
+pub(crate) fn restore(dataplane: &Dataplane, dir: &Path) -> BTreeSet<Id> {
+    let (endpoints, is_whole) = dataplane.restore_connections(&flows::read_file(dir, CONNECTIONS_FILE));
+    if !is_whole {
         tracing::warn!("cannot read all connections that the previous daemon saved: policy will reset some of them");
     }
+    endpoints.into_iter().map(Id).into_set()
 }
 
 pub(crate) fn save(dir: &Path, connections: &[u8], durable: Fsync) -> io::Result<()> {

@@ -1,13 +1,15 @@
-//! Sockets in a container's namespace: opens new ones for health checks and probes, and lists those that listen.
+//! Sockets in a container's namespace: opens new ones for health checks and probes, and lists its own.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 
 use super::error::{Error, failed};
 use super::netns::{self, Namespace};
+use crate::core::connections::{EstablishedSocket, MAX_RECORDS_PER_CONTAINER};
 use crate::core::node::Attachment;
 use crate::wire::protocol::Protocol;
 
@@ -27,17 +29,30 @@ pub(crate) fn listening_in(place: &Attachment, protocol: Protocol) -> Result<Vec
 
 /// The same for the calling thread's namespace.
 pub(crate) fn listening_here(protocol: Protocol) -> Result<Vec<SocketAddr>, Error> {
+    let mut found: Vec<_> = tables(protocol)?.into_iter().flat_map(|table| listening(table, protocol)).collect();
+    found.sort_unstable();
+    found.dedup();
+    Ok(found)
+}
+
+/// A container's TCP connections at these addresses. Blocks: the kernel walks its whole hash table.
+pub(crate) fn established_in(place: &Attachment, addresses: &[IpAddr]) -> Result<Vec<EstablishedSocket>, Error> {
+    let Some(namespace) = netns::of(place)? else { return Ok(Vec::new()) };
+    let tables = namespace.run(|| tables(Protocol::Tcp))?;
+    Ok(tables.into_iter().flat_map(|table| established(table, addresses)).collect())
+}
+
+/// Opens /proc/net/tcp and tcp6, or those of UDP, in the calling thread's namespace.
+fn tables(protocol: Protocol) -> Result<Vec<BufReader<File>>, Error> {
     let mut found = Vec::new();
     for family in ["", "6"] {
         match File::open(format!("/proc/thread-self/net/{protocol}{family}")) {
-            Ok(file) => found.extend(listening(BufReader::new(file), protocol)),
+            Ok(file) => found.push(BufReader::new(file)),
             // The kernel has no IPv6.
             Err(e) if e.kind() == io::ErrorKind::NotFound && family == "6" => {}
             Err(e) => return Err(failed("cannot read the container's sockets")(e)),
         }
     }
-    found.sort_unstable();
-    found.dedup();
     Ok(found)
 }
 
@@ -56,6 +71,23 @@ fn listening(table: impl BufRead, protocol: Protocol) -> impl Iterator<Item = So
         address(local).filter(|_| state == wanted)
     });
     rows.take_while(move |row| row.is_some() || protocol != Protocol::Tcp).flatten()
+}
+
+/// Parses /proc/net/tcp for connections (state 01). An accepted socket is in the same table as its listener, and
+/// comes later.
+fn established(table: impl BufRead, addresses: &[IpAddr]) -> Vec<EstablishedSocket> {
+    let mut listeners = BTreeSet::new();
+    let socket = |line: String| {
+        let mut columns = line.split_whitespace().skip(1);
+        let (own, peer, state) = (address(columns.next()?)?, address(columns.next()?)?, columns.next()?);
+        listeners.extend((state == "0A").then_some(own));
+        let bound = [own.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+        let is_accepted = bound.into_iter().any(|ip| listeners.contains(&SocketAddr::new(ip, own.port())));
+        // Connections to the container itself take its loopback interface.
+        let crosses_tap = addresses.contains(&own.ip()) && !addresses.contains(&peer.ip());
+        (state == "01" && crosses_tap).then_some(EstablishedSocket { own, peer, is_accepted })
+    };
+    table.lines().skip(1).take(MAX_RECORDS_PER_CONTAINER).map_while(Result::ok).filter_map(socket).collect()
 }
 
 /// The kernel prints an address as words of 32 bits in its own byte order.

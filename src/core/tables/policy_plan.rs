@@ -8,7 +8,7 @@ use super::policy_state::NetworkTagCache;
 use super::{Id, ServiceRecord, Tables};
 use crate::core::collections::map;
 use crate::core::collections::ranked_map::RankedMap;
-use crate::core::plan::{NetworkPlan, NetworkTags, PlannedPolicy, PortId};
+use crate::core::plan::{NetworkPlan, NetworkTags, PlannedPolicy};
 use crate::core::policy::PeerTag;
 
 impl Tables {
@@ -28,7 +28,6 @@ impl Tables {
             let Some(slot) = self.ports.get(id).map(|port| port.0 as usize) else { continue };
             planned.ports.resize(planned.ports.len().max(slot + 1), None);
             planned.ports[slot] = Some(policy.clone());
-            planned.owners.insert(PortId(slot as u32), id.0);
         }
         if !planned.ports.is_empty() {
             planned.remote_host_ports = self.remote_host_ports();

@@ -26,6 +26,7 @@ impl Tables {
         let networks: Vec<_> = live.iter().filter_map(|id| self.planned(id)).collect();
         let plan = Plan::new(self.seed, self.underlay.vtep, networks)
             .with_policy(self.planned_policy(&live))
+            .with_port_owners(self.ports.iter().map(|(id, port)| (*port, id.0)))
             .with_hidden(self.hidden.clone())
             .with_partial_checksums(self.partial_checksums.iter().copied().filter(|_| !self.completes_checksums));
         if self.entrances().is_empty() {

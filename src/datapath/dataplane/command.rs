@@ -105,8 +105,9 @@ pub(super) enum ShardCommand {
     SaveFlows(SaveScope, channel::Sender<Vec<u8>>),
     /// Take over flows that were saved this long ago. Report their number, and whether all could be read.
     RestoreFlows(Vec<u8>, Duration, channel::Sender<(usize, bool)>),
-    /// Serialize at most so many connections and opened addresses of containers with rules.
-    SaveConnections(usize, channel::Sender<Vec<u8>>),
+    /// Serialize at most so many connections and opened addresses of containers with rules. Without a limit, all of
+    /// all containers.
+    SaveConnections(Option<usize>, channel::Sender<Vec<u8>>),
     /// Take over those that were saved this long ago.
     RestoreConnections(Vec<SavedContainer>, Duration),
     /// Use this socket to the edge process, or none.

@@ -287,9 +287,13 @@ impl Shard {
             }
             ShardCommand::SaveConnections(budget, reply) => {
                 forwarder.hear_resolver(now);
-                answer(&reply, forwarder.ports.connections.save(plan, now, budget, forwarder.ports.ids()));
+                let ports = forwarder.ports.ids().filter(|port| budget.is_none() || plan.policy(*port).is_some());
+                answer(&reply, forwarder.ports.connections.save(plan, now, budget.unwrap_or(usize::MAX), ports));
             }
-            ShardCommand::RestoreConnections(saved, elapsed) => forwarder.ports.connections.restore(saved, elapsed),
+            ShardCommand::RestoreConnections(saved, elapsed) => {
+                forwarder.ports.connections.restore(saved, elapsed);
+                forwarder.ports.adopt_saved_connections(now);
+            }
             ShardCommand::SetEdge(link) => {
                 // The daemon may have noticed the end of the process first. Its connections must still be reset.
                 self.read_edge_reports(plan);

@@ -259,6 +259,32 @@ fn trap_17_a_restart_remembers_who_began_a_connection() {
 }
 
 #[test]
+fn a_first_rule_after_a_restart_or_a_crash_ends_only_what_it_refuses() {
+    need!(root());
+    let Pair { mut a, b } = hosts("");
+    let web = member((&b, &a), "web", "");
+    let of_web = listen(&web.ns, 80);
+    for (label, is_killed) in [("db1", false), ("db2", true)] {
+        let db = member((&a, &b), label, "");
+        let of_db = listen(&db.ns, 5432);
+        let clients = [db.v4, db.v6].map(|ip| Connection::open(&web.ns, (ip, 5432), &of_db));
+        let outgoing = Connection::open(&db.ns, (web.v4, 80), &of_web);
+        if is_killed {
+            a.kill_9();
+        } else {
+            // No socket shows the next daemon that the container is the server.
+            drop(of_db);
+            assert!(a.terminate().success());
+        }
+        a.restart();
+        clients[0].expect_alive();
+        a.ok(&format!("policy allow {} updates.example:443", db.name));
+        outgoing.expect_reset();
+        clients.iter().for_each(Connection::expect_alive);
+    }
+}
+
+#[test]
 fn a_captured_member_gets_no_frame_past_a_rule_of_the_receiving_host() {
     need!(root());
     let Pair { a, b } = &hosts("--opt multicast");

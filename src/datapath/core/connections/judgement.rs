@@ -102,6 +102,11 @@ impl Judgement {
         self.may_be_client(direction) && !self.may_be_client(direction.back())
     }
 
+    /// The direction of the client's packets, if it is known.
+    pub(super) fn client(&self) -> Option<TapDirection> {
+        [TapDirection::Sent, TapDirection::Received].into_iter().find(|direction| self.is_client(*direction))
+    }
+
     /// `None` if either side may be the client.
     pub(super) fn set_client(&mut self, direction: Option<TapDirection>) {
         let both = BEGUN_BY_CONTAINER | BEGUN_BY_PEER;

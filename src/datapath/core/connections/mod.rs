@@ -57,6 +57,7 @@ mod saved_names;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -84,6 +85,7 @@ pub use report::{
     ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
     TrafficLink,
 };
+pub use restart::EstablishedSocket;
 use ruling::ContainerRules;
 pub(crate) use ruling::is_refused_flood;
 pub(crate) use saved::SavedContainer;
@@ -142,10 +144,9 @@ pub struct ConnectionTable {
     cursor: ConnectionCursor,
     reports: Vec<ConnectionReport>,
     policy: PolicyState,
-    /// What the previous daemon has saved of containers that are not back yet.
-    unadopted: Vec<SavedContainer>,
-    /// The time from that save to this daemon's start.
-    downtime: Duration,
+    /// What the previous daemon has saved of containers that are not back yet, by their endpoints' ids. Each has the
+    /// time from that save to this daemon's start.
+    unadopted: BTreeMap<[u8; 32], (SavedContainer, Duration)>,
 }
 
 impl ConnectionTable {
@@ -161,8 +162,7 @@ impl ConnectionTable {
             cursor: ConnectionCursor::default(),
             reports: Vec::new(),
             policy: PolicyState::new(seed),
-            unadopted: Vec::new(),
-            downtime: Duration::ZERO,
+            unadopted: BTreeMap::new(),
         }
     }
 

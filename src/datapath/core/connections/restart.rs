@@ -1,12 +1,15 @@
 //! Saves who has begun each connection and which addresses names have opened, and restores both in the next daemon.
+//!
+//! That matters also for a container without rules: its first rule judges the connections that it has by then.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::judgement::Judgement;
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
 use super::saved::{SavedConnection, SavedContainer};
-use super::saved_names::{NameTags, TaggedNames};
+use super::saved_names::{NameTags, TAG_UNREAD, TaggedNames};
 use super::{ConnectionTable, MAX_RECORDS_PER_CONTAINER, account_at};
 use crate::core::Now;
 use crate::core::conntrack::{ConntrackTimeouts, TcpState};
@@ -14,8 +17,39 @@ use crate::core::plan::{Plan, PortId};
 use crate::wire::frame::protocol;
 use crate::wire::mac::Mac;
 
+/// A TCP connection, as a container's kernel lists it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EstablishedSocket {
+    pub own: SocketAddr,
+    pub peer: SocketAddr,
+    /// Whether the container listens at `own`, and thus is the server.
+    pub is_accepted: bool,
+}
+
+impl SavedContainer {
+    /// Stands in for what the previous daemon has not saved. `None` for a container with rules, which could listen at
+    /// its source port to pose as a server.
+    pub(crate) fn of_sockets(plan: &Plan, port: PortId, sockets: &[EstablishedSocket]) -> Option<SavedContainer> {
+        let (network, local) = plan.port(port).filter(|_| plan.policy(port).is_none())?;
+        let connection = |&EstablishedSocket { own, peer, is_accepted }: &EstablishedSocket| {
+            let client = if is_accepted { TapDirection::Received } else { TapDirection::Sent };
+            let mut record = ConnectionRecord::new(
+                ConnectionKey::between(protocol::TCP, own, peer)?,
+                client,
+                ConnectionEvent::Segment,
+                Now::ZERO,
+            );
+            record.judgement.set_client(Some(client));
+            record.judgement.set_of_own_host(network.is_gateway(peer.ip()));
+            Some(saved(&record, TAG_UNREAD))
+        };
+        let connections = sockets.iter().filter_map(connection).collect();
+        Some(SavedContainer { endpoint: plan.port_owner(port)?, mac: local.mac.0, addresses: Vec::new(), connections })
+    }
+}
+
 impl ConnectionTable {
-    /// Serializes the state of the containers with rules, as far as `budget` connections and addresses go. Small
+    /// Serializes the state of the containers at `ports`, as far as `budget` connections and addresses go. Small
     /// containers come first, so that a busy one cannot cost the others theirs.
     pub(crate) fn save(
         &self,
@@ -26,11 +60,11 @@ impl ConnectionTable {
     ) -> Vec<u8> {
         let account = |port: PortId| self.accounts.get(port.0 as usize).and_then(Option::as_ref);
         let size = |port| account(port).map_or(0, |account| account.len());
-        let mut ports: Vec<PortId> = ports.filter(|port| plan.policy(*port).is_some()).collect();
+        let mut ports: Vec<PortId> = ports.collect();
         ports.sort_by_key(|port| size(*port));
         let mut out = Vec::new();
         for port in ports {
-            let Some(((_, local), endpoint)) = plan.port(port).zip(plan.policy_owner(port)) else { continue };
+            let Some(((_, local), endpoint)) = plan.port(port).zip(plan.port_owner(port)) else { continue };
             // Addresses stay for hours, and must leave room for connections.
             let opened = self.policy.guard(port).map_or_else(Vec::new, |guard| guard.opened.latest(budget / 2));
             budget -= opened.len();
@@ -40,7 +74,8 @@ impl ConnectionTable {
             let connections: Vec<_> = running.take(budget).map(|record| saved(record, tags.tag_of(record))).collect();
             let addresses = tags.with_opened(opened, now);
             budget -= connections.len();
-            if !(addresses.is_empty() && connections.is_empty()) {
+            // An empty one spares the next daemon a look at the container's sockets.
+            if plan.policy(port).is_none() || !(addresses.is_empty() && connections.is_empty()) {
                 SavedContainer { endpoint, mac: local.mac.0, addresses, connections }.write(&mut out);
             }
         }
@@ -49,27 +84,32 @@ impl ConnectionTable {
 
     /// Takes what the previous daemon has saved `elapsed` ago. It waits for [`ConnectionTable::adopt`].
     pub(crate) fn restore(&mut self, containers: Vec<SavedContainer>, elapsed: Duration) {
-        self.unadopted = containers;
-        self.downtime = elapsed;
+        self.unadopted.extend(containers.into_iter().map(|saved| (saved.endpoint, (saved, elapsed))));
     }
 
     /// Gives the container at this TAP its saved state, if the plan says who it is.
     pub(crate) fn adopt(&mut self, plan: &Plan, now: Now, port: PortId) {
-        let ConnectionTable { accounts, seed, hasher, of_host, policy, unadopted, downtime, .. } = self;
-        let Some(endpoint) = plan.policy_owner(port) else { return };
-        let Some(at) = unadopted.iter().position(|saved| saved.endpoint == endpoint) else { return };
+        let ConnectionTable { accounts, seed, hasher, of_host, policy, unadopted, .. } = self;
+        let Some(endpoint) = plan.port_owner(port).filter(|id| unadopted.contains_key(id)) else { return };
         let Some(account) = account_at(accounts, plan, port, *seed, policy.epoch) else { return };
-        let SavedContainer { addresses, connections, .. } = unadopted.swap_remove(at);
+        let Some((SavedContainer { addresses, connections, .. }, downtime)) = unadopted.remove(&endpoint) else {
+            return;
+        };
         let (guard, output) = policy.guard_and_output(port);
         // The daemon's clock begins with its start.
-        let elapsed = *downtime + now;
+        let elapsed = downtime + now;
         let names = TaggedNames::open(addresses, &mut guard.opened, elapsed, now);
         let before = account.len();
         let records =
             connections.iter().filter_map(|saved| Some(names.give(saved.server_name, restored(saved, elapsed, now)?)));
         for record in records.take(MAX_RECORDS_PER_CONTAINER.saturating_sub(before)) {
-            if account.find(hasher.of(&record.key), record.key).is_none() {
-                account.insert(hasher, record, now);
+            match account.find(hasher.of(&record.key), record.key) {
+                None => _ = account.insert(hasher, record, now),
+                // A segment was faster, and has not shown who is the client.
+                Some(known) if known.judgement.client().is_none() => {
+                    known.judgement.set_client(record.judgement.client())
+                }
+                Some(_) => {}
             }
         }
         of_host.add(account.len() - before);
@@ -109,10 +149,9 @@ fn restored(saved: &SavedConnection, elapsed: Duration, now: Now) -> Option<Conn
     let mut judgement = Judgement::restored(saved.marks);
     judgement.next_hop = Mac(saved.next_hop);
     judgement.note_passage();
-    let (direction, event) = match [TapDirection::Sent, TapDirection::Received].map(|it| judgement.is_client(it)) {
-        [true, _] => (TapDirection::Sent, ConnectionEvent::Syn),
-        [_, true] => (TapDirection::Received, ConnectionEvent::Syn),
-        _ => (TapDirection::Sent, ConnectionEvent::Segment),
+    let (direction, event) = match judgement.client() {
+        Some(direction) => (direction, ConnectionEvent::Syn),
+        None => (TapDirection::Sent, ConnectionEvent::Segment),
     };
     let mut record = ConnectionRecord::new(key, direction, event, now);
     (record.judgement, record.state) = (judgement, state);

@@ -1,4 +1,4 @@
-//! The form in which connections and opened addresses of containers with rules reach the next daemon.
+//! The form in which connections and opened addresses of containers reach the next daemon.
 //!
 //! The bytes are a sequence of containers, each with a format number, so those of several shards can be joined. They
 //! hold no verdict: the next daemon asks its own rules. A stale or damaged file can therefore open nothing that the
@@ -18,7 +18,7 @@ const SAVED_CONTAINER_FORMAT: u8 = 1;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SavedContainer {
     /// The endpoint's id. Its address, its MAC and its port's number may be another container's by now.
-    pub(super) endpoint: [u8; 32],
+    pub(crate) endpoint: [u8; 32],
     pub(super) mac: [u8; 6],
     pub(super) addresses: Vec<SavedAddress>,
     pub(super) connections: Vec<SavedConnection>,

@@ -16,7 +16,7 @@ use crate::core::limits::bounds::MAX_NAMES_PER_OPENED_ADDRESS;
 use crate::core::policy::HTTP_PORT;
 
 /// The tags of connections without a name. They are frozen.
-const TAG_UNREAD: u8 = 254;
+pub(super) const TAG_UNREAD: u8 = 254;
 const TAG_AWAITED: u8 = u8::MAX;
 /// Version 0.3 has read no HTTP host, so any name of the address has allowed its connections to port 80.
 const TAG_UNREAD_BY_0_3: u8 = 0;

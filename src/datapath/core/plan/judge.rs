@@ -48,9 +48,18 @@ impl Plan {
         }
     }
 
-    /// The id of a TAP's endpoint, if it has rules.
-    pub(crate) fn policy_owner(&self, port: PortId) -> Option<[u8; 32]> {
-        self.policy.owners.get(&port).copied()
+    /// Adds the ids of the local endpoints.
+    pub fn with_port_owners(mut self, owners: impl IntoIterator<Item = (PortId, [u8; 32])>) -> Plan {
+        for (PortId(port), id) in owners {
+            self.port_owners.resize(self.port_owners.len().max(port as usize + 1), None);
+            self.port_owners[port as usize] = Some(id);
+        }
+        self
+    }
+
+    /// The id of a TAP's endpoint.
+    pub(crate) fn port_owner(&self, port: PortId) -> Option<[u8; 32]> {
+        *self.port_owners.get(port.0 as usize)?
     }
 
     /// Where a port leads that another host publishes with `mode=host`. Only plans with rules know these.
@@ -82,7 +91,6 @@ impl Plan {
         let mut planned = PlannedPolicy { version: VERSION.fetch_add(1, Ordering::Relaxed), ..(*self.policy).clone() };
         planned.ports.resize(planned.ports.len().max(port.0 as usize + 1), None);
         planned.ports[port.0 as usize] = Some(policy);
-        planned.owners.insert(port, [port.0 as u8; 32]);
         self.with_policy(Arc::new(planned))
     }
 }

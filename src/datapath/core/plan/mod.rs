@@ -66,6 +66,8 @@ pub struct Plan {
     egress: Option<Arc<Egress>>,
     networks: SeededMap<Vni, Arc<NetworkPlan>>,
     ports: Vec<Option<(Arc<NetworkPlan>, usize)>>,
+    /// The endpoints' ids, by the number of the TAP.
+    port_owners: Vec<Option<[u8; 32]>>,
     callers: RankedMap<IpAddr, IpAddr>,
     /// The VTEPs of nodes that take partial TCP checksums.
     partial_checksums: SeededMap<IpAddr, ()>,
@@ -83,6 +85,7 @@ impl Plan {
             egress: None,
             networks: map::map(seed),
             ports: Vec::new(),
+            port_owners: Vec::new(),
             callers: RankedMap::new(seed),
             partial_checksums: map::map(seed),
             policy: Arc::default(),

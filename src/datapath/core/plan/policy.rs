@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::target::PortId;
 use crate::core::collections::map::SeededMap;
 use crate::core::collections::ranked_map::RankedMap;
 use crate::core::policy::{EndpointPolicy, PeerTag};
@@ -17,8 +16,6 @@ pub struct PlannedPolicy {
     pub version: u64,
     /// By the number of the TAP. Empty if no endpoint has rules.
     pub ports: Vec<Option<Arc<EndpointPolicy>>>,
-    /// The ids of these endpoints.
-    pub owners: BTreeMap<PortId, [u8; 32]>,
     /// The server by a host's address, a port that it publishes with `mode=host`, and the protocol.
     pub remote_host_ports: BTreeMap<(SocketAddr, u8), (Vni, SocketAddr)>,
     /// Sorted by VNI. Empty unless a local endpoint has a rule that names containers.

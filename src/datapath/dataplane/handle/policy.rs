@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use super::Dataplane;
 use super::flows::{dated, undated};
-use crate::core::connections::{ResolverOutcome, SavedContainer};
+use crate::core::connections::{EstablishedSocket, ResolverOutcome, SavedContainer};
 use crate::core::plan::PortId;
 use crate::core::policy::RefusalCause;
 use crate::core::shard::ShardId;
@@ -48,26 +48,39 @@ impl Dataplane {
     /// Serializes the connections and opened addresses of containers with rules, `budget` of each shard at most. Waits
     /// for the workers.
     pub fn save_connections(&self, budget: usize) -> Vec<u8> {
+        self.ask_to_save(Some(budget))
+    }
+
+    fn ask_to_save(&self, budget: Option<usize>) -> Vec<u8> {
         dated(&self.ask_all(|tell| ShardCommand::SaveConnections(budget, tell)).concat(), SystemTime::now())
     }
 
-    /// Stops reading TAPs and sockets, and then saves all connections. [`Dataplane::end`] must follow.
+    /// Stops reading TAPs and sockets, and then saves the connections of all containers. [`Dataplane::end`] must follow.
     pub fn halt_and_save_connections(&self) -> Vec<u8> {
         self.ask_all(ShardCommand::Halt);
-        self.save_connections(usize::MAX)
+        self.ask_to_save(None)
     }
 
-    /// Restores what the previous daemon has saved. Call this before the first TAP is added. Returns whether all could
-    /// be read.
-    pub fn restore_connections(&self, saved: &[u8]) -> bool {
-        let Some((saved, elapsed)) = undated(saved, SystemTime::now()) else { return saved.is_empty() };
+    /// Restores what the previous daemon has saved. Call this before the first TAP is added. Returns the ids of the saved
+    /// endpoints, and whether all could be read.
+    pub fn restore_connections(&self, saved: &[u8]) -> (Vec<[u8; 32]>, bool) {
+        let Some((saved, elapsed)) = undated(saved, SystemTime::now()) else { return (Vec::new(), saved.is_empty()) };
         let (mut containers, is_whole) = SavedContainer::read_all(saved);
+        let endpoints = containers.iter().map(|saved| saved.endpoint).collect();
         for shard in self.shared.shards() {
             let shard_of =
                 |saved: &SavedContainer| if self.shared.is_sharded() { saved.shard() } else { ShardId::COMMON };
             let own = containers.extract_if(.., |saved| shard_of(saved) == shard).collect();
             self.tell(shard, ShardCommand::RestoreConnections(own, elapsed));
         }
-        is_whole
+        (endpoints, is_whole)
+    }
+
+    /// Restores the connections of a container without rules from its sockets. The plan must have its port.
+    pub fn restore_sockets(&self, port: PortId, sockets: &[EstablishedSocket]) {
+        let shard = self.ports().get(&port).copied();
+        if let Some((shard, saved)) = shard.zip(SavedContainer::of_sockets(&self.shared.plan.load(), port, sockets)) {
+            self.tell(shard, ShardCommand::RestoreConnections(vec![saved], Duration::ZERO));
+        }
     }
 }

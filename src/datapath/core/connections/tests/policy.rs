@@ -39,6 +39,7 @@ fn plan(rules: &[&str]) -> Plan {
         ..NetworkPlanSpec::default()
     };
     let plan = Plan::new(1, ip("192.0.2.1"), [NetworkPlan::new(1, Vni::new(7).unwrap(), spec).into()]);
+    let plan = plan.with_port_owners([(WEB, [2; 32])]);
     if rules.is_empty() { plan } else { plan.with_port_policy(WEB, EndpointPolicy::of(rules)) }
 }
 
@@ -453,6 +454,39 @@ fn the_next_daemon_knows_clients_and_addresses_and_believes_no_other_segment() {
 
     let saved = wall.table.save(&wall.plan, wall.now, 100, [WEB].into_iter());
     assert!((1..saved.len()).all(|len| !SavedContainer::read_all(&saved[..len]).1));
+}
+
+#[test]
+fn a_first_rule_after_a_restart_knows_the_clients() {
+    let (incoming, outgoing) = (call(5432, "10.0.0.3:5000"), call(5000, "[fd00::3]:5432"));
+    let mut wall = Firewall::new(&[]);
+    assert_eq!([wall.connect(Received, incoming), wall.connect(Sent, outgoing)], [Ok(()); 2]);
+    wall.udp(Received, incoming).unwrap();
+    let mut next = wall.restarted(&[], 1);
+    next.udp(Sent, incoming).unwrap();
+    next.set(&["allow a.test"]);
+    next.wait(1);
+    assert_eq!([next.tcp(Sent, incoming, ACK), next.udp(Sent, incoming)], [Ok(()); 2]);
+    assert_eq!(next.tcp(Sent, outgoing, ACK), DENIED);
+}
+
+#[test]
+fn the_sockets_of_a_container_without_rules_say_who_is_the_client() {
+    let [busy, idle, of_host] = ["10.0.0.3:5000", "[fd00::3]:5000", "10.0.0.1:5000"].map(|peer| call(5432, peer));
+    let outgoing = call(5000, "10.0.0.3:5432");
+    let sockets = [busy, idle, of_host, outgoing].map(|Call { own, peer, .. }| EstablishedSocket {
+        own,
+        peer,
+        is_accepted: own.port() == 5432,
+    });
+    let mut wall = Firewall::new(&[]);
+    wall.tcp(Sent, busy, ACK).unwrap();
+    wall.table.restore(Vec::from_iter(SavedContainer::of_sockets(&wall.plan, WEB, &sockets)), Duration::ZERO);
+    wall.table.adopt(&wall.plan, wall.now, WEB);
+    wall.set(&["allow a.test", "allow ingress 10.0.0.3", "allow ingress [fd00::3]:5432"]);
+    wall.wait(1);
+    assert_eq!([busy, idle, of_host, outgoing].map(|call| wall.tcp(Sent, call, ACK)), [Ok(()), Ok(()), Ok(()), DENIED]);
+    assert!(SavedContainer::of_sockets(&wall.plan, WEB, &sockets).is_none(), "under rules, a listener proves nothing");
 }
 
 #[test]
