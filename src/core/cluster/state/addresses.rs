@@ -4,12 +4,14 @@
 //! address, the first of them in this order has it:
 //!
 //! 1. this node
-//! 2. members that are up
-//! 3. members that have answered probes of the address: an answer echoes the probe's nonce, which
+//! 2. members whose id gives the address as their hidden name: the one that has it so far, or else the first admitted
+//! 3. members that are up
+//! 4. members that have answered probes of the address: an answer echoes the probe's nonce, which
 //!    only the host at the address has seen
-//! 4. the member that was admitted first
+//! 5. the member that was admitted first
 //!
-//! A new host can thus have the address of one that is down. This node exchanges no frames with the rest.
+//! A new host can thus have the address of one that is down, but never its name: an id with the same 28 bits is found
+//! in hours. This node exchanges no frames with the rest.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +20,9 @@ use std::net::IpAddr;
 use super::probes::PROBE_TARGET_REFRESH_DELAY;
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection};
 use crate::core::Now;
-use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId};
+use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::compact::CollectBTree;
+use crate::core::hidden::is_hidden;
 use crate::core::pmtu::PathStatus;
 use crate::core::tables::Id;
 
@@ -38,7 +41,7 @@ impl ClusterState {
     /// Recomputes the holder of each contested address.
     fn settle_addresses(&mut self, now: Now) {
         let mut named: BTreeMap<IpAddr, Vec<NodeId>> = BTreeMap::new();
-        self.probes.advertised.clear();
+        let before = std::mem::take(&mut self.probes.advertised);
         for id in self.local.replica.members() {
             if let Some(node) = self.local.replica.node(&id) {
                 self.probes.advertised.insert(id, (node.vtep, node.mtu));
@@ -47,7 +50,9 @@ impl ClusterState {
         }
         let mut claims = BTreeMap::new();
         for (vtep, ids) in named.into_iter().filter(|(_, ids)| ids.len() > 1) {
-            let Some(holder) = ids.iter().copied().max_by_key(|id| self.rank(id, vtep)) else {
+            let has_held =
+                |id: &NodeId| before.get(id).is_some_and(|(was, _)| *was == vtep) && self.has_its_address(id);
+            let Some(holder) = ids.iter().copied().max_by_key(|id| self.rank(id, vtep, has_held(id))) else {
                 continue;
             };
             claims.extend(ids.into_iter().filter(|id| *id != holder).map(|id| (id, holder)));
@@ -66,7 +71,7 @@ impl ClusterState {
         }
     }
 
-    fn rank(&self, id: &NodeId, vtep: IpAddr) -> (bool, bool, u8, Reverse<(EntryVersion, NodeId)>) {
+    fn rank(&self, id: &NodeId, vtep: IpAddr, has_held: bool) -> impl Ord + use<> {
         let answers = match self.probes.prober.standing(*id) {
             // The probes went to another address.
             _ if self.probes.probed.get(id) != Some(&vtep) => 1,
@@ -76,7 +81,9 @@ impl ClusterState {
         };
         let admitted = self.local.replica.entry(&EntryKey::Member(*id)).map(|entry| entry.version);
         let first = Reverse((admitted.unwrap_or_default(), *id));
-        (*id == self.me(), self.is_up(id), answers, first)
+        // An older member can backdate an admission, so that alone does not do.
+        let as_name = is_hidden(id, vtep).then_some((has_held, first));
+        (*id == self.me(), as_name, self.is_up(id), answers, first)
     }
 
     /// Reviews the hosts to probe and the VTEP addresses after a change.

@@ -199,6 +199,12 @@ impl ClusterState {
                     node.name
                 ));
             }
+            if node.vtep == *vtep && is_hidden(&id, node.vtep) {
+                return Err(format!(
+                    "node {} has the placeholder address {vtep}: join again, with a new id",
+                    node.name
+                ));
+            }
             if node.vtep == *vtep && (id == self.me() || self.is_up(&id)) {
                 return Err(format!(
                     "node {} is up and has the address {vtep} too: give this host another address, or start its daemon \

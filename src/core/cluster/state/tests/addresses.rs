@@ -2,6 +2,7 @@
 
 use super::paths::mesh;
 use super::*;
+use crate::core::hidden::hidden_name;
 
 /// Host 1 writes the address of another into its own entry.
 fn claim(mesh: &mut Mesh, victim: usize) {
@@ -52,5 +53,37 @@ fn a_host_can_have_the_address_of_one_that_is_down() {
         assert!(mesh.hosts[n].has_its_address(&id(3)));
         assert!(!mesh.hosts[n].has_its_address(&id(2)));
         assert_eq!(mesh.hosts[n].false_claims().count(), 0, "that is nobody's fault");
+    }
+}
+
+#[test]
+fn the_first_holder_of_a_hidden_name_keeps_it_while_it_is_down() {
+    // A birthday search has found these seeds. Their ids begin with the same 28 bits.
+    let seeds = [17_280_u32, 28_402].map(|n| std::array::from_fn(|at| n.to_le_bytes()[at % 4]));
+    let [holder, twin] = seeds.map(|seed| NodeIdentity::from_seed(&seed).id());
+    let family = control(0).ip();
+    assert_eq!(hidden_name(&holder, family), hidden_name(&twin, family));
+    let mut mesh = Mesh::new(1);
+    let body = |n| NodeBody { program: "0.3.0".into(), ..node(n) };
+    let join = |mesh: &mut Mesh, n: usize, node: NodeBody| {
+        let identity = NodeIdentity::from_seed(&seeds[n]);
+        mesh.hosts[0].admit(mesh.now, identity.id(), RpcRequest::to_join(&identity, &node))
+    };
+    // The twin's admission is the earlier one, as a backdated one would be.
+    let RpcResponse::Entries(entries) = join(&mut mesh, 1, body(2)) else { panic!("not admitted") };
+    assert!(matches!(join(&mut mesh, 0, body(1).hidden(&holder, family)), RpcResponse::Entries(_)));
+    mesh.run(60_000);
+    let refused = join(&mut mesh, 1, body(2).hidden(&twin, family));
+    assert!(matches!(&refused, RpcResponse::Refused(why) if why.contains("placeholder")), "{refused:?}");
+
+    let identity = NodeIdentity::from_seed(&seeds[1]);
+    let start = ClusterStart { identity, origin: IdentityOrigin::Made, node: body(2), generation: 1, entries };
+    let mut claimant = ClusterState::new(mesh.now, start, [9; 32], [9; 16]);
+    claimant.describe(body(2).hidden(&twin, family));
+    let claim = claimant.replica().entry(&EntryKey::Node(twin)).cloned();
+    mesh.hosts[0].absorb(mesh.now, twin, RpcResponse::Entries(claim.into_iter().collect())).unwrap();
+    for _ in 0..20 {
+        mesh.run(1000);
+        assert_eq!([holder, twin].map(|id| mesh.hosts[0].has_its_address(&id)), [true, false]);
     }
 }
