@@ -55,14 +55,14 @@ impl Dataplane {
         dated(&self.ask_all(|tell| ShardCommand::SaveConnections(budget, tell)).concat(), SystemTime::now())
     }
 
-    /// Stops reading TAPs and sockets, and then saves the connections of all containers. [`Dataplane::end`] must follow.
+    /// Stops reading TAPs and sockets, and saves the connections of all containers. [`Dataplane::end`] must follow.
     pub fn halt_and_save_connections(&self) -> Vec<u8> {
         self.ask_all(ShardCommand::Halt);
         self.ask_to_save(None)
     }
 
-    /// Restores what the previous daemon has saved. Call this before the first TAP is added. Returns the ids of the saved
-    /// endpoints, and whether all could be read.
+    /// Restores what the previous daemon has saved. Call this before the first TAP is added. Returns the ids of the
+    /// saved endpoints, and whether all could be read.
     pub fn restore_connections(&self, saved: &[u8]) -> (Vec<[u8; 32]>, bool) {
         let Some((saved, elapsed)) = undated(saved, SystemTime::now()) else { return (Vec::new(), saved.is_empty()) };
         let (mut containers, is_whole) = SavedContainer::read_all(saved);
