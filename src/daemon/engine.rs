@@ -26,7 +26,8 @@ use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use crate::core::policy::RuleSpec;
 use crate::core::release::Release;
 use crate::core::tables::{
-    EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership, ServiceRecord,
+    EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership,
+    ServiceRecord,
 };
 use crate::host::error::Error;
 use crate::host::interface::{OpenedTap, one_per_family, open_tap, own_link};
@@ -286,11 +287,14 @@ impl Control {
         self.lock().host.machine.level() >= Release::WITH_EXTENSIONS
     }
 
-    /// Finds the engine's containers on our networks, on any host, and their ports.
+    /// Finds the engine's containers on our networks, on any host, and their ports. The id of a local endpoint finds
+    /// that endpoint's ports, as long as the engine has not named its container.
     pub fn ports_of_containers(&self, ids: &BTreeSet<String>) -> BTreeMap<String, Vec<Published>> {
         let mut found: BTreeMap<String, Vec<Published>> = BTreeMap::new();
         for endpoint in self.lock().host.tables.endpoints() {
-            if let Some(id) = endpoint.container.as_ref().filter(|id| ids.contains(*id)) {
+            let is_unnamed = endpoint.container.is_none() && endpoint.holder == EndpointLocation::Here;
+            let own_id = is_unnamed.then(|| endpoint.id.to_string());
+            if let Some(id) = endpoint.container.as_ref().or(own_id.as_ref()).filter(|id| ids.contains(*id)) {
                 found.entry(id.clone()).or_default().extend(endpoint.published.iter().cloned());
             }
         }

@@ -14,7 +14,8 @@ use super::services::to_docker;
 use crate::core::compact::CollectBTree;
 use crate::core::tables::{Bind, Published};
 
-/// Returns the published ports of those containers, by id, that are on a vxmesh network.
+/// Returns the published ports of those containers, by id, that are on a vxmesh network. An endpoint whose container
+/// is not known yet is found by its own id.
 pub type FindContainerPorts = dyn Fn(&BTreeSet<String>) -> BTreeMap<String, Vec<Published>> + Send + Sync;
 
 /// How long `docker ps` waits for the inspection of containers. dockerd does not answer while it starts one.
@@ -35,10 +36,20 @@ impl ContainerPortCache {
         ContainerPortCache { find, exposed: Mutex::default() }
     }
 
+    /// The published ports of those containers that are on a vxmesh network, by container id.
+    fn ports_of(&self, containers: &[Value]) -> BTreeMap<String, Vec<Published>> {
+        let mut found = (self.find)(&containers.iter().flat_map(lookup_ids).map(str::to_owned).into_set());
+        let ports = |container: &Value| {
+            let lists: Vec<_> = lookup_ids(container).filter_map(|id| found.remove(id)).collect();
+            (!lists.is_empty()).then(|| (text(&container["Id"]).to_owned(), lists.concat()))
+        };
+        containers.iter().filter_map(ports).into_map()
+    }
+
     /// Adds ports to the answer for `docker ps`.
     pub(super) async fn show_list(&self, dockerd: &DockerdUpstream, version: &str, list: &mut Value) {
         let Some(list) = list.as_array_mut() else { return };
-        let found = (self.find)(&list.iter().map(|c| text(&c["Id"]).to_owned()).into_set());
+        let found = self.ports_of(list);
         let _ = timeout(INSPECT_TIMEOUT, self.learn(dockerd, version, found.keys())).await;
         let exposed = self.exposed.lock().unwrap_or_else(PoisonError::into_inner);
         for container in list {
@@ -68,7 +79,7 @@ impl ContainerPortCache {
 
     /// Adds ports to the answer for `docker port` and `docker inspect`.
     pub(super) fn show(&self, container: &mut Value) {
-        let found = (self.find)(&[text(&container["Id"]).to_owned()].into());
+        let found = self.ports_of(std::slice::from_ref(container));
         let Some(ports) = found.into_values().next() else { return };
         let exposed = exposed(container);
         let shown = at(container, &["NetworkSettings", "Ports"]).and_then(object);
@@ -98,6 +109,13 @@ impl ContainerPortCache {
             }
         }
     }
+}
+
+/// The ids of a container and of its endpoints. The daemon learns an endpoint's container from the event `start`.
+/// Traefik inspects the container at the same event, may be first, and does not ask again.
+fn lookup_ids(container: &Value) -> impl Iterator<Item = &str> {
+    let networks = container["NetworkSettings"]["Networks"].as_object().into_iter().flat_map(|all| all.values());
+    networks.map(|network| &network["EndpointID"]).chain([&container["Id"]]).filter_map(Value::as_str)
 }
 
 fn add_to_list(shown: &mut Vec<Value>, ports: &[Published], exposed: &[String]) {
@@ -183,6 +201,17 @@ mod tests {
         assert_eq!(shown("web"), json!({"80/tcp": open, "53/udp": null}));
         assert_eq!(shown("idle"), json!({"80/tcp": null, "53/udp": null}));
         assert_eq!(shown("other"), json!({}));
+    }
+
+    #[test]
+    fn a_container_that_has_just_started_is_found_by_its_endpoint() {
+        let mut container = json!({
+            "Id": "unknown",
+            "Config": {"ExposedPorts": {"53/udp": {}}},
+            "NetworkSettings": {"Ports": {}, "Networks": {"blue": {"EndpointID": "idle"}}},
+        });
+        containers().show(&mut container);
+        assert_eq!(container["NetworkSettings"]["Ports"], json!({"53/udp": null}));
     }
 
     #[test]
