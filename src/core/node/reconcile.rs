@@ -135,7 +135,8 @@ impl NodeState {
         self.shown.clear();
         self.tables.forget_paths();
         let keys = self.machine.replica().entries().map(|e| e.key);
-        let keys = keys.chain(self.endpoint_owners.keys()).into_set();
+        // Not `into_set`: inserting keys in their order leaves the B-tree's nodes half empty, 9 MB for 100,000 keys.
+        let keys = keys.chain(self.endpoint_owners.keys()).collect();
         self.note_owners(&keys);
         // In pieces, so that the records take the memory that the keys give up. The allocator would keep it otherwise.
         let mut keys = keys.into_iter().peekable();
