@@ -152,3 +152,18 @@ fn the_longest_list_fits_an_entry_and_its_bytes_stay() {
     assert_eq!(short.body(), EntryBody::Extension(vec![5, 1, 58, 103, 213, 118, 150, 160, 206, 38]));
     assert_eq!(buckets::bucket_of(&EntryKey::Secret(1)), 378);
 }
+
+#[test]
+fn a_list_of_deleted_keys_outlasts_its_author_as_its_tombstones_do() {
+    let mut replica = current_cluster(1).remove(0);
+    let by_forgotten_node = |key, body| identity(9).sign_entry(key, EntryVersion(20), body);
+    let list = KeyList::new(EntryVersion(10), [network_key(1)].iter());
+    let deleted_keys = by_forgotten_node(list.deleted_keys_key(), Some(list.body()));
+    assert!(!replica.outlasts_its_author(&deleted_keys), "no node is forgotten yet");
+
+    // The gap after decision 0 is forgotten history.
+    replica.write(EntryKey::Decision(5), Some(founding(1)));
+    assert!(replica.outlasts_its_author(&by_forgotten_node(network_key(1), None)));
+    assert!(!replica.outlasts_its_author(&by_forgotten_node(live_keys_key(id(9)), Some(list.body()))));
+    assert_eq!(replica.accept(id(1), vec![deleted_keys]), 1);
+}
