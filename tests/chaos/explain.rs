@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use vxmesh::api::{Explanation, StepResult};
 
 use crate::deadline::ProgressDeadline;
@@ -13,7 +14,8 @@ use crate::lab::ChaosLab;
 use crate::model::{
     ChaosModel, ChaosParty, HOSTS, InjectedFault, PathExpectation, PathProtocol, PathTarget, TrafficPath,
 };
-use crate::probes::{PathProber, RETRY_PAUSE};
+use crate::probes::{FIRST_PROBE_TIMEOUT, PathProber, RETRY_PAUSE};
+use crate::sockets::EchoClient;
 
 /// Each explanation has up to three queries open at a host, which takes 16 at a time.
 const MAX_CONCURRENT_EXPLANATIONS: usize = 5;
@@ -84,7 +86,8 @@ pub(crate) fn check(runtime: &Runtime, prober: PathProber<'_>, mut open: Vec<Exp
             let verdict = verdict(&told);
             // Silence says nothing about UDP, and a host that is cut off cannot watch the others.
             let may_not_know = is_faulty || !passes && question.way.protocol == PathProtocol::Udp;
-            if verdict.map_or(may_not_know, |verdict| verdict == passes) {
+            let agrees = verdict.map_or(may_not_know, |verdict| verdict == passes);
+            if agrees || verdict == Some(true) && runtime.block_on(only_accepts(prober, &question, &told)) {
                 deadline.renew();
                 continue;
             }
@@ -113,6 +116,18 @@ async fn passes(prober: PathProber<'_>, ExplainQuestion { way, expect, .. }: &Ex
         (PathExpectation::Closed, Some(_)) => prober.servers.take(prober.knock(way).await).is_some(),
         _ => false,
     })
+}
+
+/// Whether `explain` has truly found a listener that leads nowhere. A host that is stopped, or hears no gossip, goes on
+/// listening at its published ports. To a host that knows of no such port, it is a server outside, and of these
+/// `explain` sees only the handshake.
+async fn only_accepts(prober: PathProber<'_>, question: &ExplainQuestion, told: &Explanation) -> bool {
+    let (way, outage) = (&question.way, prober.model.outage);
+    let PathTarget::Port { host, .. } = way.to else { return false };
+    way.protocol == PathProtocol::Tcp
+        && outage.is_some_and(|outage| outage.fault.stops_gossip(question.host, host))
+        && told.steps.iter().any(|step| step.step == "route" && step.found.contains("is outside"))
+        && matches!(timeout(FIRST_PROBE_TIMEOUT, EchoClient::connect(prober.lab, way)).await, Ok(Ok(_)))
 }
 
 /// Whether the path works. `None` if `explain` says that it cannot tell.
