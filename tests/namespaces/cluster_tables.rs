@@ -44,6 +44,7 @@ fn full_tables_refuse_networks_and_keep_containers() {
 mod long {
     use super::*;
     use crate::stored_entries::stop_and_write_endpoints;
+    use support::http;
     use support::lab::wait_members;
     use support::netns::Netns;
 
@@ -64,6 +65,16 @@ mod long {
             let detached = host.api("DELETE", &path, &Value::Null);
             assert!(detached.status < 300, "{detached:?}");
         }
+    }
+
+    /// The sorted ids, or `None` without an answer. While 100 daemons catch up on two cores, each has a fiftieth of a
+    /// core, and less than a second of work outlasts a request's timeout.
+    fn endpoint_ids(host: &Host) -> Option<Vec<String>> {
+        let answer = http::try_request(&host.socket(), "GET", "/v1/endpoints", &Value::Null).ok()?;
+        let endpoints = answer.body.as_array().unwrap_or_else(|| panic!("{answer:?}"));
+        let mut ids = Vec::from_iter(endpoints.iter().map(|endpoint| endpoint["id"].as_str().unwrap().to_owned()));
+        ids.sort_unstable();
+        Some(ids)
     }
 
     /// Attaching and detaching takes each host half a minute of CPU time. So only the first five do it, or
@@ -102,16 +113,14 @@ mod long {
             println!("{} hosts have made their deletions", hosts.len());
         }
         hosts[1..].iter_mut().for_each(Host::start_again);
-        wait_members(&Vec::from_iter(&hosts));
         let mut expected: Vec<&str> = running.iter().map(|c| c.endpoint.id.as_str()).collect();
         expected.sort_unstable();
         for host in &hosts {
-            let shown = || {
-                let mut ids: Vec<String> = host.endpoints().into_iter().map(|endpoint| endpoint.id).collect();
-                ids.sort_unstable();
-                ids
-            };
-            assert!(holds_within(10 * CONVERGENCE_WAIT, || shown() == expected), "{} of {count}", shown().len());
+            let has_all = holds_within(10 * CONVERGENCE_WAIT, || endpoint_ids(host).is_some_and(|ids| ids == expected));
+            assert!(has_all, "{} has {:?} of {count}", host.ns.name(), endpoint_ids(host).map(|ids| ids.len()));
+        }
+        wait_members(&Vec::from_iter(&hosts));
+        for host in &hosts {
             let status = host.status();
             assert!(status.cluster.refused.iter().all(|refused| refused.reason != "too-much"), "{status:?}");
             assert!(!says_full(host), "{:?}", status.problems);

@@ -152,7 +152,7 @@ fn a_host_is_killed_while_its_disk_hangs() {
     let (socket, name) = (host.socket(), late.name().to_owned());
     let attach = thread::spawn(move || {
         let body = serde_json::json!({ "network": "red", "sandbox": { "netns": name } });
-        http::try_request(&socket, "POST", "/v1/endpoints", &body)
+        http::try_request(&socket, "POST", "/v1/endpoints", &body).ok()
     });
     disk.wait_reached();
     host.kill_9();
