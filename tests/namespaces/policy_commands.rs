@@ -42,7 +42,7 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     expect(&a, "policy suggest wbe", 1, "there is no container");
 
     // The command returns once the other host has the rules.
-    expect(&b, "policy allow web https://PyPI.org./simple,*.github.com db:5432", 0, "may now begin only");
+    expect(&b, "policy allow web https://PyPI.org./,*.github.com db:5432", 0, "may now begin only");
     expect(&b, "policy deny team=video 203.0.113.7/24:25", 0, "203.0.113.0/24:25");
     let own = ["*.github.com", "pypi.org:443/tcp", "db:5432"].map(|target| format!("container:web allow {target}"));
     let shown = listed(&a, "web");

@@ -255,7 +255,7 @@ fn set_service(spec: &mut ServiceSpec, key: &str, value: &TomlValue<'_>) -> Resu
 #[derive(Default)]
 struct RulesTable {
     subject: String,
-    allow: Vec<String>,
+    allow: Option<Vec<String>>,
     deny: Vec<String>,
     ingress: bool,
     dry_run: bool,
@@ -269,11 +269,12 @@ impl RulesTable {
             );
         }
         // An empty `allow` looks as if it closed everything.
-        if self.allow.is_empty() && self.deny.is_empty() {
-            return Err("there is nothing in allow or deny: to close everything, write deny = [\"any\"]".into());
+        if self.allow.as_ref().map_or(self.deny.is_empty(), Vec::is_empty) {
+            let keys = if self.deny.is_empty() { "allow or deny" } else { "allow" };
+            return Err(format!("there is nothing in {keys}: to close everything, write deny = [\"any\"]"));
         }
         let direction = if self.ingress { Direction::Ingress } else { Direction::Egress };
-        let allow = self.allow.iter().map(|target| (Action::Allow, target));
+        let allow = self.allow.iter().flatten().map(|target| (Action::Allow, target));
         let spec = |(action, target): (Action, &String)| {
             Rule::parse_list(action, direction, target)?;
             Ok(RuleSpec::new(action, direction, target).with_dry_run(self.dry_run))
@@ -285,7 +286,7 @@ impl RulesTable {
 fn set_rules(rules: &mut RulesTable, key: &str, value: &TomlValue<'_>) -> Result<bool, String> {
     match key {
         "subject" => rules.subject = one(value, text)?,
-        "allow" => rules.allow = list(value, text)?,
+        "allow" => rules.allow = Some(list(value, text)?),
         "deny" => rules.deny = list(value, text)?,
         "ingress" => rules.ingress = one(value, boolean)?,
         "dry-run" => rules.dry_run = one(value, boolean)?,

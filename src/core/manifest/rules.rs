@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::step::ManifestStep;
 use super::{networks, services};
-use crate::core::policy::{Peer, Ports, Rule, RuleSpec, Subject, Target};
+use crate::core::policy::{Peer, Ports, Rule, RuleSpec, Subject, Target, parse_rule_targets};
 use crate::core::tables::{AddressAllocator, PeerNames, Refusal, Tables};
 
 /// The subject for `service:NAME`, `network:NAME`, `KEY=VALUE`, or a name that only one of both kinds has.
@@ -58,12 +58,10 @@ pub(super) fn is_ambiguous(tables: &Tables, rule: &Rule) -> bool {
 
 /// A rule as an export has it.
 pub(super) fn spec(tables: &Tables, rule: &Rule) -> RuleSpec {
-    let mut target = rule.target.to_string();
-    // Where the container is missing, the bare name would mean the network.
-    if is_ambiguous(tables, rule) && !target.starts_with("name:") {
-        target.insert_str(0, "name:");
+    match is_ambiguous(tables, rule) {
+        true => rule.into(),
+        false => RuleSpec::new(rule.action, rule.direction, rule.target.to_string()).with_dry_run(rule.dry_run),
     }
-    RuleSpec::new(rule.action, rule.direction, target).with_dry_run(rule.dry_run)
 }
 
 /// The rules that one subject should have.
@@ -73,14 +71,14 @@ pub(super) struct WantedRules(BTreeMap<Rule, Rule>);
 impl WantedRules {
     /// `old` are the subject's rules, sorted.
     pub(super) fn add(&mut self, spec: &RuleSpec, old: &[Rule], names: &PeerNames) -> Result<(), Refusal> {
-        let is_exact = ["name:", "container:", "service:"].iter().any(|kind| spec.target.starts_with(kind));
-        for mut rule in Rule::parse_list(spec.action, spec.direction, &spec.target).map_err(Refusal::Invalid)? {
+        let (action, direction) = (spec.action, spec.direction);
+        for written in parse_rule_targets(action, &spec.target).map_err(Refusal::Invalid)? {
+            let mut rule = Rule { action, direction, target: written.target.clone(), dry_run: false };
             // What a word means depends on the containers of the moment, and a second run must not change it.
-            let is_known =
-                [false, true].iter().any(|&dry_run| old.binary_search(&Rule { dry_run, ..rule.clone() }).is_ok());
-            if !is_exact && !is_known {
-                rule.target.peer = names.resolve(rule.target.peer);
+            if [false, true].iter().all(|&dry_run| old.binary_search(&Rule { dry_run, ..rule.clone() }).is_err()) {
+                rule.target = names.resolve(written);
             }
+            let rule = rule.checked().map_err(Refusal::Invalid)?;
             // Of both forms of one rule, the enforced one counts.
             let wanted = self.0.entry(rule.clone()).or_insert(Rule { dry_run: true, ..rule });
             wanted.dry_run &= spec.dry_run;

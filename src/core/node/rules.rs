@@ -11,7 +11,7 @@ use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::compact::CollectBTree;
-use crate::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_targets};
+use crate::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_rule_targets};
 use crate::core::release::Release;
 use crate::core::tables::{Id, NetworkRecord, NewNetwork, Refusal};
 
@@ -26,15 +26,14 @@ impl NodeState {
     pub fn resolve_rules(&self, specs: &[RuleSpec]) -> Result<Vec<Rule>, Refusal> {
         let (mut rules, mut names) = (Vec::new(), None);
         for RuleSpec { action, direction, target, dry_run, .. } in specs {
-            for Target { peer, ports } in parse_targets(target).map_err(Refusal::Invalid)? {
-                let peer = match peer {
+            for written in parse_rule_targets(*action, target).map_err(Refusal::Invalid)? {
+                let target = match written.target.peer {
                     Peer::Name(_) | Peer::Domain(_) => {
-                        names.get_or_insert_with(|| self.tables.peer_names()).resolve(peer)
+                        names.get_or_insert_with(|| self.tables.peer_names()).resolve(written)
                     }
-                    peer => peer,
+                    _ => written.target,
                 };
-                let rule =
-                    Rule { action: *action, direction: *direction, target: Target { peer, ports }, dry_run: *dry_run };
+                let rule = Rule { action: *action, direction: *direction, target, dry_run: *dry_run };
                 rules.push(rule.checked().map_err(Refusal::Invalid)?);
             }
             check_rule_count(rules.len())?;

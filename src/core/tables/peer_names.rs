@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Tables;
 use crate::core::compact::CollectBTree;
-use crate::core::policy::Peer;
+use crate::core::policy::{Peer, Target, WrittenTarget};
 
 /// All in lower case.
 #[derive(Debug)]
@@ -27,8 +27,13 @@ impl Tables {
 }
 
 impl PeerNames {
+    /// What a target means at present.
+    pub fn resolve(&self, WrittenTarget { target, has_kind }: WrittenTarget) -> Target {
+        if has_kind { target } else { Target { peer: self.guess(target.peer), ..target } }
+    }
+
     /// A domain that DNS answers from the network is a name, and a name that only a network has is that network.
-    pub(crate) fn resolve(&self, peer: Peer) -> Peer {
+    fn guess(&self, peer: Peer) -> Peer {
         match peer {
             Peer::Domain(name) if self.names.contains(&name) => Peer::Name(name),
             Peer::Domain(name) => {

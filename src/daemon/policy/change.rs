@@ -7,7 +7,7 @@ use crate::api;
 use crate::core::Now;
 use crate::core::compact::CollectBTree;
 use crate::core::node::NodeState;
-use crate::core::policy::{Action, Direction, Peer, Rule, RuleSpec, Subject, Target};
+use crate::core::policy::{Action, Direction, Peer, Rule, Subject, Target, parse_rule_targets};
 use crate::core::tables::{Id, Refusal, Tables, listed};
 use crate::daemon::Control;
 use crate::host::error::Error;
@@ -123,7 +123,8 @@ fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) 
                      subject and --all"
                 )));
             }
-            [] => targets.push(RuleSpec::new(Action::Allow, Direction::Egress, word)),
+            // Read as a deny, which has the most spellings.
+            [] => targets.extend(parse_rule_targets(Action::Deny, word).map_err(Refusal::Invalid)?),
             _ => return Err(Refusal::Conflict(format!("{word:?} begins the ids of several rules: give more digits"))),
         }
     }
@@ -131,8 +132,14 @@ fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) 
     for (subject, rule) in by_id.values() {
         by_target.entry((rule.direction, spelling(&rule.target))).or_default().push((subject, rule));
     }
-    for Rule { target, .. } in host.resolve_rules(&targets)? {
-        let of = |direction| by_target.get(&(direction, spelling(&target)));
+    let names = host.tables.peer_names();
+    for written in targets {
+        let (has_kind, target) = (written.has_kind, names.resolve(written));
+        let of = |direction| {
+            let alike = by_target.get(&(direction, spelling(&target))).into_iter().flatten();
+            let found: Vec<_> = alike.filter(|(_, rule)| !has_kind || rule.target == target).collect();
+            (!found.is_empty()).then_some(found)
+        };
         let found = of(Direction::Egress).filter(|_| !change.remove_ingress).or(of(Direction::Ingress));
         let found = found.ok_or_else(|| {
             let name = change.subject.as_deref().unwrap_or_default();

@@ -275,6 +275,11 @@ fn words_mean_what_dns_would_answer() {
     let spec = RuleSpec::new(Action::Allow, Direction::Egress, "C2.red:80 shop.red red c2.org later");
     let resolved = hosts[0].resolve_rules(&[spec]).unwrap();
     assert_eq!(resolved, rules(&["allow c2:80", "allow shop", "allow network:red", "allow c2.org", "allow later"]));
+    let spec = RuleSpec::new(Action::Allow, Direction::Egress, "a.org Service:red:80,81 container:red name:red:82");
+    let resolved = hosts[0].resolve_rules(&[spec]).unwrap();
+    assert_eq!(resolved[1..], rules(&["allow red:80", "allow red:81", "allow red", "allow red:82"]));
+    let written: Vec<RuleSpec> = resolved.iter().map(RuleSpec::from).collect();
+    assert_eq!(hosts[0].resolve_rules(&written).unwrap(), resolved);
     create(&mut hosts[0], "c2", "10.2.0.0/24");
     let refusal = hosts[0].find_subjects(NOW, "c2").unwrap_err();
     assert!(refusal.to_string().contains("container:c2 or network:c2"), "{refusal}");

@@ -33,7 +33,7 @@ mod verdict;
 pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
 pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
-pub use self::parse::parse_targets;
+pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
 pub use self::rule::{Action, Direction, Rule, RuleId, RuleSpec, Subject};
 pub use self::rule_set::RuleSet;
 pub use self::tag::PeerTag;

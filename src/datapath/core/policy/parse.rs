@@ -6,6 +6,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 
 use super::labels::check_label;
+use super::rule::Action;
 use super::target::{Peer, Ports, Target};
 use crate::wire::frame::protocol::{ICMP, TCP, UDP};
 use crate::wire::protocol::Protocol;
@@ -30,26 +31,82 @@ const URL_SCHEME_PORTS: [(&str, u16); 11] = [
     ("amqp", 5672),
 ];
 
-/// Targets between commas or blanks. Ports alone continue the target before them: `db:80,443`.
+const QUOTES: [char; 2] = ['"', '\''];
+/// The prefixes that say that a word is the name of a container or a service.
+const NAME_KINDS: [&str; 3] = ["name", "container", "service"];
+
+/// A target of a list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WrittenTarget {
+    pub target: Target,
+    /// Whether a prefix such as `service:` says what the name is, so that nothing is left to guess.
+    pub has_kind: bool,
+}
+
+/// The targets of a list, where a wider reading does no harm.
 pub fn parse_targets(list: &str) -> Result<Vec<Target>, String> {
-    let mut targets: Vec<Target> = Vec::new();
-    // Windows editors begin a file with a byte order mark, and Compose's lists keep their quotes.
-    let words = list.split(|c: char| c == ',' || c == '\u{feff}' || c.is_whitespace());
-    for word in words.map(|word| word.trim_matches(['"', '\''])).filter(|word| !word.is_empty()) {
+    Ok(parse_rule_targets(Action::Deny, list)?.into_iter().map(|written| written.target).collect())
+}
+
+/// Targets between commas or blanks. Ports alone continue the target before them: `db:80,443`.
+pub fn parse_rule_targets(action: Action, list: &str) -> Result<Vec<WrittenTarget>, String> {
+    if action == Action::Allow {
+        check_allowlist(list)?;
+    }
+    let mut targets: Vec<WrittenTarget> = Vec::new();
+    for word in words(list) {
         let (rest, protocol) = split_protocol(word);
-        let target = match targets.last().filter(|last| last.ports.range.is_some() && is_port_range(rest)) {
+        targets.push(match targets.last().filter(|last| last.target.ports.range.is_some() && is_port_range(rest)) {
             Some(last) => {
                 let ports = ports(Some(rest), protocol).map_err(|why| no_target(word, &why))?;
-                Target { peer: last.peer.clone(), ports }
+                WrittenTarget { target: Target { peer: last.target.peer.clone(), ports }, ..*last }
             }
-            None => word.parse()?,
-        };
-        targets.push(target);
+            None => {
+                let kind = split_ports(rest).0.split_once(':').map(|(kind, _)| kind.to_ascii_lowercase());
+                let has_kind = kind.is_some_and(|kind| kind == "network" || NAME_KINDS.contains(&kind.as_str()));
+                WrittenTarget { target: word.parse()?, has_kind }
+            }
+        });
     }
     match targets.is_empty() {
         true => Err(no_target(list, "write a name, an address or a subnet, such as pypi.org or db:5432")),
         false => Ok(targets),
     }
+}
+
+/// Windows editors begin a file with a byte order mark.
+fn is_blank(c: char) -> bool {
+    c == '\u{feff}' || c.is_whitespace()
+}
+
+/// Compose's lists keep their quotes.
+fn words(list: &str) -> impl Iterator<Item = &str> {
+    list.split(|c| c == ',' || is_blank(c)).map(|word| word.trim_matches(QUOTES)).filter(|word| !word.is_empty())
+}
+
+/// Refuses the slips that would open more than their author has named. In a `deny` they only close more.
+fn check_allowlist(list: &str) -> Result<(), String> {
+    if let Some(word) = words(list).find(|word| matches!(split_ports(split_protocol(word).0), ("", Some(_)))) {
+        let why =
+            format!("its host is missing, as from an empty variable; for this port of all hosts, write any{word}");
+        return Err(no_target(word, &why));
+    }
+    if words(list).any(|word| word == "*") && words(list).nth(1).is_some() {
+        let why = "a * on its own opens everything; remove the bullet, or write *.example.org without a blank";
+        return Err(no_target(list, why));
+    }
+    for run in list.split(is_blank) {
+        let pieces = run.split(',').filter(|piece| !piece.is_empty());
+        for (word, next) in pieces.clone().zip(pieces.skip(1)) {
+            let rest = word.split_once("://").map(|(_, rest)| rest).unwrap_or_default();
+            let has_path = rest.find(['/', '?', '#']).is_some_and(|at| rest[at..] != *"/");
+            if has_path && !word.ends_with(QUOTES) && !next.contains("://") {
+                let why = "a comma may belong to the URL; leave the path out, since rules cannot see it";
+                return Err(no_target(run, why));
+            }
+        }
+    }
+    Ok(())
 }
 
 impl FromStr for Target {
@@ -130,7 +187,7 @@ fn peer(text: &str) -> Result<Peer, String> {
         return Ok(peer);
     }
     match text.split_once(':') {
-        Some(("name" | "container" | "service", name)) => return local_name(name).map(Peer::Name),
+        Some((kind, name)) if NAME_KINDS.contains(&kind) => return local_name(name).map(Peer::Name),
         Some(("network", name)) => return local_name(name).map(Peer::Network),
         Some(_) => {
             return Err("write the port as a number, and an IPv6 address with a port as [2001:db8::1]:443".into());

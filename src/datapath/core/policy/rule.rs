@@ -6,8 +6,8 @@ use std::str::FromStr;
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
 
-use super::parse::parse_targets;
-use super::target::Target;
+use super::parse::{WrittenTarget, parse_rule_targets};
+use super::target::{Peer, Target};
 use crate::core::id::Id;
 
 /// Who begins the connections that a rule is about.
@@ -96,8 +96,8 @@ pub struct RuleId(pub(crate) u64);
 impl Rule {
     /// A rule for each target of a list.
     pub fn parse_list(action: Action, direction: Direction, list: &str) -> Result<Vec<Rule>, String> {
-        let rule = |target| Rule { action, direction, target, dry_run: false }.checked();
-        parse_targets(list)?.into_iter().map(rule).collect()
+        let rule = |WrittenTarget { target, .. }| Rule { action, direction, target, dry_run: false }.checked();
+        parse_rule_targets(action, list)?.into_iter().map(rule).collect()
     }
 
     /// Fails for a rule that could not be kept.
@@ -129,7 +129,12 @@ impl Rule {
 
 impl From<&Rule> for RuleSpec {
     fn from(rule: &Rule) -> RuleSpec {
-        RuleSpec { dry_run: rule.dry_run, ..RuleSpec::new(rule.action, rule.direction, rule.target.to_string()) }
+        let mut target = rule.target.to_string();
+        // Where the container is missing, the bare name could mean a network.
+        if matches!(&rule.target.peer, peer @ Peer::Name(name) if peer.to_string() == *name) {
+            target.insert_str(0, "name:");
+        }
+        RuleSpec::new(rule.action, rule.direction, target).with_dry_run(rule.dry_run)
     }
 }
 

@@ -4,6 +4,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use proptest::prelude::*;
+
 use super::*;
 use crate::wire::frame::protocol::{ICMP, ICMPV6, TCP, UDP};
 use crate::wire::mac::Mac;
@@ -63,6 +65,52 @@ fn a_mistaken_target_is_named_with_its_cause() {
     }
     assert!("deny pypi.org".parse::<Rule>().unwrap_err().contains("cannot be denied by name"));
     assert!("allow ingress *.x.org".parse::<Rule>().unwrap_err().contains("a client does not come with one"));
+}
+
+#[test]
+fn a_slip_that_would_open_more_is_refused_in_an_allow_only() {
+    for (typed, cause) in [
+        (":5432", "empty variable"),
+        ("db:80,\":443/tcp\"", "write any:443/tcp"),
+        ("* pypi.org", "bullet"),
+        ("a.org\r\n*\tb.org", "bullet"),
+        ("https://203.0.113.7/a,any", "leave the path out"),
+        ("https://203.0.113.7?w=400,,22", "leave the path out"),
+    ] {
+        let error = parse_rule_targets(Action::Allow, typed).unwrap_err();
+        assert!(error.contains(cause), "{typed}: {error}");
+        assert!(parse_rule_targets(Action::Deny, typed).is_ok(), "{typed}");
+    }
+    for typed in [" * ", "*:80,443", "https://a.org/,b.org", "https://a.org/x,https://b.org/y", "'http://a.org/x',db"] {
+        assert_eq!(parse_rule_targets(Action::Allow, typed), parse_rule_targets(Action::Deny, typed));
+    }
+}
+
+/// A piece of a list as scripts and people make it, and the only target that it names.
+fn piece() -> impl Strategy<Value = (String, Option<String>)> {
+    let host = || prop::sample::select(vec!["pypi.org", "*.github.com", "db", "203.0.113.0/24", "team=video"]);
+    let path = prop::collection::vec(prop::sample::select(vec!["a", "any", "*", "22", "k=v", ",", "/", "?"]), 1..5);
+    prop_oneof![
+        host().prop_map(|host| (host.to_owned(), Some(host.to_owned()))),
+        (host(), 1..=u16::MAX).prop_map(|(host, port)| (format!("{host}:{port}"), Some(format!("{host}:{port}")))),
+        path.prop_map(|path| (format!("https://a.org/x{}", path.concat()), Some("a.org:443/tcp".to_owned()))),
+        (1..=u16::MAX).prop_map(|port| (format!(":{port}"), None)),
+        prop::sample::select(vec!["", "*.", "https://", "/tcp", "network:"]).prop_map(|rest| (rest.to_owned(), None)),
+        host().prop_map(|host| (format!("* {host}"), Some(host.to_owned()))),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn an_allow_opens_no_more_than_its_text_names(
+        pieces in prop::collection::vec(piece(), 1..4),
+        separator in prop::sample::select(vec![",", ", ", " ", "\r\n"]),
+    ) {
+        let (texts, named): (Vec<String>, Vec<Option<String>>) = pieces.into_iter().unzip();
+        for rule in Rule::parse_list(Action::Allow, Direction::Egress, &texts.join(separator)).unwrap_or_default() {
+            prop_assert!(named.contains(&Some(rule.target.to_string())), "{rule}");
+        }
+    }
 }
 
 #[test]
