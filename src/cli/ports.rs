@@ -25,15 +25,15 @@ Containers see each client's own address. Forms:
                           Docker's long form; with mode=host only hosts open the port that
                           have a container behind it, and clients reach that container";
 
-/// The ports of one `--publish` option. A range has several.
+/// The ports of one `--publish` option. They stay a range until all are counted: a small file can name millions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PublishSpec(Vec<Published>);
+pub(super) struct PublishSpec(PortRange);
 
 impl PublishSpec {
     /// All ports of several options.
     pub(super) fn all(options: Vec<PublishSpec>) -> anyhow::Result<Vec<Published>> {
-        Published::check_count(options.iter().map(|ports| ports.0.len()).sum())?;
-        Ok(options.into_iter().flat_map(|ports| ports.0).collect())
+        Published::check_count(options.iter().map(|ports| usize::from(ports.0.count)).sum())?;
+        Ok(options.iter().flat_map(|ports| ports.0.ports()).collect())
     }
 }
 
@@ -97,7 +97,7 @@ fn short(text: &str) -> Option<PublishSpec> {
     let (text, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = Protocol::named(protocol)?;
     let Some((outside, target)) = text.rsplit_once(':') else {
-        return expand(None, range(text)?, protocol, PublishMode::Ingress, None);
+        return spec(None, range(text)?, protocol, PublishMode::Ingress, None);
     };
     let (bind, published) = match outside.rsplit_once(':') {
         Some((address, published)) => (Some(bind(address)?), published),
@@ -106,7 +106,7 @@ fn short(text: &str) -> Option<PublishSpec> {
     // Docker takes `192.0.2.1::80` for any port of that address.
     let any = published.is_empty() && bind.is_some();
     let published = if any { None } else { Some(range(published)?) };
-    expand(published, range(target)?, protocol, PublishMode::Ingress, bind)
+    spec(published, range(target)?, protocol, PublishMode::Ingress, bind)
 }
 
 fn long(text: &str) -> Option<PublishSpec> {
@@ -123,11 +123,11 @@ fn long(text: &str) -> Option<PublishSpec> {
             _ => return None,
         }
     }
-    expand(published, target?, protocol, mode, place)
+    spec(published, target?, protocol, mode, place)
 }
 
-/// Makes one port for each number. Both ranges must have the same length.
-fn expand(
+/// Both ranges must have the same length.
+fn spec(
     published: Option<(u16, u16)>,
     target: (u16, u16),
     protocol: Protocol,
@@ -138,14 +138,8 @@ fn expand(
     if published.is_some_and(|(first, last)| last - first != len) {
         return None;
     }
-    let one = |i| Published {
-        published: published.map(|(first, _)| first + i),
-        target: target.0 + i,
-        protocol,
-        mode,
-        bind: bind.clone(),
-    };
-    Some(PublishSpec((0..=len).map(one).collect()))
+    let first = Published { published: published.map(|(first, _)| first), target: target.0, protocol, mode, bind };
+    Some(PublishSpec(PortRange { first, count: len + 1 }))
 }
 
 /// `80` or `80-83`.
@@ -185,7 +179,7 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> Vec<String> {
-        ports(text).unwrap().0.iter().map(Published::to_string).collect()
+        ports(text).unwrap().0.ports().map(|port| port.to_string()).collect()
     }
 
     #[test]
@@ -204,7 +198,7 @@ mod tests {
             assert_eq!(shown(text), [port], "{text}");
         }
         assert_eq!(shown("8000-8001:80-81"), ["*:8000->80/tcp", "*:8001->81/tcp"]);
-        assert_eq!(ports("mode=host,target=80").unwrap().0[0].mode, PublishMode::Host);
+        assert_eq!(ports("mode=host,target=80").unwrap().0.first.mode, PublishMode::Host);
     }
 
     #[test]
@@ -233,9 +227,16 @@ mod tests {
         assert_eq!(targets("80-83").unwrap().0.len(), 4);
     }
 
+    /// As single ports, they would take 200 GB.
+    #[test]
+    fn ranges_are_counted_before_they_are_expanded() {
+        let many = (0..100_000).map(|_| ports("1-65535:1-65535").unwrap()).collect();
+        assert!(PublishSpec::all(many).unwrap_err().to_string().contains("20000 is the most"));
+    }
+
     #[test]
     fn ranges_are_shown_as_ranges() {
-        let all = ports("30000-31999:10000-11999/udp").unwrap().0;
+        let all: Vec<Published> = ports("30000-31999:10000-11999/udp").unwrap().0.ports().collect();
         let known: Vec<Known<Published>> = all.iter().cloned().map(Into::into).collect();
         assert_eq!(open(&known, &[]), "*:30000-31999->10000-11999/udp");
         let reason = "sipd has it".to_owned();
