@@ -65,7 +65,8 @@ fn split(line: &str) -> Option<(&str, &str)> {
     (is_key && !key.is_empty() && !value.is_empty()).then_some((key, value))
 }
 
-/// The line with the user's own value, if the value has only lost its quotes or has too many.
+/// The line with the user's own value, if that differs only in quotes, case, or the word for on and off. The example
+/// has the default, which is often the opposite of what was meant.
 fn own_value(key: &str, value: &str) -> Option<String> {
     let outside = |c: char| c.is_whitespace() || "[]\"'“”„‟‘’‚«»`,;".contains(c);
     let value = value.split(" #").next().unwrap_or_default().trim_matches(outside);
@@ -75,7 +76,14 @@ fn own_value(key: &str, value: &str) -> Option<String> {
     let items = value.split([',', ' ']).map(|item| item.trim_matches(outside));
     let items: Vec<String> = items.filter(|item| !item.is_empty()).map(|item| format!("{item:?}")).collect();
     let forms = [format!("{value:?}"), value.to_owned(), format!("[{}]", items.join(", "))];
-    forms.map(|form| format!("{key} = {form}")).into_iter().find(|line| is_right(line))
+    let lower = value.to_lowercase();
+    let synonyms: &[&str] = match lower.as_str() {
+        "true" | "yes" | "y" | "on" | "1" | "enable" | "enabled" => &["true"],
+        "false" | "no" | "n" | "off" | "0" | "disable" | "disabled" | "none" => &["false", "\"off\""],
+        _ => &[],
+    };
+    let forms = forms.into_iter().chain([format!("{lower:?}")]).chain(synonyms.iter().map(|word| (*word).to_owned()));
+    forms.map(|form| format!("{key} = {form}")).find(|line| is_right(line))
 }
 
 /// Whether a line stands for a setting that the daemon takes.
@@ -141,6 +149,11 @@ mod tests {
             ("join = [host-a, host-b]", "write join = [\"host-a\", \"host-b\"]"),
             ("join = \"host-a\"", "write join = [\"host-a\"]"),
             ("dns = [\n  192.0.2.53\n]", "write dns = [\"192.0.2.53\"]"),
+            ("behind-nat = yes", "write behind-nat = true"),
+            ("behind-nat = True", "write behind-nat = true"),
+            ("behind-nat = 1", "write behind-nat = true"),
+            ("remote-capture = \"Off\"", "write remote-capture = \"off\""),
+            ("offload = false", "write offload = \"off\""),
             ("offload = on", "write offload = \"auto\""),
             ("metrics = 9105", "write metrics = \"192.0.2.1:9105\""),
         ] {
