@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::core::named;
+use crate::core::policy::{Peer, Target};
 use crate::wire::protocol::Protocol;
 
 /// A request to trace the path from a container to a destination.
@@ -50,7 +51,7 @@ impl ExplainIngress {
     }
 }
 
-/// A destination, such as `db`, `db:5432`, `192.0.2.7:53/udp` or `[fd00::7]:80`.
+/// A destination, such as `db`, `db:5432`, `192.0.2.7:53/udp` or `[fd00::7]:80`. A URL stands for its host and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Destination {
     /// A name or an address.
@@ -69,6 +70,16 @@ impl FromStr for Destination {
                  192.0.2.7:53/udp or [fd00::7]:80"
             )
         };
+        if text.contains("://") {
+            let Target { peer, ports } = text.trim().parse().map_err(|_| wrong())?;
+            let host = match peer {
+                Peer::Domain(name) | Peer::Name(name) => name,
+                Peer::Prefix(net) => net.addr().to_string(),
+                _ => return Err(wrong()),
+            };
+            let port = ports.range.filter(|(first, last)| first == last).ok_or_else(wrong)?.0;
+            return Ok(Destination { host, port: ports.protocol.and_then(Protocol::numbered).map(|of| (port, of)) });
+        }
         let (place, protocol) = text.trim().split_once('/').unwrap_or((text.trim(), "tcp"));
         let protocol = Protocol::named(&protocol.to_ascii_lowercase());
         let protocol = protocol.filter(|protocol| *protocol != Protocol::Sctp).ok_or_else(wrong)?;
@@ -170,11 +181,13 @@ mod tests {
             (" db.blue:5432 ", "db.blue:5432/tcp"),
             ("192.0.2.7:53/UDP", "192.0.2.7:53/udp"),
             ("fd00::7", "fd00::7"),
+            ("https://PyPI.org/simple/?a=b", "pypi.org:443/tcp"),
+            ("http://[fd00::7]:8080", "[fd00::7]:8080/tcp"),
             ("[fd00:0::7]:80", "[fd00::7]:80/tcp"),
         ] {
             assert_eq!(typed.parse::<Destination>().unwrap().to_string(), read);
         }
-        for wrong in ["", ":80", "db:", "db:0", "db:70000", "db:80/icmp", "http://db", "d b:1"] {
+        for wrong in ["", ":80", "db:", "db:0", "db:70000", "db:80/icmp", "http://*", "gopher://db", "d b:1"] {
             assert!(wrong.parse::<Destination>().unwrap_err().contains("db:5432"), "{wrong}");
         }
     }

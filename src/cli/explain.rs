@@ -23,7 +23,7 @@ pub(super) struct ExplainArgs {
     /// The container, on any host: name, id or unique id prefix
     #[arg(value_name = "ENDPOINT", required_unless_present = "from_outside")]
     from: Option<String>,
-    /// The destination: a name or an address, and a port
+    /// The destination: a name or an address, and a port; or a URL
     #[arg(value_name = "HOST[:PORT[/udp]]", required_unless_present = "from_outside")]
     to: Option<Destination>,
     /// Instead, call a published port of each host from another host; or of the host that is named

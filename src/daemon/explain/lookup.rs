@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::name::{self, UnresolvedTarget};
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
-use crate::api::StepResult;
+use crate::api::{Destination, StepResult};
 use crate::core::dns::stub::{StubConfig, in_hosts_file};
 use crate::core::tables::listed;
 use crate::daemon::Control;
@@ -33,9 +33,9 @@ pub(super) async fn resolve(
     control: &Arc<Control>,
     steps: &mut StepLog,
     source: &TraceSource,
-    name: &str,
+    to: &Destination,
 ) -> Result<Result<Vec<IpAddr>, UnresolvedTarget>, StepFailed> {
-    let container = &source.name;
+    let (container, name) = (&source.name, to.host.as_str());
     let has = |addresses: &[IpAddr]| format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string)));
     let inside = match look_up_in(control, source, name).await {
         Ok(ContainerLookup::HostsFile(addresses)) => {
@@ -74,7 +74,7 @@ pub(super) async fn resolve(
             let problem = format!("the resolvers in resolv.conf of {container} ({servers}) give no address of {name}");
             Err(steps.fail("name", format!("{name} has no address"), format!("{problem}: check the name, and them")))
         }
-        (Err(why), _) => name::diagnose(steps, (&control.lock().host, control.now()), source, (name, why)).map(Err),
+        (Err(why), _) => name::diagnose(steps, (&control.lock().host, control.now()), source, (to, why)).map(Err),
     }
 }
 

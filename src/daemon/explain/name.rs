@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepLog};
-use crate::api::StepResult;
+use crate::api::{Destination, StepResult};
 use crate::core::Now;
 use crate::core::node::NodeState;
-use crate::core::tables::{Id, NetworkRecord};
+use crate::core::tables::{Id, NetworkRecord, Protocol};
 use crate::host::dns::DnsLookupError;
 
 /// What the tables have under a name that does not resolve.
@@ -24,9 +24,9 @@ pub(super) fn diagnose(
     steps: &mut StepLog,
     (host, now): (&NodeState, Now),
     source: &TraceSource,
-    (name, why): (&str, DnsLookupError),
+    (to, why): (&Destination, DnsLookupError),
 ) -> Result<UnresolvedTarget, StepFailed> {
-    let tables = &host.tables;
+    let (tables, name) = (&host.tables, to.host.as_str());
     let bare = name.trim_end_matches('.').trim_end_matches(".vxmesh.internal");
     let bare = bare.strip_prefix("tasks.").or(bare.strip_prefix("all.")).unwrap_or(bare);
     let fits = |own: &str, aliases: &[String], network: &NetworkRecord| {
@@ -59,7 +59,9 @@ pub(super) fn diagnose(
         None if why == DnsLookupError::Blocked && bare.contains('.') => {
             let container = &source.name;
             let found = format!("{container} -> {name} is refused: no egress rule of {container} allows the name");
-            steps.fail("policy", &found, format!("{found}; `vxmesh policy allow {container} {name}` opens it"))
+            // Without a port, a name opens every site at its addresses.
+            let target = Destination { port: to.port.or(Some((443, Protocol::Tcp))), host: name.to_owned() };
+            steps.fail("policy", &found, format!("{found}; `vxmesh policy allow {container} {target}` opens it"))
         }
         None => steps.fail("name", format!("{name} has no address"), unknown(source, name, why)),
     })

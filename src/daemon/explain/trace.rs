@@ -34,7 +34,7 @@ impl PathTrace<'_> {
         let (port, protocol) = self.to.port.unwrap_or((0, Protocol::Tcp));
         let resolved = match self.to.host.parse::<IpAddr>() {
             Ok(ip) => Ok(Ok(vec![ip.to_canonical()])),
-            Err(_) => lookup::resolve(self.control, &mut self.steps, &self.source, &self.to.host).await,
+            Err(_) => lookup::resolve(self.control, &mut self.steps, &self.source, &self.to).await,
         };
         let (mut addresses, service) = match &resolved {
             Ok(Ok(addresses)) => (addresses.clone(), None),
