@@ -146,6 +146,12 @@ impl Client {
         self.call(Method::DELETE, path, Bytes::new()).map(drop)
     }
 
+    /// As [`Client::delete`], and decodes the response. An older daemon may send none.
+    pub(crate) fn delete_with_answer<T: DeserializeOwned + Default>(&self, path: &str) -> anyhow::Result<T> {
+        let body = self.call(Method::DELETE, path, Bytes::new())?;
+        if body.is_empty() { Ok(T::default()) } else { self.decode(&body) }
+    }
+
     /// As [`Client::delete`], with the timeout extended by `patience`. Use it to detach a backend that drains.
     pub fn delete_in_time(&self, path: &str, patience: Duration) -> anyhow::Result<()> {
         self.call_with_timeout(patience + CLIENT_REQUEST_TIMEOUT, Method::DELETE, path, Bytes::new()).map(drop)

@@ -50,7 +50,7 @@
 //! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
 //! | GET /v1/services/{service} | – | [`Service`] |
 //! | POST /v1/services/{service}/update | [`ServiceUpdate`] | [`Service`] |
-//! | DELETE /v1/services/{service} | – | 204 |
+//! | DELETE /v1/services/{service}?notes={bool} | – | 204; with `notes`, [`PolicyChanged`] |
 //! | GET /v1/policy?{filter} | [`PolicyFilter`], as parameters | [`Policy`] |
 //! | POST /v1/policy | [`PolicyChange`] | [`PolicyChanged`] |
 //! | POST /v1/policy/check | [`PolicyCheck`] | [`PolicyDecision`] |

@@ -50,8 +50,13 @@ impl Operation<'_> {
         self.json["responses"]["201"] = json!({ "description": "Created", "content": content });
     }
 
-    fn returns_nothing(self) {
+    fn may_return_nothing(self) -> Self {
         self.json["responses"]["204"] = json!({ "description": "No Content" });
+        self
+    }
+
+    fn returns_nothing(self) {
+        self.may_return_nothing();
     }
 
     fn returns_text(self) {
@@ -94,6 +99,13 @@ struct DetachQuery {
     drain: Option<u32>,
 }
 
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "only the schema is used")]
+struct RemovalQuery {
+    /// Answer with status 200, and say what the loss of the service's rules has opened.
+    notes: Option<bool>,
+}
+
 #[rustfmt::skip] // a table
 fn add_routes(api: &mut OpenApi) {
     api.add("GET /metrics", "Metrics for Prometheus").returns_text();
@@ -130,7 +142,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/services", "List services").returns::<Vec<Service>>();
     api.add("POST /v1/services", "Create a service").takes::<ServiceCreate>().creates::<Service>();
     api.add("GET /v1/services/{service}", "Inspect a service").returns::<Service>();
-    api.add("DELETE /v1/services/{service}", "Remove a service").returns_nothing();
+    api.add("DELETE /v1/services/{service}", "Remove a service")
+        .query::<RemovalQuery>().may_return_nothing().returns::<PolicyChanged>();
     api.add("POST /v1/services/{service}/update", "Change a service").takes::<ServiceUpdate>().returns::<Service>();
 
     api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();

@@ -62,9 +62,8 @@ impl ApplyArgs {
             let apply = || client.post_in_time(&path(&["manifest", "apply"]), &request, patience);
             outcome = output::with_progress("Applying", apply)?;
         }
-        for warning in &outcome.warnings {
-            anstream::eprintln!("warning: {}", output::escape_control(warning));
-        }
+        output::report("warning", &outcome.warnings);
+        output::report("note", &outcome.notes);
         let diff = ManifestDiff::new(&request, &outcome, self.dry_run);
         self.output.show(&diff, &diff.text())
     }

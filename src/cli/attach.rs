@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use clap::Args;
 use ipnet::IpNet;
 
-use super::output::FormatArg;
+use super::output::{self, FormatArg};
 use super::parse;
 use super::policy::RuleFlags;
 use super::ports::{PUBLISH_HELP, PUBLISH_LONG_HELP, PUBLISH_VALUE_NAME, PublishSpec, ports};
@@ -171,8 +171,6 @@ pub(super) fn send(client: &Client, request: &api::AttachWithPolicy, output: &Fo
         true => client.post(&path(&["endpoints"]), &request.endpoint)?,
         false => client.post(&path(&["policy", "endpoints"]), request)?,
     };
-    for warning in &endpoint.warnings {
-        anstream::eprintln!("warning: {warning}");
-    }
+    output::report("warning", &endpoint.warnings);
     output.line(&endpoint, &endpoint.id)
 }

@@ -223,9 +223,7 @@ impl NetworkCreateArgs {
             true => dual_stack::create_by(client, request, send)?,
             false => send(&request)?,
         };
-        for warning in &network.warnings {
-            anstream::eprintln!("warning: {}", output::escape_control(warning));
-        }
+        output::report("warning", &network.warnings);
         self.output.line(&network, &network.id)
     }
 }

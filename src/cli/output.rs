@@ -286,6 +286,11 @@ pub(super) fn print_error(failure: &str) {
     let _ = writeln!(anstream::stderr().lock(), "vxmesh: {sentence}");
 }
 
+/// Prints notes or warnings on stderr. They may quote what another host has sent.
+pub(super) fn report(kind: &str, sentences: &[String]) {
+    sentences.iter().for_each(|sentence| anstream::eprintln!("{kind}: {}", escape_control(sentence)));
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

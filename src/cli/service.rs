@@ -200,9 +200,18 @@ impl ServiceCommand {
             ServiceCommand::Inspect { services, output } => {
                 objects::inspect(client, "services", &services, &output, summary)
             }
-            ServiceCommand::Rm { services, output } => objects::remove(client, "services", &services, output.format),
+            ServiceCommand::Rm { services, output } => remove(client, &services, &output),
         }
     }
+}
+
+fn remove(client: &Client, services: &[String], output: &FormatArg) -> anyhow::Result<()> {
+    let (removed, result) = output::each(services, |name| {
+        let changed: api::PolicyChanged = client.delete_with_answer(&(path(&["services", name]) + "?notes=true"))?;
+        output::report("note", &changed.notes);
+        Ok(name.to_owned())
+    });
+    output::names(&removed, output.format).and(result)
 }
 
 impl ServiceCreateArgs {

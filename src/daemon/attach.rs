@@ -67,6 +67,7 @@ impl Control {
         let made = staged.and_then(|()| namespace.run(|| self.create_tap(&setup, attachment.kind, &request)));
         let made = made.map(|made| made.for_guest(&attachment, &endpoint));
         self.commit_attach(&endpoint, request.container.clone(), made)?;
+        let notes = self.notes_on_specs(&whole.rules);
         if request.follow
             && let Err(e) = self.reattacher.add(&endpoint, whole, cgroup)
         {
@@ -78,7 +79,9 @@ impl Control {
         self.container_dns.serve();
         self.edge.reconcile();
         self.await_port_release(&request);
-        self.endpoint(&endpoint.id.to_string())
+        let mut shown = self.endpoint(&endpoint.id.to_string())?;
+        shown.warnings.extend(notes);
+        Ok(shown)
     }
 
     pub(super) fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {

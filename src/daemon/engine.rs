@@ -240,6 +240,7 @@ impl Control {
         let made =
             self.stage_policy(&endpoint.id, &policy).and_then(|()| self.own.run(|| self.create_movable_tap(&setup)));
         self.commit_attach(&endpoint, None, made)?;
+        self.log_notes_on_specs(&plug.rules);
         self.edge.reconcile();
         let network = self.known_network(&plug.network);
         let (gateways, routes) =

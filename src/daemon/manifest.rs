@@ -24,7 +24,7 @@ impl Control {
         if let Some(first) = outcome.refusals.first() {
             return Err(Error::conflict(format!("nothing was changed: {}: {}", first.object, first.message)));
         }
-        let count = steps.len();
+        let (count, before) = (steps.len(), self.lock().host.rules_snapshot());
         for (done, (object, step)) in steps.into_iter().enumerate() {
             // A full disk, a peer that does not give its range, or another user's command in between.
             let warnings = self.run_step(step).map_err(|e| {
@@ -33,7 +33,9 @@ impl Control {
             })?;
             outcome.warnings.extend(warnings.into_iter().map(|warning| format!("{object}: {warning}")));
         }
-        outcome.after = export(&self.lock().host.tables).manifest;
+        let host = &self.lock().host;
+        outcome.after = export(&host.tables).manifest;
+        outcome.notes.extend(host.rule_difference(&before));
         Ok(outcome)
     }
 
@@ -53,7 +55,7 @@ impl Control {
     fn run_step(&self, step: ManifestStep) -> Result<Vec<String>, Error> {
         match step {
             ManifestStep::CreateNetwork(network, rules) => {
-                return Ok(self.create_ruled_network(&NetworkWithRules { network, rules })?.warnings);
+                return Ok(self.create_seeded_network(&NetworkWithRules { network, rules })?.1.into_iter().collect());
             }
             ManifestStep::UpdateNetwork(id, update) => drop(self.update_network(&id.to_string(), &update)?),
             ManifestStep::RemoveNetwork(id) => self.remove_network(&id.to_string())?,

@@ -33,10 +33,19 @@ impl Control {
     }
 
     pub(super) fn create_ruled_network(&self, request: &api::NetworkWithRules) -> Result<api::Network, Error> {
+        let (network, warning) = self.create_seeded_network(request)?;
+        let warnings = warning.into_iter().chain(self.notes_on_specs(&request.rules)).collect();
+        Ok(api::Network { warnings, ..view::network(self, &self.lock(), &network) })
+    }
+
+    /// Creates a network with a new id. Returns also a warning about its subnet.
+    pub(super) fn create_seeded_network(
+        &self,
+        request: &api::NetworkWithRules,
+    ) -> Result<(NetworkRecord, Option<String>), Error> {
         let random = random()?;
         let seed = self.lock().host.network_seed(&request.network, random);
-        let (network, warning) = self.create_network_and_warn(&request.network, seed, &request.rules)?;
-        Ok(api::Network { warnings: warning.into_iter().collect(), ..view::network(self, &self.lock(), &network) })
+        self.create_network_and_warn(&request.network, seed, &request.rules)
     }
 
     /// Creates a network whose id is derived from `seed`.
@@ -46,7 +55,9 @@ impl Control {
         seed: [u8; 32],
         rules: &[api::RuleSpec],
     ) -> Result<NetworkRecord, Error> {
-        self.create_network_and_warn(new, seed, rules).map(|(network, _)| network)
+        let (network, _) = self.create_network_and_warn(new, seed, rules)?;
+        self.log_notes_on_specs(rules);
+        Ok(network)
     }
 
     fn create_network_and_warn(

@@ -94,7 +94,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/explain/ingress", post(explain_ingress))
         .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
         .route("/v1/services/{service}", get(named(Control::service)))
-        .route("/v1/services/{service}", delete(removal(Control::remove_service)))
+        .route("/v1/services/{service}", delete(remove_service))
         .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
         .route("/v1/policy", get(policy).post(change_policy))
         .route("/v1/policy/check", post(check_policy))
@@ -261,6 +261,24 @@ async fn explain_ingress(State(control): ControlState, Json(request): Json<api::
 
 async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
     answer(StatusCode::CREATED, move || control.create_service(&request)).await
+}
+
+/// Released clients expect status 204, so only those that ask get a body.
+#[derive(Deserialize)]
+struct RemovalParams {
+    #[serde(default)]
+    notes: bool,
+}
+
+async fn remove_service(
+    State(control): ControlState,
+    Path(service): Path<String>,
+    Params(RemovalParams { notes }): Params<RemovalParams>,
+) -> ApiResult {
+    match notes {
+        true => answer(StatusCode::OK, move || control.remove_service_with_notes(&service)).await,
+        false => done(move || control.remove_service(&service)).await,
+    }
 }
 
 async fn policy(State(control): ControlState, Params(filter): Params<api::PolicyFilter>) -> ApiResult {

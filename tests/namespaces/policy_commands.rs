@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{Family, Pair};
 use support::netns::{Netns, Output};
@@ -96,4 +97,37 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     b.restart();
     netns("add");
     wait_until("the container has its rules again", || listed(&b, "") == followed);
+}
+
+#[test]
+fn every_command_says_what_it_has_opened_and_which_names_are_unknown() {
+    need!(root());
+    let fabric = Fabric::new();
+    let [host, newcomer] = [1, 2].map(|n| fabric.host(n));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let apply = |text: &str, options: &str, words: &str| {
+        std::fs::write(file.path(), text).unwrap();
+        expect(&host, &format!("apply -f {} {options}", file.path().display()), 0, words);
+    };
+    let (job, typo) = (Netns::new("job"), "nothing is called all yet");
+    expect(&host, "network create ci --subnet 10.1.0.0/24 --deny all", 0, typo);
+    host.ok("service create jobs --network ci");
+    expect(&host, &format!("attach ci --name job --netns {} --service jobs --deny all", job.name()), 0, typo);
+    for options in ["--dry-run", ""] {
+        apply("[[rules]]\nsubject = 'ci'\ndeny = 'all'", options, typo);
+    }
+
+    host.ok("policy allow jobs pypi.org:443");
+    expect(&host, "service rm jobs", 0, "service:jobs has no allow rule left, so it is open again");
+    apply("[[rules]]\nsubject = 'ci'\nallow = ['a.org', 'b.org']", "", "network:ci may now begin only");
+    apply("[[rules]]\nsubject = 'ci'\nallow = 'a.org'", "--format json", "network:ci differs from the file");
+    apply("[networks.ci]", "--prune", "network:ci has no allow rule left, so it is open again");
+    newcomer.ok("policy deny kind=job any");
+    let join = format!("cluster join --token {} {}", host.token(), Fabric::vtep(1));
+    expect(&newcomer, &join, 0, "kind=job has lost \"deny any\"");
+
+    // A prefix says which of two rules goes.
+    host.ok("policy deny job network:ci service:ci");
+    host.ok("policy rm job service:ci");
+    assert_eq!(listed(&host, "job"), ["container:job deny all", "container:job deny network:ci"]);
 }

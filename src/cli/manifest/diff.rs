@@ -25,6 +25,8 @@ pub(in crate::cli) struct ManifestDiff {
     unchanged: usize,
     /// What the file does not mention, and `--prune` would remove.
     kept: Vec<String>,
+    /// Whether the cluster has more than the file afterwards, also if there are no changes.
+    differs: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -58,7 +60,7 @@ type ObjectsOf = fn(&Manifest) -> BTreeMap<String, TomlFields>;
 
 impl ManifestDiff {
     pub(in crate::cli) fn new(request: &ManifestRequest, outcome: &ManifestOutcome, dry_run: bool) -> ManifestDiff {
-        let mut diff = ManifestDiff { dry_run, changes: Vec::new(), unchanged: 0, kept: Vec::new() };
+        let mut diff = ManifestDiff { dry_run, changes: Vec::new(), unchanged: 0, kept: Vec::new(), differs: false };
         let kinds: [(&str, ObjectsOf); 3] = [
             ("network", |all| all.networks.iter().map(|(name, spec)| (name.clone(), write::network(spec))).into_map()),
             ("service", |all| all.services.iter().map(|(name, spec)| (name.clone(), write::service(spec))).into_map()),
@@ -75,7 +77,7 @@ impl ManifestDiff {
                 diff.add(kind, name, wanted.get(name), before.get(name), after.get(name));
             }
         }
-        diff
+        ManifestDiff { differs: !diff.kept.is_empty(), ..diff }
     }
 
     fn add(

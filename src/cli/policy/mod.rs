@@ -166,7 +166,7 @@ impl PolicyCommand {
             PolicyCommand::Ls { subject, quiet, output } => {
                 let query = subject.map(|subject| format!("?subject={}", encode(&subject))).unwrap_or_default();
                 let policy: api::Policy = client.get(&(path(&["policy"]) + &query))?;
-                report("warning", &policy.warnings);
+                output::report("warning", &policy.warnings);
                 match quiet {
                     true => output::names(&Vec::from_iter(policy.rules.into_iter().map(|rule| rule.id)), output.format),
                     false => output.show(&policy.rules, &table(&policy.rules)),
@@ -175,7 +175,7 @@ impl PolicyCommand {
             PolicyCommand::Suggest { subject, output } => {
                 let path = format!("{}?subject={}", path(&["policy", "suggestions"]), encode(&subject));
                 let suggestions: api::PolicySuggestions = client.get(&path)?;
-                report("warning", &suggestions.warnings);
+                output::report("warning", &suggestions.warnings);
                 output.show(&suggestions, &suggestions::script(&subject, &suggestions))
             }
             PolicyCommand::Check { subject, target, ingress, output } => {
@@ -220,12 +220,8 @@ impl PolicyRmArgs {
 /// Sends a change, and prints its notes.
 pub(super) fn change(client: &Client, change: &api::PolicyChange) -> anyhow::Result<api::PolicyChanged> {
     let changed: api::PolicyChanged = client.post(&path(&["policy"]), change)?;
-    report("note", &changed.notes);
+    output::report("note", &changed.notes);
     Ok(changed)
-}
-
-fn report(kind: &str, sentences: &[String]) {
-    sentences.iter().for_each(|sentence| anstream::eprintln!("{kind}: {}", output::escape_control(sentence)));
 }
 
 fn direction(is_ingress: bool) -> Direction {

@@ -14,9 +14,9 @@ use super::step::ManifestStep;
 use crate::core::Now;
 use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::node::{NodeState, RecordsCopy};
-use crate::core::policy::{RuleSpec, Subject};
+use crate::core::policy::{Rule, RuleSpec, Subject};
 use crate::core::tables::{
-    AddressAllocator, FIRST_VNI, Id, NetworkRecord, PORTS_PER_ENTRY, Refusal, Tables, check_list_lengths,
+    AddressAllocator, FIRST_VNI, Id, NetworkRecord, PORTS_PER_ENTRY, Refusal, Tables, check_list_lengths, listed,
 };
 use crate::wire::vxlan::Vni;
 
@@ -46,7 +46,8 @@ impl ManifestPlan {
     pub fn rehearse(now: Now, records: RecordsCopy, request: &ManifestRequest, routes: &[IpNet]) -> ManifestPlan {
         let rehearsal = Rehearsal::new(records.into_scratch_node(now), now, routes);
         let before = export(&rehearsal.host.tables).manifest;
-        let mut planner = Planner { rehearsal, request, steps: Vec::new(), refusals: Vec::new() };
+        let (steps, refusals, warnings, notes) = Default::default();
+        let mut planner = Planner { rehearsal, request, steps, refusals, warnings, notes };
         planner.prune_services();
         // A renamed network may need the subnet of the old one.
         planner.prune_networks(|tables, network| tables.check_unused(network).is_ok());
@@ -69,7 +70,8 @@ impl ManifestPlan {
             ManifestStep::ChangeRules { subject, .. } => is_new(subject, &before),
             _ => true,
         });
-        let outcome = ManifestOutcome { before, after, rules, refusals: planner.refusals, warnings: Vec::new() };
+        let Planner { refusals, notes, warnings, .. } = planner;
+        let outcome = ManifestOutcome { before, after, rules, refusals, warnings, notes };
         ManifestPlan { steps: planner.steps, outcome }
     }
 
@@ -128,6 +130,8 @@ struct Planner<'a> {
     request: &'a ManifestRequest,
     steps: Vec<(String, ManifestStep)>,
     refusals: Vec<ManifestRefusal>,
+    warnings: Vec<String>,
+    notes: Vec<String>,
 }
 
 impl Planner<'_> {
@@ -262,10 +266,17 @@ impl Planner<'_> {
                 wanted.entry(subject.clone()).or_default();
             }
         }
+        self.notes = self.rehearsal.host.notes_on_rules(wanted.values().flat_map(WantedRules::rules));
         let mut spelt = BTreeMap::new();
         for (subject, rules) in wanted {
             let (name, step) =
                 (self.tables().subject_name(&subject), rules.step(self.tables(), &subject, request.prune));
+            let kept = listed(rules.unwanted(self.tables(), &subject).map(Rule::to_string));
+            if !request.prune && !kept.is_empty() {
+                let warning =
+                    format!("{name} differs from the file, since it keeps \"{kept}\": give --prune to remove");
+                self.warnings.push(warning + " what the file lacks");
+            }
             self.require(format!("rules of {name}"), Ok(step));
             self.move_rules_into_creation();
             spelt.insert(name, rules.rules().map(|rule| rules::spec(self.tables(), rule)).collect());

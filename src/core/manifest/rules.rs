@@ -90,11 +90,16 @@ impl WantedRules {
         self.0.values()
     }
 
+    /// The subject's other rules.
+    pub(super) fn unwanted<'a>(&self, tables: &'a Tables, subject: &Subject) -> impl Iterator<Item = &'a Rule> {
+        tables.rules_of(subject).iter().filter(|rule| !self.0.contains_key(&rule.enforced()))
+    }
+
     /// One change, so that no host ever has the removals without the additions. `None` if there is nothing to do.
     pub(super) fn step(&self, tables: &Tables, subject: &Subject, prune: bool) -> Option<ManifestStep> {
         let old = tables.rules_of(subject);
         let add: Vec<Rule> = self.rules().filter(|rule| old.binary_search(rule).is_err()).cloned().collect();
-        let remove: Vec<Rule> = old.iter().filter(|r| prune && !self.0.contains_key(&r.enforced())).cloned().collect();
+        let remove: Vec<Rule> = self.unwanted(tables, subject).filter(|_| prune).cloned().collect();
         let subject = tables.subject_name(subject);
         (!add.is_empty() || !remove.is_empty()).then_some(ManifestStep::ChangeRules { subject, add, remove })
     }

@@ -137,6 +137,9 @@ pub struct ManifestOutcome {
     /// What may need attention, a sentence each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// What the rules close and open, a sentence each. A check has only the notes on the rules' text.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// Why one object cannot be as a manifest says.

@@ -17,6 +17,7 @@
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
+//! | `rule_notes` | what a command has closed and opened, in words |
 //! | `parked_rules` | the rules of an engine's stopped containers |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
@@ -41,6 +42,7 @@ mod reconcile;
 mod records;
 mod rule_entries;
 mod rule_follower;
+mod rule_notes;
 mod rule_subjects;
 mod rules;
 mod scratch;
@@ -60,6 +62,7 @@ pub use self::endpoints::interface_exists;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
 use self::rule_follower::RuleFollower;
+pub use self::rule_notes::RulesSnapshot;
 pub(crate) use self::scratch::RecordsCopy;
 pub(in crate::core) use self::services::given;
 pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};

@@ -63,6 +63,10 @@ impl Tables {
         self.policy.sets.iter().map(|(subject, set)| (subject, &**set))
     }
 
+    pub(crate) fn shared_rule_sets(&self) -> impl Iterator<Item = (&Subject, &Arc<RuleSet>)> {
+        self.policy.sets.iter()
+    }
+
     /// The sets that an endpoint obeys.
     pub fn rule_sets_of(&self, endpoint: &EndpointRecord) -> impl Iterator<Item = (&Subject, &RuleSet)> {
         self.policy.sets_of(endpoint).map(|(subject, set)| (subject, &**set))

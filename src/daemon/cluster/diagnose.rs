@@ -126,18 +126,20 @@ impl Control {
         self: &Arc<Self>,
         request: api::ClusterJoin,
     ) -> Result<api::Joined, Error> {
+        let before = self.lock().host.rules_snapshot();
         let cluster = self.cluster_join(request)?;
+        let mut warnings = self.lock().host.opened_since(&before);
         let admitter = {
             let machine = &self.lock().host.machine;
             let admitter = machine.replica().admission(machine.me()).nth(1);
             admitter.filter(|id| machine.replica().is_member(id) && machine.takes_part())
         };
-        let Some(id) = admitter else { return Ok(api::Joined { cluster, warnings: Vec::new() }) };
+        let Some(id) = admitter else { return Ok(api::Joined { cluster, warnings }) };
         self.runtime.block_on(self.diagnose(id));
         let state = self.lock();
         let (machine, cause) = (&state.host.machine, causes::of(&state, &id));
         let sentence = |peer| causes::sentence(&cause, machine.own(), peer, self.options.data_port);
-        let warnings = machine.replica().node(&id).and_then(sentence).into_iter().collect();
+        warnings.extend(machine.replica().node(&id).and_then(sentence));
         Ok(api::Joined { cluster, warnings })
     }
 

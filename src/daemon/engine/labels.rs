@@ -51,6 +51,7 @@ impl Control {
             applied => applied?,
         }
         self.follow_limits(id);
+        self.log_notes_on_specs(rules);
         Ok(())
     }
 

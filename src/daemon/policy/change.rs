@@ -8,7 +8,7 @@ use crate::core::Now;
 use crate::core::compact::CollectBTree;
 use crate::core::node::NodeState;
 use crate::core::policy::{Action, Direction, Peer, Rule, Subject, Target, parse_rule_targets};
-use crate::core::tables::{Id, Refusal, Tables, listed};
+use crate::core::tables::{Id, Refusal, listed};
 use crate::daemon::Control;
 use crate::host::error::Error;
 
@@ -41,7 +41,9 @@ impl Control {
                 && !subjects.iter().any(|subject| state.host.tables.awaits_rules(subject))
                 && !matches!(removals(&state.host, &subjects, change), Err(Refusal::NotFound(_)))
         }));
+        let before = self.lock().host.rules_snapshot();
         let mut changed = self.change(|state| Ok(apply(&mut state.host, self.now(), &subjects, change)?))?;
+        changed.notes.extend(self.lock().host.rule_difference(&before));
         // Gossip would take a moment, and the caller's next step may be to start something on another host.
         let state = self.lock_knowing(|_| false);
         let machine = &state.host.machine;
@@ -51,6 +53,17 @@ impl Control {
             changed.notes.push(format!("the change holds on {} only once it answers again", listed(away)));
         }
         Ok(changed)
+    }
+
+    /// The notes on rules that were given with a new network or container.
+    pub(in crate::daemon) fn notes_on_specs(&self, specs: &[api::RuleSpec]) -> Vec<String> {
+        let host = &self.lock().host;
+        host.notes_on_rules(&host.resolve_rules(specs).unwrap_or_default())
+    }
+
+    /// An engine shows its user nothing of a call that succeeds, so the notes go into the log and `vxmesh events`.
+    pub(in crate::daemon) fn log_notes_on_specs(&self, specs: &[api::RuleSpec]) {
+        self.notes_on_specs(specs).iter().for_each(|note| tracing::info!("{note}"));
     }
 
     /// Gives an engine's endpoint the rules that its container had before it stopped.
@@ -75,10 +88,10 @@ fn apply(
 ) -> Result<api::PolicyChanged, Refusal> {
     let add: BTreeSet<Rule> = host.resolve_rules(&change.add)?.into_iter().into_set();
     let add: Vec<Rule> = add.into_iter().collect();
-    let mut changed = api::PolicyChanged { notes: unknown_names(&host.tables, &add), ..Default::default() };
+    let mut changed = api::PolicyChanged { notes: host.notes_on_rules(&add), ..Default::default() };
     for (subject, mut remove) in removals(host, subjects, change)? {
-        let old = host.tables.rules_of(&subject).to_vec();
         if change.replace {
+            let old = host.tables.rules_of(&subject);
             remove = old.iter().filter(|rule| add.binary_search(rule).is_err()).cloned().collect();
             host.set_rules(now, &subject, &add)?;
         } else {
@@ -87,18 +100,6 @@ fn apply(
         let (name, digest) = (host.tables.subject_name(&subject), subject.digest());
         changed.added.extend(add.iter().map(|rule| view::rule(&name, rule.id(&digest), rule)));
         changed.removed.extend(remove.iter().map(|rule| view::rule(&name, rule.id(&digest), rule)));
-        let gone: BTreeSet<Rule> = remove.iter().chain(&add).map(Rule::enforced).into_set();
-        let kept = old.iter().filter(|rule| !gone.contains(&rule.enforced()));
-        let new: Vec<Rule> = kept.chain(&add).cloned().collect();
-        for note in consequences(host, &subject, &old, &new) {
-            if !changed.notes.contains(&note) {
-                changed.notes.push(note);
-            }
-        }
-    }
-    if add.iter().any(|rule| rule.dry_run) {
-        let note = "a dry run refuses nothing: `vxmesh flows` and `vxmesh events` show what it would refuse";
-        changed.notes.push(note.to_owned());
     }
     Ok(changed)
 }
@@ -162,48 +163,4 @@ fn spelling(target: &Target) -> String {
         peer => peer.clone(),
     };
     Target { peer, ports: target.ports }.to_string()
-}
-
-/// A mistyped name would otherwise look like a rule that works.
-fn unknown_names(tables: &Tables, rules: &[Rule]) -> Vec<String> {
-    let named: Vec<&Peer> = rules.iter().map(|rule| &rule.target.peer).filter(|peer| peer.is_named()).collect();
-    if named.is_empty() {
-        return Vec::new();
-    }
-    let names = tables.peer_names();
-    let unknown: BTreeSet<String> =
-        named.into_iter().filter(|peer| names.is_unknown(peer)).map(Peer::to_string).into_set();
-    let note = || format!("nothing is called {} yet: the rule holds for whatever gets that name", listed(&unknown));
-    (!unknown.is_empty()).then(note).into_iter().collect()
-}
-
-/// Says when a subject gets its first enforced allow rule, or loses its last.
-fn consequences(host: &NodeState, subject: &Subject, old: &[Rule], new: &[Rule]) -> Vec<String> {
-    let (tables, name) = (&host.tables, host.tables.subject_name(subject));
-    let endpoints = host.endpoints_obeying(subject);
-    let mut notes = Vec::new();
-    for (direction, verb) in [(Direction::Egress, "begin"), (Direction::Ingress, "accept")] {
-        let closes = |rules: &[Rule]| {
-            rules.iter().any(|rule| (rule.action, rule.direction, rule.dry_run) == (Action::Allow, direction, false))
-        };
-        let others = || {
-            let sets = endpoints.iter().flat_map(|endpoint| tables.rule_sets_of(endpoint));
-            let sets = sets.filter(|(other, _)| *other != subject).into_map();
-            listed(sets.iter().filter(|(_, set)| closes(set.rules())).map(|(other, _)| tables.subject_name(other)))
-        };
-        notes.extend(match (closes(old), closes(new)) {
-            (false, true) => Some(format!("{name} may now {verb} only the connections that a rule allows")),
-            (true, false) => Some(match others() {
-                others if others.is_empty() => {
-                    format!("{name} has no allow rule left, so it is open again: it may {verb} all that is not denied")
-                }
-                others => format!("{name} has no allow rule left, and those of {others} still hold"),
-            }),
-            _ => None,
-        });
-    }
-    if old.is_empty() && !new.is_empty() && endpoints.is_empty() && matches!(subject, Subject::Label(..)) {
-        notes.push(format!("no container has the label {name} yet"));
-    }
-    notes
 }

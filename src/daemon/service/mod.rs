@@ -73,6 +73,13 @@ impl Control {
         Ok(())
     }
 
+    /// As [`Control::remove_service`]. Says what the loss of the service's rules has opened.
+    pub(in crate::daemon) fn remove_service_with_notes(&self, reference: &str) -> Result<api::PolicyChanged, Error> {
+        let before = self.find_service(reference, None)?.0.host.rules_snapshot();
+        self.remove_service(reference)?;
+        Ok(api::PolicyChanged { notes: self.lock().host.opened_since(&before), ..Default::default() })
+    }
+
     /// Resolves networks to their ids, without duplicates.
     fn network_ids(&self, references: &[String]) -> Result<Vec<Id>, Error> {
         check_list_lengths([("networks", references.len())])?;

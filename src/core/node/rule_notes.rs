@@ -1,0 +1,124 @@
+//! What people should know after a command has given or dropped rules. All commands say it in these words.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::NodeState;
+use crate::core::compact::CollectBTree;
+use crate::core::policy::{Action, Direction, Peer, Rule, RuleSet, Subject};
+use crate::core::tables::{EndpointRecord, listed};
+
+const DIRECTION_VERBS: [(Direction, &str); 2] = [(Direction::Egress, "begin"), (Direction::Ingress, "accept")];
+
+/// The rules before a change, each subject's with its name: a removed service has none afterwards.
+#[derive(Debug)]
+pub struct RulesSnapshot(BTreeMap<Subject, (String, Arc<RuleSet>)>);
+
+impl NodeState {
+    pub fn rules_snapshot(&self) -> RulesSnapshot {
+        let named = |(subject, set): (&Subject, &Arc<RuleSet>)| {
+            (subject.clone(), (self.tables.subject_name(subject), set.clone()))
+        };
+        RulesSnapshot(self.tables.shared_rule_sets().map(named).into_map())
+    }
+
+    /// Names the rules that do less than they seem to. A mistyped name would otherwise look like a rule that works.
+    pub fn notes_on_rules<'a>(&self, rules: impl IntoIterator<Item = &'a Rule>) -> Vec<String> {
+        let (mut names, mut unknown, mut has_dry_run) = (None, BTreeSet::new(), false);
+        for Rule { target, dry_run, .. } in rules {
+            has_dry_run |= dry_run;
+            let peer = &target.peer;
+            if peer.is_named() && names.get_or_insert_with(|| self.tables.peer_names()).is_unknown(peer) {
+                unknown.insert(Peer::to_string(peer));
+            }
+        }
+        let mut notes = Vec::new();
+        if !unknown.is_empty() {
+            let hint = if unknown.contains("all") { "; for everything, write any" } else { "" };
+            let unknown = listed(unknown);
+            notes.push(format!("nothing is called {unknown} yet: the rule holds for whatever gets that name{hint}"));
+        }
+        if has_dry_run {
+            let note = "a dry run refuses nothing: `vxmesh flows` and `vxmesh events` show what it would refuse";
+            notes.push(note.to_owned());
+        }
+        notes
+    }
+
+    /// Says what has been closed and opened since the snapshot.
+    pub fn rule_difference(&self, before: &RulesSnapshot) -> Vec<String> {
+        let mut notes = BTreeSet::new();
+        for (subject, set) in self.tables.rule_sets() {
+            let old = before.0.get(subject).map_or(&[][..], |(_, old)| old.rules());
+            let name = || self.tables.subject_name(subject);
+            for (direction, verb) in DIRECTION_VERBS {
+                if is_allowlist(set.rules(), direction) && !is_allowlist(old, direction) {
+                    notes.insert(format!("{} may now {verb} only the connections that a rule allows", name()));
+                }
+            }
+            if old.is_empty() && matches!(subject, Subject::Label(..)) && self.endpoints_obeying(subject).is_empty() {
+                notes.insert(format!("no container has the label {} yet", name()));
+            }
+        }
+        notes.into_iter().chain(self.opened_since(before)).collect()
+    }
+
+    /// The part of [`NodeState::rule_difference`] that is about what has been opened.
+    pub fn opened_since(&self, before: &RulesSnapshot) -> Vec<String> {
+        let mut notes = BTreeSet::new();
+        for (subject, (name, old)) in &before.0 {
+            let (old, new) = (old.rules(), self.tables.rules_of(subject));
+            if old == new {
+                continue;
+            }
+            let endpoints = self.endpoints_obeying(subject);
+            if endpoints.is_empty() && !self.can_get_containers(subject) {
+                continue;
+            }
+            for (direction, verb) in DIRECTION_VERBS {
+                if is_allowlist(old, direction) && !is_allowlist(new, direction) {
+                    let outcome = self.without_allowlist(&endpoints, direction, verb);
+                    notes.insert(format!("{name} has no allow rule left, {outcome}"));
+                }
+            }
+            let is_lost =
+                |rule: &&Rule| rule.action == Action::Deny && !rule.dry_run && new.binary_search(rule).is_err();
+            let lost = listed(old.iter().filter(is_lost).map(Rule::to_string));
+            if !lost.is_empty() {
+                notes.insert(format!("{name} has lost \"{lost}\", which opens what no other rule closes"));
+            }
+        }
+        notes.into_iter().collect()
+    }
+
+    fn can_get_containers(&self, subject: &Subject) -> bool {
+        match subject {
+            Subject::Endpoint(_) => false,
+            Subject::Service(id) => self.tables.get_service(id).is_some(),
+            Subject::Network(id) => self.tables.get_network(id).is_some(),
+            Subject::Label(..) => true,
+        }
+    }
+
+    /// What becomes of the endpoints of a subject that has lost its last allow rule.
+    fn without_allowlist(&self, endpoints: &[&EndpointRecord], direction: Direction, verb: &str) -> String {
+        let (mut open, mut closing) = (BTreeSet::new(), BTreeSet::new());
+        for endpoint in endpoints {
+            let sets = self.tables.rule_sets_of(endpoint).filter(|(_, set)| is_allowlist(set.rules(), direction));
+            let subjects: Vec<String> = sets.map(|(subject, _)| self.tables.subject_name(subject)).collect();
+            open.extend(subjects.is_empty().then_some(&endpoint.name));
+            closing.extend(subjects);
+        }
+        match (closing.is_empty(), open.is_empty()) {
+            (true, _) => format!("so it is open again: it may {verb} all that is not denied"),
+            (false, true) => format!("and those of {} still hold", listed(closing)),
+            (false, false) => {
+                format!("so it is open again in part: {} may {verb} all that is not denied", listed(open))
+            }
+        }
+    }
+}
+
+fn is_allowlist(rules: &[Rule], direction: Direction) -> bool {
+    rules.iter().any(|rule| (rule.action, rule.direction, rule.dry_run) == (Action::Allow, direction, false))
+}
