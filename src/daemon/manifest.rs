@@ -1,10 +1,12 @@
 //! `apply` and `export`: carries out the commands that [`crate::core::manifest`] has rehearsed.
 
+use ipnet::IpNet;
+
 use super::Control;
 use super::cluster::bootstrap::check_settled;
 use super::state::locked;
-use crate::api::{ManifestExport, ManifestOutcome, ManifestRequest, NetworkWithRules};
-use crate::core::manifest::{ManifestPlan, ManifestStep, export, find_subject};
+use crate::api::{ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkWithRules};
+use crate::core::manifest::{ManifestPlan, ManifestStep, RangeForecast, change_rules, export};
 use crate::host::error::Error;
 
 impl Control {
@@ -26,7 +28,7 @@ impl Control {
         }
         let (count, before) = (steps.len(), self.lock().host.rules_snapshot());
         for (done, (object, step)) in steps.into_iter().enumerate() {
-            // A full disk, a peer that does not give its range, or another user's command in between.
+            // A full disk, or another user's command in between.
             let warnings = self.run_step(step).map_err(|e| {
                 let sentence = format!("{object}: {e}; {done} of {count} changes are made: apply the file again");
                 if matches!(e, Error::Refused(_)) { Error::conflict(sentence) } else { Error::Failed(sentence) }
@@ -48,7 +50,24 @@ impl Control {
         };
         let mut plan = ManifestPlan::rehearse(self.now(), records, request, &routes);
         plan.check_members(&self.lock().host, self.now());
+        if plan.outcome.refusals.is_empty() {
+            plan.outcome.refusals.extend(self.get_ranges(&plan.steps, &routes).err());
+        }
         Ok(plan)
+    }
+
+    /// Gets the address ranges of all steps from other hosts. A check does so too: only asking shows who answers.
+    fn get_ranges(&self, steps: &[(String, ManifestStep)], routes: &[IpNet]) -> Result<(), ManifestRefusal> {
+        if self.lock().host.machine.replica().others().next().is_none() {
+            return Ok(());
+        }
+        let mut forecast = RangeForecast::default();
+        for (object, step) in steps {
+            let claims = self.decide(|host, now| forecast.claims(host, now, step, routes));
+            let claims = claims.map_err(|e| ManifestRefusal::new(object, e.to_string()))?;
+            forecast.record(&self.lock().host, step, claims);
+        }
+        Ok(())
     }
 
     /// Returns warnings.
@@ -62,10 +81,11 @@ impl Control {
             ManifestStep::CreateService(new) => drop(self.create_service(&new)?),
             ManifestStep::UpdateService(id, update) => drop(self.update_service(&id.to_string(), &update)?),
             ManifestStep::RemoveService(id) => self.remove_service(&id.to_string())?,
-            ManifestStep::ChangeRules { subject, add, remove } => self.change(|state| {
-                let subject = find_subject(&state.host.tables, &subject)?;
-                Ok(state.host.change_rules(self.now(), &subject, &add, &remove)?)
-            })?,
+            ManifestStep::ChangeRules(changes) => {
+                self.change(|state| Ok(change_rules(&mut state.host, self.now(), &changes)?))?;
+                // Gossip keeps no order, so other hosts must have this round before the next.
+                drop(self.lock_knowing(|_| false));
+            }
         }
         Ok(Vec::new())
     }

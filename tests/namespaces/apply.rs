@@ -6,9 +6,9 @@ use std::io::{Seek, Write};
 use serde_json::Value;
 
 use support::host::Host;
-use support::lab::{Family, Pair, one_host};
+use support::lab::{Family, Pair, one_host, wait_network};
 use support::netns::{Netns, Output};
-use support::root;
+use support::{root, wait_until};
 
 /// Runs `apply -f -` with more options.
 fn try_apply(host: &Host, text: &str, options: &str) -> Output {
@@ -185,4 +185,22 @@ fn a_mistake_anywhere_in_a_file_changes_nothing() {
     let request = serde_json::json!({ "manifest": { "networks": { "good": {}, "red": { "vni": 1 } } } });
     assert_eq!(host.api("POST", "/v1/manifest/apply", &request).status, 409);
     assert_eq!(host.networks().len(), 1);
+}
+
+#[test]
+fn a_file_that_needs_a_range_of_a_stopped_host_changes_nothing() {
+    need!(root());
+    let Pair { a, mut b } = Pair::start(Family::V4, &[], &[]);
+    apply(&a, "[networks.old]\n[services.legacy]\nnetworks = 'old'\npublish = '8080:80'", "");
+    b.ok("network create theirs --subnet 10.9.0.0/24");
+    wait_network("theirs", &[&a]);
+    b.terminate();
+    let file = "[networks.theirs]\n[services.modern]\nnetworks = 'theirs'\npublish = '8080:80'";
+    refused(&a, file, "--prune", &["line 2: service modern", "vxmesh node rm"]);
+    b.restart();
+    wait_until("the host answers again", || try_apply(&a, file, "--prune --dry-run").ok());
+    // The check has got the range.
+    b.terminate();
+    apply(&a, file, "--prune");
+    assert!(a.ok("export").contains("modern") && a.networks().len() == 1);
 }

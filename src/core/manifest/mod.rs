@@ -12,11 +12,15 @@
 //! | `networks`, `services`, `rules` | the command that makes a record as the manifest says |
 //! | `rehearsal` | tries commands on the scratch node |
 //! | `plan` | all commands, in an order that works |
+//! | `rule_rounds` | the order of changes of rules |
+//! | `ranges` | the address ranges that the commands need |
 
 mod export;
 mod networks;
 mod plan;
+mod ranges;
 mod rehearsal;
+mod rule_rounds;
 mod rules;
 mod services;
 mod spec;
@@ -24,7 +28,9 @@ mod step;
 
 pub use self::export::export;
 pub use self::plan::ManifestPlan;
-pub use self::rules::find_subject;
+pub use self::ranges::{RangeClaim, RangeForecast};
+pub use self::rule_rounds::SubjectChange;
+pub use self::rules::change_rules;
 pub use self::spec::{
     Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
 };

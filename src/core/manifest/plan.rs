@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use super::export::export;
 use super::networks;
 use super::rehearsal::Rehearsal;
+use super::rule_rounds::{self, SubjectChange};
 use super::rules::{self, WantedRules, find_subject};
 use super::services::{FreePorts, ServiceChange, is_of_swarm};
 use super::spec::{Manifest, ManifestOutcome, ManifestRefusal, ManifestRequest};
@@ -28,6 +29,15 @@ pub struct ManifestPlan {
     pub outcome: ManifestOutcome,
 }
 
+/// When services and unused networks are pruned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PruneOrder {
+    /// A run that fails half-way leaves the old ones.
+    Last,
+    /// For successors that need their ports, names or subnets.
+    First,
+}
+
 impl ManifestPlan {
     /// Copies the records that [`ManifestPlan::rehearse`] needs, which takes too long for the daemon's lock.
     pub fn prepare(host: &NodeState, request: &ManifestRequest) -> Result<RecordsCopy, Refusal> {
@@ -44,16 +54,36 @@ impl ManifestPlan {
 
     /// `routes` are the destinations of the host's own routes.
     pub fn rehearse(now: Now, records: RecordsCopy, request: &ManifestRequest, routes: &[IpNet]) -> ManifestPlan {
+        let spare = request.prune.then(|| records.clone());
+        let plan = ManifestPlan::in_order(now, records, request, routes, PruneOrder::Last);
+        match spare.filter(|_| !plan.outcome.refusals.is_empty()) {
+            Some(records) => ManifestPlan::in_order(now, records, request, routes, PruneOrder::First),
+            None => plan,
+        }
+    }
+
+    fn in_order(
+        now: Now,
+        records: RecordsCopy,
+        request: &ManifestRequest,
+        routes: &[IpNet],
+        order: PruneOrder,
+    ) -> ManifestPlan {
         let rehearsal = Rehearsal::new(records.into_scratch_node(now), now, routes);
         let before = export(&rehearsal.host.tables).manifest;
-        let (steps, refusals, warnings, notes) = Default::default();
-        let mut planner = Planner { rehearsal, request, steps, refusals, warnings, notes };
-        planner.prune_services();
-        // A renamed network may need the subnet of the old one.
-        planner.prune_networks(|tables, network| tables.check_unused(network).is_ok());
+        let (steps, rule_changes, refusals, warnings, notes) = Default::default();
+        let mut planner = Planner { rehearsal, request, steps, rule_changes, refusals, warnings, notes };
+        if order == PruneOrder::First {
+            planner.prune_services();
+            planner.prune_networks(|tables, network| tables.check_unused(network).is_ok());
+        }
         planner.networks();
         planner.services();
-        let rules = planner.rules();
+        let removals = planner.steps.len();
+        planner.prune_services();
+        let removals = planner.steps.split_off(removals);
+        let rules = planner.rules(&before);
+        planner.steps.extend(removals);
         // A service that could not leave a network would be blamed twice.
         let is_sound = planner.refusals.is_empty();
         planner.prune_networks(|_, _| is_sound);
@@ -65,19 +95,17 @@ impl ManifestPlan {
                 (made.vni, made.subnets) = (wanted.vni, wanted.subnets.clone());
             }
         }
+        let Planner { steps, rule_changes, refusals, warnings, notes, .. } = planner;
         // Rules go first where they can: a port that the same file publishes must not be open without them.
-        planner.steps.order_by_key(|(_, step)| match step {
-            ManifestStep::ChangeRules { subject, .. } => is_new(subject, &before),
-            _ => true,
-        });
-        let Planner { refusals, notes, warnings, .. } = planner;
-        let outcome = ManifestOutcome { before, after, rules, refusals, warnings, notes };
-        ManifestPlan { steps: planner.steps, outcome }
+        let rounds = rule_rounds::rounds(rule_changes.iter()).into_iter();
+        let steps = rounds.map(|round| ("rules".to_owned(), ManifestStep::ChangeRules(round))).chain(steps).collect();
+        ManifestPlan { steps, outcome: ManifestOutcome { before, after, rules, refusals, warnings, notes } }
     }
 
     /// Adds the refusals that a scratch node cannot know: those because of other members.
     pub fn check_members(&mut self, host: &NodeState, now: Now) {
-        let level = || host.check_can_have_rules().err().map(|refusal| refusal.to_string());
+        let (tables, level) = (&host.tables, host.check_can_have_rules().err());
+        let level = || level.as_ref().map(Refusal::to_string);
         for (object, step) in &self.steps {
             let ports = |name: &str| {
                 let ranges = self.outcome.after.services.get(name).and_then(|service| service.published.as_ref());
@@ -86,12 +114,18 @@ impl ManifestPlan {
                 if count > PORTS_PER_ENTRY { host.machine.check_additions(&what).err() } else { None }
             };
             let message = match step {
-                ManifestStep::ChangeRules { subject, .. }
-                    if find_subject(&host.tables, subject).is_ok_and(|subject| host.tables.awaits_rules(&subject)) =>
-                {
-                    Some("some of them have not reached this host: try again".to_owned())
+                ManifestStep::ChangeRules(changes) => {
+                    for SubjectChange { subject, add, .. } in changes {
+                        let is_pending = find_subject(tables, subject).is_ok_and(|found| tables.awaits_rules(&found));
+                        let message = match is_pending {
+                            true => Some("some of them have not reached this host: try again".to_owned()),
+                            false => level().filter(|_| !add.is_empty()),
+                        };
+                        let object = format!("rules of {subject}");
+                        self.outcome.refusals.extend(message.map(|message| ManifestRefusal { object, message }));
+                    }
+                    None
                 }
-                ManifestStep::ChangeRules { add, .. } if !add.is_empty() => level(),
                 ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => level(),
                 ManifestStep::CreateService(new) => ports(&new.name),
                 ManifestStep::UpdateService(id, _) => host.tables.get_service(id).and_then(|old| ports(&old.name)),
@@ -103,6 +137,9 @@ impl ManifestPlan {
             };
             self.outcome.refusals.extend(message.map(|message| ManifestRefusal { object: object.clone(), message }));
         }
+        // A subject can be in several rounds.
+        let mut seen = BTreeSet::new();
+        self.outcome.refusals.retain(|refusal| seen.insert((refusal.object.clone(), refusal.message.clone())));
     }
 }
 
@@ -129,6 +166,8 @@ struct Planner<'a> {
     rehearsal: Rehearsal<'a>,
     request: &'a ManifestRequest,
     steps: Vec<(String, ManifestStep)>,
+    /// Of the subjects that exist already. They are not among the steps.
+    rule_changes: Vec<SubjectChange>,
     refusals: Vec<ManifestRefusal>,
     warnings: Vec<String>,
     notes: Vec<String>,
@@ -165,6 +204,8 @@ impl Planner<'_> {
         let own = tables.services().filter(|service| request.prune && !is_of_swarm(tables, service));
         let gone = own.filter(|service| !is_among(request.manifest.services.keys(), &service.name));
         for (id, name) in gone.map(|service| (service.id, service.name.clone())).collect::<Vec<(Id, String)>>() {
+            // Its containers stay, so its rules must go in their order.
+            self.rule_changes.extend(WantedRules::default().change(self.tables(), &Subject::Service(id), true));
             self.require(format!("service {name}"), Ok(Some(ManifestStep::RemoveService(id))));
         }
     }
@@ -238,7 +279,7 @@ impl Planner<'_> {
     }
 
     /// Comes last, since a word in a rule means what has that name by then. Returns the rules as an export spells them.
-    fn rules(&mut self) -> BTreeMap<String, Vec<RuleSpec>> {
+    fn rules(&mut self, before: &Manifest) -> BTreeMap<String, Vec<RuleSpec>> {
         let (request, names) = (self.request, self.tables().peer_names());
         let is_doomed = |tables: &Tables, subject: &Subject| match subject {
             Subject::Network(id) => tables.get_network(id).is_some_and(|network| is_pruned(request, network)),
@@ -269,38 +310,38 @@ impl Planner<'_> {
         self.notes = self.rehearsal.host.notes_on_rules(wanted.values().flat_map(WantedRules::rules));
         let mut spelt = BTreeMap::new();
         for (subject, rules) in wanted {
-            let (name, step) =
-                (self.tables().subject_name(&subject), rules.step(self.tables(), &subject, request.prune));
+            let (name, change) =
+                (self.tables().subject_name(&subject), rules.change(self.tables(), &subject, request.prune));
             let kept = listed(rules.unwanted(self.tables(), &subject).map(Rule::to_string));
             if !request.prune && !kept.is_empty() {
                 let warning =
                     format!("{name} differs from the file, since it keeps \"{kept}\": give --prune to remove");
                 self.warnings.push(warning + " what the file lacks");
             }
-            self.require(format!("rules of {name}"), Ok(step));
-            self.move_rules_into_creation();
+            change.into_iter().for_each(|change| self.change_rules(change, before));
             spelt.insert(name, rules.rules().map(|rule| rules::spec(self.tables(), rule)).collect());
         }
         spelt
     }
 
-    /// If the last step gives rules to a new network, the step that creates the network does so instead.
-    fn move_rules_into_creation(&mut self) {
-        let Some(((_, ManifestStep::ChangeRules { subject, add, .. }), earlier)) = self.steps.split_last_mut() else {
-            return;
-        };
-        let tables = &self.rehearsal.host.tables;
-        // That step reads its rules before the services exist, and would take such a name for the network.
-        if add.iter().any(|rule| rules::is_ambiguous(tables, rule)) {
-            return;
+    fn change_rules(&mut self, change: SubjectChange, before: &Manifest) {
+        let (object, step) = (format!("rules of {}", change.subject), ManifestStep::ChangeRules(vec![change.clone()]));
+        if let Err(refusal) = self.rehearsal.attempt(&step) {
+            return self.require(object, Err(refusal));
         }
-        let creation = earlier.iter_mut().find_map(|(_, step)| match step {
-            ManifestStep::CreateNetwork(new, specs) if *subject == format!("network:{}", new.name) => Some(specs),
+        if !is_new(&change.subject, before) {
+            return self.rule_changes.push(change);
+        }
+        // A new network gets its rules with its creation, so that no container starts there before them.
+        let creation = self.steps.iter_mut().find_map(|(_, step)| match step {
+            ManifestStep::CreateNetwork(new, specs) if change.subject.strip_prefix("network:") == Some(&new.name) => {
+                Some(specs)
+            }
             _ => None,
         });
-        if let Some(specs) = creation {
-            *specs = add.iter().map(|rule| rules::spec(tables, rule)).collect();
-            self.steps.pop();
+        match creation {
+            Some(specs) => *specs = change.add.iter().map(RuleSpec::from).collect(),
+            None => self.steps.push((object, step)),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use ipnet::IpNet;
 
-use super::rules::find_subject;
+use super::rules::change_rules;
 use super::step::ManifestStep;
 use crate::core::Now;
 use crate::core::node::{IpamError, IpamResult, NodeState, ServiceNetworkChange};
@@ -62,9 +62,7 @@ impl<'a> Rehearsal<'a> {
                 host.update_service(now, id, &ServiceNetworkChange { add, rm }, update).map(drop)
             }
             ManifestStep::RemoveService(id) => Ok(host.remove_service(now, id)?),
-            ManifestStep::ChangeRules { subject, add, remove } => {
-                Ok(host.change_rules(now, &find_subject(&host.tables, subject)?, add, remove)?)
-            }
+            ManifestStep::ChangeRules(changes) => Ok(change_rules(host, now, changes)?),
         }
     }
 }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use super::step::ManifestStep;
+use super::rule_rounds::SubjectChange;
 use super::{networks, services};
+use crate::core::Now;
+use crate::core::node::NodeState;
 use crate::core::policy::{Peer, Ports, Rule, RuleSpec, Subject, Target, parse_rule_targets};
 use crate::core::tables::{AddressAllocator, PeerNames, Refusal, Tables};
 
 /// The subject for `service:NAME`, `network:NAME`, `KEY=VALUE`, or a name that only one of both kinds has.
-pub fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refusal> {
+pub(super) fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refusal> {
     if text.contains('=') {
         return match text.parse().map_err(Refusal::Invalid)? {
             Target { peer: Peer::Label(key, value), ports: Ports::ALL } => Ok(Subject::Label(key, value)),
@@ -41,6 +43,13 @@ pub fn find_subject(tables: &Tables, text: &str) -> Result<Subject, Refusal> {
     }
 }
 
+pub fn change_rules(host: &mut NodeState, now: Now, changes: &[SubjectChange]) -> Result<(), Refusal> {
+    for SubjectChange { subject, add, remove } in changes {
+        host.change_rules(now, &find_subject(&host.tables, subject)?, add, remove)?;
+    }
+    Ok(())
+}
+
 /// Whether `apply` can create the subject. A container's own rules go with the container.
 pub(super) fn is_exported(tables: &Tables, subject: &Subject) -> bool {
     match subject {
@@ -52,7 +61,7 @@ pub(super) fn is_exported(tables: &Tables, subject: &Subject) -> bool {
 }
 
 /// Whether a rule names a container or a service that is called as a network is.
-pub(super) fn is_ambiguous(tables: &Tables, rule: &Rule) -> bool {
+fn is_ambiguous(tables: &Tables, rule: &Rule) -> bool {
     matches!(&rule.target.peer, Peer::Name(name) if networks::named(tables, name).is_some())
 }
 
@@ -95,12 +104,12 @@ impl WantedRules {
         tables.rules_of(subject).iter().filter(|rule| !self.0.contains_key(&rule.enforced()))
     }
 
-    /// One change, so that no host ever has the removals without the additions. `None` if there is nothing to do.
-    pub(super) fn step(&self, tables: &Tables, subject: &Subject, prune: bool) -> Option<ManifestStep> {
+    /// `None` if there is nothing to do.
+    pub(super) fn change(&self, tables: &Tables, subject: &Subject, prune: bool) -> Option<SubjectChange> {
         let old = tables.rules_of(subject);
         let add: Vec<Rule> = self.rules().filter(|rule| old.binary_search(rule).is_err()).cloned().collect();
         let remove: Vec<Rule> = self.unwanted(tables, subject).filter(|_| prune).cloned().collect();
         let subject = tables.subject_name(subject);
-        (!add.is_empty() || !remove.is_empty()).then_some(ManifestStep::ChangeRules { subject, add, remove })
+        (!add.is_empty() || !remove.is_empty()).then_some(SubjectChange { subject, add, remove })
     }
 }

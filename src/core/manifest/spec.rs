@@ -152,3 +152,10 @@ pub struct ManifestRefusal {
     /// The problem, and what to do: one sentence.
     pub message: String,
 }
+
+impl ManifestRefusal {
+    #[doc(hidden)]
+    pub fn new(object: &str, message: String) -> ManifestRefusal {
+        ManifestRefusal { object: object.to_owned(), message }
+    }
+}

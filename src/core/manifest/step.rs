@@ -1,7 +1,8 @@
 //! One command of a manifest.
 
+use super::rule_rounds::SubjectChange;
 use crate::core::node::{NetworkUpdate, ServiceUpdate};
-use crate::core::policy::{Rule, RuleSpec};
+use crate::core::policy::RuleSpec;
 use crate::core::tables::{Id, NewNetwork, ServiceCreate};
 
 /// An ordinary command. Only objects that exist already are named by their ids: a rehearsal makes other ones.
@@ -14,9 +15,6 @@ pub enum ManifestStep {
     CreateService(ServiceCreate),
     UpdateService(Id, ServiceUpdate),
     RemoveService(Id),
-    ChangeRules {
-        subject: String,
-        add: Vec<Rule>,
-        remove: Vec<Rule>,
-    },
+    /// As one transaction.
+    ChangeRules(Vec<SubjectChange>),
 }

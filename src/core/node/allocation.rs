@@ -8,6 +8,7 @@ use ipnet::IpNet;
 
 use super::{IpamError, IpamResult, NodeState};
 use crate::core::Now;
+use crate::core::cluster::allocate::IpamView;
 use crate::core::cluster::entry::IpamResource;
 use crate::core::cluster::owned::NumberRange;
 use crate::core::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, NewNetwork, Refusal};
@@ -152,22 +153,8 @@ impl NodeState {
         Ok(own)
     }
 
-    /// The lowest free address in the first pool of a family that is not exhausted; `None` if the network has no
-    /// pool of that family.
     fn choose_lowest(&self, now: Now, network: &NetworkRecord, ipv4: bool) -> IpamResult<Option<IpAddr>> {
-        let mut full = Ok(None);
-        for (index, pool) in network.pools.iter().enumerate() {
-            if pool.net.addr().is_ipv4() != ipv4 {
-                continue;
-            }
-            match self.choose_of_pool(now, network, index) {
-                Ok(ip) => return Ok(Some(ip)),
-                // Ask peers for a range of this pool before falling back to the next pool.
-                Err(missing @ IpamError::Share(_)) => return Err(missing),
-                Err(refused) => full = full.and(Err(refused)),
-            }
-        }
-        full
+        Ok(lowest_address(network, ipv4, &|resource| self.machine.view(now, resource))?.map(|(_, ip)| ip))
     }
 
     fn choose_of_pool(&self, now: Now, network: &NetworkRecord, index: usize) -> IpamResult<IpAddr> {
@@ -193,6 +180,26 @@ impl NodeState {
             endpoint.name
         )))
     }
+}
+
+/// The lowest free address in the first pool of a family that is not exhausted; `None` if the network has no pool of
+/// that family.
+pub(crate) fn lowest_address(
+    network: &NetworkRecord,
+    ipv4: bool,
+    view: &dyn Fn(IpamResource) -> IpamView,
+) -> IpamResult<Option<(IpamResource, IpAddr)>> {
+    let mut full = Ok(None);
+    for (index, pool) in network.pools.iter().enumerate().filter(|(_, pool)| pool.net.addr().is_ipv4() == ipv4) {
+        let resource = resource_of(network, index);
+        match view(resource).address(pool) {
+            Ok(ip) => return Ok(Some((resource, ip))),
+            // Ask peers for a range of this pool before falling back to the next pool.
+            Err(missing @ IpamError::Share(_)) => return Err(missing),
+            Err(refused) => full = full.and(Err(refused)),
+        }
+    }
+    full
 }
 
 /// The addresses of a network's pool.

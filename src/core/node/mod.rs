@@ -55,6 +55,7 @@ mod undo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, EngineLabels, NamespaceId};
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};

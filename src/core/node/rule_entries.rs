@@ -207,12 +207,14 @@ impl RulesKey {
 }
 
 /// Writes the change from the `old` rules of a subject to the `new` ones. Fails, before any write, if they do not fit.
+/// The edit also has all of `add` and `remove` that is so already, for hosts that have missed an earlier edit.
 pub(super) fn write_rules(
     machine: &mut ClusterState,
     now: Now,
     (subject, holder): (&Subject, Option<NodeId>),
     old: &StoredRules,
     new: &[Rule],
+    (add, remove): (&[Rule], &[Rule]),
 ) -> Result<(), String> {
     let key = RulesKey::of(subject);
     let texts: BTreeSet<String> = new.iter().map(Rule::to_string).into_set();
@@ -228,7 +230,9 @@ pub(super) fn write_rules(
     }
     if is_merged {
         let before: BTreeSet<String> = old.rules().iter().map(Rule::to_string).into_set();
-        write_edits(machine, now, (subject, holder), before.difference(&texts), texts.difference(&before));
+        let removed = before.iter().cloned().chain(remove.iter().map(Rule::to_string)).into_set();
+        let added = texts.difference(&before).cloned().chain(add.iter().map(Rule::to_string)).into_set();
+        write_edits(machine, now, (subject, holder), removed.difference(&texts), added.intersection(&texts));
     } else if new.is_empty() && key.realm == Realm::Cluster {
         key.delete(machine, now);
         return Ok(());

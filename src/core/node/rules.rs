@@ -52,12 +52,12 @@ impl NodeState {
         }
         let mut rules: BTreeMap<Rule, Rule> = old.rules().into_iter().map(|rule| (rule.enforced(), rule)).into_map();
         remove.iter().for_each(|rule| _ = rules.remove(&rule.enforced()));
-        self.replace_rules(now, subject, &old, rules.values().chain(add))
+        self.replace_rules(now, subject, &old, rules.values().chain(add), (add, remove))
     }
 
     /// Replaces all rules of a subject.
     pub fn set_rules(&mut self, now: Now, subject: &Subject, rules: &[Rule]) -> Result<(), Refusal> {
-        self.replace_rules(now, subject, &RulesKey::of(subject).read(&self.machine), rules.iter())
+        self.replace_rules(now, subject, &RulesKey::of(subject).read(&self.machine), rules.iter(), (&[], &[]))
     }
 
     fn replace_rules<'a>(
@@ -66,6 +66,7 @@ impl NodeState {
         subject: &Subject,
         old: &StoredRules,
         rules: impl Iterator<Item = &'a Rule>,
+        named: (&[Rule], &[Rule]),
     ) -> Result<(), Refusal> {
         let rules: BTreeMap<Rule, &Rule> = rules.map(|rule| (rule.enforced(), rule)).into_map();
         let (before, rules) = (old.rules(), rules.into_values().cloned().collect::<Vec<Rule>>());
@@ -80,7 +81,7 @@ impl NodeState {
             check_rule_count(rules.len())?;
         }
         let holder = self.holder_of(subject)?.or(old.holder);
-        write_rules(&mut self.machine, now, (subject, holder), old, &rules).map_err(Refusal::Invalid)?;
+        write_rules(&mut self.machine, now, (subject, holder), old, &rules, named).map_err(Refusal::Invalid)?;
         if let Subject::Network(id) = subject {
             records::mark_rules(&mut self.machine, now, *id);
         }

@@ -16,7 +16,7 @@ use crate::core::tables::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, Serv
 const SCRATCH_NODE_SEED: [u8; 32] = [0; 32];
 
 /// The records of a node. Copying them is quick, and signing them anew is not.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RecordsCopy {
     node: NodeBody,
     underlay: LocalUnderlay,

@@ -50,8 +50,23 @@ fn nothing_is_open_before_the_rules_of_the_same_manifest() {
     let ManifestPlan { steps, outcome } = plan(&with_service(start(1, Vec::new())), &with_rules(), false);
     assert_eq!(outcome.refusals, []);
     let objects: Vec<&str> = steps.iter().map(|(object, _)| object.as_str()).collect();
-    assert_eq!(objects, ["rules of service:db", "network new", "service db"]);
+    assert_eq!(objects, ["rules", "network new", "service db"]);
     assert!(matches!(&steps[1].1, ManifestStep::CreateNetwork(_, rules) if rules.len() == 1), "{steps:?}");
+}
+
+#[test]
+fn pruning_comes_last_unless_a_successor_needs_the_place() {
+    let host = with_service(start(1, Vec::new()));
+    let objects = |manifest: Value| -> Vec<String> {
+        let ManifestPlan { steps, outcome } = plan(&host, &manifest, true);
+        assert_eq!(outcome.refusals, []);
+        steps.into_iter().map(|(object, _)| object).collect()
+    };
+    let services = json!({ "next": { "networks": ["new"] } });
+    let beside = json!({ "networks": { "new": {} }, "services": services });
+    assert_eq!(objects(beside), ["network new", "service next", "service db", "network old"]);
+    let instead = json!({ "networks": { "new": { "subnets": ["10.1.0.0/24"] } }, "services": services });
+    assert_eq!(objects(instead), ["service db", "network old", "network new", "service next"]);
 }
 
 #[test]

@@ -2,9 +2,13 @@
 
 use std::sync::Arc;
 
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng, SeedableRng};
+
 use super::*;
 use crate::core::cluster::entry::EntryBody;
 use crate::core::collections::work;
+use crate::core::manifest::{ManifestPlan, ManifestRequest, ManifestStep, ServiceSpec, change_rules};
 use crate::core::node::rule_entries::{MAX_SUBJECT_RULES, RulesKey};
 use crate::core::policy::{Action, Attempt, Direction, Labels, PolicyVerdict, RefusalCause, Rule, RuleSpec, Subject};
 use crate::core::tables::ServiceCreate;
@@ -313,4 +317,79 @@ fn ten_thousand_rules_fit_and_cost_an_attach_nothing() {
     });
     assert!(cost < 1000, "{cost}");
     assert!(Arc::ptr_eq(&compiled, &host.tables.endpoint_policy(&web.id).unwrap()));
+}
+
+/// Some of a few rules for each subject of the container `c2`. The service may be missing.
+fn random_manifest(rng: &mut ChaCha8Rng) -> ManifestRequest {
+    let mut request: ManifestRequest = ManifestRequest { prune: true, ..Default::default() };
+    request.manifest.networks.insert("red".into(), Default::default());
+    let mut subjects = vec!["network:red", "team=video"];
+    if !rng.next_u32().is_multiple_of(4) {
+        request
+            .manifest
+            .services
+            .insert("shop".into(), ServiceSpec { networks: vec!["red".into()], ..Default::default() });
+        subjects.push("service:shop");
+    }
+    for subject in subjects {
+        let mut specs = Vec::new();
+        for rule in rules(&["allow any", "allow any:1", "allow any:2", "deny any:1", "deny any:3"]) {
+            let dice = rng.next_u32() % 12;
+            specs.extend((dice < 3).then(|| RuleSpec::from(&rule).with_dry_run(dice == 0)));
+        }
+        request.manifest.rules.insert(subject.into(), specs);
+    }
+    request
+}
+
+/// The container's host gets the entries of each step one by one.
+#[test]
+fn what_two_manifests_close_is_closed_throughout_the_change() {
+    let open = |host: &mut NodeState, own: &EndpointRecord| -> BTreeSet<u16> {
+        (1..=4).filter(|port| reaches(host, own, [203, 0, 113, 7].into(), *port)).collect()
+    };
+    for seed in 0..12 {
+        let (mut hosts, network) = cluster();
+        let job = join(&mut hosts[1], &network, 2, team("video"), Some(SHOP));
+        let twin = join(&mut hosts[0], &network, 3, team("video"), Some(SHOP));
+        sync(&mut hosts);
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        while hosts[0].tables.get_service(&SHOP).is_some() {
+            let request = random_manifest(&mut rng);
+            let plan = ManifestPlan::rehearse(NOW, ManifestPlan::prepare(&hosts[0], &request).unwrap(), &request, &[]);
+            assert_eq!(plan.outcome.refusals, []);
+            let (before, mut here, mut there) = (open(&mut hosts[1], &job), Vec::new(), Vec::new());
+            for (_, step) in &plan.steps {
+                match step {
+                    ManifestStep::ChangeRules(changes) => change_rules(&mut hosts[0], NOW, changes).unwrap(),
+                    ManifestStep::RemoveService(id) => hosts[0].remove_service(NOW, id).unwrap(),
+                    other => panic!("{other:?}"),
+                }
+                let mut keys = Vec::from_iter(hosts[0].follow(NOW).entries);
+                here.push(open(&mut hosts[0], &twin));
+                keys.sort_by_cached_key(|_| rng.next_u32());
+                for key in keys {
+                    send(&mut hosts, 0, |entry| entry.key == key);
+                    there.push(open(&mut hosts[1], &job));
+                }
+            }
+            let after = open(&mut hosts[1], &job);
+            let (ever, always) = (&before | &after, &before & &after);
+            assert!(here.iter().chain(&there).all(|open| open.is_subset(&ever)), "seed {seed}: {there:?} {plan:#?}");
+            assert!(here.iter().all(|open| open.is_superset(&always)), "seed {seed}: {here:?} {plan:#?}");
+        }
+    }
+}
+
+#[test]
+fn an_edit_that_overtakes_an_earlier_one_opens_nothing() {
+    let (mut hosts, network) = cluster();
+    let subject = Subject::Network(network);
+    change(&mut hosts[0], &subject, &["allow a.org"], &[]);
+    sync(&mut hosts);
+    change(&mut hosts[0], &subject, &["allow b.org"], &[]);
+    let known: BTreeSet<EntryKey> = hosts[0].machine.replica().entries().map(|entry| entry.key).collect();
+    change(&mut hosts[0], &subject, &["allow b.org"], &["allow a.org"]);
+    send(&mut hosts, 0, |entry| !known.contains(&entry.key));
+    assert_eq!(texts(&hosts[1], &subject), ["allow b.org"]);
 }
