@@ -370,6 +370,8 @@ impl Control {
     fn store_interface(&self, id: &Id, ifname: &str, identity: NamespaceId, routes: &[Mac]) -> Result<(), Error> {
         self.change(|state| {
             state.host.change_attachment(id, |attachment| ifname.clone_into(&mut attachment.ifname));
+            // Only now is it known whether `vxmesh attach` has given the same container an interface.
+            state.host.inherit_rules(self.now(), id)?;
             for sibling in of_sandbox(state, identity) {
                 let default_route = routes.contains(&sibling.mac);
                 if default_route != sibling.default_route {

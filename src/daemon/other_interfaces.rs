@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use super::state::{ActiveProblem, DaemonShared, locked};
 use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, NodeState, Sandbox};
-use crate::core::policy::Direction;
 use crate::core::tables::EndpointRecord;
 use crate::host::error::Error;
 use crate::host::netlink::{KernelLink, Netlink};
@@ -34,8 +33,8 @@ struct LimitedSandbox {
     has_rules: bool,
     /// Of all its endpoints.
     macs: Vec<Mac>,
-    /// The network of its default route, if the container has no rules there.
-    open_network: Option<String>,
+    /// A network whose rules close something outside, and one that leads around them.
+    open_way_out: Option<(String, String)>,
 }
 
 impl OtherInterfaces {
@@ -86,17 +85,14 @@ impl LimitedSandbox {
     fn of(host: &NodeState, all: &[(&EndpointRecord, &Attachment)]) -> Option<LimitedSandbox> {
         let ruled = all.iter().find(|(endpoint, _)| host.tables.has_rules(endpoint));
         let (endpoint, attachment) = ruled.or_else(|| all.iter().find(|(_, a)| !a.rate.is_unlimited()))?;
-        let closes_egress = |e: &EndpointRecord| {
-            host.tables.endpoint_policy(&e.id).is_some_and(|policy| policy.governs(Direction::Egress))
-        };
-        let open = all.iter().find(|(e, _)| e.default_route && host.leads_out(e) && !closes_egress(e));
-        let open = open.filter(|_| all.iter().any(|(e, _)| closes_egress(e)));
+        let endpoints: Vec<&EndpointRecord> = all.iter().map(|(endpoint, _)| *endpoint).collect();
+        let network = |endpoint| Some(host.tables.network_of(endpoint)?.name.clone());
         Some(LimitedSandbox {
             attachment: (*attachment).clone(),
             name: endpoint.name.clone(),
             has_rules: ruled.is_some(),
             macs: all.iter().map(|(endpoint, _)| endpoint.mac).collect(),
-            open_network: open.and_then(|(e, _)| Some(host.tables.network_of(e)?.name.clone())),
+            open_way_out: host.open_way_out(&endpoints).and_then(|(closed, open)| network(closed).zip(network(open))),
         })
     }
 }
@@ -120,10 +116,10 @@ fn foreign_interfaces(sandbox: &LimitedSandbox) -> Result<Vec<String>, Error> {
 fn sentence(sandbox: &LimitedSandbox, foreign: Option<&String>) -> Option<String> {
     let LimitedSandbox { name, attachment, .. } = sandbox;
     let Some(ifname) = foreign else {
-        let network = sandbox.open_network.as_ref()?;
+        let (closed, open) = sandbox.open_way_out.as_ref()?;
         return Some(format!(
-            "container {name} has its default route on network {network}, where its rules do not hold: give it rules \
-             there too, or take it off that network"
+            "container {name} can get around the rules that it has on network {closed}, by network {open}: give it \
+             rules of its own with `vxmesh policy allow {name} TARGET` (`any`, if that is meant), or take it off {open}"
         ));
     };
     let what = if sandbox.has_rules { "rules" } else { "rate" };

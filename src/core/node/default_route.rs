@@ -41,7 +41,7 @@ impl NodeState {
 
     /// Whether the cluster knows an endpoint of this host. An endpoint that is still being attached is
     /// unknown.
-    fn is_published(&self, endpoint: &EndpointRecord) -> bool {
+    pub(super) fn is_published(&self, endpoint: &EndpointRecord) -> bool {
         let key = EntryKey::Endpoint(self.machine.me(), endpoint.network, endpoint.id);
         self.machine.replica().get(&key).is_some()
     }

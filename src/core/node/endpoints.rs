@@ -117,6 +117,7 @@ impl NodeState {
             return Err(Refusal::Conflict(why.to_owned()));
         }
         container.iter().try_for_each(|container| self.unpark_rules(now, &endpoint.id, container))?;
+        self.inherit_rules(now, &endpoint.id)?;
         self.write_staged_policy(now, endpoint.network, endpoint.id)?;
         self.change_attachment(&endpoint.id, made);
         let default_route = self.gets_default_route(endpoint);

@@ -18,6 +18,7 @@
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
 //! | `rule_notes` | what a command has closed and opened, in words |
+//! | `container_rules` | a container's own rules on all its interfaces |
 //! | `parked_rules` | the rules of an engine's stopped containers |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
@@ -26,6 +27,7 @@
 mod allocation;
 mod attachment;
 mod availability;
+mod container_rules;
 mod default_route;
 mod departure;
 mod edits;
@@ -57,6 +59,7 @@ use std::net::IpAddr;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, EngineLabels, NamespaceId};
+pub use self::container_rules::OwnRuleChange;
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;

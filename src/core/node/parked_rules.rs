@@ -4,6 +4,8 @@
 //! They go by the engine's id, so no other container gets them. Engines do not tell when a stopped container is
 //! removed, so the oldest give way.
 
+use std::collections::BTreeSet;
+
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +14,7 @@ use super::edits::ids_like;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, Realm};
 use crate::core::cluster::extensions::{self, ExtensionContent};
+use crate::core::compact::CollectBTree;
 use crate::core::policy::{Rule, Subject};
 use crate::core::tables::{EndpointRecord, Id, Refusal};
 
@@ -37,6 +40,27 @@ impl NodeState {
         let container = self.tables.get_endpoint(&endpoint.id).and_then(|known| known.container.clone());
         let rules = self.tables.rules_of(&Subject::Endpoint(endpoint.id));
         let Some(container) = container.filter(|_| !rules.is_empty()) else { return };
+        self.write_parked(now, endpoint.network, &container, rules.to_vec());
+    }
+
+    /// Changes the rules of a stopped container. Adds to those that are parked on the network.
+    pub(super) fn change_parked(&mut self, now: Now, (network, container): (Id, &str), add: &[Rule], remove: &[Rule]) {
+        let Ok(old) = self.read_parked(&self.parked_keys(network, parked_ids(container))) else { return };
+        let gone: BTreeSet<Rule> = remove.iter().chain(add).map(Rule::enforced).into_set();
+        let kept = old.iter().filter(|rule| !gone.contains(&rule.enforced()));
+        let new: Vec<Rule> = kept.chain(add).cloned().collect();
+        if new != old {
+            self.write_parked(now, network, container, new);
+        }
+    }
+
+    /// A container that is connected to one of its former networks again must not get back what it has lost since.
+    pub(super) fn unpark_removed(&mut self, now: Now, container: &str, removed: &[Rule]) {
+        let networks: Vec<Id> = self.tables.networks().map(|network| network.id).collect();
+        networks.into_iter().for_each(|network| self.change_parked(now, (network, container), &[], removed));
+    }
+
+    fn write_parked(&mut self, now: Now, network: Id, container: &str, rules: Vec<Rule>) {
         let (mut entries, mut room) = (Vec::<ParkedRules>::new(), 0);
         for text in rules.iter().map(Rule::to_string) {
             if room < text.len() + 2 {
@@ -46,13 +70,13 @@ impl NodeState {
             room -= text.len() + 2;
             entries.last_mut().into_iter().for_each(|entry| entry.rules.push(text.clone()));
         }
-        let (me, realm, [mut id, last]) = (self.machine.me(), Realm::Network(endpoint.network), parked_ids(&container));
-        self.delete_entries(now, self.parked_keys(endpoint.network, [id, last]));
+        let (me, realm, [mut id, last]) = (self.machine.me(), Realm::Network(network), parked_ids(container));
+        self.delete_entries(now, self.parked_keys(network, [id, last]));
         for (number, entry) in (0..=u8::MAX).zip(entries) {
             id.0[31] = number;
             self.machine.write_addition(now, (Some(me), realm, id), Some(entry));
         }
-        let mut all = self.parked_keys(endpoint.network, [Id::FIRST, Id::LAST]);
+        let mut all = self.parked_keys(network, [Id::FIRST, Id::LAST]);
         all.sort_by_cached_key(|key| self.machine.replica().entry(key).map(|entry| entry.version));
         all.truncate(all.len().saturating_sub(MAX_PARKED_ENTRIES));
         self.delete_entries(now, all);
@@ -64,12 +88,15 @@ impl NodeState {
         if keys.is_empty() {
             return Ok(());
         }
-        let read = |key| extensions::read::<ParkedRules>(self.machine.replica().content::<Vec<u8>>(key)?);
-        let texts = keys.iter().filter_map(read).flat_map(|parked| parked.rules);
-        let rules: Vec<Rule> = texts.map(|text| text.parse()).collect::<Result<_, _>>().map_err(Refusal::Invalid)?;
+        let rules = self.read_parked(&keys).map_err(Refusal::Invalid)?;
         self.change_rules(now, &Subject::Endpoint(*endpoint), &rules, &[])?;
         self.delete_entries(now, keys);
         Ok(())
+    }
+
+    fn read_parked(&self, keys: &[EntryKey]) -> Result<Vec<Rule>, String> {
+        let read = |key| extensions::read::<ParkedRules>(self.machine.replica().content::<Vec<u8>>(key)?);
+        keys.iter().filter_map(read).flat_map(|parked| parked.rules).map(|text| text.parse()).collect()
     }
 
     pub fn has_parked_rules(&self, endpoint: &Id, container: &str) -> bool {

@@ -28,7 +28,7 @@ impl NodeState {
             self.apply(now, &changed);
             entries.extend(changed);
             // A copy of this node may be running, and must not write as it.
-            let is_settled = self.unsettled.is_empty() && !self.rules.has_doubts();
+            let is_settled = self.unsettled.is_empty() && self.rules.is_settled();
             if is_settled || self.machine.check_sole().is_err() || self.machine.removed_by().is_some() {
                 break;
             }
@@ -40,6 +40,7 @@ impl NodeState {
 
     /// Writes what this node has to after concurrent updates. That is nearly always nothing.
     fn settle(&mut self, now: Now) {
+        self.spread_own_rules(now);
         let machine = &mut self.machine;
         self.rules
             .sweep(machine, now, |id| self.attachments.contains_key(id) || !self.endpoint_owners.of(id).is_empty());

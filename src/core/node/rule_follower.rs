@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::OwnRuleChange;
 use super::rule_entries::RulesKey;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
@@ -19,6 +20,8 @@ pub(super) struct RuleFollower {
     /// Subjects that may be gone.
     doubtful: BTreeSet<RulesKey>,
     pub(super) changes: Vec<RuleChange>,
+    /// What the other endpoints of the same containers have yet to get.
+    pub(super) own_changes: Vec<OwnRuleChange>,
     /// The labels and rules of endpoints that are being attached.
     pub(super) staged: BTreeMap<Id, (Labels, Vec<Rule>)>,
 }
@@ -88,6 +91,14 @@ impl RuleFollower {
             let (added, removed) = (lacking(&new, old), lacking(old, &new));
             self.changes.push(RuleChange { name: tables.subject_name(&subject), authors, added, removed });
         }
+        if let Subject::Endpoint(endpoint) = subject
+            && old != new
+            && tables.get_endpoint(&endpoint).is_some_and(|known| known.holder == EndpointLocation::Here)
+        {
+            // A rule whose page is missing has not been removed.
+            let remove = if stored.is_pending { Vec::new() } else { lacking(old, &new) };
+            self.own_changes.push(OwnRuleChange { endpoint, add: lacking(&new, old), remove });
+        }
         tables.put_rule_set(subject, new, stored.is_pending)
     }
 
@@ -102,8 +113,8 @@ impl RuleFollower {
         self.doubtful.extend(Some(RulesKey::of(subject)).filter(|key| self.subjects.contains_key(key)));
     }
 
-    pub(super) fn has_doubts(&self) -> bool {
-        !self.doubtful.is_empty()
+    pub(super) fn is_settled(&self) -> bool {
+        self.doubtful.is_empty() && self.own_changes.is_empty()
     }
 
     /// Deletes the rules that another host has written while their subject went, and those of a removed node's

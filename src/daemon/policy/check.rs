@@ -1,7 +1,7 @@
 //! `policy check`: judges a connection by the tables, at both of its ends. Nothing is sent, so any host can answer.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::view;
@@ -10,7 +10,8 @@ use crate::core::balance::BackendHealth;
 use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::node::NodeState;
 use crate::core::policy::{
-    Action, Attempt, Direction, Peer, PolicyVerdict, Ports, RefusalCause, Rule, RuleSpec, Subject, Target,
+    ANY_PUBLIC_ADDRESS, Action, Attempt, Direction, Peer, PolicyVerdict, Ports, RefusalCause, Rule, RuleSpec, Subject,
+    Target,
 };
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Mode, NetworkRecord, ServiceMembership, Tables};
 use crate::daemon::Control;
@@ -18,8 +19,6 @@ use crate::host::error::Error;
 use crate::wire::frame::protocol::{ICMP, TCP};
 use crate::wire::mac::Mac;
 
-/// Stands for the addresses of a domain: public, and given up by RFC 7526, so that no rule is about it.
-const ANY_PUBLIC_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 88, 99, 255));
 /// The port of a check that names none.
 const DEFAULT_CHECKED_PORT: u16 = 443;
 

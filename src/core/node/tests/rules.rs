@@ -78,11 +78,12 @@ fn team(name: &str) -> Labels {
     [("team".into(), name.into())].into()
 }
 
-/// Attaches the container `c{n}` with the TAP `n`.
+/// Attaches the endpoint `c{n}` with the TAP `n` to the container `n % 100`.
 fn join(host: &mut NodeState, network: &Id, n: u8, labels: Labels, service: Option<Id>) -> EndpointRecord {
     let backing = service.map(|service| host.backing(network, &service, None).unwrap());
     let new = NewEndpoint { default_name: Some(format!("c{n}")), backing, ..NewEndpoint::default() };
-    let attachment = Attachment { namespace: NamespaceId { dev: 4, ino: n.into() }, ..attachment("eth0") };
+    let namespace = NamespaceId { dev: 4, ino: (n % 100).into() };
+    let attachment = Attachment { namespace, ..attachment(&format!("eth{n}")) };
     let endpoint = decide(host, |host, now| host.attach(now, network, &new, &Id([n; 32]), &attachment, CREATED));
     host.stage_policy(&endpoint.id, labels, Vec::new()).unwrap();
     host.finish_attach(NOW, &endpoint, Some(format!("engine-{}", n % 100)), |_| ()).unwrap();
@@ -257,6 +258,52 @@ fn an_engines_container_has_its_rules_again_after_a_restart() {
     let [stranger, again] = [3, 102].map(|n| Subject::Endpoint(join(host, &network, n, Labels::new(), None).id));
     assert_eq!([texts(host, &stranger), texts(host, &again)], [vec![], vec!["allow pypi.org"]]);
     assert!(!host.rules_depend_on_engine(&network));
+}
+
+#[test]
+fn a_containers_own_rules_hold_on_all_its_interfaces() {
+    let (mut hosts, red) = cluster();
+    let blue = create(&mut hosts[0], "blue", "10.2.0.0/24");
+    let first = Subject::Endpoint(join(&mut hosts[0], &red, 2, Labels::new(), None).id);
+    let stranger = Subject::Endpoint(join(&mut hosts[0], &red, 3, Labels::new(), None).id);
+    change(&mut hosts[0], &first, &["allow a.org", "allow b.org"], &[]);
+    let later = join(&mut hosts[0], &blue, 102, Labels::new(), None);
+    let second = Subject::Endpoint(later.id);
+    assert_eq!(texts(&hosts[0], &second), ["allow a.org", "allow b.org"]);
+    sync(&mut hosts);
+
+    // Another host knows only one of them, and both hosts disagree about a rule.
+    change(&mut hosts[1], &second, &["deny private"], &["allow a.org"]);
+    change(&mut hosts[0], &first, &["allow c.org"], &[]);
+    sync(&mut hosts);
+    for (host, subject) in hosts.iter().flat_map(|host| [(host, &first), (host, &second)]) {
+        assert_eq!(texts(host, subject), ["allow b.org", "allow c.org", "deny private"]);
+    }
+    assert!(texts(&hosts[0], &stranger).is_empty());
+
+    // An interface that goes takes no rule along, and brings none back.
+    let host = &mut hosts[0];
+    host.detach(NOW, &later);
+    host.follow(NOW);
+    change(host, &first, &[], &["allow b.org"]);
+    let again = Subject::Endpoint(join(host, &blue, 202, Labels::new(), None).id);
+    assert_eq!([texts(host, &first), texts(host, &again)], [["allow c.org", "deny private"]; 2]);
+}
+
+#[test]
+fn an_open_way_out_beside_a_closed_one_is_found_until_the_container_has_an_allowlist() {
+    for (closing, is_way_around) in
+        [("allow a.org", true), ("deny 203.0.113.9", true), ("deny 10.1.0.9", false), ("deny shop", false)]
+    {
+        let (mut hosts, red) = cluster();
+        let host = &mut hosts[0];
+        let blue = create(host, "blue", "10.2.0.0/24");
+        let [closed, open] = [(red, 2), (blue, 102)].map(|(network, n)| join(host, &network, n, Labels::new(), None));
+        change(host, &Subject::Network(red), &[closing], &[]);
+        assert_eq!(host.open_way_out(&[&open, &closed]), is_way_around.then_some((&closed, &open)), "{closing}");
+        change(host, &Subject::Endpoint(closed.id), &["allow any"], &[]);
+        assert_eq!(host.open_way_out(&[&open, &closed]), None, "{closing}");
+    }
 }
 
 #[test]

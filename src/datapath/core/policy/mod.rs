@@ -37,5 +37,5 @@ pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
 pub use self::rule::{Action, Direction, Rule, RuleId, RuleSpec, Subject};
 pub use self::rule_set::RuleSet;
 pub use self::tag::PeerTag;
-pub use self::target::{Peer, Ports, Target, is_public};
+pub use self::target::{ANY_PUBLIC_ADDRESS, Peer, Ports, Target, is_public};
 pub use self::verdict::{Attempt, PolicyVerdict, RefusalCause};

@@ -8,6 +8,9 @@ use ipnet::IpNet;
 use crate::wire::frame::protocol::{ICMP, ICMPV6};
 use crate::wire::protocol::Protocol;
 
+/// Stands for any server on the internet: public, and given up by RFC 7526, so that no rule is about it.
+pub const ANY_PUBLIC_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 88, 99, 255));
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
     pub peer: Peer,

@@ -1,0 +1,99 @@
+//! A container's own rules hold on all its interfaces.
+//!
+//! Each endpoint is a subject of its own, and only the container's host knows which endpoints share a namespace. So
+//! that host repeats each change of one endpoint's rules on the others.
+
+use std::net::IpAddr;
+
+use super::{Attachment, NodeState, Sandbox};
+use crate::core::Now;
+use crate::core::policy::{ANY_PUBLIC_ADDRESS, Action, Attempt, Direction, Peer, Rule, Subject};
+use crate::core::tables::{EndpointRecord, Id, Refusal};
+use crate::wire::frame::protocol::TCP;
+
+/// A change of the own rules of one of this host's endpoints.
+#[derive(Debug, PartialEq, Eq)]
+pub struct OwnRuleChange {
+    pub endpoint: Id,
+    pub add: Vec<Rule>,
+    pub remove: Vec<Rule>,
+}
+
+impl NodeState {
+    /// The endpoints in the same container as a local one, with that one.
+    pub fn container_endpoints(&self, id: &Id) -> Vec<&EndpointRecord> {
+        let Some(own) = self.attachments.get(id) else { return Vec::new() };
+        let same = self.attachments.iter().filter(|(other, a)| *other == id || share_container(own, a));
+        same.filter_map(|(id, _)| self.tables.get_endpoint(id)).collect()
+    }
+
+    /// Gives a local endpoint the own rules of its container's other endpoints.
+    pub fn inherit_rules(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
+        let others = self.container_endpoints(id).into_iter().filter(|other| other.id != *id);
+        let rules: Vec<Rule> = others.flat_map(|e| self.tables.rules_of(&Subject::Endpoint(e.id))).cloned().collect();
+        if rules.is_empty() { Ok(()) } else { self.change_rules(now, &Subject::Endpoint(*id), &rules, &[]) }
+    }
+
+    pub(super) fn spread_own_rules(&mut self, now: Now) {
+        for OwnRuleChange { endpoint, add, remove } in std::mem::take(&mut self.rules.own_changes) {
+            // An endpoint that goes, or whose attach is undone, loses its rules without anybody's wish.
+            let Some(source) = self.tables.get_endpoint(&endpoint).filter(|e| self.is_published(e)) else { continue };
+            let container = source.container.clone();
+            let all: Vec<Id> = self.container_endpoints(&endpoint).iter().map(|e| e.id).collect();
+            // The source too: opposite changes of two endpoints would otherwise change places for ever.
+            for id in all.iter().filter(|_| all.len() > 1) {
+                // This fails while a member runs a version without rules, which `status` reports.
+                let _ = self.change_rules(now, &Subject::Endpoint(*id), &add, &remove);
+            }
+            if let Some(container) = container.filter(|_| !remove.is_empty()) {
+                self.unpark_removed(now, &container, &remove);
+            }
+        }
+    }
+
+    /// Of a container's endpoints, one whose rules close something outside, and another that is a way around them.
+    /// `None` once the container has an allowlist of its own: that is its owner's word on all interfaces.
+    pub fn open_way_out<'a>(&self, all: &[&'a EndpointRecord]) -> Option<(&'a EndpointRecord, &'a EndpointRecord)> {
+        let ways: Vec<&EndpointRecord> = all.iter().copied().filter(|endpoint| self.leads_out(endpoint)).collect();
+        let has_allowlist = |e: &EndpointRecord| {
+            self.tables.rules_of(&Subject::Endpoint(e.id)).iter().any(|rule| is_for_egress(rule, Action::Allow))
+        };
+        let pairs = ways.iter().flat_map(|closed| ways.iter().map(move |open| (*closed, *open)));
+        pairs.filter(|(closed, open)| closed.id != open.id && !has_allowlist(open)).find(|(closed, open)| {
+            self.reaches_internet(open) && (!self.reaches_internet(closed) || self.denies_more(closed, open))
+        })
+    }
+
+    fn reaches_internet(&self, endpoint: &EndpointRecord) -> bool {
+        let (direction, peer) = (Direction::Egress, ANY_PUBLIC_ADDRESS);
+        let attempt = Attempt { direction, peer, mac: None, protocol: TCP, port: 443, names: &[] };
+        self.tables.judge(endpoint, &attempt).passes()
+    }
+
+    /// Whether a rule denies `closed` something outside its network that no rule denies `open`.
+    fn denies_more(&self, closed: &EndpointRecord, open: &EndpointRecord) -> bool {
+        let is_inside = |ip: IpAddr| self.tables.network_of(closed).is_some_and(|n| n.pool_of(ip).is_some());
+        let is_outside = |rule: &Rule| match rule.target.peer {
+            Peer::Any | Peer::Internet | Peer::Private => true,
+            Peer::Prefix(net) => !(is_inside(net.network()) && is_inside(net.broadcast())),
+            _ => false,
+        };
+        let obeys =
+            |rule: &Rule| self.tables.rule_sets_of(open).any(|(_, set)| set.rules().binary_search(rule).is_ok());
+        let mut rules = self.tables.rule_sets_of(closed).flat_map(|(_, set)| set.rules());
+        rules.any(|rule| is_for_egress(rule, Action::Deny) && is_outside(rule) && !obeys(rule))
+    }
+}
+
+fn is_for_egress(rule: &Rule, action: Action) -> bool {
+    (rule.action, rule.direction, rule.dry_run) == (action, Direction::Egress, false)
+}
+
+fn share_container(a: &Attachment, b: &Attachment) -> bool {
+    match (&a.sandbox, &b.sandbox) {
+        // The TAPs of all VMs are in the host's namespace, as an engine's are until it moves them.
+        (Sandbox::Tap(_), _) | (_, Sandbox::Tap(_)) => false,
+        _ if a.engine && b.engine => a.sandbox == b.sandbox,
+        _ => a.namespace == b.namespace,
+    }
+}
