@@ -294,7 +294,14 @@ impl Control {
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(super) fn forget(&self, endpoint: &EndpointRecord) {
         self.reattacher.keep_policy(&endpoint.id);
-        match self.change_without_rollback(|state| Ok(state.host.detach(self.now(), endpoint))) {
+        let is_followed = self.reattacher.follows(&endpoint.id);
+        let detach = |state: &mut DaemonState| {
+            if is_followed || state.endpoint_here(&endpoint.id).is_some_and(|known| known.container.is_some()) {
+                state.host.note_departure(&endpoint.id);
+            }
+            Ok(state.host.detach(self.now(), endpoint))
+        };
+        match self.change_without_rollback(detach) {
             Ok(heir) => heir.iter().for_each(|heir| self.set_default_route(heir)),
             // The next start finds no interface for it, and releases it then.
             Err(e) => {

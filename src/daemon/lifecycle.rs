@@ -159,6 +159,7 @@ async fn run_until_signal(
     // Wait for the checkpoint task: a checkpoint taken after the workers have stopped is empty, and must not overwrite
     // the final one.
     let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, checkpoints).await;
+    control.keep_followed_policies();
     control.final_flush();
     control.save_netns_paths();
     control.observer.finish(SHUTDOWN_STEP_TIMEOUT);
@@ -211,6 +212,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     let control = Control::new(Arc::new(shared), ability)?;
     restore_flows(&control);
     let saved = connections::restore(&control.dataplane, &control.options.data_dir);
+    control.keep_followed_policies();
     control.restore(held);
     restore_unsaved_connections(&control, &saved);
     // Last, so that the probe does not lengthen a restart's outage.

@@ -22,6 +22,8 @@ impl Control {
             tracing::debug!("cannot check for vanished sandboxes: {e}");
         }
         self.open_interfaces();
+        self.pass_on_late_rules();
+        self.keep_followed_policies();
         self.reattach_restarted();
         self.subnet_routes.refresh();
         self.reply_routes.refresh();

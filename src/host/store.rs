@@ -21,6 +21,7 @@ use serde::de::DeserializeOwned;
 use super::error::{Error, failed};
 use super::flows;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
+use crate::core::tables::Id;
 
 released_names!(host_store);
 
@@ -44,6 +45,10 @@ pub const ENGINE_NETWORKS: StoreTable = TableDefinition::new("engine_networks");
 pub(crate) const ENGINE_STATE: StoreTable = TableDefinition::new("engine_state");
 /// Containers whose endpoints come back after a restart, by the last endpoint's id.
 pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
+/// A copy of each record of [`FOLLOWED`] that has labels, rules or a rate, which version 0.2 drops from it.
+pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_policy");
+/// [`DepartedEndpoint`](crate::core::node::DepartedEndpoint) by endpoint id.
+pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
 /// This host's identity, under `self`.
 pub const NODE: StoreTable = TableDefinition::new("node");
 /// The format of the state, under `state`, and the first version that reads the format, under `reader`.
@@ -108,7 +113,9 @@ impl Store {
             for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, ENGINE_STATE, FOLLOWED, NODE] {
                 changes.0.open_table(table).map_err(write_error)?;
             }
-            changes.0.open_table(ENDPOINT_OWNERS).map_err(write_error)?;
+            for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED] {
+                changes.0.open_table(table).map_err(write_error)?;
+            }
             changes.0.open_table(ENTRIES).map_err(write_error)?;
             changes.check_format(dir)
         })?;
@@ -223,6 +230,14 @@ impl StoreTransaction<'_> {
         let mut table = self.0.open_table(table).map_err(write_error)?;
         table.insert(key, json.as_slice()).map_err(write_error)?;
         Ok(())
+    }
+
+    /// Stores a record together with its id, or deletes it.
+    pub(crate) fn set<T: Serialize>(&self, table: StoreTable, id: &Id, record: Option<&T>) -> Result<(), Error> {
+        match record {
+            Some(record) => self.put(table, &id.to_string(), &(id, record)),
+            None => self.delete(table, &id.to_string()),
+        }
     }
 
     pub fn put_entry(&self, entry: &SignedEntry) -> Result<(), Error> {
@@ -383,7 +398,6 @@ mod tests {
     use super::*;
     use crate::core::cluster::entry::{ClusterSecret, EntryBody, EntryVersion, ExtensionKey, Realm};
     use crate::core::cluster::secret::identity::NodeIdentity;
-    use crate::core::tables::Id;
 
     #[test]
     fn what_was_committed_is_there_after_opening_again() {

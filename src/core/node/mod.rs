@@ -19,6 +19,7 @@
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
 //! | `rule_notes` | what a command has closed and opened, in words |
 //! | `container_rules` | a container's own rules on all its interfaces |
+//! | `late_rules` | rules that arrive after their endpoint has gone |
 //! | `parked_rules` | the rules of an engine's stopped containers |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
@@ -34,6 +35,7 @@ mod edits;
 mod endpoint_owners;
 mod endpoints;
 pub mod health;
+mod late_rules;
 mod network_edits;
 mod network_seed;
 mod networks;
@@ -63,6 +65,7 @@ pub use self::container_rules::OwnRuleChange;
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
+pub use self::late_rules::DepartedEndpoint;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
 use self::rule_follower::RuleFollower;
@@ -94,6 +97,8 @@ pub struct NodeState {
     pub endpoint_owners: EndpointOwners,
     /// The interfaces of this host's endpoints.
     pub attachments: BTreeMap<Id, Attachment>,
+    /// This host's latest former endpoints whose containers may come back.
+    pub departed: BTreeMap<Id, DepartedEndpoint>,
     /// Whether the data plane needs a new plan.
     pub stale: bool,
     /// Live nodes that lack a needed encrypted session, and since when.
@@ -127,6 +132,8 @@ pub struct DirtyRecords {
     pub vteps: BTreeSet<Id>,
     /// Endpoint ids that have, or had, several owners.
     pub endpoint_owners: BTreeSet<Id>,
+    /// Changed keys of [`NodeState::departed`].
+    pub departed: BTreeSet<Id>,
 }
 
 /// An undo log: the old values of everything that a change has touched.
@@ -150,6 +157,7 @@ impl NodeState {
             remote_nodes: BTreeMap::new(),
             endpoint_owners: EndpointOwners::default(),
             attachments,
+            departed: BTreeMap::new(),
             stale: false,
             no_session_since: BTreeMap::new(),
             shown: BTreeMap::new(),

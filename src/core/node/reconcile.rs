@@ -42,8 +42,9 @@ impl NodeState {
     fn settle(&mut self, now: Now) {
         self.spread_own_rules(now);
         let machine = &mut self.machine;
-        self.rules
-            .sweep(machine, now, |id| self.attachments.contains_key(id) || !self.endpoint_owners.of(id).is_empty());
+        self.rules.sweep(machine, now, &self.departed, |id| {
+            self.attachments.contains_key(id) || !self.endpoint_owners.of(id).is_empty()
+        });
         for key in std::mem::take(&mut self.unsettled) {
             match key {
                 EntryKey::Network(id) => {

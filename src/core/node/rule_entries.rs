@@ -185,10 +185,7 @@ impl RulesKey {
             }
             number += 1;
         }
-        let keys = self.keys::<RuleEdit>(machine);
-        let latest = keys[keys.len().saturating_sub(MAX_RULE_EDITS)..].iter();
-        let edits = latest.filter_map(|key| extensions::read::<RuleEdit>(machine.replica().content::<Vec<u8>>(key)?));
-        for edit in edits.filter(|edit| self.is_for(&edit.subject)) {
+        for edit in self.edits(machine) {
             stored.apply(&edit.remove, &edit.add);
             (stored.subject, stored.holder) = (Some(edit.subject), stored.holder.or(edit.holder));
         }
@@ -196,6 +193,24 @@ impl RulesKey {
             stored.subject = Some(Subject::Network(id));
         }
         stored
+    }
+
+    /// The oldest first.
+    fn edits(self, machine: &ClusterState) -> impl Iterator<Item = RuleEdit> {
+        let mut keys = self.keys::<RuleEdit>(machine);
+        let latest = keys.split_off(keys.len().saturating_sub(MAX_RULE_EDITS)).into_iter();
+        let edits = latest.filter_map(|key| extensions::read::<RuleEdit>(machine.replica().content::<Vec<u8>>(&key)?));
+        edits.filter(move |edit| self.is_for(&edit.subject))
+    }
+
+    /// What the edits add and remove together, whatever stands on the pages.
+    pub(super) fn read_edits(self, machine: &ClusterState) -> (Vec<Rule>, Vec<Rule>) {
+        let (mut added, mut removed) = (StoredRules::default(), StoredRules::default());
+        for edit in self.edits(machine) {
+            added.apply(&edit.remove, &edit.add);
+            removed.apply(&[], &edit.remove);
+        }
+        (added.rules(), removed.rules())
     }
 
     /// Deletes all entries of the subject.

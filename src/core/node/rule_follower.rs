@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::OwnRuleChange;
 use super::rule_entries::RulesKey;
+use super::{DepartedEndpoint, OwnRuleChange};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::state::ClusterState;
@@ -22,6 +22,8 @@ pub(super) struct RuleFollower {
     pub(super) changes: Vec<RuleChange>,
     /// What the other endpoints of the same containers have yet to get.
     pub(super) own_changes: Vec<OwnRuleChange>,
+    /// Departed endpoints for which entries have arrived.
+    pub(super) late: BTreeSet<Id>,
     /// The labels and rules of endpoints that are being attached.
     pub(super) staged: BTreeMap<Id, (Labels, Vec<Rule>)>,
 }
@@ -74,6 +76,8 @@ impl RuleFollower {
         if stored.subject.is_some() || stored.is_pending {
             self.subjects.insert(key, (subject.clone(), stored.holder));
             self.doubtful.insert(key);
+        } else if let Subject::Endpoint(id) = &subject {
+            self.late.remove(id);
         }
         let (old, new) = (tables.rules_of(&subject), stored.rules());
         let lacking = |from: &[Rule], other: &[Rule]| -> Vec<Rule> {
@@ -104,6 +108,7 @@ impl RuleFollower {
 
     /// Forgets all rules, before the tables are built anew.
     pub(super) fn clear(&mut self, tables: &mut Tables) {
+        self.late.clear();
         for (subject, _) in std::mem::take(&mut self.subjects).into_values() {
             tables.put_rule_set(subject, Vec::new(), false);
         }
@@ -119,7 +124,13 @@ impl RuleFollower {
 
     /// Deletes the rules that another host has written while their subject went, and those of a removed node's
     /// endpoints. A subject that is merely unknown may still arrive, and would be open without its rules.
-    pub(super) fn sweep(&mut self, machine: &mut ClusterState, now: Now, has_endpoint: impl Fn(&Id) -> bool) {
+    pub(super) fn sweep(
+        &mut self,
+        machine: &mut ClusterState,
+        now: Now,
+        departed: &BTreeMap<Id, DepartedEndpoint>,
+        has_endpoint: impl Fn(&Id) -> bool,
+    ) {
         let doubtful = std::mem::take(&mut self.doubtful);
         for (key, (subject, holder)) in doubtful.iter().filter_map(|key| self.subjects.get_key_value(key)) {
             let replica = machine.replica();
@@ -132,8 +143,10 @@ impl RuleFollower {
                 (Subject::Service(id), _) => replica.is_deleted(&EntryKey::Service(*id)) && is_first(),
                 _ => false,
             };
-            if is_gone {
-                key.delete(machine, now);
+            match subject {
+                Subject::Endpoint(id) if is_gone && departed.contains_key(id) => _ = self.late.insert(*id),
+                _ if is_gone => key.delete(machine, now),
+                _ => {}
             }
         }
     }

@@ -3,6 +3,7 @@
 //! When the container stops, its endpoint is released like any other. This module stores the attach request, and the
 //! sweep replays it once the container is back. Meanwhile its addresses stay reserved on this node.
 
+mod policy;
 mod record;
 
 use std::collections::BTreeMap;
@@ -25,12 +26,39 @@ pub(super) struct Reattacher {
     shared: Arc<DaemonShared>,
     /// By the id of the container's latest endpoint.
     all: Mutex<BTreeMap<Id, ReattachRecord>>,
+    /// Held over the disk, so that an update cannot bring back a record that was deleted meanwhile.
+    writing: Mutex<()>,
 }
 
 impl Reattacher {
     pub(super) fn open(shared: Arc<DaemonShared>) -> Result<Reattacher, Error> {
-        let all = shared.store.all(store::FOLLOWED)?.into_iter().map(|(_, record)| record);
-        Ok(Reattacher { all: Mutex::new(all.into_map()), shared })
+        let records = |table| shared.store.all(table).map(|all| all.into_iter().map(|(_, record)| record).into_map());
+        let mut all: BTreeMap<Id, ReattachRecord> = records(store::FOLLOWED)?;
+        let copies = records(store::FOLLOWED_POLICY)?;
+        let mut outdated: Vec<Id> = all.iter().filter(|(_, known)| known.has_policy()).map(|(id, _)| *id).collect();
+        for (id, ReattachRecord { request, labels, rules, rate, .. }) in copies {
+            // Without its record, an earlier version has reattached the container, or forgotten it.
+            let (name, is_orphan) = (request.name.unwrap_or_default(), !all.contains_key(&id));
+            let lacks_it = |known: &&mut ReattachRecord| known.is_for(&request.network, &name) && !known.has_policy();
+            match all.values_mut().filter(|_| is_orphan).find(lacks_it) {
+                Some(known) => {
+                    (known.labels, known.rules, known.rate, known.copied_from) = (labels, rules, rate, Some(id))
+                }
+                None => outdated.push(id),
+            }
+        }
+        if !outdated.is_empty() {
+            let copy = |id| all.get(id).filter(|known| known.has_policy());
+            let store = &shared.store;
+            store.commit(|changes| {
+                outdated.iter().try_for_each(|id| changes.set(store::FOLLOWED_POLICY, id, copy(id)))
+            })?;
+        }
+        Ok(Reattacher { all: Mutex::new(all), writing: Mutex::default(), shared })
+    }
+
+    pub(super) fn follows(&self, id: &Id) -> bool {
+        locked(&self.all).contains_key(id)
     }
 
     /// Stores the request, pinned to the endpoint's name, addresses and MAC.
@@ -46,41 +74,47 @@ impl Reattacher {
             ips: endpoint.addresses.clone(),
             mac: Some(endpoint.mac),
             descriptor: None,
-            ..whole.endpoint
+            ..whole.endpoint.clone()
         };
-        let (labels, rules) = (whole.labels, whole.rules);
-        let followed = ReattachRecord { request, labels, rules, rate: whole.rate, cgroup, refused: None };
-        self.store(&endpoint.id, &followed)?;
+        let followed = ReattachRecord::new(api::AttachWithPolicy { endpoint: request, ..whole }, cgroup);
+        self.store(&endpoint.id, Some(&followed), None)?;
         locked(&self.all).insert(endpoint.id, followed);
         Ok(())
     }
 
-    fn store(&self, id: &Id, followed: &ReattachRecord) -> Result<(), Error> {
-        self.shared.store.commit(|changes| changes.put(store::FOLLOWED, &id.to_string(), &(id, followed)))
+    /// Stores or deletes a record, and deletes the copy of an earlier one.
+    fn store(&self, id: &Id, followed: Option<&ReattachRecord>, earlier: Option<Id>) -> Result<(), Error> {
+        self.shared.store.commit(|changes| {
+            earlier.iter().try_for_each(|id| changes.delete(store::FOLLOWED_POLICY, &id.to_string()))?;
+            changes.set(store::FOLLOWED_POLICY, id, followed.filter(|followed| followed.has_policy()))?;
+            changes.set(store::FOLLOWED, id, followed)
+        })
     }
 
-    /// Keeps the present rules of an endpoint that is about to go, so that a restart does not open its container.
-    pub(super) fn keep_policy(&self, id: &Id) {
-        let (labels, rules) = self.shared.lock().host.policy_of(id);
-        let rules: Vec<api::RuleSpec> = rules.iter().map(api::RuleSpec::from).collect();
-        let mut all = locked(&self.all);
-        let Some(followed) = all.get_mut(id).filter(|known| (&known.labels, &known.rules) != (&labels, &rules)) else {
-            return;
+    /// Changes a record, if it exists. The new labels and rules count even if the disk refuses them.
+    fn update(&self, id: &Id, change: impl FnOnce(&mut ReattachRecord)) -> Result<(), Error> {
+        let _turn = locked(&self.writing);
+        let (before, followed) = {
+            let mut all = locked(&self.all);
+            let Some(known) = all.get_mut(id) else { return Ok(()) };
+            let before = known.clone();
+            change(known);
+            (before, known.clone())
         };
-        (followed.labels, followed.rules) = (labels, rules);
-        let followed = followed.clone();
-        drop(all);
-        if let Err(e) = self.store(id, &followed) {
-            tracing::warn!(endpoint = followed.request.name, "cannot store the rules for the container's return: {e}");
+        let is_same = (&before.labels, &before.rules, before.copied_from) == (&followed.labels, &followed.rules, None);
+        if is_same && !before.is_unsaved {
+            return Ok(());
         }
+        let stored = self.store(id, Some(&followed), before.copied_from.filter(|_| followed.copied_from.is_none()));
+        locked(&self.all).entry(*id).and_modify(|known| known.is_unsaved = stored.is_err());
+        stored
     }
 
     /// Forgets a container, if it was followed.
     pub(super) fn forget(&self, id: &Id) -> Result<(), Error> {
-        if !locked(&self.all).contains_key(id) {
-            return Ok(());
-        }
-        self.shared.store.commit(|changes| changes.delete(store::FOLLOWED, &id.to_string()))?;
+        let Some(earlier) = locked(&self.all).get(id).map(|known| known.copied_from) else { return Ok(()) };
+        let _turn = locked(&self.writing);
+        self.store(id, None, earlier)?;
         let followed = locked(&self.all).remove(id);
         if let Some(followed) = followed {
             self.set_reserved(&followed, false);
@@ -106,7 +140,10 @@ impl Reattacher {
         let refused = all.values().filter_map(|followed| {
             let name = followed.request.name.as_deref().unwrap_or_default();
             let why = followed.refused.as_ref()?;
-            let what = format!("endpoint {name} cannot come back to its container: {why}");
+            let what = match followed.copied_from {
+                Some(_) => format!("endpoint {name} lacks the rules that it had before version 0.2 ran here: {why}"),
+                None => format!("endpoint {name} cannot come back to its container: {why}"),
+            };
             Some(ActiveProblem::of("endpoint", name, what))
         });
         refused.collect()

@@ -10,7 +10,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::api::{self, Bandwidth, GuestAddress, Published, Sandbox};
-use crate::core::policy::{Labels, RuleSpec};
+use crate::core::policy::{Labels, Rule, RuleSpec};
+use crate::core::tables::Id;
 use crate::wire::mac::Mac;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -25,6 +26,38 @@ pub(in crate::daemon) struct ReattachRecord {
     pub(super) cgroup: Option<PathBuf>,
     /// Why the last attempt to reattach failed.
     pub(super) refused: Option<String>,
+    /// The endpoint's rules when `rules` was last made of them.
+    pub(super) seen_rules: Option<Vec<Rule>>,
+    /// Whether the disk has refused the last change.
+    pub(super) is_unsaved: bool,
+    /// The earlier endpoint whose labels, rules and rate these are, until the present one has them too.
+    pub(super) copied_from: Option<Id>,
+}
+
+impl ReattachRecord {
+    pub(super) fn new(whole: api::AttachWithPolicy, cgroup: Option<PathBuf>) -> ReattachRecord {
+        let api::AttachWithPolicy { endpoint: request, labels, rules, rate, .. } = whole;
+        ReattachRecord {
+            request,
+            labels,
+            rules,
+            rate,
+            cgroup,
+            refused: None,
+            seen_rules: None,
+            is_unsaved: false,
+            copied_from: None,
+        }
+    }
+
+    pub(super) fn has_policy(&self) -> bool {
+        !(self.labels.is_empty() && self.rules.is_empty() && self.rate.is_unlimited())
+    }
+
+    /// `network` is an id.
+    pub(super) fn is_for(&self, network: &str, name: &str) -> bool {
+        self.request.network == network && self.request.name.as_deref() == Some(name)
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -96,12 +129,12 @@ impl From<StoredReattach> for ReattachRecord {
             allowed,
             ..Default::default()
         };
-        ReattachRecord { request, labels, rules, rate, cgroup, refused: None }
+        ReattachRecord::new(api::AttachWithPolicy { labels, rules, rate, ..request.into() }, cgroup)
     }
 }
 
 impl From<ReattachRecord> for StoredReattach {
-    fn from(ReattachRecord { request, labels, rules, rate, cgroup, refused: _ }: ReattachRecord) -> StoredReattach {
+    fn from(ReattachRecord { request, labels, rules, rate, cgroup, .. }: ReattachRecord) -> StoredReattach {
         let api::Attach {
             network,
             sandbox,

@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 use super::{ClusterRuntime, StoredIdentity};
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
 use crate::core::compact::CollectBTree;
-use crate::core::node::{self, Attachment, EndpointOwner, NodeState};
+use crate::core::node::{self, Attachment, DepartedEndpoint, EndpointOwner, NodeState};
 use crate::core::tables::Id;
 use crate::host::error::Error;
 use crate::host::store::{self, StoreTransaction};
@@ -74,6 +74,7 @@ impl Journal {
         self.changes.entries.extend(changes.entries);
         self.changes.attachments.extend(changes.attachments);
         self.changes.vteps.extend(changes.vteps);
+        self.changes.departed.extend(changes.departed);
         self.changes.endpoint_owners.extend(changes.endpoint_owners);
     }
 
@@ -130,6 +131,7 @@ impl Journal {
         self.add(node::DirtyRecords {
             entries: batch.entries.into_iter().map(|(key, _)| key).into_set(),
             attachments: batch.attachments.into_iter().map(|(id, _)| id).into_set(),
+            departed: batch.departed.into_iter().map(|(id, _)| id).into_set(),
             vteps: batch.vteps.into_iter().map(|(id, _)| id).into_set(),
             endpoint_owners: batch.endpoint_owners.into_iter().map(|(id, _)| id).into_set(),
         });
@@ -158,6 +160,7 @@ impl Journal {
             anew,
             entries,
             attachments: changes.attachments.into_iter().map(attachment).collect(),
+            departed: changes.departed.into_iter().map(|id| (id, host.departed.get(&id).cloned())).collect(),
             vteps: changes.vteps.into_iter().map(vteps).collect(),
             endpoint_owners: changes.endpoint_owners.into_iter().map(owners).collect(),
         };
@@ -177,6 +180,7 @@ pub(in crate::daemon) struct JournalBatch {
     anew: Option<StoredIdentity>,
     entries: Vec<(EntryKey, Option<SignedEntry>)>,
     attachments: Vec<(Id, Option<Attachment>)>,
+    departed: Vec<(Id, Option<DepartedEndpoint>)>,
     vteps: Vec<(Id, BTreeSet<IpAddr>)>,
     endpoint_owners: Vec<(Id, Vec<EndpointOwner>)>,
 }
@@ -187,7 +191,7 @@ impl JournalBatch {
     }
 
     fn is_empty(&self) -> bool {
-        let records = self.attachments.len() + self.vteps.len() + self.endpoint_owners.len();
+        let records = self.attachments.len() + self.departed.len() + self.vteps.len() + self.endpoint_owners.len();
         self.anew.is_none() && self.entries.is_empty() && records == 0
     }
 
@@ -202,25 +206,17 @@ impl JournalBatch {
                 None => changes.delete_entry(key)?,
             }
         }
-        for record in &self.attachments {
-            match record {
-                (id, Some(attachment)) => {
-                    changes.put(store::ATTACHMENTS, &id.to_string(), &(id, attachment))?;
-                }
-                (id, None) => changes.delete(store::ATTACHMENTS, &id.to_string())?,
-            }
+        for (id, attachment) in &self.attachments {
+            changes.set(store::ATTACHMENTS, id, attachment.as_ref())?;
+        }
+        for (id, departed) in &self.departed {
+            changes.set(store::DEPARTED, id, departed.as_ref())?;
         }
         for (network, vteps) in &self.vteps {
-            match vteps.is_empty() {
-                false => changes.put(store::VTEPS, &network.to_string(), &(network, vteps))?,
-                true => changes.delete(store::VTEPS, &network.to_string())?,
-            }
+            changes.set(store::VTEPS, network, Some(vteps).filter(|vteps| !vteps.is_empty()))?;
         }
         for (id, owners) in &self.endpoint_owners {
-            match owners.len() {
-                0 | 1 => changes.delete(store::ENDPOINT_OWNERS, &id.to_string())?,
-                _ => changes.put(store::ENDPOINT_OWNERS, &id.to_string(), &(id, owners))?,
-            }
+            changes.set(store::ENDPOINT_OWNERS, id, Some(owners).filter(|owners| owners.len() > 1))?;
         }
         Ok(())
     }

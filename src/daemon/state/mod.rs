@@ -202,6 +202,7 @@ impl DaemonShared {
         let dataplane = Arc::new(dataplane);
         dns.service.gates.connect(&dataplane);
         let mut host = NodeState::new(machine, tables, attachments);
+        host.departed = store.all(store::DEPARTED)?.into_iter().map(|(_, r)| r).into_map();
         host.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, r)| r));
         let state = DaemonState {
             underlay,

@@ -307,6 +307,31 @@ fn an_open_way_out_beside_a_closed_one_is_found_until_the_container_has_an_allow
 }
 
 #[test]
+fn a_change_that_comes_after_a_restart_reaches_the_container() {
+    for is_running in [true, false] {
+        let (mut hosts, network) = cluster();
+        let web = join(&mut hosts[0], &network, 2, Labels::new(), None);
+        let former = Subject::Endpoint(web.id);
+        change(&mut hosts[0], &former, &["allow a.org", "allow b.org"], &[]);
+        sync(&mut hosts);
+        change(&mut hosts[1], &former, &["deny private"], &["allow a.org"]);
+        hosts[0].note_departure(&web.id);
+        hosts[0].detach(NOW, &web);
+        assert_eq!(hosts[0].follow(NOW).departed, [web.id].into());
+        let restart = |host: &mut NodeState| Subject::Endpoint(join(host, &network, 102, Labels::new(), None).id);
+        let running = is_running.then(|| restart(&mut hosts[0]));
+        sync(&mut hosts);
+        let [(_, late)] = hosts[0].late_rules().try_into().unwrap();
+        hosts[0].pass_on_rules(NOW, &late).unwrap();
+        hosts[0].follow(NOW);
+        let successor = running.unwrap_or_else(|| restart(&mut hosts[0]));
+        assert_eq!(texts(&hosts[0], &successor), ["allow b.org", "deny private"]);
+        sync(&mut hosts);
+        assert!(hosts[0].late_rules().is_empty() && hosts[1].tables.rule_set(&former).is_none());
+    }
+}
+
+#[test]
 fn rules_wait_for_the_last_old_member() {
     let (mut hosts, network) = cluster();
     let subject = Subject::Network(network);

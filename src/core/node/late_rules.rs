@@ -1,0 +1,75 @@
+//! Passes on rules that arrive after their endpoint has gone.
+//!
+//! Another host can give a container a rule while the container's host is off, cut off, or cannot write. By the time
+//! the rule arrives, the container has restarted, and has a new endpoint. So a host remembers whose endpoints it has
+//! released.
+
+use serde::{Deserialize, Serialize};
+
+use super::rule_entries::RulesKey;
+use super::{NodeState, OwnRuleChange};
+use crate::core::Now;
+use crate::core::policy::Subject;
+use crate::core::tables::{EndpointRecord, Id, Refusal};
+
+/// The oldest give way.
+const MAX_DEPARTED_ENDPOINTS: usize = 4096;
+
+/// A former endpoint of this host, whose container may come back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DepartedEndpoint {
+    pub network: Id,
+    pub name: String,
+    /// The engine's id. A container without one is known by its name.
+    container: Option<String>,
+    /// Rises with each departure.
+    number: u64,
+}
+
+impl NodeState {
+    /// Call this before an endpoint is detached whose container keeps its rules over a restart.
+    pub fn note_departure(&mut self, id: &Id) {
+        // Without other members no rule is late.
+        let endpoint = self.tables.get_endpoint(id).filter(|_| self.machine.replica().others().next().is_some());
+        let Some(EndpointRecord { network, name, container, .. }) = endpoint.cloned() else { return };
+        let number = self.departed.values().map(|departed| departed.number + 1).max().unwrap_or_default();
+        self.departed.insert(*id, DepartedEndpoint { network, name, container, number });
+        self.changes.departed.insert(*id);
+        let is_full = self.departed.len() > MAX_DEPARTED_ENDPOINTS;
+        let oldest = self.departed.iter().filter(|_| is_full).min_by_key(|(_, departed)| departed.number);
+        if let Some(oldest) = oldest.map(|(id, _)| *id) {
+            self.departed.remove(&oldest);
+            self.changes.departed.insert(oldest);
+            self.rules.doubt(&Subject::Endpoint(oldest));
+        }
+    }
+
+    /// The changes that other hosts have made to the rules of departed endpoints.
+    pub fn late_rules(&self) -> Vec<(DepartedEndpoint, OwnRuleChange)> {
+        let of = |endpoint: Id| {
+            let (add, remove) = RulesKey::of(&Subject::Endpoint(endpoint)).read_edits(&self.machine);
+            Some((self.departed.get(&endpoint)?.clone(), OwnRuleChange { endpoint, add, remove }))
+        };
+        self.rules.late.iter().copied().filter_map(of).collect()
+    }
+
+    /// Makes a late change to the rules of the container's present endpoint, or else to its parked rules.
+    pub fn pass_on_rules(&mut self, now: Now, late: &OwnRuleChange) -> Result<(), Refusal> {
+        let Some(DepartedEndpoint { network, name, container, .. }) = self.departed.get(&late.endpoint).cloned() else {
+            return Ok(());
+        };
+        let is_successor = |e: &&EndpointRecord| {
+            self.attachments.contains_key(&e.id) && e.container == container && (container.is_some() || e.name == name)
+        };
+        let successor = self.tables.endpoints_of(&network).find(is_successor).map(|endpoint| endpoint.id);
+        match (successor, container) {
+            (Some(id), _) => self.change_rules(now, &Subject::Endpoint(id), &late.add, &late.remove)?,
+            (None, Some(container)) if self.tables.get_network(&network).is_some() => {
+                self.change_parked(now, (network, &container), &late.add, &late.remove)
+            }
+            (None, _) => {}
+        }
+        RulesKey::of(&Subject::Endpoint(late.endpoint)).delete(&mut self.machine, now);
+        Ok(())
+    }
+}

@@ -1,0 +1,76 @@
+//! Keeps a followed container's labels, rules and rate for its return.
+
+use super::Reattacher;
+use super::record::ReattachRecord;
+use crate::api;
+use crate::core::node::{DepartedEndpoint, OwnRuleChange};
+use crate::core::policy::{Rule, Subject};
+use crate::core::tables::Id;
+use crate::daemon::Control;
+use crate::daemon::state::locked;
+use crate::host::error::Error;
+
+impl Control {
+    /// Stores what has changed, and gives back what version 0.2 has dropped. That version would not store it.
+    pub(in crate::daemon) fn keep_followed_policies(&self) {
+        let ids: Vec<Id> = locked(&self.reattacher.all).keys().copied().collect();
+        for id in ids {
+            let lacking = locked(&self.reattacher.all).get(&id).filter(|known| known.copied_from.is_some()).cloned();
+            let Some(followed) = lacking else {
+                self.reattacher.keep_policy(&id);
+                continue;
+            };
+            let given = self.apply_labels(&id, followed.labels.clone(), &followed.rules, followed.rate);
+            let stored = given.and_then(|()| self.reattacher.update(&id, |known| known.copied_from = None));
+            self.reattacher.set_refused(&id, stored.err());
+        }
+    }
+
+    /// Gives containers the rules that have arrived for their former endpoints.
+    pub(in crate::daemon) fn pass_on_late_rules(&self) {
+        let late = self.lock().host.late_rules();
+        for (departed, change) in late {
+            let kept = self.reattacher.change_rules(&departed, &change);
+            match kept.and_then(|()| self.change(|state| Ok(state.host.pass_on_rules(self.now(), &change)?))) {
+                Ok(()) => tracing::info!(endpoint = departed.name, "rules passed on from a former endpoint"),
+                // `status` reports both causes: the disk, and a member without rules. The next sweep tries again.
+                Err(e) => tracing::debug!(endpoint = departed.name, "cannot pass rules on: {e}"),
+            }
+        }
+    }
+}
+
+impl Reattacher {
+    /// Stores the present labels and rules of an endpoint, so that a restart does not open its container.
+    pub(in crate::daemon) fn keep_policy(&self, id: &Id) {
+        let (labels, rules) = {
+            let (state, all) = (self.shared.lock(), locked(&self.all));
+            let (tables, subject) = (&state.host.tables, Subject::Endpoint(*id));
+            let is_outdated = |known: &&ReattachRecord| {
+                let has_changed = known.seen_rules.as_deref() != Some(tables.rules_of(&subject));
+                known.copied_from.is_none() && (has_changed || known.is_unsaved)
+            };
+            if tables.get_endpoint(id).is_none() || all.get(id).filter(is_outdated).is_none() {
+                return;
+            }
+            state.host.policy_of(id)
+        };
+        let specs = rules.iter().map(api::RuleSpec::from).collect();
+        let keep =
+            |known: &mut ReattachRecord| (known.labels, known.rules, known.seen_rules) = (labels, specs, Some(rules));
+        if let Err(e) = self.update(id, keep) {
+            tracing::debug!("cannot store the rules for a container's return yet: {e}");
+        }
+    }
+
+    /// Changes the rules with which a stopped container will return.
+    fn change_rules(&self, departed: &DepartedEndpoint, change: &OwnRuleChange) -> Result<(), Error> {
+        let is_meant =
+            |(_, followed): &(Id, ReattachRecord)| followed.is_for(&departed.network.to_string(), &departed.name);
+        let Some((id, followed)) = self.away().into_iter().find(is_meant) else { return Ok(()) };
+        let mut rules = self.shared.lock().host.resolve_rules(&followed.rules)?;
+        let gone: Vec<Rule> = change.remove.iter().chain(&change.add).map(Rule::enforced).collect();
+        rules.retain(|rule| !gone.contains(&rule.enforced()));
+        self.update(&id, |known| known.rules = rules.iter().chain(&change.add).map(api::RuleSpec::from).collect())
+    }
+}
