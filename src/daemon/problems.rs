@@ -88,7 +88,13 @@ fn of_disk(control: &Control, state: &DaemonState) -> impl Iterator<Item = Activ
              run `{command}`"
         )
     });
-    unwritten.into_iter().chain(exposed).map(move |what| ActiveProblem::of("disk", &data, what))
+    let lost = control.store.has_lost_commit().then(|| {
+        format!(
+            "the last change before this start was damaged in {data}, and is lost unless another host has it: check \
+             the disk and your latest changes, such as `vxmesh policy ls`, and restart the daemon to end this notice"
+        )
+    });
+    unwritten.into_iter().chain(exposed).chain(lost).map(move |what| ActiveProblem::of("disk", &data, what))
 }
 
 fn stalled_workers(control: &Control) -> impl Iterator<Item = ActiveProblem> {

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
@@ -51,7 +51,9 @@ pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_po
 pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
 /// This host's identity, under `self`.
 pub const NODE: StoreTable = TableDefinition::new("node");
-/// The format of the state, under `state`, and the first version that reads the format, under `reader`.
+/// The format of the state, under `state`, the first version that reads the format, under `reader`, and the number of
+/// the last commit, under `commit`.
+///
 /// The format rises only when something is written that earlier versions cannot read. Until then, a host can
 /// go back to an earlier version.
 const FORMATS_TABLE: StoreTable = TableDefinition::new("formats");
@@ -75,6 +77,10 @@ pub struct Store {
     path: PathBuf,
     /// `None` after an error, until the database is opened again.
     database: Mutex<Option<Database>>,
+    /// Repeats the number of the last commit, without a sync. After a power cut, redb cannot tell a torn commit from a
+    /// finished one that was damaged since, and silently goes back to the one before.
+    last_commit: File,
+    has_lost_commit: bool,
     _lock: File,
 }
 
@@ -107,7 +113,13 @@ impl Store {
         })?;
         // After this, a missing state counts as lost.
         write_pid(&mut lock).map_err(failed(format!("cannot write {}", dir.join("lock").display())))?;
-        let store = Store { path, database: Mutex::new(Some(database)), _lock: lock };
+        let counter = dir.join("last-commit");
+        let last_commit = open_private(&counter).map_err(failed(format!("cannot open {}", counter.display())))?;
+        let mut bytes = [0; 8];
+        let finished = last_commit.read_exact_at(&mut bytes, 0).ok().map(|()| u64::from_le_bytes(bytes));
+        let mut store =
+            Store { path, database: Mutex::new(Some(database)), last_commit, has_lost_commit: false, _lock: lock };
+        let mut present = 0;
         // Readers need the tables to exist.
         store.commit(|changes| {
             for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, ENGINE_STATE, FOLLOWED, NODE] {
@@ -117,9 +129,17 @@ impl Store {
                 changes.0.open_table(table).map_err(write_error)?;
             }
             changes.0.open_table(ENTRIES).map_err(write_error)?;
+            present = changes.commit_number()?;
             changes.check_format(dir)
         })?;
+        // A state that lacks more has come from a backup.
+        store.has_lost_commit = present > 0 && finished == present.checked_add(1);
         Ok(store)
+    }
+
+    /// Whether the last change before this start was finished, and is gone.
+    pub(crate) fn has_lost_commit(&self) -> bool {
+        self.has_lost_commit
     }
 
     /// Runs `work` on the database. After an error of the disk, redb refuses everything, so the
@@ -157,8 +177,14 @@ impl Store {
     pub fn commit(&self, change: impl FnOnce(&StoreTransaction<'_>) -> Result<(), Error>) -> Result<(), Error> {
         self.with(|database| {
             let transaction = database.begin_write().map_err(write_error)?;
-            change(&StoreTransaction(&transaction))?;
-            transaction.commit().map_err(write_error)
+            let changes = StoreTransaction(&transaction);
+            change(&changes)?;
+            let number = changes.commit_number()?.wrapping_add(1);
+            changes.put(FORMATS_TABLE, "commit", &number)?;
+            transaction.commit().map_err(write_error)?;
+            // A number that lags behind only hides a loss.
+            let _ = self.last_commit.write_all_at(&number.to_le_bytes(), 0);
+            Ok(())
         })
     }
 
@@ -197,6 +223,13 @@ impl Store {
 }
 
 impl StoreTransaction<'_> {
+    /// Of the last commit by a version that counts them.
+    fn commit_number(&self) -> Result<u64, Error> {
+        let formats = self.0.open_table(FORMATS_TABLE).map_err(write_error)?;
+        let number = formats.get("commit").map_err(read_error)?;
+        Ok(number.and_then(|number| serde_json::from_slice(number.value()).ok()).unwrap_or_default())
+    }
+
     /// Fails if this version cannot read the state. Notes the format of a new state.
     fn check_format(&self, dir: &Path) -> Result<(), Error> {
         let is_new = self.0.open_table(NODE).map_err(write_error)?.is_empty().map_err(read_error)?;
@@ -534,7 +567,7 @@ mod tests {
         // As an earlier version made it.
         fs::set_permissions(state.join("lock"), fs::Permissions::from_mode(0o644)).unwrap();
         drop(Store::open(&state).unwrap());
-        for file in ["state.redb", "lock"] {
+        for file in ["state.redb", "lock", "last-commit"] {
             assert_eq!(mode(&state.join(file)), 0o600, "{file}");
         }
     }
@@ -550,6 +583,26 @@ mod tests {
             let refused = Store::open(dir.path()).unwrap_err();
             assert!(matches!(refused, Error::Setup(_)), "{refused:?}");
             assert!(refused.to_string().contains("state.redb cannot be read"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_finished_commit_that_is_damaged_after_a_crash_is_missed() {
+        for is_damaged in [false, true] {
+            let [running, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+            let store = Store::open(running.path()).unwrap();
+            store.commit(|c| c.put(NODE, "first", &1)).unwrap();
+            store.commit(|c| c.put(NODE, "last", &"a rule")).unwrap();
+            let mut state = fs::read(&store.path).unwrap();
+            let at = state.windows(6).position(|bytes| bytes == b"a rule").unwrap();
+            state[at] ^= u8::from(is_damaged);
+            fs::write(crashed.path().join("state.redb"), state).unwrap();
+            fs::copy(running.path().join("last-commit"), crashed.path().join("last-commit")).unwrap();
+            let store = Store::open(crashed.path()).unwrap();
+            let records = store.all::<serde_json::Value>(NODE).unwrap().len();
+            assert_eq!((records, store.has_lost_commit()), if is_damaged { (1, true) } else { (2, false) });
+            drop(store);
+            assert!(!Store::open(crashed.path()).unwrap().has_lost_commit());
         }
     }
 
