@@ -87,8 +87,9 @@ Examples:
     Rm(PolicyRmArgs),
     /// Tell whether the rules let a connection pass, and by which rule
     ///
-    /// Asks the rules of both ends, and sends nothing. The exit status is 1 if the connection is refused. A domain
-    /// without a port means port 443, and counts as having public addresses.
+    /// Asks the rules of both ends, on each of the container's interfaces, and does not connect. The exit status is 1
+    /// if the connection is refused. A domain without a port means port 443. It is looked up if the rules allow that,
+    /// and counts as public if it has no address.
     #[command(after_help = "\
 Examples:
   vxmesh policy check web https://pypi.org

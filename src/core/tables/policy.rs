@@ -7,6 +7,7 @@ use super::lookups::LookupChange;
 use super::policy_plan::service_tags;
 use super::policy_state::endpoint_tags;
 use super::{EndpointRecord, Id, NetworkRecord, Tables};
+use crate::core::plan::EgressDenyList;
 use crate::core::policy::{
     Attempt, Direction, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet,
     Subject,
@@ -144,6 +145,13 @@ impl Tables {
             }
             None => policy.judge(attempt, &around(network)),
         }
+    }
+
+    /// What this host keeps closed to its containers. Until the first of them has egress, only a part is known.
+    pub fn egress_deny_list(&self) -> EgressDenyList {
+        let known =
+            || EgressDenyList { subnets: self.subnets().to_vec(), own: vec![self.underlay.vtep], ..Default::default() };
+        self.egress.as_ref().map_or_else(known, |egress| egress.rules.clone())
     }
 
     /// Where a container's connection to a host's published port leads.

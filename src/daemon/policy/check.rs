@@ -1,20 +1,26 @@
-//! `policy check`: judges a connection by the tables, at both of its ends. Nothing is sent, so any host can answer.
+//! `policy check`: judges a connection by the tables, at both of its ends, so any host can answer. Only a domain
+//! is looked up.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::view;
 use crate::api;
 use crate::core::balance::BackendHealth;
-use crate::core::compact::{CollectBTree, OrderBy};
+use crate::core::compact::CollectBTree;
+use crate::core::dns::stub::StubConfig;
 use crate::core::node::NodeState;
+use crate::core::plan::EgressDenyList;
 use crate::core::policy::{
     ANY_PUBLIC_ADDRESS, Action, Attempt, Direction, Peer, PolicyVerdict, Ports, RefusalCause, Rule, RuleSpec, Subject,
     Target,
 };
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, Mode, NetworkRecord, ServiceMembership, Tables};
 use crate::daemon::Control;
+use crate::daemon::state::DaemonState;
+use crate::host::dns::{host_resolvers, look_up_inside};
 use crate::host::error::Error;
 use crate::wire::frame::protocol::{ICMP, TCP};
 use crate::wire::mac::Mac;
@@ -23,6 +29,7 @@ use crate::wire::mac::Mac;
 const DEFAULT_CHECKED_PORT: u16 = 443;
 
 /// The other end of a connection.
+#[derive(Clone)]
 struct Counterpart<'a> {
     ip: IpAddr,
     names: Vec<Arc<str>>,
@@ -35,45 +42,83 @@ struct Ruling<'a> {
     by: &'a EndpointRecord,
     direction: Direction,
     verdict: PolicyVerdict,
+    /// Why the connection fails, if the verdict does not tell it.
+    obstacle: Option<String>,
 }
+
+/// One way of a container to the target: an interface, and an address.
+type Way<'a> = (&'a EndpointRecord, Counterpart<'a>);
 
 impl Control {
     pub(in crate::daemon) fn check_policy(&self, check: &api::PolicyCheck) -> Result<api::PolicyDecision, Error> {
         let subjects = self.find_subjects(&check.subject)?;
+        let Target { peer, ports } = one_target(&self.lock().host, check)?;
+        let resolved = self.addresses_of(&subjects, &peer);
         let state = self.lock();
         let (host, tables) = (&state.host, &state.host.tables);
-        let Target { peer, ports } = one_target(host, check)?;
-        let mut own: Vec<EndpointRecord> = subjects.iter().flat_map(|subject| representatives(host, subject)).collect();
-        if own.is_empty() {
+        let containers = containers_of(host, &subjects);
+        if containers.is_empty() {
             return Err(Error::conflict(format!("{} has no container to check: attach one", check.subject)));
         }
-        // A container on several networks uses the one that has the target, or else that of its default route.
-        own.order_by_key(|endpoint| !endpoint.default_route);
-        let mut pairs: Vec<_> =
-            own.iter().flat_map(|e| inside(tables, e, &peer).into_iter().map(move |to| (e, to))).collect();
-        if pairs.is_empty() {
-            let senders = if matches!(subjects[0], Subject::Endpoint(_)) { &own[..1] } else { &own[..] };
-            for endpoint in senders {
-                pairs.push((endpoint, outside(&peer, check)?));
+        // Every group must get through, by any of its ways.
+        let endpoints = containers.iter().flatten();
+        let mut groups: Vec<Vec<Way<'_>>> =
+            endpoints.flat_map(|e| inside(tables, e, &peer).into_iter().map(move |to| vec![(e, to)])).collect();
+        if groups.is_empty() {
+            for container in &containers {
+                groups.push(ways_out(host, container, &outside(&peer, &resolved, check)?));
             }
         }
         let protocol = ports.protocol.unwrap_or(TCP);
         let judge = |port| {
-            let rulings =
-                pairs.iter().flat_map(|(own, other)| judge(tables, own, other, check.direction, (protocol, port)));
-            Some((port, rulings.min_by_key(|ruling| severity(ruling.verdict))?))
+            let best = groups.iter().filter_map(|ways| {
+                let rulings =
+                    ways.iter().filter_map(|(own, other)| judge(&state, own, other, check.direction, (protocol, port)));
+                rulings.min_by_key(|ruling| Reverse(ruling.rank()))
+            });
+            Some((port, best.min_by_key(Ruling::rank)?))
         };
         let candidates = match ports.range {
             Some((port, _)) => vec![port],
             None if protocol == ICMP => vec![0],
             None if peer.is_domain() => vec![DEFAULT_CHECKED_PORT],
-            None => likely_ports(tables, &pairs),
+            None => likely_ports(tables, groups.first().map_or(&[], |ways| ways)),
         };
         let judged = || candidates.iter().copied().filter_map(judge);
-        let found = judged().find(|(_, ruling)| ruling.verdict.passes()).or_else(|| judged().next());
+        let found = judged().find(|(_, ruling)| ruling.passes()).or_else(|| judged().next());
         let (port, ruling) = found.ok_or_else(|| Error::conflict(format!("{} has nothing to check", check.subject)))?;
         let ports = Ports { protocol: Some(protocol), range: (port > 0).then_some((port, port)) };
         Ok(decision(tables, check, Target { peer, ports }, &ruling))
+    }
+
+    /// A domain's addresses at this host's resolvers. A name that the subjects may not ask for is not asked. Blocks.
+    fn addresses_of(&self, subjects: &[Subject], peer: &Peer) -> Vec<IpAddr> {
+        let Peer::Domain(name) = peer else { return Vec::new() };
+        let may_ask = {
+            let host = &self.lock().host;
+            let may_ask = |e| host.tables.compile_policy(e).is_none_or(|policy| policy.judge_query(name).passes());
+            containers_of(host, subjects).iter().flatten().any(may_ask)
+        };
+        let mut config = StubConfig::parse("");
+        config.servers = Some(self.dns.resolvers()).filter(|own| !own.is_empty()).unwrap_or_else(host_resolvers);
+        if may_ask { look_up_inside(&config, name).addresses } else { Vec::new() }
+    }
+}
+
+impl Ruling<'_> {
+    fn passes(&self) -> bool {
+        self.verdict.passes() && self.obstacle.is_none()
+    }
+
+    /// The worst is the lowest.
+    fn rank(&self) -> u8 {
+        match self.verdict {
+            PolicyVerdict::Refuse(_) => 0,
+            _ if self.obstacle.is_some() => 1,
+            PolicyVerdict::WouldRefuse(_) => 2,
+            PolicyVerdict::Allow(Some(_)) | PolicyVerdict::AllowByName(_) => 3,
+            PolicyVerdict::Allow(None) => 4,
+        }
     }
 }
 
@@ -82,6 +127,37 @@ fn one_target(host: &NodeState, check: &api::PolicyCheck) -> Result<Target, Erro
         [Rule { target, .. }] if target.ports.range.is_none_or(|(first, last)| first == last) => Ok(target.clone()),
         _ => Err(Error::invalid(format!("{:?} is more than one connection: check one target and port", check.target))),
     }
+}
+
+/// The interfaces of each container that the subjects stand for, the one with the default route first.
+fn containers_of(host: &NodeState, subjects: &[Subject]) -> Vec<Vec<EndpointRecord>> {
+    let mut containers: BTreeMap<_, BTreeMap<_, EndpointRecord>> = BTreeMap::new();
+    for subject in subjects {
+        let (mut endpoints, is_one) = (representatives(host, subject), matches!(subject, Subject::Endpoint(_)));
+        if let Subject::Endpoint(id) = subject {
+            endpoints.extend(host.container_endpoints(id).into_iter().cloned());
+        }
+        for e in endpoints {
+            let container = (!is_one).then(|| (host.other_node_of(&e), e.container.clone().unwrap_or(e.name.clone())));
+            containers.entry(container).or_default().insert((!e.default_route, e.network, e.id), e);
+        }
+    }
+    containers.into_values().map(|endpoints| endpoints.into_values().collect()).collect()
+}
+
+/// Any program can choose its interface, and tries each address of a name.
+fn ways_out<'a>(host: &NodeState, container: &'a [EndpointRecord], others: &[Counterpart<'a>]) -> Vec<Way<'a>> {
+    let has_egress = container.iter().any(|endpoint| host.leads_out(endpoint));
+    let interfaces = container.iter().filter(|endpoint| !has_egress || host.leads_out(endpoint));
+    let mut ways: Vec<Way<'a>> = interfaces.flat_map(|e| others.iter().map(move |other| (e, other.clone()))).collect();
+    if ways.iter().any(|(own, other)| source_for(own, other.ip).is_some()) {
+        ways.retain(|(own, other)| source_for(own, other.ip).is_some());
+    }
+    ways
+}
+
+fn source_for(own: &EndpointRecord, to: IpAddr) -> Option<IpAddr> {
+    own.addresses.iter().copied().find(|ip| ip.is_ipv4() == to.is_ipv4())
 }
 
 /// The endpoints for which a subject stands. For a network, that is a new container without labels.
@@ -173,10 +249,12 @@ fn is_single(peer: &Peer) -> bool {
     matches!(peer, Peer::Prefix(net) if net.prefix_len() == net.max_prefix_len())
 }
 
-fn outside<'a>(peer: &Peer, check: &api::PolicyCheck) -> Result<Counterpart<'a>, Error> {
-    let (ip, names) = match peer {
-        Peer::Domain(name) => (ANY_PUBLIC_ADDRESS, vec![name.as_str().into()]),
-        Peer::Prefix(net) if is_single(peer) => (net.addr(), Vec::new()),
+/// A domain that has not been resolved counts as having a public address.
+fn outside<'a>(peer: &Peer, resolved: &[IpAddr], check: &api::PolicyCheck) -> Result<Vec<Counterpart<'a>>, Error> {
+    let (addresses, names): (Vec<IpAddr>, Vec<Arc<str>>) = match peer {
+        Peer::Domain(name) if resolved.is_empty() => (vec![ANY_PUBLIC_ADDRESS], vec![name.as_str().into()]),
+        Peer::Domain(name) => (resolved.to_vec(), vec![name.as_str().into()]),
+        Peer::Prefix(net) if is_single(peer) => (vec![net.addr()], Vec::new()),
         Peer::Name(_) | Peer::Label(..) => {
             let subject = &check.subject;
             return Err(Error::conflict(format!("{peer} is on no network of {subject}: see `vxmesh endpoint ls`")));
@@ -187,56 +265,97 @@ fn outside<'a>(peer: &Peer, check: &api::PolicyCheck) -> Result<Counterpart<'a>,
             )));
         }
     };
-    Ok(Counterpart { ip, names, endpoints: Vec::new() })
+    Ok(addresses.into_iter().map(|ip| Counterpart { ip, names: names.clone(), endpoints: Vec::new() }).collect())
 }
 
 /// The ports to try if a check names none: the question is then whether any is open.
-fn likely_ports(tables: &Tables, pairs: &[(&EndpointRecord, Counterpart<'_>)]) -> Vec<u16> {
+fn likely_ports(tables: &Tables, ways: &[Way<'_>]) -> Vec<u16> {
     const MAX_CHECKED_PORTS: usize = 256;
-    let endpoints = pairs.iter().take(1).flat_map(|(own, other)| other.endpoints.iter().take(1).chain([own]));
+    let endpoints = ways.iter().flat_map(|(own, other)| other.endpoints.iter().take(1).chain([own]));
     let rules = endpoints.flat_map(|endpoint| tables.rule_sets_of(endpoint)).flat_map(|(_, set)| set.rules());
     let allowed = rules.filter(|rule| rule.action == Action::Allow).filter_map(|rule| rule.target.ports.range);
     let ports: BTreeSet<u16> = allowed.map(|(first, _)| first).into_set();
     [DEFAULT_CHECKED_PORT].into_iter().chain(ports).take(MAX_CHECKED_PORTS).collect()
 }
 
-/// The verdicts of both ends. `direction` is that of `own`.
+/// The worse verdict of both ends. `direction` is that of `own`.
 fn judge<'a>(
-    tables: &'a Tables,
+    state: &'a DaemonState,
     own: &'a EndpointRecord,
     other: &Counterpart<'a>,
     direction: Direction,
     (protocol, port): (u8, u16),
-) -> Vec<Ruling<'a>> {
+) -> Option<Ruling<'a>> {
+    let tables = &state.host.tables;
     let attempt = Attempt { direction, peer: other.ip, mac: None, protocol, port, names: &other.names };
-    let mut rulings = vec![Ruling { by: own, direction, verdict: tables.judge(own, &attempt) }];
+    let mut rulings = Vec::new();
+    let mut obstacle = None;
+    let verdict = tables.judge(own, &attempt);
     if let Some((name, policy)) = other.names.first().zip(tables.compile_policy(own)) {
-        rulings.push(Ruling { by: own, direction, verdict: policy.judge_query(name) });
+        let of_query = policy.judge_query(name);
+        let if_public = tables.judge(own, &Attempt { peer: ANY_PUBLIC_ADDRESS, ..attempt });
+        if verdict.refusal() == Some(RefusalCause::NotAllowed) && matches!(if_public, PolicyVerdict::AllowByName(_)) {
+            obstacle = Some(format!(
+                "{name} has the address {}, and a rule by name opens neither private addresses nor the cluster's \
+                 hosts: allow the address",
+                other.ip
+            ))
+            .filter(|_| !verdict.passes());
+        }
+        rulings.push(Ruling { by: own, direction, verdict: of_query, obstacle: None });
     }
+    if verdict.passes() && direction == Direction::Egress {
+        obstacle = egress_obstacle(state, own, &attempt);
+    }
+    rulings.insert(0, Ruling { by: own, direction, verdict, obstacle });
     let direction = if direction == Direction::Egress { Direction::Ingress } else { Direction::Egress };
     let (servers, port) = match tables.behind_published(&attempt) {
         Some((network, to)) => (endpoints_at(tables, &network.id, to.ip()), to.port()),
         None => (other.endpoints.clone(), port),
     };
-    if let Some(peer) = own.addresses.iter().copied().find(|ip| ip.is_ipv4() == other.ip.is_ipv4()) {
+    if let Some(peer) = source_for(own, other.ip) {
         let back = Attempt { direction, peer, port, names: &[], ..attempt };
-        rulings.extend(servers.into_iter().map(|by| Ruling { by, direction, verdict: tables.judge(by, &back) }));
+        let of_server = |by| Ruling { by, direction, verdict: tables.judge(by, &back), obstacle: None };
+        rulings.extend(servers.into_iter().map(of_server));
     }
-    rulings
+    rulings.into_iter().min_by_key(Ruling::rank)
 }
 
-/// The lowest is reported.
-fn severity(verdict: PolicyVerdict) -> u8 {
-    match verdict {
-        PolicyVerdict::Refuse(_) => 0,
-        PolicyVerdict::WouldRefuse(_) => 1,
-        PolicyVerdict::Allow(Some(_)) | PolicyVerdict::AllowByName(_) => 2,
-        PolicyVerdict::Allow(None) => 3,
+/// What keeps a connection in, whatever the rules say. Another host's options are unknown, and count as the defaults.
+fn egress_obstacle(state: &DaemonState, own: &EndpointRecord, attempt: &Attempt<'_>) -> Option<String> {
+    let (host, tables, ip) = (&state.host, &state.host.tables, attempt.peer);
+    let network = tables.network_of(own).filter(|network| network.pool_of(ip).is_none())?;
+    if network.internal {
+        return Some(format!("network {} is internal, and has no egress", network.name));
     }
+    if tables.behind_published(attempt).is_some() || ip.is_multicast() {
+        return None;
+    }
+    let mut closed = EgressDenyList { allowed: state.allow_egress.clone(), ..tables.egress_deny_list() };
+    if let EndpointLocation::Vtep(vtep) = own.holder {
+        (closed.own, closed.allowed) = (vec![vtep], Vec::new());
+    }
+    let to = SocketAddr::new(ip, attempt.port);
+    if closed.allow_from(source_for(own, ip).unwrap_or(ip), to) {
+        return None;
+    }
+    let is_inside = closed.is_inside(ip);
+    closed.allowed = vec![ip.into()];
+    Some(match own.holder {
+        _ if is_inside => format!("{ip} is on another network than {}", network.name),
+        _ if !closed.allow(to) => format!("{to} is a port of vxmesh, or no single machine has the address"),
+        EndpointLocation::Here => {
+            format!("this host keeps {ip} closed to containers: start its daemon with --allow-egress {ip}")
+        }
+        _ => format!(
+            "host {} keeps {ip} closed to containers, unless its daemon has --allow-egress {ip}",
+            host.node_of(own)
+        ),
+    })
 }
 
 fn decision(tables: &Tables, check: &api::PolicyCheck, target: Target, ruling: &Ruling<'_>) -> api::PolicyDecision {
-    let Ruling { by, direction, verdict } = *ruling;
+    let Ruling { by, direction, verdict, ref obstacle } = *ruling;
     let connection = match check.direction {
         Direction::Egress => format!("{} -> {target}", check.subject),
         Direction::Ingress => {
@@ -246,20 +365,21 @@ fn decision(tables: &Tables, check: &api::PolicyCheck, target: Target, ruling: &
     };
     let rule = verdict.rule().map(|id| format!("rule {id} ({})", tables.describe_rule(id).unwrap_or_default()));
     let why = match (verdict.refusal(), rule) {
+        _ if obstacle.is_some() => format!(": {}", obstacle.as_deref().unwrap_or_default()),
         (_, Some(rule)) => format!(" by {rule}"),
         (None, None) => ": no rule closes it".to_owned(),
         (Some(RefusalCause::NotAllowed), None) => format!(": no {direction} rule of {} allows it", by.name),
         (Some(cause), None) => format!(": {cause}"),
     };
     let outcome = match verdict {
-        PolicyVerdict::Refuse(_) => "is refused",
+        _ if !ruling.passes() => "is refused",
         PolicyVerdict::WouldRefuse(_) => "passes in the dry run, but would be refused",
         _ => "is allowed",
     };
     api::PolicyDecision {
-        allowed: verdict.passes(),
-        dry_run: matches!(verdict, PolicyVerdict::WouldRefuse(_)),
+        allowed: ruling.passes(),
+        dry_run: ruling.passes() && matches!(verdict, PolicyVerdict::WouldRefuse(_)),
         reason: format!("{connection} {outcome}{why}"),
-        rule: verdict.rule().and_then(|id| view::rule_by_id(tables, id)),
+        rule: verdict.rule().filter(|_| obstacle.is_none()).and_then(|id| view::rule_by_id(tables, id)),
     }
 }
