@@ -33,7 +33,13 @@ impl PublishSpec {
     /// All ports of several options.
     pub(super) fn all(options: Vec<PublishSpec>) -> anyhow::Result<Vec<Published>> {
         Published::check_count(options.iter().map(|ports| usize::from(ports.0.count)).sum())?;
-        Ok(options.iter().flat_map(|ports| ports.0.ports()).collect())
+        Ok(options.iter().flat_map(PublishSpec::ports).collect())
+    }
+
+    /// Unlike a stored range, this may leave the published numbers to the cluster.
+    fn ports(&self) -> impl Iterator<Item = Published> {
+        let PortRange { first, count } = &self.0;
+        (0..*count).map(|n| Published { published: first.published.map(|port| port + n), target: first.target + n, ..first.clone() })
     }
 }
 
@@ -179,7 +185,7 @@ mod tests {
     use super::*;
 
     fn shown(text: &str) -> Vec<String> {
-        ports(text).unwrap().0.ports().map(|port| port.to_string()).collect()
+        ports(text).unwrap().ports().map(|port| port.to_string()).collect()
     }
 
     #[test]
@@ -236,7 +242,7 @@ mod tests {
 
     #[test]
     fn ranges_are_shown_as_ranges() {
-        let all: Vec<Published> = ports("30000-31999:10000-11999/udp").unwrap().0.ports().collect();
+        let all: Vec<Published> = ports("30000-31999:10000-11999/udp").unwrap().ports().collect();
         let known: Vec<Known<Published>> = all.iter().cloned().map(Into::into).collect();
         assert_eq!(open(&known, &[]), "*:30000-31999->10000-11999/udp");
         let reason = "sipd has it".to_owned();

@@ -14,6 +14,7 @@
 //! | [`explain`] | what `vxmesh explain` says of the probed paths |
 //! | [`status`] | the problems of `status`, and what they excuse |
 //! | [`run`] | one seed from its first step to its report |
+//! | [`rules`] | a second model: which rules a container obeys |
 
 #![allow(clippy::unwrap_used, reason = "what a test cannot have it should stop at")]
 
@@ -28,6 +29,7 @@ mod lasting;
 mod model;
 mod operations;
 mod probes;
+mod rules;
 mod run;
 mod sockets;
 mod status;
@@ -110,6 +112,20 @@ mod long {
         let end = Instant::now() + Duration::from_secs(seconds);
         while Instant::now() < end {
             run::seed(getrandom::u32().unwrap().into(), steps, ExplainedPaths::All);
+        }
+    }
+
+    /// As above, for a fifth of the time.
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn new_seeds_of_rules_keep_to_the_model() {
+        need!(support::root());
+        if let Some(seed) = variable("VXMESH_CHAOS_SEED") {
+            return rules::run(seed);
+        }
+        let end = Instant::now() + Duration::from_secs(variable("VXMESH_CHAOS_SECONDS").unwrap_or(30 * 60) / 5);
+        while Instant::now() < end {
+            rules::run(getrandom::u32().unwrap().into());
         }
     }
 }

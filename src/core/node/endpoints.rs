@@ -122,6 +122,7 @@ impl NodeState {
         self.change_attachment(&endpoint.id, made);
         let default_route = self.gets_default_route(endpoint);
         self.publish_endpoint(now, &EndpointRecord { default_route, container, ..endpoint.clone() });
+        self.pass_on_late_rules(now);
         Ok(())
     }
 

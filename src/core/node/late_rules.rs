@@ -55,21 +55,31 @@ impl NodeState {
 
     /// Makes a late change to the rules of the container's present endpoint, or else to its parked rules.
     pub fn pass_on_rules(&mut self, now: Now, late: &OwnRuleChange) -> Result<(), Refusal> {
-        let Some(DepartedEndpoint { network, name, container, .. }) = self.departed.get(&late.endpoint).cloned() else {
-            return Ok(());
-        };
-        let is_successor = |e: &&EndpointRecord| {
-            self.attachments.contains_key(&e.id) && e.container == container && (container.is_some() || e.name == name)
-        };
-        let successor = self.tables.endpoints_of(&network).find(is_successor).map(|endpoint| endpoint.id);
-        match (successor, container) {
+        let Some(departed) = self.departed.get(&late.endpoint).cloned() else { return Ok(()) };
+        match (self.successor_of(&departed), departed.container) {
             (Some(id), _) => self.change_rules(now, &Subject::Endpoint(id), &late.add, &late.remove)?,
-            (None, Some(container)) if self.tables.get_network(&network).is_some() => {
-                self.change_parked(now, (network, &container), &late.add, &late.remove)
+            (None, Some(container)) if self.tables.get_network(&departed.network).is_some() => {
+                self.change_parked(now, (departed.network, &container), &late.add, &late.remove)
             }
             (None, _) => {}
         }
         RulesKey::of(&Subject::Endpoint(late.endpoint)).delete(&mut self.machine, now);
         Ok(())
+    }
+
+    /// Passes on at once all but the rules of stopped containers that the daemon follows. Other changes that have
+    /// come with them may rely on them. What fails here stays among [`NodeState::late_rules`].
+    pub(super) fn pass_on_late_rules(&mut self, now: Now) {
+        for (departed, late) in self.late_rules() {
+            if departed.container.is_some() || self.successor_of(&departed).is_some() {
+                let _ = self.pass_on_rules(now, &late);
+            }
+        }
+    }
+
+    fn successor_of(&self, DepartedEndpoint { network, name, container, .. }: &DepartedEndpoint) -> Option<Id> {
+        let is_same = |e: &&EndpointRecord| e.container == *container && (container.is_some() || e.name == *name);
+        let local = self.attachments.keys().filter_map(|id| self.tables.get_endpoint(id));
+        local.filter(|e| e.network == *network && self.is_published(e)).find(is_same).map(|endpoint| endpoint.id)
     }
 }

@@ -59,6 +59,7 @@ impl NodeState {
                 _ => {}
             }
         }
+        self.pass_on_late_rules(now);
     }
 
     /// Whether this host itself has made one of these changes.

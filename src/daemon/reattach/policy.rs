@@ -26,7 +26,7 @@ impl Control {
         }
     }
 
-    /// Gives containers the rules that have arrived for their former endpoints.
+    /// Gives stopped containers the rules that have arrived for their former endpoints.
     pub(in crate::daemon) fn pass_on_late_rules(&self) {
         let late = self.lock().host.late_rules();
         for (departed, change) in late {

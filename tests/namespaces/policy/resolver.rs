@@ -147,3 +147,37 @@ fn a_job_passes_under_the_rules_that_are_suggested_for_it() {
     sites.host.ok(&format!("policy allow box {targets}"));
     job();
 }
+
+#[test]
+fn policy_check_agrees_with_the_packet_about_the_host_and_about_private_addresses() {
+    need!(can());
+    let sites = Sites::allowing(&format!("lan.test site.test {HOST}:8000"), &[]);
+    let _servers = (sites.listen(8000), sites.host.ns.bind(|| std::net::TcpListener::bind((HOST, 8000))));
+    sites.resolve("lan.test", "192.168.77.5");
+    sites.resolve("site.test", "203.0.113.5");
+    for (target, ip, words) in [
+        ("site.test", "203.0.113.5", "is allowed"),
+        ("lan.test", "192.168.77.5", "lan.test has the address 192.168.77.5"),
+        (HOST, HOST, "--allow-egress 198.51.100.1"),
+    ] {
+        let said = sites.host.try_line(&format!("policy check box {target}:8000"));
+        assert!(said.out.contains(words) && said.ok() == sites.connect(ip, 8000).is_ok(), "{said:?}");
+    }
+    sites.host.ok("network create closed --internal");
+    let said = sites.host.try_line("policy check closed 203.0.113.5:8000");
+    assert!(!said.ok() && said.out.contains("network closed is internal"), "{said:?}");
+}
+
+#[test]
+fn a_way_around_the_rules_of_a_network_is_named_until_the_container_has_its_own() {
+    need!(can());
+    let sites = Sites::allowing("site.test", &[]);
+    sites.host.ok("policy rm box --all");
+    sites.host.ok("policy allow network:red site.test");
+    sites.host.ok("network create back");
+    sites.host.ok(&format!("attach back --netns {} --name box", sites.container.name()));
+    let words = "container box can get around the rules that it has on network red, by network back";
+    support::problems::wait_named(&sites.host, words);
+    sites.host.ok("policy allow box any");
+    support::problems::wait_over(&sites.host, words);
+}

@@ -166,9 +166,10 @@ fn the_hello_after_a_retry_request_reaches_the_server_with_the_first_name_only()
         // A hostile client need not wait for the server.
         (&pair.0).write_all(&[hello("a.test"), hello(second)].concat()).unwrap();
         expect(&pair.1, &hello("a.test"));
-        pass(&pair.1, &pair.0, &hello_retry_request());
+        (&pair.1).write_all(&hello_retry_request()).unwrap();
         pair
     });
+    expect(&same.0, &hello_retry_request());
     expect(&same.1, &hello("a.test"));
     pass(&same.0, &same.1, b"more");
     expect_reset(&other);

@@ -236,7 +236,11 @@ fn the_rule_of_a_refusal_is_named_at_the_sender_and_at_the_receiver() {
     assert!(problem.starts_with("web -> db (10.1.0.") && problem.contains(":5433) is refused by rule "), "{problem}");
     lab.hosts[0].ok("policy allow web db:5432");
     refused("web 10.99.0.99:80", "host-a", "web -> 10.99.0.99:80 is refused: no egress rule of web allows it");
-    refused("web example.com:443", "host-a", "web -> example.com is refused: no egress rule of web allows the name");
+    for target in ["example.com:443", "https://example.com/a"] {
+        let cause = "web -> example.com is refused: no egress rule of web allows the name";
+        let problem = refused(&format!("web {target}"), "host-a", cause);
+        assert!(problem.contains(" example.com:443/tcp`"), "{problem}");
+    }
     lab.passes("web db:5432", "source name route path policy listener connect");
     lab.hosts[1].ok("policy allow --ingress db other:5432");
     refused("web db:5432", "host-b", ":5432) is refused: no ingress rule of db allows it");

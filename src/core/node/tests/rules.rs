@@ -321,9 +321,6 @@ fn a_change_that_comes_after_a_restart_reaches_the_container() {
         let restart = |host: &mut NodeState| Subject::Endpoint(join(host, &network, 102, Labels::new(), None).id);
         let running = is_running.then(|| restart(&mut hosts[0]));
         sync(&mut hosts);
-        let [(_, late)] = hosts[0].late_rules().try_into().unwrap();
-        hosts[0].pass_on_rules(NOW, &late).unwrap();
-        hosts[0].follow(NOW);
         let successor = running.unwrap_or_else(|| restart(&mut hosts[0]));
         assert_eq!(texts(&hosts[0], &successor), ["allow b.org", "deny private"]);
         sync(&mut hosts);

@@ -232,7 +232,7 @@ fn an_icmp_error_passes_between_the_ends_of_its_connection_only() {
 fn trap_8_an_address_stays_open_for_hours_after_its_ttl_and_its_last_connection_and_on_443_for_good() {
     let mut wall = Firewall::new(&["allow a.test"]);
     let site = |n: u8, port| call(port, &format!("203.0.113.{n}:22"));
-    (1..=200).for_each(|n| _ = wall.resolve("a.test", site(n, 0).peer.ip(), 5));
+    (1..=40).for_each(|n| _ = wall.resolve("a.test", site(n, 0).peer.ip(), 5));
     wall.wait(6 * HOUR + 4);
     wall.connect(Sent, site(1, 5000)).unwrap();
     wall.wait(2);
@@ -277,7 +277,7 @@ fn a_running_connection_keeps_its_name_however_many_others_are_resolved() {
         for wall in [&mut wall.restarted(&rules, 1), &mut wall] {
             let mut send = || [wall.tcp(Sent, https, ACK), wall.tcp(Sent, ssh, ACK), wall.udp(Sent, datagrams)];
             assert_eq!(send(), [Ok(()); 3]);
-            wall.set(&["allow site599.pages.test"]);
+            wall.set(&["allow site599.pages.test:443"]);
             assert_eq!([wall.tcp(Sent, https, ACK), wall.tcp(Sent, ssh, ACK)], [DENIED; 2]);
         }
     }

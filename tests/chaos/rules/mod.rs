@@ -1,0 +1,139 @@
+//! A model test of which rules a container obeys: with second networks, labels, services, `apply --prune`, and a host
+//! that is switched off. For each step:
+//!
+//! - What is closed before and after it is closed throughout. A prober sends there meanwhile.
+//! - A connection that is allowed before and after it survives.
+//! - Afterwards, packets and `policy check` on each host agree with the model.
+
+mod lab;
+mod model;
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::ErrorKind;
+use std::mem::discriminant;
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use socket2::{Socket, Type};
+
+use self::lab::{RuleLab, bind, echo, server};
+use self::model::{EgressPath, PORTS, RuleModel, RuleStep, host_of};
+use support::{CONVERGENCE_WAIT, holds_within};
+
+const FIXED_SEED: u64 = 5;
+const STEPS: usize = 40;
+/// Shorter than a write to the disk, so shorter than any gap between two changes.
+const PROBE_INTERVAL: Duration = Duration::from_micros(300);
+
+#[test]
+fn a_fixed_seed_keeps_to_the_model() {
+    need!(support::root());
+    run(FIXED_SEED);
+}
+
+#[test]
+fn the_fixed_seed_has_every_step() {
+    let has_all = |seed: &u64| {
+        let script = RuleModel::script(*seed, STEPS);
+        let is_late = |pair: &[RuleStep]| matches!(pair, [RuleStep::Add { rule, .. }, RuleStep::PowerOn] if rule.subject == model::RuleSubject::Container(3));
+        script.iter().map(discriminant).collect::<HashSet<_>>().len() == 8 && script.windows(2).any(is_late)
+    };
+    assert!(has_all(&FIXED_SEED), "this seed has: {:?}", (0..).find(has_all));
+}
+
+pub(crate) fn run(seed: u64) {
+    println!("repeat it: VXMESH_CHAOS_SEED={seed} tests/run --test chaos -- --ignored --nocapture new_seeds_of_rules");
+    let (mut lab, mut model) = (RuleLab::new(), RuleModel::new());
+    let mut connections = BTreeMap::new();
+    check_paths(&lab, &model, &mut connections);
+    // All states that the second host has missed, from the one in which it went off.
+    let mut missed: Vec<RuleModel> = Vec::new();
+    for (number, step) in RuleModel::script(seed, STEPS).iter().enumerate() {
+        println!("{number:3} {step:?}");
+        let before = model.clone();
+        model.apply(step);
+        let was_closed = |path: &EgressPath| {
+            !before.is_open(*path) && (host_of(path.container) == 0 || missed.iter().all(|then| !then.is_open(*path)))
+        };
+        let is_new = |path: &EgressPath| matches!(step, RuleStep::Connect { container } if (*container, 1) == (path.container, path.network));
+        let closed = model.paths().into_iter().filter(|(path, is_open)| !is_open && (was_closed(path) || is_new(path)));
+        lab.prepare(step);
+        let probes: Vec<_> = closed.map(|(path, _)| (path, lab.socket(path, Type::DGRAM))).collect();
+        let after = model.paths();
+        connections.retain(|path, _| after.get(path) == Some(&true) && !may_flicker(step, [&before, &model], *path));
+        while_probing(&probes, || {
+            lab.perform(step);
+            check_paths(&lab, &model, &mut connections);
+        });
+        for trap in &lab.traps {
+            let mut text = [0; 128];
+            if let Ok(len) = trap.recv(&mut text) {
+                panic!("closed before and after, but open in between: {}", String::from_utf8_lossy(&text[..len]));
+            }
+        }
+        missed = if model.is_off { [missed, vec![model.clone()]].concat() } else { Vec::new() };
+    }
+}
+
+/// Other hosts hear of a file's subjects one by one. While a container gets its first allows or loses its last ones,
+/// a part of them is an allowlist of its own, and rules fail closed.
+fn may_flicker(step: &RuleStep, [before, after]: [&RuleModel; 2], path: EgressPath) -> bool {
+    let is_elsewhere = matches!(step, RuleStep::Apply { at, .. } if *at != host_of(path.container));
+    is_elsewhere && before.has_allowlist(path) != after.has_allowlist(path)
+}
+
+fn while_probing(probes: &[(EgressPath, Socket)], work: impl FnOnce()) {
+    struct Stop<'a>(&'a AtomicBool);
+    impl Drop for Stop<'_> {
+        fn drop(&mut self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(Ordering::Relaxed) {
+                // The interface may not be there yet, and the rules answer with errors.
+                for (path, socket) in probes.iter().filter(|(path, socket)| bind(socket, *path).is_ok()) {
+                    let _ = socket.send_to_with_flags(
+                        format!("{path:?}").as_bytes(),
+                        &server(path.port).into(),
+                        libc::MSG_DONTWAIT,
+                    );
+                }
+                thread::sleep(PROBE_INTERVAL);
+            }
+        });
+        let _stop = Stop(&is_over);
+        work();
+    });
+}
+
+/// Waits until new connections and `policy check` agree with the model, and then tries the old connections.
+fn check_paths(lab: &RuleLab, model: &RuleModel, connections: &mut BTreeMap<EgressPath, TcpStream>) {
+    let paths = model.paths();
+    for (path, is_open) in &paths {
+        let mut result = None;
+        let agrees = holds_within(CONVERGENCE_WAIT, || match result.insert(lab.connect(*path)) {
+            Ok(_) => *is_open,
+            Err(e) => !is_open && e.kind() == ErrorKind::ConnectionRefused,
+        });
+        assert!(agrees, "{path:?} is {}, but: {result:?}", if *is_open { "open" } else { "closed" });
+        if let Some(Ok(stream)) = result {
+            connections.entry(*path).or_insert(stream);
+        }
+    }
+    for (container, port) in model.running().flat_map(|container| PORTS.map(|port| (container, port))) {
+        let is_open = paths.iter().any(|(path, is_open)| (path.container, path.port) == (container, port) && *is_open);
+        let line = format!("policy check container:c{container} {}", server(port));
+        for host in &lab.hosts[..if model.is_off { 1 } else { 2 }] {
+            let agrees = || host.try_line(&line).out.contains(if is_open { "is allowed" } else { "is refused" });
+            assert!(holds_within(CONVERGENCE_WAIT, agrees), "{:?} differs from the packet", host.try_line(&line));
+        }
+    }
+    for (path, stream) in connections {
+        echo(stream).unwrap_or_else(|e| panic!("{path:?} is open before and after, but its connection ends: {e}"));
+    }
+}
