@@ -39,7 +39,11 @@ impl PublishSpec {
     /// Unlike a stored range, this may leave the published numbers to the cluster.
     fn ports(&self) -> impl Iterator<Item = Published> {
         let PortRange { first, count } = &self.0;
-        (0..*count).map(|n| Published { published: first.published.map(|port| port + n), target: first.target + n, ..first.clone() })
+        (0..*count).map(|n| Published {
+            published: first.published.map(|port| port + n),
+            target: first.target + n,
+            ..first.clone()
+        })
     }
 }
 

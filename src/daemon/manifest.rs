@@ -7,7 +7,11 @@ use super::cluster::bootstrap::check_settled;
 use super::state::locked;
 use crate::api::{ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkWithRules};
 use crate::core::manifest::{ManifestPlan, ManifestStep, RangeForecast, change_rules, export};
+use crate::core::tables::listed;
 use crate::host::error::Error;
+
+/// Each change costs a write, and a plan of all services. One change holds the state's lock.
+const MAX_STEPS_PER_CHANGE: usize = 256;
 
 impl Control {
     /// Compares tables with other hosts first: the command before may have been given there.
@@ -27,13 +31,18 @@ impl Control {
             return Err(Error::conflict(format!("nothing was changed: {}: {}", first.object, first.message)));
         }
         let (count, before) = (steps.len(), self.lock().host.rules_snapshot());
-        for (done, (object, step)) in steps.into_iter().enumerate() {
+        let mut done = 0;
+        for batch in
+            steps.chunk_by(|(_, a), (_, b)| share_change(a, b)).flat_map(|all| all.chunks(MAX_STEPS_PER_CHANGE))
+        {
+            let object = listed(batch.iter().map(|(object, _)| object.clone()));
             // A full disk, or another user's command in between.
-            let warnings = self.run_step(step).map_err(|e| {
+            let warnings = self.run_batch(batch).map_err(|e| {
                 let sentence = format!("{object}: {e}; {done} of {count} changes are made: apply the file again");
                 if matches!(e, Error::Refused(_)) { Error::conflict(sentence) } else { Error::Failed(sentence) }
             })?;
             outcome.warnings.extend(warnings.into_iter().map(|warning| format!("{object}: {warning}")));
+            done += batch.len();
         }
         let host = &self.lock().host;
         outcome.after = export(&host.tables).manifest;
@@ -70,15 +79,22 @@ impl Control {
         Ok(())
     }
 
-    /// Returns warnings.
-    fn run_step(&self, step: ManifestStep) -> Result<Vec<String>, Error> {
-        match step {
+    /// One step, or several that [`share_change`]. Returns warnings.
+    fn run_batch(&self, batch: &[(String, ManifestStep)]) -> Result<Vec<String>, Error> {
+        let Some((_, first)) = batch.first() else { return Ok(Vec::new()) };
+        match first.clone() {
             ManifestStep::CreateNetwork(network, rules) => {
                 return Ok(self.create_seeded_network(&NetworkWithRules { network, rules })?.1.into_iter().collect());
             }
             ManifestStep::UpdateNetwork(id, update) => drop(self.update_network(&id.to_string(), &update)?),
             ManifestStep::RemoveNetwork(id) => self.remove_network(&id.to_string())?,
-            ManifestStep::CreateService(new) => drop(self.create_service(&new)?),
+            ManifestStep::CreateService(_) => {
+                let all = batch.iter().filter_map(|(_, step)| match step {
+                    ManifestStep::CreateService(new) => Some(new),
+                    _ => None,
+                });
+                self.create_services(&all.collect::<Vec<_>>())?;
+            }
             ManifestStep::UpdateService(id, update) => drop(self.update_service(&id.to_string(), &update)?),
             ManifestStep::RemoveService(id) => self.remove_service(&id.to_string())?,
             ManifestStep::ChangeRules(changes) => {
@@ -89,4 +105,9 @@ impl Control {
         }
         Ok(Vec::new())
     }
+}
+
+/// New services do not depend on each other, and the rehearsal has checked them against each other.
+fn share_change(a: &ManifestStep, b: &ManifestStep) -> bool {
+    matches!((a, b), (ManifestStep::CreateService(_), ManifestStep::CreateService(_)))
 }

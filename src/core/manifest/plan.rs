@@ -333,15 +333,21 @@ impl Planner<'_> {
             return self.rule_changes.push(change);
         }
         // A new network gets its rules with its creation, so that no container starts there before them.
-        let creation = self.steps.iter_mut().find_map(|(_, step)| match step {
-            ManifestStep::CreateNetwork(new, specs) if change.subject.strip_prefix("network:") == Some(&new.name) => {
-                Some(specs)
-            }
+        let network = change.subject.strip_prefix("network:");
+        let creation = self.steps.iter_mut().take_while(|_| network.is_some()).find_map(|(_, step)| match step {
+            ManifestStep::CreateNetwork(new, specs) if network == Some(&new.name) => Some(specs),
             _ => None,
         });
         match creation {
             Some(specs) => *specs = change.add.iter().map(RuleSpec::from).collect(),
-            None => self.steps.push((object, step)),
+            // New services have no containers, so one change can have the rules of all.
+            None => match self.steps.last_mut() {
+                Some((object, ManifestStep::ChangeRules(changes))) => {
+                    "rules".clone_into(object);
+                    changes.push(change);
+                }
+                _ => self.steps.push((object, step)),
+            },
         }
     }
 }

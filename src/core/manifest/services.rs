@@ -20,7 +20,7 @@ pub(super) struct ServiceChange {
 
 /// The service with this name. Unlike on the command line, a name never stands for the prefix of an id.
 pub(super) fn named<'a>(tables: &'a Tables, name: &str) -> Result<Option<&'a ServiceRecord>, Refusal> {
-    let exists = tables.services().any(|service| service.name.eq_ignore_ascii_case(name));
+    let exists = tables.services_called(name).any(|service| service.name.eq_ignore_ascii_case(name));
     exists.then(|| tables.service(name)).transpose()
 }
 

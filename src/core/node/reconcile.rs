@@ -184,9 +184,7 @@ impl NodeState {
 
     /// Several nodes may have given virtual IPs to one service.
     fn apply_vips(&mut self, network: Id, service: Id) {
-        let all = self.machine.replica().vips();
-        let vips = all.filter(|(_, n, s, _)| (*n, *s) == (network, service));
-        let vips = vips.flat_map(|(.., vips)| vips.iter().copied()).into_set();
+        let vips = self.machine.replica().vips_on(network, [service; 2]).into_set();
         self.stale |= self.tables.put_vips(&service, &network, vips);
     }
 

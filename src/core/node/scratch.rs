@@ -42,7 +42,7 @@ impl NodeState {
         }
         let sets = tables.rule_sets().filter(|(subject, _)| !matches!(subject, Subject::Endpoint(_)));
         RecordsCopy {
-            node: self.machine.own().clone(),
+            node: self.machine.replica().node(&self.machine.me()).unwrap_or(self.machine.own()).clone(),
             underlay: tables.underlay(),
             pools: self.machine.pools().cloned(),
             networks: tables.networks().cloned().collect(),

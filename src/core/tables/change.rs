@@ -102,6 +102,7 @@ impl Tables {
         self.remove_service(&service.id);
         self.cache.touch_service(Some(&service));
         self.cache.ingress_networks.insert(service.id, OnceLock::new());
+        self.service_names.extend(name_keys(&service));
         self.services.insert(service.id, service);
     }
 
@@ -109,7 +110,9 @@ impl Tables {
     pub fn remove_service(&mut self, id: &Id) -> bool {
         self.cache.touch_service(self.services.get(id));
         self.cache.ingress_networks.remove(id);
-        self.services.remove(id).is_some()
+        let removed = self.services.remove(id);
+        removed.iter().flat_map(name_keys).for_each(|key| _ = self.service_names.remove(&key));
+        removed.is_some()
     }
 
     /// Sets a service's virtual IPs on a network: one for each family of the network, or more if
@@ -181,4 +184,9 @@ impl Tables {
         }
         changed
     }
+}
+
+/// A service's keys in [`Tables::service_names`].
+fn name_keys(service: &ServiceRecord) -> impl Iterator<Item = (String, Id)> {
+    service.aliases.iter().chain([&service.name]).map(|name| (name.to_ascii_lowercase(), service.id))
 }

@@ -48,7 +48,7 @@ impl Tables {
     /// The service with this name, id or unambiguous prefix of an id.
     pub fn service(&self, reference: &str) -> Result<&ServiceRecord, Refusal> {
         let named = |s: &&ServiceRecord| s.name.eq_ignore_ascii_case(reference);
-        let named: Vec<&ServiceRecord> = self.services.values().filter(named).collect();
+        let named: Vec<&ServiceRecord> = self.services_called(reference).filter(named).collect();
         match *named {
             [] => by_prefix("service", reference, self.services.iter()),
             [one] => Ok(one),

@@ -1,6 +1,6 @@
 //! Services: a DNS name with backends behind it, and a load-balanced virtual IP on each network.
 
-mod check;
+pub(super) mod check;
 mod engine;
 
 use std::collections::BTreeMap;

@@ -48,6 +48,8 @@ pub struct Tables {
     /// The names that each network has or had, in lower case.
     pub(super) known: BTreeMap<Id, CowMap<Arc<str>, ()>>,
     pub(super) services: BTreeMap<Id, ServiceRecord>,
+    /// The names and aliases of services, in lower case.
+    pub(super) service_names: BTreeSet<(String, Id)>,
     /// Virtual IPs by network and service.
     pub(super) vips: BTreeMap<(Id, Id), BTreeSet<IpAddr>>,
     /// The egress configuration of networks that are not internal.
@@ -77,6 +79,7 @@ impl Tables {
             cache: PlanCache::default(),
             known: BTreeMap::new(),
             services: BTreeMap::new(),
+            service_names: BTreeSet::new(),
             vips: BTreeMap::new(),
             egress: None,
             policy: PolicyState { labels: EndpointLabels::new(seed), ..PolicyState::default() },
@@ -171,6 +174,12 @@ impl Tables {
     /// keeps its record for a return.
     pub fn shown_services(&self) -> impl Iterator<Item = &ServiceRecord> {
         self.services().filter(|service| !service.networks.is_empty())
+    }
+
+    /// The services with this name or alias, in any case.
+    pub(crate) fn services_called(&self, name: &str) -> impl Iterator<Item = &ServiceRecord> + use<'_> {
+        let [first, last] = [Id::FIRST, Id::LAST].map(|id| (name.to_ascii_lowercase(), id));
+        self.service_names.range(first..=last).filter_map(|(_, id)| self.services.get(id))
     }
 
     /// The service with exactly this id.

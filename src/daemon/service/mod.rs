@@ -18,7 +18,7 @@ use super::state::new_id;
 use crate::api;
 use crate::core::compact::OrderBy;
 use crate::core::node::ServiceNetworkChange;
-use crate::core::tables::{Id, check_list_lengths};
+use crate::core::tables::{Id, ServiceRecord, check_list_lengths};
 use crate::host::error::Error;
 
 impl Control {
@@ -39,16 +39,31 @@ impl Control {
     }
 
     pub fn create_service(&self, request: &api::ServiceCreate) -> Result<api::Service, Error> {
-        let networks = self.network_ids(&request.networks)?;
-        if networks.is_empty() {
-            return Err(Error::invalid("a service is on at least one network: name one with --network"));
-        }
-        let created = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        let service = request.clone().record(new_id()?, created, networks);
-        let service = self.decide(|host, now| host.create_service(now, &service))?;
-        self.edge.reconcile();
-        tracing::info!(service = service.name, "service created");
+        let created = self.create_services(&[request])?.pop();
+        let service = created.ok_or_else(|| Error::Failed(format!("service {} was not created", request.name)))?;
         Ok(ServiceIndex::new(self, &self.lock()).show(&service))
+    }
+
+    /// In one change, unless another host must give addresses. They are not checked against each other.
+    pub(super) fn create_services(&self, requests: &[&api::ServiceCreate]) -> Result<Vec<ServiceRecord>, Error> {
+        let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+        let (mut wanted, mut created) = (Vec::new(), Vec::new());
+        for request in requests {
+            let networks = self.network_ids(&request.networks)?;
+            if networks.is_empty() {
+                return Err(Error::invalid("a service is on at least one network: name one with --network"));
+            }
+            wanted.push((*request).clone().record(new_id()?, time.clone(), networks));
+        }
+        self.decide(|host, now| {
+            for service in &wanted[created.len()..] {
+                created.push(host.create_service(now, service)?);
+            }
+            Ok(())
+        })?;
+        self.edge.reconcile();
+        created.iter().for_each(|service| tracing::info!(service = service.name, "service created"));
+        Ok(created)
     }
 
     pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {

@@ -54,7 +54,9 @@ impl Id {
 
     /// Whether a user may mean this id by its first digits.
     pub fn begins_with(&self, digits: &str) -> bool {
-        !digits.is_empty() && self.to_string().starts_with(digits)
+        let own =
+            self.0.iter().flat_map(|byte| [byte >> 4, byte & 15]).map(|digit| b"0123456789abcdef"[usize::from(digit)]);
+        !digits.is_empty() && own.take(digits.len()).eq(digits.bytes())
     }
 
     /// The first twelve digits, for people.

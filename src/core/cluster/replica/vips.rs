@@ -1,7 +1,9 @@
 //! Virtual IPs. A virtual IP stays when its node is removed.
 
 use std::collections::BTreeSet;
+use std::iter::successors;
 use std::net::IpAddr;
+use std::ops::Bound::{Excluded, Included};
 use std::ops::RangeInclusive;
 
 use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
@@ -17,6 +19,17 @@ impl Replica {
             EntryKey::Vips(node, network, service) => Some((node, network, service, vips)),
             _ => None,
         })
+    }
+
+    /// The virtual IPs that any node has given to a range of services on one network.
+    pub(crate) fn vips_on(&self, network: Id, [first, last]: [Id; 2]) -> impl Iterator<Item = IpAddr> {
+        let (lowest, highest) = (*vips_of(NodeId([0; 32])).start(), *vips_of(NodeId([0xff; 32])).end());
+        let next_node = move |start| self.entries.range((start, Included(highest))).next()?.0.owner();
+        let nodes = successors(next_node(Included(lowest)), move |node| next_node(Excluded(*vips_of(*node).end())));
+        let of = move |node| EntryKey::Vips(node, network, first)..=EntryKey::Vips(node, network, last);
+        nodes
+            .flat_map(move |node| self.contents::<BTreeSet<IpAddr>>(of(node)))
+            .flat_map(|(_, vips)| vips.iter().copied())
     }
 
     /// The network and the service of each virtual IP that this node has given.

@@ -99,11 +99,10 @@ impl ClusterState {
                 nets.filter(of_family).map(NumberRange::from).collect()
             }
             IpamResource::Pool(network, index) => {
-                let found = self.networks().find(|n| n.id == network);
+                let found = self.local.replica.content::<NetworkBody>(&EntryKey::Network(network));
                 let of_network = || self.endpoints_on(network);
                 let taken = of_network().flat_map(|(.., body)| body.addresses.iter().copied());
-                let vips = self.local.replica.vips().filter(|(_, n, ..)| *n == network);
-                let vips = vips.flat_map(|(.., vips)| vips.iter().copied());
+                let vips = self.local.replica.vips_on(network, [Id::FIRST, Id::LAST]);
                 let reserved = self.reserved.keys().filter(|(n, _)| *n == network);
                 let taken = taken.chain(vips).chain(reserved.map(|(_, ip)| *ip));
                 let Some(pool) = found.and_then(|n| n.pools.get(usize::from(index))) else {

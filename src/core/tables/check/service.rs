@@ -1,6 +1,7 @@
 //! Conflicts between the names of services and other names.
 
 use crate::core::tables::name::check_not_localhost;
+use crate::core::tables::service::check::strip_tasks;
 use crate::core::tables::{Id, Refusal, ServiceRecord, Tables};
 
 impl Tables {
@@ -11,7 +12,13 @@ impl Tables {
         service.check_consistent()?;
         check_not_localhost(&service.name)?;
         service.aliases.iter().try_for_each(|alias| check_not_localhost(alias))?;
-        let others = || self.services().filter(|other| other.id != service.id);
+        let names = service
+            .aliases
+            .iter()
+            .chain([&service.name])
+            .flat_map(|name| [name.as_str()].into_iter().chain(strip_tasks(name)));
+        let others =
+            || names.clone().flat_map(|name| self.services_called(name)).filter(|other| other.id != service.id);
         if let Some(other) = others().find(|s| s.name.eq_ignore_ascii_case(&service.name)) {
             return Err(Refusal::Conflict(format!(
                 "service {} exists already ({}): choose another name, or remove it first",

@@ -149,7 +149,7 @@ fn check_not_tasks(name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn strip_tasks(name: &str) -> Option<&str> {
+pub(in crate::core::tables) fn strip_tasks(name: &str) -> Option<&str> {
     let (head, rest) = name.split_at_checked(TASKS_PREFIX.len())?;
     head.eq_ignore_ascii_case(TASKS_PREFIX).then_some(rest)
 }
