@@ -5,19 +5,12 @@
 
 use std::net::IpAddr;
 
+use super::rule_follower::OwnRuleChange;
 use super::{Attachment, NodeState, Sandbox};
 use crate::core::Now;
 use crate::core::policy::{ANY_PUBLIC_ADDRESS, Action, Attempt, Direction, Peer, Rule, Subject};
 use crate::core::tables::{EndpointRecord, Id, Refusal};
 use crate::wire::frame::protocol::TCP;
-
-/// A change of the own rules of one of this host's endpoints.
-#[derive(Debug, PartialEq, Eq)]
-pub struct OwnRuleChange {
-    pub endpoint: Id,
-    pub add: Vec<Rule>,
-    pub remove: Vec<Rule>,
-}
 
 impl NodeState {
     /// The endpoints in the same container as a local one, with that one.

@@ -4,27 +4,15 @@
 //! the rule arrives, the container has restarted, and has a new endpoint. So a host remembers whose endpoints it has
 //! released.
 
-use serde::{Deserialize, Serialize};
-
+use super::NodeState;
 use super::rule_entries::RulesKey;
-use super::{NodeState, OwnRuleChange};
+use super::rule_follower::{DepartedEndpoint, OwnRuleChange};
 use crate::core::Now;
 use crate::core::policy::Subject;
 use crate::core::tables::{EndpointRecord, Id, Refusal};
 
 /// The oldest give way.
 const MAX_DEPARTED_ENDPOINTS: usize = 4096;
-
-/// A former endpoint of this host, whose container may come back.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DepartedEndpoint {
-    pub network: Id,
-    pub name: String,
-    /// The engine's id. A container without one is known by its name.
-    container: Option<String>,
-    /// Rises with each departure.
-    number: u64,
-}
 
 impl NodeState {
     /// Call this before an endpoint is detached whose container keeps its rules over a restart.

@@ -61,14 +61,13 @@ use std::net::IpAddr;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, EngineLabels, NamespaceId};
-pub use self::container_rules::OwnRuleChange;
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
-pub use self::late_rules::DepartedEndpoint;
 pub use self::networks::NetworkUpdate;
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
 use self::rule_follower::RuleFollower;
+pub use self::rule_follower::{DepartedEndpoint, OwnRuleChange};
 pub use self::rule_notes::RulesSnapshot;
 pub(crate) use self::scratch::RecordsCopy;
 pub(in crate::core) use self::services::given;

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{IpamResult, NodeState, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
+use crate::core::policy::{RuleSpec, Subject};
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, check_list_lengths};
 
 /// A change of a network. Fields that are left out change nothing.
@@ -47,6 +48,29 @@ impl NodeState {
         let (new, vni) = self.choose_for_network(now, new, routes)?;
         let network = self.tables.create_network(new, vni, seed, created, routes)?;
         records::write_network(&mut self.machine, now, &network);
+        Ok(network)
+    }
+
+    /// Creates a network that no host knows without its rules.
+    pub fn create_network_with_rules(
+        &mut self,
+        now: Now,
+        new: &NewNetwork,
+        seed: [u8; 32],
+        created: SystemTime,
+        routes: &[IpNet],
+        rules: &[RuleSpec],
+    ) -> IpamResult<NetworkRecord> {
+        if !rules.is_empty() {
+            self.check_can_have_rules()?;
+            self.resolve_rules(rules)?;
+        }
+        let network = self.create_network(now, new, seed, created, routes)?;
+        if !rules.is_empty() {
+            // Only now can a rule name the network itself.
+            let rules = self.resolve_rules(rules)?;
+            self.set_rules(now, &Subject::Network(network.id), &rules)?;
+        }
         Ok(network)
     }
 

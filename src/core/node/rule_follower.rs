@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
+
 use super::rule_entries::RulesKey;
-use super::{DepartedEndpoint, OwnRuleChange};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::state::ClusterState;
@@ -37,6 +38,25 @@ pub struct RuleChange {
     pub authors: BTreeSet<NodeId>,
     pub added: Vec<Rule>,
     pub removed: Vec<Rule>,
+}
+
+/// A change of the own rules of one of this host's endpoints.
+#[derive(Debug, PartialEq, Eq)]
+pub struct OwnRuleChange {
+    pub endpoint: Id,
+    pub add: Vec<Rule>,
+    pub remove: Vec<Rule>,
+}
+
+/// A former endpoint of this host, whose container may come back.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DepartedEndpoint {
+    pub network: Id,
+    pub name: String,
+    /// The engine's id. A container without one is known by its name.
+    pub(super) container: Option<String>,
+    /// Rises with each departure.
+    pub(super) number: u64,
 }
 
 impl RuleFollower {

@@ -1,19 +1,16 @@
 //! Commands for rules, and for the labels of endpoints.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
-
-use ipnet::IpNet;
 
 use super::rule_entries::{EndpointLabels, MAX_SUBJECT_RULES, RulesKey, StoredRules, write_rules};
 use super::rule_follower::RuleChange;
-use super::{IpamResult, NodeState, records};
+use super::{NodeState, records};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::compact::CollectBTree;
 use crate::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_rule_targets};
 use crate::core::release::Release;
-use crate::core::tables::{Id, NetworkRecord, NewNetwork, Refusal};
+use crate::core::tables::{Id, Refusal};
 
 impl NodeState {
     /// Fails if a member would not obey rules.
@@ -101,29 +98,6 @@ impl NodeState {
             }
             _ => Ok(None),
         }
-    }
-
-    /// Creates a network that no host knows without its rules.
-    pub fn create_network_with_rules(
-        &mut self,
-        now: Now,
-        new: &NewNetwork,
-        seed: [u8; 32],
-        created: SystemTime,
-        routes: &[IpNet],
-        rules: &[RuleSpec],
-    ) -> IpamResult<NetworkRecord> {
-        if !rules.is_empty() {
-            self.check_can_have_rules()?;
-            self.resolve_rules(rules)?;
-        }
-        let network = self.create_network(now, new, seed, created, routes)?;
-        if !rules.is_empty() {
-            // Only now can a rule name the network itself.
-            let rules = self.resolve_rules(rules)?;
-            self.set_rules(now, &Subject::Network(network.id), &rules)?;
-        }
-        Ok(network)
     }
 
     /// Replaces the labels of a local endpoint.

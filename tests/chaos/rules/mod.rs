@@ -19,7 +19,7 @@ use std::time::Duration;
 use socket2::{Socket, Type};
 
 use self::lab::{RuleLab, bind, echo, server};
-use self::model::{EgressPath, PORTS, RuleModel, RuleStep, host_of};
+use self::model::{EgressPath, PORTS, RuleModel, RuleStep, RuleSubject, host_of};
 use support::{CONVERGENCE_WAIT, holds_within};
 
 const FIXED_SEED: u64 = 5;
@@ -37,7 +37,10 @@ fn a_fixed_seed_keeps_to_the_model() {
 fn the_fixed_seed_has_every_step() {
     let has_all = |seed: &u64| {
         let script = RuleModel::script(*seed, STEPS);
-        let is_late = |pair: &[RuleStep]| matches!(pair, [RuleStep::Add { rule, .. }, RuleStep::PowerOn] if rule.subject == model::RuleSubject::Container(3));
+        let is_late = |pair: &[RuleStep]| match pair {
+            [RuleStep::Add { rule, .. }, RuleStep::PowerOn] => rule.subject == RuleSubject::Container(3),
+            _ => false,
+        };
         script.iter().map(discriminant).collect::<HashSet<_>>().len() == 8 && script.windows(2).any(is_late)
     };
     assert!(has_all(&FIXED_SEED), "this seed has: {:?}", (0..).find(has_all));
@@ -57,7 +60,10 @@ pub(crate) fn run(seed: u64) {
         let was_closed = |path: &EgressPath| {
             !before.is_open(*path) && (host_of(path.container) == 0 || missed.iter().all(|then| !then.is_open(*path)))
         };
-        let is_new = |path: &EgressPath| matches!(step, RuleStep::Connect { container } if (*container, 1) == (path.container, path.network));
+        let is_new = |path: &EgressPath| match step {
+            RuleStep::Connect { container } => (*container, 1) == (path.container, path.network),
+            _ => false,
+        };
         let closed = model.paths().into_iter().filter(|(path, is_open)| !is_open && (was_closed(path) || is_new(path)));
         lab.prepare(step);
         let probes: Vec<_> = closed.map(|(path, _)| (path, lab.socket(path, Type::DGRAM))).collect();

@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::action::Action;
 use super::dry_run::WithDryRun;
 use super::matches::RuleMatches;
-use super::rule::{Action, Direction, RuleId};
+use super::rule::{Direction, RuleId};
 use super::rule_set::{AddressScope, Clause, RuleIndex, RuleKinds, RuleSet};
 use super::tag::PeerTag;
 use super::target::{Ports, is_public};

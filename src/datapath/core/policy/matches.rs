@@ -1,7 +1,8 @@
 //! Collects the rules that match a connection, and decides by them.
 
+use super::action::Action;
 use super::dry_run::WithDryRun;
-use super::rule::{Action, RuleId};
+use super::rule::RuleId;
 use super::rule_set::Clause;
 use super::verdict::{PolicyVerdict, RefusalCause};
 

@@ -7,7 +7,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `target`, `parse` | peers and ports, and how people write them |
-//! | `rule` | subjects, rules and their ids |
+//! | `rule`, `action` | subjects, rules and their ids |
 //! | `labels` | the labels of endpoints |
 //! | `tag` | hashes of names and labels, by which rules find other containers |
 //! | `verdict` | a new connection, and the decision about it |
@@ -17,6 +17,7 @@
 //!
 //! `core::node::rules` keeps rules in the cluster's entries, and `core::tables::policy` puts them into the plan.
 
+mod action;
 mod dry_run;
 mod endpoint;
 mod labels;
@@ -30,11 +31,12 @@ mod target;
 mod tests;
 mod verdict;
 
+pub use self::action::Action;
 pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
 pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
 pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
-pub use self::rule::{Action, Direction, Rule, RuleId, RuleSpec, Subject};
+pub use self::rule::{Direction, Rule, RuleId, RuleSpec, Subject};
 pub use self::rule_set::RuleSet;
 pub use self::tag::PeerTag;
 pub use self::target::{ANY_PUBLIC_ADDRESS, Peer, Ports, Target, is_public};

@@ -5,8 +5,8 @@ use std::str::FromStr;
 
 use ipnet::IpNet;
 
+use super::action::Action;
 use super::labels::check_label;
-use super::rule::Action;
 use super::target::{Peer, Ports, Target};
 use crate::wire::frame::protocol::{ICMP, TCP, UDP};
 use crate::wire::protocol::Protocol;

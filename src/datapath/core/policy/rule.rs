@@ -6,6 +6,7 @@ use std::str::FromStr;
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
 
+use super::action::Action;
 use super::parse::{WrittenTarget, parse_rule_targets};
 use super::target::{Peer, Target};
 use crate::core::id::Id;
@@ -20,17 +21,6 @@ pub enum Direction {
     Egress,
     /// The target begins them, and the ports are the subject's.
     Ingress,
-}
-
-/// What a rule does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum Action {
-    /// Opens the target, and closes all that no other rule opens.
-    Allow,
-    /// Closes the target, whatever other rules allow.
-    Deny,
 }
 
 /// A rule as people write it.
@@ -165,12 +155,6 @@ impl fmt::Display for Rule {
         let Rule { action, target, .. } = self;
         let direction = if self.direction == Direction::Ingress { " ingress" } else { "" };
         write!(f, "{action}{direction} {target}{}", if self.dry_run { " dry-run" } else { "" })
-    }
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Action::Allow { "allow" } else { "deny" })
     }
 }
 

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use super::action::Action;
 use super::dry_run::WithDryRun;
-use super::rule::{Action, Direction, Rule, RuleId, Subject};
+use super::rule::{Direction, Rule, RuleId, Subject};
 use super::tag::PeerTag;
 use super::target::{Peer, Ports};
 use crate::core::collections::work;
