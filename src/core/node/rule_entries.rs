@@ -171,7 +171,8 @@ impl RulesKey {
         machine.replica().get(&self.page(0)).is_some() || matches!(self.realm, Realm::Network(id) if marked(id))
     }
 
-    pub(super) fn read(self, machine: &ClusterState) -> StoredRules {
+    /// The rules as their last writer has left them.
+    pub(super) fn read_pages(self, machine: &ClusterState) -> StoredRules {
         let mut stored = StoredRules::default();
         let (mut number, mut pages) = (0, usize::from(self.is_announced(machine)));
         while number < pages {
@@ -185,6 +186,11 @@ impl RulesKey {
             }
             number += 1;
         }
+        stored
+    }
+
+    pub(super) fn read(self, machine: &ClusterState) -> StoredRules {
+        let mut stored = self.read_pages(machine);
         for edit in self.edits(machine) {
             stored.apply(&edit.remove, &edit.add);
             (stored.subject, stored.holder) = (Some(edit.subject), stored.holder.or(edit.holder));

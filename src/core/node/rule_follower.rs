@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::rule_entries::RulesKey;
+use super::rule_entries::{RulesKey, StoredRules};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::state::ClusterState;
+use crate::core::compact::CollectBTree;
 use crate::core::policy::{Labels, Rule, Subject};
 use crate::core::tables::{EndpointLocation, Id, Tables};
 
@@ -59,17 +60,29 @@ pub struct DepartedEndpoint {
     pub(super) number: u64,
 }
 
+/// The changed entries of one subject.
+#[derive(Default)]
+struct EntryNews {
+    authors: BTreeSet<NodeId>,
+    /// Whether any is no tombstone.
+    has_content: bool,
+}
+
 impl RuleFollower {
     /// Returns whether the tables have changed.
     pub(super) fn apply(&mut self, machine: &ClusterState, tables: &mut Tables, changed: &BTreeSet<EntryKey>) -> bool {
-        let mut touched = BTreeMap::<RulesKey, BTreeSet<NodeId>>::new();
+        let mut touched = BTreeMap::<RulesKey, EntryNews>::new();
         for key in changed {
             match (RulesKey::of_entry(key), *key) {
                 (Some(rules), _) => {
-                    touched.entry(rules).or_default().extend(machine.replica().entry(key).map(|e| e.author))
+                    let (news, entry) = (touched.entry(rules).or_default(), machine.replica().entry(key));
+                    news.authors.extend(entry.map(|entry| entry.author));
+                    news.has_content |= entry.is_some_and(|entry| entry.body.is_some());
                 }
                 // The network's mark may have come or gone, and its entries go with it.
-                (_, EntryKey::Network(id)) => _ = touched.entry(RulesKey::of(&Subject::Network(id))).or_default(),
+                (_, EntryKey::Network(id)) => {
+                    touched.entry(RulesKey::of(&Subject::Network(id))).or_default().has_content = true
+                }
                 _ if self.subjects.is_empty() => {}
                 (_, EntryKey::Service(id)) => self.doubt(&Subject::Service(id)),
                 (_, EntryKey::Decision(_)) => self.doubtful.extend(self.subjects.keys()),
@@ -77,8 +90,8 @@ impl RuleFollower {
             }
         }
         let mut has_changed = false;
-        for (key, authors) in touched {
-            has_changed |= self.apply_subject(machine, tables, key, authors);
+        for (key, news) in touched {
+            has_changed |= self.apply_subject(machine, tables, key, news);
         }
         has_changed
     }
@@ -88,7 +101,7 @@ impl RuleFollower {
         machine: &ClusterState,
         tables: &mut Tables,
         key: RulesKey,
-        authors: BTreeSet<NodeId>,
+        EntryNews { authors, has_content }: EntryNews,
     ) -> bool {
         let stored = key.read(machine);
         let known = self.subjects.remove(&key).map(|(subject, _)| subject);
@@ -99,7 +112,10 @@ impl RuleFollower {
         } else if let Subject::Endpoint(id) = &subject {
             self.late.remove(id);
         }
-        let (old, new) = (tables.rules_of(&subject), stored.rules());
+        let (old, mut new) = (tables.rules_of(&subject), stored.rules());
+        if !has_content && stored.subject.is_some() && !stored.is_pending {
+            new = after_deletions(old, new, &key.read_pages(machine));
+        }
         let lacking = |from: &[Rule], other: &[Rule]| -> Vec<Rule> {
             from.iter().filter(|rule| other.binary_search(rule).is_err()).cloned().collect()
         };
@@ -170,4 +186,17 @@ impl RuleFollower {
             }
         }
     }
+}
+
+/// The rules after some of a subject's entries were deleted. Tombstones arrive one by one, and the edits that are left
+/// may add what a deleted one has removed. So only the differences count that the pages bear out.
+fn after_deletions(old: &[Rule], read: Vec<Rule>, pages: &StoredRules) -> Vec<Rule> {
+    if pages.subject.is_none() {
+        return old.to_vec();
+    }
+    let paged = pages.rules();
+    let has = |rules: &[Rule], rule: &Rule| rules.binary_search(rule).is_ok();
+    let kept = old.iter().filter(|rule| has(&read, rule) || has(&paged, rule));
+    let all: BTreeSet<&Rule> = kept.chain(read.iter().filter(|rule| has(&paged, rule))).into_set();
+    all.into_iter().cloned().collect()
 }
