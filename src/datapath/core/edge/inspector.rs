@@ -1,5 +1,5 @@
-//! Follows what a container sends to a server, and finds each name by which it calls that server: in the ClientHellos of
-//! TLS, and in each request of plain HTTP. No byte passes that belongs to a name which has not been allowed.
+//! Follows what a container sends to a server, and finds each name by which it calls that server: in the ClientHellos
+//! of TLS, and in each request of plain HTTP. No byte passes that belongs to a name which has not been allowed.
 
 use serde::{Deserialize, Serialize};
 
