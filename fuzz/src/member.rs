@@ -18,7 +18,7 @@ pub fn cluster() -> (NodeState, NodeIdentity) {
     let (me, peer) = (NodeIdentity::from_seed(&[1; 32]), NodeIdentity::from_seed(&[2; 32]));
     let underlay = LocalUnderlay { vtep: [192, 0, 2, 1].into(), mtu: 1500 };
     let mut host = NodeState::new(machine(me, &peer), Tables::new(7, underlay), BTreeMap::new());
-    host.follow_all(Duration::ZERO);
+    host.rebuild_tables(Duration::ZERO);
     (host, peer)
 }
 
@@ -35,7 +35,7 @@ pub fn go_on(host: &mut NodeState) {
 
 fn machine(me: NodeIdentity, peer: &NodeIdentity) -> ClusterState {
     let admit = |who: &NodeIdentity| {
-        let member = MemberBody { exchange: who.exchange_public() };
+        let member = MemberBody { exchange: who.x25519_public() };
         me.sign_entry(EntryKey::Member(who.id()), EntryVersion(1), Some(EntryBody::Member(member)))
     };
     let ballot = Ballot { round: 0, by: me.id(), nonce: 0 };

@@ -53,7 +53,7 @@ fuzz_target!(|input: &[u8]| {
     let request = RpcRequest::Exchange { entries, want: Vec::new() };
     host.machine.request(Duration::from_secs(1), peer.id(), request);
     go_on(&mut host);
-    host.tables.openings(&[]);
+    host.tables.published_port_states(&[]);
 
     let endpoint = host.tables.get_endpoint(&ENDPOINT).expect("no extension removes its endpoint");
     assert!(endpoint.allowed.len() <= MAX_ALLOWED_PREFIXES && endpoint.published.len() <= MAX_PUBLISHED_PORTS);

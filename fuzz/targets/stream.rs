@@ -19,7 +19,7 @@ fuzz_target!(|input: &[u8]| {
         Some(HandshakeKind::Join) => RpcHandshake::respond_join(&me, &JoinToken::new([7; 32], TAG), &[12; 32]),
         None => return after_handshake(&me, bytes),
     };
-    let Some(message) = bytes.get(..responder.awaits()) else { return };
+    let Some(message) = bytes.get(..responder.expected_len()) else { return };
     // Only the seeds were written with the right keys.
     if responder.read(message).is_err() {
         assert!(responder.write().is_err());
@@ -58,7 +58,7 @@ fn after_handshake(me: &NodeIdentity, bytes: &[u8]) {
 
 fn pair(me: &NodeIdentity) -> (RpcSession, RpcSession) {
     let peer = NodeIdentity::from_seed(&[1; 32]);
-    let mut a = RpcHandshake::initiate_member(&peer, &me.exchange_public(), TAG, &[11; 32]);
+    let mut a = RpcHandshake::initiate_member(&peer, &me.x25519_public(), TAG, &[11; 32]);
     let mut b = RpcHandshake::respond_member(me, TAG, &[12; 32]);
     b.read(&a.write().expect("first")).expect("the right keys");
     a.read(&b.write().expect("second")).expect("the right keys");

@@ -163,3 +163,201 @@ pub(crate) mod core_tables {
         ServiceMembership as Backing, ServiceRecord as Service,
     };
 }
+
+/// Forwarders for renamed methods.
+#[cfg(not(test))]
+#[doc(hidden)]
+mod methods {
+    use std::collections::BTreeSet;
+    use std::net::IpAddr;
+
+    use zeroize::Zeroizing;
+
+    use crate::core::Now;
+    use crate::core::cluster::entry::{EndpointBody, EntryKey, IpamResource, NodeId, SignedEntry};
+    use crate::core::cluster::owned::RangeRequest;
+    use crate::core::cluster::replica::Replica;
+    use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+    use crate::core::cluster::secret::identity::NodeIdentity;
+    use crate::core::cluster::secret::noise::RpcHandshake;
+    use crate::core::cluster::state::ClusterState;
+    use crate::core::dns::{DnsView, KnownNames};
+    use crate::core::node::NodeState;
+    use crate::core::plan::BackendHealth;
+    use crate::core::shard::ShardId;
+    use crate::core::stats::encryption::EncryptionStats;
+    use crate::core::tables::{
+        ClientShards, EndpointRecord, Id, InterfaceAddress, LocalPorts, Published, PublishedPortState, Refusal,
+        ServiceMembership, ServiceRecord, Tables,
+    };
+    use crate::wire::vxlan::Vni;
+
+    impl NodeIdentity {
+        pub fn exchange_public(&self) -> [u8; 32] {
+            self.x25519_public()
+        }
+
+        pub fn exchange_private(&self) -> Zeroizing<[u8; 32]> {
+            self.x25519_private()
+        }
+    }
+
+    impl RpcHandshake {
+        pub fn awaits(&self) -> usize {
+            self.expected_len()
+        }
+    }
+
+    impl SignedEntry {
+        pub fn beats(&self, other: &SignedEntry) -> bool {
+            self.supersedes(other)
+        }
+    }
+
+    impl Replica {
+        pub fn exchange_of(&self, id: &NodeId) -> Option<[u8; 32]> {
+            self.x25519_key_of(id)
+        }
+
+        pub fn rumours(
+            &mut self,
+            budget: usize,
+            hosts: usize,
+            targets: usize,
+        ) -> (Vec<Vec<SignedEntry>>, Vec<SignedEntry>) {
+            self.take_gossip(budget, hosts, targets)
+        }
+
+        pub fn has_rumours(&self) -> bool {
+            self.has_gossip()
+        }
+
+        pub fn is_untold(&self, key: &EntryKey) -> bool {
+            self.awaits_gossip(key)
+        }
+
+        pub fn retell(&mut self, key: EntryKey) {
+            self.gossip_again(key)
+        }
+    }
+
+    impl ClusterState {
+        pub fn peer_by_exchange(&self, key: &[u8; 32]) -> Option<NodeId> {
+            self.peer_by_x25519_key(key)
+        }
+
+        pub fn absorb(&mut self, now: Now, from: NodeId, response: RpcResponse) -> Result<(), String> {
+            self.merge_entries(now, from, response)
+        }
+
+        pub fn check_sole(&self) -> Result<(), String> {
+            self.check_not_cloned()
+        }
+
+        pub fn is_deciding(&self) -> bool {
+            self.is_detecting_clones()
+        }
+
+        pub fn has_its_address(&self, id: &NodeId) -> bool {
+            self.holds_its_vtep(id)
+        }
+
+        pub fn farewell(&mut self, now: Now) -> Result<RpcRequest, String> {
+            self.leave_request(now)
+        }
+
+        pub fn check_additions(&self, what: &str) -> Result<(), String> {
+            self.check_extension_support(what)
+        }
+
+        pub fn ask_for_share(&self, resource: IpamResource, want: RangeRequest) -> Result<RpcRequest, String> {
+            self.request_range(resource, want)
+        }
+
+        pub fn stir(&mut self, now: Now, random: [u8; 32]) {
+            self.mix_entropy(now, random)
+        }
+    }
+
+    impl NodeState {
+        pub fn check_belongs(&self) -> Result<(), Refusal> {
+            self.check_not_removed()
+        }
+
+        pub fn follow_all(&mut self, now: Now) {
+            self.rebuild_tables(now)
+        }
+
+        pub fn away_endpoints(&self, now: Now) -> impl Iterator<Item = (String, EndpointRecord)> {
+            self.endpoints_of_silent_nodes(now)
+        }
+
+        pub fn leads_out(&self, endpoint: &EndpointRecord) -> bool {
+            self.has_egress(endpoint)
+        }
+
+        pub fn strays(&self) -> impl Iterator<Item = (Id, Id, &EndpointBody)> {
+            self.orphaned_endpoints()
+        }
+
+        pub fn withdraw_stray(&mut self, now: Now, id: &Id) {
+            self.withdraw_orphan(now, id)
+        }
+
+        pub fn backing(&self, network: &Id, service: &Id, weight: Option<u16>) -> Result<ServiceMembership, Refusal> {
+            self.service_membership(network, service, weight)
+        }
+    }
+
+    impl Tables {
+        pub fn ledger(&self, network: &Id) -> Option<EncryptionStats> {
+            self.encryption_counters(network)
+        }
+
+        pub fn openings(&mut self, own: &[InterfaceAddress]) -> Vec<PublishedPortState> {
+            self.published_port_states(own)
+        }
+
+        pub fn entrances(&self) -> BTreeSet<&Id> {
+            self.ingress_networks()
+        }
+
+        pub fn settle_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
+            self.assign_ports(service, ports)
+        }
+
+        pub fn settle_ports_here(&self, ports: &mut [Published]) -> Result<(), Refusal> {
+            self.assign_local_ports(ports)
+        }
+
+        pub fn ports_here(&self) -> LocalPorts {
+            self.local_ports()
+        }
+
+        pub fn network_namesakes(&self) -> Vec<(&str, &str)> {
+            self.network_name_conflicts()
+        }
+
+        pub fn endpoint_namesakes(&self) -> Vec<(Id, &str, &str)> {
+            self.endpoint_name_conflicts()
+        }
+    }
+
+    impl ClientShards {
+        pub fn group_of(&self, vni: Vni, client: IpAddr) -> ShardId {
+            self.shard_of(vni, client)
+        }
+    }
+
+    impl ServiceRecord {
+        pub fn first_standing(&self) -> BackendHealth {
+            self.initial_health()
+        }
+    }
+
+    impl DnsView {
+        pub fn knowing(self, known: KnownNames) -> DnsView {
+            self.with_names(known)
+        }
+    }
+}

@@ -151,7 +151,7 @@ impl Control {
         let (network, service) = self.network_and_service(request)?;
         let (id, created) = (new_id()?, SystemTime::now());
         self.decide(|host, now| {
-            let backing = |service| host.backing(&network, service, request.weight);
+            let backing = |service| host.service_membership(&network, service, request.weight);
             let backing = service.as_ref().map(backing).transpose()?;
             let new = NewEndpoint { backing, ..request.clone() };
             host.attach(now, &network, &new, &id, attachment, created)
@@ -339,7 +339,7 @@ impl Control {
             let Some(endpoint) = state.host.tables.get_endpoint(id).cloned() else {
                 drop(state);
                 return self.change(|state| {
-                    state.host.withdraw_stray(self.now(), id);
+                    state.host.withdraw_orphan(self.now(), id);
                     Ok(())
                 });
             };

@@ -86,7 +86,7 @@ impl DaemonShared {
         if machine.wants_random(self.now())
             && let Ok(fresh) = random()
         {
-            machine.stir(self.now(), fresh);
+            machine.mix_entropy(self.now(), fresh);
         }
         let made = work(&mut state);
         self.propagate(&mut state);
@@ -98,7 +98,7 @@ impl DaemonShared {
         state.follow_vtep();
         let changes = state.host.follow(self.now());
         super::policy::view::log_changes(&mut state.host);
-        let own = state.host.has_made(&changes) || state.journal.writes_anew();
+        let own = state.host.has_made(&changes) || state.journal.is_rewriting_all();
         state.cluster.logged.note(&state.host.machine, &changes.entries);
         for key in &changes.entries {
             let entry = || state.host.machine.replica().entry(key);
@@ -129,7 +129,7 @@ impl DaemonShared {
             self.sync_key_ring(state);
         }
         self.wake.notify_one();
-        if !state.host.machine.is_deciding() {
+        if !state.host.machine.is_detecting_clones() {
             self.decided.notify_waiters();
         }
         state.journal.count(changes, own);
@@ -220,7 +220,7 @@ impl DaemonShared {
     fn roll_back(&self, state: &mut DaemonState, before: JournalUndo) {
         if let Some(cluster) = before.cluster {
             state.cluster = *cluster;
-            state.journal.write_anew();
+            state.journal.rewrite_all_entries();
         }
         state.host.put_back(self.now(), before.host);
     }

@@ -30,7 +30,7 @@ pub struct Control {
     pub(super) observer: Arc<TrafficObserver>,
     pub(super) netns_paths: NetnsPaths,
     /// The ciphers that this host can use.
-    pub(super) ability: CipherRanking,
+    pub(super) cipher_ranking: CipherRanking,
     /// Held while `network verify` runs, because two runs would receive each other's frames.
     pub(super) verifying: Mutex<()>,
     /// Held while `apply` runs, because two runs would both create what is missing.
@@ -39,7 +39,7 @@ pub struct Control {
 
 impl Control {
     /// Creates the components, and loads the stored records into the tables.
-    pub(super) fn new(shared: Arc<DaemonShared>, ability: CipherRanking) -> Result<Control, Error> {
+    pub(super) fn new(shared: Arc<DaemonShared>, cipher_ranking: CipherRanking) -> Result<Control, Error> {
         let control = Control {
             edge: EdgeSupervisor::new(shared.clone()),
             container_dns: ContainerDns::new(shared.clone()),
@@ -51,13 +51,13 @@ impl Control {
             observer: Arc::new(TrafficObserver::new(shared.clone())?),
             netns_paths: NetnsPaths::open(&shared.options.data_dir, shared.own.id()),
             shared,
-            ability,
+            cipher_ranking,
             verifying: Mutex::default(),
             applying: Mutex::default(),
         };
         control.change(|state| {
-            state.journal.write_anew();
-            state.host.follow_all(control.now());
+            state.journal.rewrite_all_entries();
+            state.host.rebuild_tables(control.now());
             state.host.release_incomplete();
             Ok(())
         })?;

@@ -111,7 +111,7 @@ impl Control {
     /// Resolves a name or id to endpoints. If nothing matches, syncs with the peers first: one of them may have
     /// attached the endpoint a moment ago.
     fn locate(&self, reference: &str, drain: Option<u32>) -> Result<Vec<DetachTarget>, Error> {
-        let state = self.lock_knowing(|state| {
+        let state = self.lock_caught_up(|state| {
             let found = state.host.endpoint(self.now(), reference);
             !matches!(found, Err(Refusal::NotFound(_))) || unlisted(state, self.now(), reference).is_some()
         });

@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::fan_out::fan_out;
-use super::health::set_standing;
+use super::health::set_backend_health;
 use super::state::{DaemonShared, DaemonState, locked};
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::{EntryKey, NodeId};
@@ -47,7 +47,7 @@ impl Drains {
         if timeout.is_zero() {
             return None;
         }
-        set_standing(&self.shared, id, BackendHealth::Draining);
+        set_backend_health(&self.shared, id, BackendHealth::Draining);
         Some(timeout)
     }
 
@@ -133,8 +133,8 @@ impl Drains {
 
 /// The drain timeout: `drain` if given, else the service's. Zero for an endpoint without a service.
 pub(super) fn drain_timeout(state: &DaemonState, id: &Id, drain: Option<u32>) -> Duration {
-    let backing = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
-    let service = backing.and_then(|b| state.host.tables.get_service(&b.service));
+    let membership = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
+    let service = membership.and_then(|b| state.host.tables.get_service(&b.service));
     let seconds = service.map_or(0, |s| drain.unwrap_or(s.drain));
     Duration::from_secs(seconds.into())
 }

@@ -31,7 +31,7 @@ impl Control {
         let passing = state.host.tables.endpoints().filter(passes);
         let mut all: Vec<_> = passing.map(|e| view::endpoint(self, &state, e)).collect();
         if filter.away {
-            let away = state.host.away_endpoints(self.now()).filter(|(_, e)| passes(&e));
+            let away = state.host.endpoints_of_silent_nodes(self.now()).filter(|(_, e)| passes(&e));
             all.extend(away.map(|(host, e)| away_from(self, &state, host, &e)));
         }
         all.order_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
@@ -46,7 +46,7 @@ impl Control {
             Err(refusal) => refusal,
         };
         let is_meant = |e: &EndpointRecord| e.name.eq_ignore_ascii_case(reference) || e.id.to_string() == reference;
-        match state.host.away_endpoints(self.now()).find(|(_, e)| is_meant(e)) {
+        match state.host.endpoints_of_silent_nodes(self.now()).find(|(_, e)| is_meant(e)) {
             Some((host, e)) if matches!(refusal, Refusal::NotFound(_)) => Ok(away_from(self, &state, host, &e)),
             _ => Err(refusal.into()),
         }

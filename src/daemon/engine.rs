@@ -306,8 +306,8 @@ impl Control {
     pub fn begin_to_stop(&self, id: &Id) -> Result<(), Error> {
         self.change(|state| {
             let Some(endpoint) = state.endpoint_here(id).cloned() else { return Ok(()) };
-            if let Some(backing) = endpoint.service.clone() {
-                let service = Some(ServiceMembership { standing: BackendHealth::Draining, ..backing });
+            if let Some(membership) = endpoint.service.clone() {
+                let service = Some(ServiceMembership { standing: BackendHealth::Draining, ..membership });
                 state.host.publish_endpoint(self.now(), &EndpointRecord { service, ..endpoint });
             }
             Ok(())
@@ -335,7 +335,7 @@ impl Control {
                 self.container_dns.serve();
             }
         };
-        let leads_out = self.lock().host.leads_out(&endpoint);
+        let leads_out = self.lock().host.has_egress(&endpoint);
         // The container's process may need DNS and routes within milliseconds, so neither waits for the other.
         let configured = thread::scope(|scope| {
             if thread::Builder::new().name("docker".to_owned()).spawn_scoped(scope, serve_dns).is_err() {
@@ -387,7 +387,7 @@ impl Control {
     pub fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
-            let backing = told.service.as_ref().map(|(service, standing)| ServiceMembership {
+            let membership = told.service.as_ref().map(|(service, standing)| ServiceMembership {
                 service: *service,
                 weight: 1,
                 standing: *standing,
@@ -402,7 +402,7 @@ impl Control {
                 name,
                 aliases,
                 container: Some(told.container.clone()),
-                service: backing,
+                service: membership,
                 ..old.clone()
             };
             if described != *old {

@@ -53,7 +53,7 @@ impl HealthChecker {
             tokio::select! {
                 Some((attempt, well)) = running.next() => {
                     if let Some(standing) = self.tests.heard(&attempt, well) {
-                        set_standing(&self.shared, &attempt.backend, standing);
+                        set_backend_health(&self.shared, &attempt.backend, standing);
                     }
                 }
                 () = sleep(due) => {}
@@ -84,7 +84,7 @@ impl HealthChecker {
             free.map(|(e, _)| e.id).collect()
         };
         for id in free {
-            set_standing(&self.shared, &id, BackendHealth::Ready);
+            set_backend_health(&self.shared, &id, BackendHealth::Ready);
         }
     }
 
@@ -94,33 +94,34 @@ impl HealthChecker {
         let draining: Vec<Id> =
             backends_here(&self.shared.lock()).filter(|(_, b)| drains(b)).map(|(e, _)| e.id).collect();
         for id in draining {
-            self.shared.change_nowait(|state| publish_standing(state, self.shared.now(), &id, BackendHealth::Starting));
+            self.shared
+                .change_nowait(|state| publish_backend_health(state, self.shared.now(), &id, BackendHealth::Starting));
         }
     }
 }
 
 /// Publishes a local backend's state to the cluster.
-pub(super) fn set_standing(shared: &DaemonShared, id: &Id, standing: BackendHealth) {
+pub(super) fn set_backend_health(shared: &DaemonShared, id: &Id, standing: BackendHealth) {
     shared.change_nowait(|state| {
         let known = state.host.tables.get_endpoint(id).and_then(|e| e.service.as_ref());
         // A health check must not undo a drain.
-        if known.is_some_and(|backing| backing.standing != BackendHealth::Draining) {
-            publish_standing(state, shared.now(), id, standing);
+        if known.is_some_and(|membership| membership.standing != BackendHealth::Draining) {
+            publish_backend_health(state, shared.now(), id, standing);
         }
     });
 }
 
-fn publish_standing(state: &mut DaemonState, now: Now, id: &Id, standing: BackendHealth) {
+fn publish_backend_health(state: &mut DaemonState, now: Now, id: &Id, standing: BackendHealth) {
     let Some(mut endpoint) = state.endpoint_here(id).cloned() else { return };
-    let Some(backing) = &mut endpoint.service else { return };
-    let service = state.host.tables.get_service(&backing.service).map(|s| s.name.clone());
+    let Some(membership) = &mut endpoint.service else { return };
+    let service = state.host.tables.get_service(&membership.service).map(|s| s.name.clone());
     tracing::info!(
         endpoint = endpoint.name,
         service = service.unwrap_or_default(),
         "{}",
-        format!("the backend is {standing:?}, and was {:?}", backing.standing).to_lowercase()
+        format!("the backend is {standing:?}, and was {:?}", membership.standing).to_lowercase()
     );
-    backing.standing = standing;
+    membership.standing = standing;
     state.host.publish_endpoint(now, &endpoint);
 }
 
@@ -128,11 +129,11 @@ fn publish_standing(state: &mut DaemonState, now: Now, id: &Id, standing: Backen
 fn health_of<'a>(
     state: &'a DaemonState,
     endpoint: &EndpointRecord,
-    backing: &ServiceMembership,
+    membership: &ServiceMembership,
 ) -> Option<&'a tables::Health> {
     let attachment = state.host.attachments.get(&endpoint.id)?;
     let machine = matches!(attachment.sandbox, Sandbox::Tap(_));
-    state.host.tables.get_service(&backing.service)?.health.as_ref().filter(|_| !machine)
+    state.host.tables.get_service(&membership.service)?.health.as_ref().filter(|_| !machine)
 }
 
 /// The local backends that have a data plane port.

@@ -127,7 +127,7 @@ async fn run_until_signal(
     tokio::spawn(metrics::listener::run(control.clone()));
     tokio::spawn(control.observer.clone().follow_names());
     tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
-    let queries = control.dataplane.questions();
+    let queries = control.dataplane.dns_queries();
     tokio::spawn(dns::gateway::run(control.shared.clone(), queries));
 
     // Serve clients once clone detection has finished, or after some seconds.
@@ -180,7 +180,7 @@ async fn run_until_signal(
 /// Starts the underlay and the data plane, and restores the stored endpoints. Call this on the runtime. It blocks,
 /// which is harmless while no task runs yet.
 pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Receiver<DataplaneEvent>), Error> {
-    let ability = CipherRanking::find(options.cipher).map_err(Error::of_setup)?;
+    let cipher_ranking = CipherRanking::find(options.cipher).map_err(Error::of_setup)?;
     let own = Namespace::own()?;
     let (underlay, no_address) = address::initial_underlay(&own, &options, &store)?;
     let seed = u64::from_ne_bytes(state::random()?);
@@ -199,7 +199,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
             OffloadMode::Off => Some("switched off by --udp-gso off".to_owned()),
         },
         seed,
-        offer: ability.offer(),
+        offer: cipher_ranking.offer(),
         generation: state::generation(),
         secret,
         workers: descriptors::affordable_workers(options.workers),
@@ -209,7 +209,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     let held = fd_store::take(&options.data_dir);
     let shared = DaemonShared::open(options, own, underlay, store, (dataplane, plan), tables)?;
     shared.lock().problems.address = no_address;
-    let control = Control::new(Arc::new(shared), ability)?;
+    let control = Control::new(Arc::new(shared), cipher_ranking)?;
     restore_flows(&control);
     let saved = connections::restore(&control.dataplane, &control.options.data_dir);
     control.keep_followed_policies();
@@ -243,7 +243,7 @@ fn restore_unsaved_connections(shared: &DaemonShared, saved: &BTreeSet<Id>) {
 fn restore_flows(shared: &DaemonShared) {
     let clients = shared.lock().host.tables.clients();
     let saved = flows::read(&shared.options.data_dir);
-    match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.group_of(vni, ip)) {
+    match shared.dataplane.restore_flows(&saved, &|vni, ip| clients.shard_of(vni, ip)) {
         (flows, false) => {
             tracing::warn!(flows, "cannot read all flows that the previous daemon saved: some connections are lost")
         }
@@ -330,7 +330,7 @@ fn ready(control: &Control) {
         vtep = %status.underlay.vtep,
         port = status.underlay.port,
         mtu = status.underlay.mtu,
-        ciphers = %control.ability,
+        ciphers = %control.cipher_ranking,
         networks = status.networks,
         endpoints = status.endpoints,
         socket = %control.options.socket.display(),

@@ -16,7 +16,7 @@ const MAX_STEPS_PER_CHANGE: usize = 256;
 impl Control {
     /// Compares tables with other hosts first: the command before may have been given there.
     pub(super) fn export_manifest(&self) -> ManifestExport {
-        export(&self.lock_knowing(|_| false).host.tables)
+        export(&self.lock_caught_up(|_| false).host.tables)
     }
 
     pub(super) fn check_manifest(&self, request: &ManifestRequest) -> Result<ManifestOutcome, Error> {
@@ -53,7 +53,7 @@ impl Control {
     fn plan_manifest(&self, request: &ManifestRequest) -> Result<ManifestPlan, Error> {
         let routes = self.host_routes()?;
         let records = {
-            let state = self.lock_knowing(|_| false);
+            let state = self.lock_caught_up(|_| false);
             check_settled(&state)?;
             ManifestPlan::prepare(&state.host, request)?
         };
@@ -100,7 +100,7 @@ impl Control {
             ManifestStep::ChangeRules(changes) => {
                 self.change(|state| Ok(change_rules(&mut state.host, self.now(), &changes)?))?;
                 // Gossip keeps no order, so other hosts must have this round before the next.
-                drop(self.lock_knowing(|_| false));
+                drop(self.lock_caught_up(|_| false));
             }
         }
         Ok(Vec::new())

@@ -46,7 +46,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(of_disk(control, state));
     let vtep = state.underlay.vtep.to_string();
     found.extend(state.problems.address.clone().map(|what| ActiveProblem::of("address", &vtep, what)));
-    found.extend(ActiveProblem::about("cluster", state.problems.mended(Instant::now())));
+    found.extend(ActiveProblem::about("cluster", state.problems.resolved(Instant::now())));
     found.extend(restore::unopened(state));
     found.extend(super::duplicate_ids::problems(state));
     found.extend(super::reachability::problems(state, control.now()));

@@ -16,7 +16,7 @@ impl DaemonShared {
             let state = &mut *self.lock();
             let missing = sessions.iter().filter(|report| report.session.is_none());
             let missing: BTreeSet<NodeId> =
-                missing.map(|report| report.node).filter(|node| state.told.wants(node)).into_set();
+                missing.map(|report| report.node).filter(|node| state.last_peer_config.wants(node)).into_set();
             state.host.follow_reachability(self.now(), &missing)
         };
         if has_work {

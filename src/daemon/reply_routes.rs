@@ -93,7 +93,7 @@ impl ReplyRoutes {
         for (id, attachment) in &host.attachments {
             let has_left_host = attachment.namespace != self.shared.own.id();
             let is_vm = matches!(attachment.sandbox, Sandbox::Tap(_));
-            let endpoint = host.tables.get_endpoint(id).filter(|e| host.leads_out(e) && host.tables.is_made(e));
+            let endpoint = host.tables.get_endpoint(id).filter(|e| host.has_egress(e) && host.tables.is_made(e));
             let Some(endpoint) = endpoint.filter(|_| has_left_host && !is_vm) else { continue };
             let mut ports = ranges(&endpoint.published);
             if let Some(service) = endpoint.service.as_ref().and_then(|b| host.tables.get_service(&b.service)) {

@@ -47,7 +47,7 @@ impl DaemonShared {
         if request.container.is_none() || request.published.is_empty() || !self.is_rootless() {
             return;
         }
-        let here = self.lock().host.tables.ports_here();
+        let here = self.lock().host.tables.local_ports();
         let until = Instant::now() + PORT_RELEASE_TIMEOUT;
         for port in request.published.iter().filter(|port| here.leads_elsewhere(port)) {
             while bindings::try_out(port, false).is_err() && Instant::now() < until {
@@ -93,7 +93,7 @@ pub(super) fn problems(shared: &DaemonShared, state: &DaemonState) -> Vec<Active
     }
     let (host, tables) = (&state.host, &state.host.tables);
     let has_open_network = |endpoint: &EndpointRecord| {
-        state.endpoints_here().any(|other| other.container == endpoint.container && host.leads_out(other))
+        state.endpoints_here().any(|other| other.container == endpoint.container && host.has_egress(other))
     };
     let found = state.endpoints_here().filter(|e| is_engines_publisher(e)).filter_map(|endpoint| {
         let port = endpoint.published.iter().find(|port| !port.is_on_loopback())?.published?;

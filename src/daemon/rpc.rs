@@ -54,7 +54,7 @@ impl DaemonShared {
 
     /// The node with this key, if `at` is its name.
     fn hidden_node(&self, exchange: &[u8; 32], at: SocketAddr) -> Option<NodeId> {
-        let node = is_in_name_range(at.ip()).then(|| self.lock().host.machine.peer_by_exchange(exchange))??;
+        let node = is_in_name_range(at.ip()).then(|| self.lock().host.machine.peer_by_x25519_key(exchange))??;
         is_hidden(&node, at.ip()).then_some(node)
     }
 

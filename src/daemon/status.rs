@@ -43,7 +43,7 @@ impl Control {
             offload: self.mark_needs_root(offload(self, state)),
             workers: self.dataplane.workers().into_iter().map(worker).collect(),
             cluster: cluster::view::state(state, self.now()),
-            encrypted: seal::view::encrypted(&self.ability, state, &sessions),
+            encrypted: seal::view::encrypted(&self.cipher_ranking, state, &sessions),
             networks: state.host.tables.networks().count(),
             services: state.host.tables.shown_services().count(),
             endpoints,

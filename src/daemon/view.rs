@@ -87,20 +87,20 @@ pub(super) fn network_problems(state: &DaemonState) -> Vec<ActiveProblem> {
         );
         ActiveProblem::of("network", &one.name, what)
     });
-    too_large(&state.host.tables).chain(displaced).chain(namesakes(state)).collect()
+    too_large(&state.host.tables).chain(displaced).chain(name_conflicts(state)).collect()
 }
 
 /// Networks and endpoints whose names differ only in case.
-fn namesakes(state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
+fn name_conflicts(state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
     let tables = &state.host.tables;
-    let networks = tables.network_namesakes().into_iter().map(|(one, other)| {
+    let networks = tables.network_name_conflicts().into_iter().map(|(one, other)| {
         let what = format!(
             "networks {one} and {other} have the same name in DNS, which ignores case: \
              create one of them again with another name"
         );
         ActiveProblem::of("network", other, what)
     });
-    let endpoints = tables.endpoint_namesakes().into_iter().map(|(network, one, other)| {
+    let endpoints = tables.endpoint_name_conflicts().into_iter().map(|(network, one, other)| {
         let network = tables.get_network(&network).map_or("", |network| &network.name);
         let what = format!(
             "endpoints {one} and {other} of network {network} have the same name in DNS, which ignores case, so that \

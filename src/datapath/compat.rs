@@ -18,7 +18,7 @@ pub(crate) mod core_balance {
         BackendHealth as Standing, BackendRefusal as Refused, BalancerStats as Stats, DnatRoute as Route,
         FragmentKey as Key, FragmentTracker as Fragments, GeneratedFrame as Notice, OriginalDestination as Called,
         PacketContext as Context, RetriedFlow as Moved, SharedFlowState as FlowCount, SocketPair as Ends,
-        TcpSegment as Segment, TransportPacket as Packet, VipBackend as Backend,
+        TcpSegment as Segment, TransportPacket as Packet, VipBackend as Backend, split_saved_by_shard as deal_saved,
     };
     pub use crate::core::stats::drops::DropReason as Refusal;
 }
@@ -192,4 +192,121 @@ pub(crate) mod edge {
 
 pub(crate) mod wire {
     pub use crate::wire::nat as readdress;
+}
+
+/// Forwarders for renamed methods.
+#[cfg(not(test))]
+#[doc(hidden)]
+mod methods {
+    use std::net::IpAddr;
+    use std::time::Duration;
+
+    use tokio::sync::mpsc;
+
+    use crate::core::Now;
+    use crate::core::balance::SharedFlowState;
+    use crate::core::conntrack::{FlowKey, TcpSegment};
+    use crate::core::edge::flows::NatTable;
+    use crate::core::edge::handshakes::IngressHandshakes;
+    use crate::core::plan::{IngressTarget, NetworkPlan, Plan, PortId};
+    use crate::core::seal::cipher::{AeadConstructor, CipherBackend, CipherSuite};
+    use crate::core::seal::lane::LaneSender;
+    use crate::core::shard::{PerShard, ShardId, ShardMap};
+    use crate::core::stats::encryption::EncryptionCounters;
+    use crate::core::switch::{FdbUpdate, Switch};
+    use crate::dataplane::Dataplane;
+    use crate::wire::frame::View;
+    use crate::wire::mac::Mac;
+    use crate::wire::vnet::Offload;
+    use crate::wire::vxlan::Vni;
+
+    impl Plan {
+        pub fn ledger(&self, vni: Vni) -> Option<&EncryptionCounters> {
+            self.encryption_counters(vni)
+        }
+
+        pub fn entrance(&self, listener: u32) -> Option<IngressTarget> {
+            self.ingress_target(listener)
+        }
+
+        pub fn is_caller(&self, ip: IpAddr, vtep: IpAddr) -> bool {
+            self.is_hairpin_client(ip, vtep)
+        }
+
+        pub fn with_callers(self, clients: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
+            self.with_hairpin_clients(clients)
+        }
+    }
+
+    impl NetworkPlan {
+        pub fn leads_out(&self) -> bool {
+            self.has_egress()
+        }
+
+        pub fn is_entrance(&self, vtep: IpAddr) -> bool {
+            self.is_ingress_vtep(vtep)
+        }
+
+        pub fn group_for(&self, mac: Mac) -> ShardId {
+            self.shard_for(mac)
+        }
+    }
+
+    impl Switch {
+        pub fn of_group(seed: u64, shard: ShardId, flows: SharedFlowState) -> Switch {
+            Self::of_shard(seed, shard, flows)
+        }
+
+        pub fn from_group(
+            &mut self,
+            plan: &Plan,
+            now: Now,
+            port: PortId,
+            frame: &mut [u8],
+            view: &View,
+            offload: &Offload,
+        ) -> bool {
+            self.from_shard(plan, now, port, frame, view, offload)
+        }
+
+        pub fn take_lessons(&mut self) -> Vec<FdbUpdate> {
+            self.take_fdb_updates()
+        }
+    }
+
+    impl NatTable {
+        pub fn set_most(&mut self, max: usize) {
+            self.set_limit(max)
+        }
+    }
+
+    impl IngressHandshakes {
+        pub fn is_strange(&mut self, flow_key: &FlowKey, segment: &TcpSegment) -> bool {
+            self.is_of_older_connection(flow_key, segment)
+        }
+    }
+
+    impl CipherBackend {
+        pub fn maker(self, suite: CipherSuite) -> Option<AeadConstructor> {
+            self.aead_constructor(suite)
+        }
+    }
+
+    impl LaneSender {
+        pub fn is_worn(&self) -> bool {
+            self.needs_rekey()
+        }
+    }
+
+    impl ShardMap {
+        pub fn relieve(&mut self, loads: &PerShard<Duration>) {
+            self.rebalance(loads)
+        }
+    }
+
+    impl Dataplane {
+        pub fn questions(&self) -> mpsc::Receiver<(PortId, Vec<u8>)> {
+            self.dns_queries()
+        }
+    }
 }

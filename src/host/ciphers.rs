@@ -109,7 +109,7 @@ fn is_supported(suite: CipherSuite) -> bool {
 /// How long sealing a full packet takes. `None` if the result is wrong: QEMU 7.2 with `-cpu max` announces VAES, and
 /// miscomputes its 256-bit instructions.
 fn time_per_frame(suite: CipherSuite) -> Option<Duration> {
-    let make = CIPHER_BACKEND.maker(suite)?;
+    let make = CIPHER_BACKEND.aead_constructor(suite)?;
     if !suite.passes_self_test(make) {
         tracing::warn!("{} is not offered: it fails its known-answer test on this CPU", suite.name());
         return None;
@@ -140,10 +140,10 @@ mod tests {
     fn chosen(wanted: CipherSetting, supported: &[CipherSuite]) -> Result<Vec<CipherSuite>, Error> {
         let place = |suite| supported.iter().position(|other| *other == suite);
         let pace = |suite| Some(Duration::from_nanos(300) * (place(suite).unwrap() as u32 + 1));
-        let ability = choose(wanted, |suite| place(suite).is_some(), pace)?;
-        assert_eq!(ability.offer().backend, CipherBackend::Ring);
-        assert!(ability.to_string().starts_with(ability.ciphers[0].0.name()), "{ability}");
-        Ok(ability.offer().suites)
+        let cipher_ranking = choose(wanted, |suite| place(suite).is_some(), pace)?;
+        assert_eq!(cipher_ranking.offer().backend, CipherBackend::Ring);
+        assert!(cipher_ranking.to_string().starts_with(cipher_ranking.ciphers[0].0.name()), "{cipher_ranking}");
+        Ok(cipher_ranking.offer().suites)
     }
 
     #[test]
@@ -176,13 +176,13 @@ mod tests {
 
     #[test]
     fn this_host_is_measured_in_no_time() {
-        let ability = CipherRanking::find(CipherSetting::Auto).unwrap();
+        let cipher_ranking = CipherRanking::find(CipherSetting::Auto).unwrap();
         // The time with optimisation is a few milliseconds, unless this process had to wait.
-        let took: Duration = ability.ciphers.iter().map(|(_, pace)| *pace * CIPHER_BENCH_FRAMES).sum();
+        let took: Duration = cipher_ranking.ciphers.iter().map(|(_, pace)| *pace * CIPHER_BENCH_FRAMES).sum();
         assert!(took * (CIPHER_BENCH_ROUNDS as u32) < Duration::from_millis(200), "{took:?} for a row of each");
-        assert!(ability.offer().suites.contains(&CHACHA));
-        assert!(ability.ciphers.is_sorted_by_key(|(_, pace)| *pace));
-        for (suite, pace) in ability.ciphers {
+        assert!(cipher_ranking.offer().suites.contains(&CHACHA));
+        assert!(cipher_ranking.ciphers.is_sorted_by_key(|(_, pace)| *pace));
+        for (suite, pace) in cipher_ranking.ciphers {
             assert!((20..100_000).contains(&pace.as_nanos()), "{suite:?} {pace:?}");
         }
     }

@@ -207,7 +207,7 @@ async fn run_handshake(stream: &mut TcpStream, handshake: &mut RpcHandshake, mut
 }
 
 async fn read_handshake(stream: &mut TcpStream, handshake: &mut RpcHandshake) -> io::Result<()> {
-    let mut message = vec![0; handshake.awaits()];
+    let mut message = vec![0; handshake.expected_len()];
     stream.read_exact(&mut message).await?;
     handshake.read(&message).map_err(broken)
 }
@@ -265,7 +265,7 @@ mod tests {
     /// Host 2 authenticates one caller, and answers one request. Host 1 is a member.
     async fn serve(listener: TcpListener) -> io::Result<Option<RpcRequest>> {
         let (stream, _) = listener.accept().await?;
-        let is_known = |key: &[u8; 32]| *key == identity(1).exchange_public();
+        let is_known = |key: &[u8; 32]| *key == identity(1).x25519_public();
         let token = JoinToken::new([7; 32], TAG);
         let mut caller = RpcServerConnection::accept(stream, &identity(2), TAG, &token, is_known).await?;
         let request = caller.request().await?;
@@ -282,7 +282,7 @@ mod tests {
     #[tokio::test]
     async fn a_member_is_answered() {
         let (at, served) = listen().await;
-        let peer = identity(2).exchange_public();
+        let peer = identity(2).x25519_public();
         let connection = RpcClientConnection::connect(&identity(1), RpcProof::Member(TAG, &peer), at).await.unwrap();
         let answer = connection.ask(&RpcRequest::Ping).await.unwrap();
         assert_eq!(answer, RpcResponse::Done);
@@ -292,7 +292,7 @@ mod tests {
     #[tokio::test]
     async fn a_key_that_is_no_members_gets_not_a_byte() {
         let (at, served) = listen().await;
-        let peer = identity(2).exchange_public();
+        let peer = identity(2).x25519_public();
         let mut handshake = RpcHandshake::initiate_member(&identity(3), &peer, TAG, &[9; 32]);
         let mut stream = TcpStream::connect(at).await.unwrap();
         stream.write_all(&[HandshakeKind::Member as u8]).await.unwrap();

@@ -23,10 +23,10 @@ pub(super) fn config(me: usize, primary: u32) -> seal::SealConfig {
     let other = 1 - me;
     let key = |n: u32| (n, ClusterSecret([n as u8; 32]));
     seal::SealConfig {
-        private: identity(me).exchange_private(),
+        private: identity(me).x25519_private(),
         peers: vec![SealPeer {
             node: NodeId([other as u8; 32]),
-            public: identity(other).exchange_public(),
+            public: identity(other).x25519_public(),
             vtep: VTEPS[other].parse().unwrap(),
             wanted: true,
         }],

@@ -64,7 +64,7 @@ impl Thief {
         let mut shake = RpcHandshake::initiate_member(&self.identity, &peer.exchange, self.tag, &seed);
         stream.write_all(&[HandshakeKind::Member as u8]).unwrap();
         stream.write_all(&shake.write().unwrap()).unwrap();
-        let mut answer = vec![0; shake.awaits()];
+        let mut answer = vec![0; shake.expected_len()];
         stream.read_exact(&mut answer).unwrap();
         shake.read(&answer).unwrap();
         let mut session = shake.into_session().unwrap();

@@ -188,7 +188,7 @@ fn late(suite: CipherSuite) -> Vec<u8> {
         0x6e, 0xec, 0x7f, 0x3c, 0xf0, 0x8d, 0xd7, 0x90, 0x12, 0x27, 0x77, 0x4f, 0x70, 0x1b, 0x02, 0x47, 0x3e, 0x34,
         0x92, 0xc6, 0x7d, 0xda, 0x84, 0xd8, 0x6c, 0xd6, 0x5b, 0x80, 0xf2, 0x18, 0xbe, 0xb0,
     ];
-    let key = CipherBackend::Ring.maker(suite).expect("it has all")(&Zeroizing::new(KEY));
+    let key = CipherBackend::Ring.aead_constructor(suite).expect("it has all")(&Zeroizing::new(KEY));
     let header = Header { lane: 0, index: 3, counter: suite.reject_after() };
     let tag = key.seal(header.counter, &header.bytes(), &mut []);
     [&header.bytes()[..], &tag].concat()
@@ -217,7 +217,7 @@ fn cluster() -> io::Result<()> {
     seed("token", "short", &token.reveal().as_bytes()[..40])?;
 
     let seeds = &[11; 32];
-    let to = peer.exchange_public();
+    let to = peer.x25519_public();
     let member = RpcHandshake::initiate_member(&me, &to, token.tag(), seeds).write();
     let join = RpcHandshake::initiate_join(&me, &token, seeds).write();
     for (name, kind, first) in
@@ -233,9 +233,9 @@ fn cluster() -> io::Result<()> {
     let range = NumberRange { first: 4096, last: 4096 };
     // A node that a member of the target's cluster has admitted.
     let newcomer = NodeIdentity::from_seed(&[3; 32]);
-    let admitted = EntryBody::Member(MemberBody { exchange: newcomer.exchange_public() });
+    let admitted = EntryBody::Member(MemberBody { exchange: newcomer.x25519_public() });
     let admitted = peer.sign_entry(EntryKey::Member(newcomer.id()), EntryVersion(7), Some(admitted));
-    let join = RpcRequest::Join { exchange: newcomer.exchange_public(), entries: vec![admitted] };
+    let join = RpcRequest::Join { exchange: newcomer.x25519_public(), entries: vec![admitted] };
     for (name, request) in [
         ("ping", RpcRequest::Ping),
         ("digests", RpcRequest::Digests { realms: vec![(Realm::Cluster, 7)], behind: None }),
@@ -262,7 +262,7 @@ fn cluster() -> io::Result<()> {
 
 fn entries(me: &NodeIdentity) -> Vec<(&'static str, SignedEntry)> {
     let id = me.id();
-    let admitted = MemberBody { exchange: me.exchange_public() };
+    let admitted = MemberBody { exchange: me.x25519_public() };
     let ballot = Ballot { round: 1, by: id, nonce: 0 };
     let removed = [NodeId([9; 32])].into();
     let change = MembershipChange { removed, reason: RemovalReason::Command, successor: id, voters: [id].into() };

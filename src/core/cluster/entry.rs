@@ -23,7 +23,7 @@ released_names!(core_cluster_entry);
 impl SignedEntry {
     /// The merge rule: whether this entry replaces `other`, an entry with the same key. Last writer wins, with
     /// exceptions for services and admissions. The order is total, so replicas converge whatever the order of arrival.
-    pub fn beats(&self, other: &SignedEntry) -> bool {
+    pub fn supersedes(&self, other: &SignedEntry) -> bool {
         // A service's tombstone always wins, so that a concurrent update does not resurrect the service.
         let gone = |e: &SignedEntry| matches!(e.key, EntryKey::Service(_)) && e.body.is_none();
         // The first admission counts, so no node can later claim to have admitted another node's member.

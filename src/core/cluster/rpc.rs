@@ -196,7 +196,7 @@ impl RpcRequest {
 
     /// Returns the request of a host to become a member under an identity. `node` describes the host.
     pub fn to_join(identity: &NodeIdentity, node: &NodeBody) -> RpcRequest {
-        let exchange = identity.exchange_public();
+        let exchange = identity.x25519_public();
         let node = NodeBody { exchange, ..node.clone() };
         let key = EntryKey::Node(identity.id());
         let entry = identity.sign_entry(key, EntryVersion(1), Some(EntryBody::Node(node)));

@@ -229,7 +229,7 @@ impl DnsView {
     }
 
     /// Adds the names that are never forwarded upstream, where somebody else may own them.
-    pub fn knowing(self, known: KnownNames) -> DnsView {
+    pub fn with_names(self, known: KnownNames) -> DnsView {
         let sets = known.iter().map(|(network, names)| {
             let mut set = CowMap::new(0);
             names.iter().for_each(|name| set.insert(name.clone(), ()));
@@ -238,7 +238,7 @@ impl DnsView {
         self.with_known_names(sets.collect())
     }
 
-    /// As [`DnsView::knowing`], without a copy.
+    /// As [`DnsView::with_names`], without a copy.
     pub fn with_known_names(self, known: KnownNameSets) -> DnsView {
         DnsView { known, ..self }
     }

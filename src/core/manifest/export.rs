@@ -10,12 +10,12 @@ use crate::core::tables::{AddressAllocator, NetworkRecord, PortRange, ServiceRec
 /// All that `apply` can create again. Equal records give equal manifests, in whatever order they were made.
 pub fn export(tables: &Tables) -> ManifestExport {
     let mut manifest = Manifest::default();
-    let (mut of_swarm, mut namesakes) = (Vec::new(), Vec::new());
+    let (mut of_swarm, mut name_conflicts) = (Vec::new(), Vec::new());
     for network in tables.networks() {
         if network.allocator == AddressAllocator::Engine {
             of_swarm.push(format!("network {}", network.name));
         } else if manifest.networks.contains_key(&network.name) {
-            namesakes.push(format!("network {} ({})", network.name, network.id.short()));
+            name_conflicts.push(format!("network {} ({})", network.name, network.id.short()));
         } else {
             manifest.networks.insert(network.name.clone(), network_spec(network));
         }
@@ -24,7 +24,7 @@ pub fn export(tables: &Tables) -> ManifestExport {
         if is_of_swarm(tables, service) {
             of_swarm.push(format!("service {}", service.name));
         } else if manifest.services.contains_key(&service.name) {
-            namesakes.push(format!("service {} ({})", service.name, service.id.short()));
+            name_conflicts.push(format!("service {} ({})", service.name, service.id.short()));
         } else {
             manifest.services.insert(service.name.clone(), service_spec(tables, service));
         }
@@ -42,7 +42,7 @@ pub fn export(tables: &Tables) -> ManifestExport {
     }
     let left_out = [
         (of_swarm, "Docker's Swarm creates them"),
-        (namesakes, "others have the same names; remove one of each"),
+        (name_conflicts, "others have the same names; remove one of each"),
         (of_containers, "they go with their container; rules for a label stay"),
         (pending, "they have not reached this host; export again"),
     ];

@@ -43,7 +43,7 @@ impl ManifestPlan {
     pub fn prepare(host: &NodeState, request: &ManifestRequest) -> Result<RecordsCopy, Refusal> {
         let Manifest { networks, services, rules } = &request.manifest;
         check_list_lengths([("networks", networks.len()), ("services", services.len()), ("subjects", rules.len())])?;
-        host.check_belongs()?;
+        host.check_not_removed()?;
         let of_services = services.values().flat_map(|service| &service.networks);
         let of_services: BTreeSet<String> = of_services.map(|name| name.to_ascii_lowercase()).into_set();
         Ok(host.copy_records(|network| {
@@ -111,7 +111,7 @@ impl ManifestPlan {
                 let ranges = self.outcome.after.services.get(name).and_then(|service| service.published.as_ref());
                 let count: usize = ranges.into_iter().flatten().map(|range| usize::from(range.count)).sum();
                 let what = format!("publishing more than {PORTS_PER_ENTRY} ports");
-                if count > PORTS_PER_ENTRY { host.machine.check_additions(&what).err() } else { None }
+                if count > PORTS_PER_ENTRY { host.machine.check_extension_support(&what).err() } else { None }
             };
             let message = match step {
                 ManifestStep::ChangeRules(changes) => {

@@ -170,7 +170,7 @@ impl NodeState {
 
     /// Refuses the address of an endpoint on an unresponsive node, because the container may still run.
     fn check_not_away(&self, now: Now, network: &NetworkRecord, ip: IpAddr) -> Result<(), Refusal> {
-        let mut away = self.away_endpoints(now).filter(|(_, e)| e.network == network.id);
+        let mut away = self.endpoints_of_silent_nodes(now).filter(|(_, e)| e.network == network.id);
         let Some((host, endpoint)) = away.find(|(_, e)| e.addresses.contains(&ip)) else {
             return Ok(());
         };

@@ -24,7 +24,7 @@ impl ExtensionContent for DrainedNode {
 impl NodeState {
     /// Drains this node, or makes it active again.
     pub fn set_drained(&mut self, now: Now, drained: bool) -> Result<(), Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         if drained {
             self.check_can_drain()?;
         }
@@ -45,8 +45,7 @@ impl NodeState {
     /// Tells the tables which hosts are drained. A node that names another's address drains nobody.
     pub(super) fn apply_drains(&mut self) {
         let machine = &self.machine;
-        let drained =
-            machine.replica().members().filter(|node| self.is_drained(*node) && machine.has_its_address(node));
+        let drained = machine.replica().members().filter(|node| self.is_drained(*node) && machine.holds_its_vtep(node));
         let place = |node: NodeId| match node == machine.me() {
             true => Some(EndpointLocation::Here),
             false => Some(EndpointLocation::Vtep(machine.replica().node(&node)?.vtep)),

@@ -47,7 +47,7 @@ impl NodeState {
     /// Of a container's endpoints, one whose rules close something outside, and another that is a way around them.
     /// `None` once the container has an allowlist of its own: that is its owner's word on all interfaces.
     pub fn open_way_out<'a>(&self, all: &[&'a EndpointRecord]) -> Option<(&'a EndpointRecord, &'a EndpointRecord)> {
-        let ways: Vec<&EndpointRecord> = all.iter().copied().filter(|endpoint| self.leads_out(endpoint)).collect();
+        let ways: Vec<&EndpointRecord> = all.iter().copied().filter(|endpoint| self.has_egress(endpoint)).collect();
         let has_allowlist = |e: &EndpointRecord| {
             self.tables.rules_of(&Subject::Endpoint(e.id)).iter().any(|rule| is_for_egress(rule, Action::Allow))
         };

@@ -9,7 +9,7 @@ impl NodeState {
     /// Whether a new endpoint gets its container's default route. The container's first endpoint on a
     /// network that is not internal gets it.
     pub(super) fn gets_default_route(&self, endpoint: &EndpointRecord) -> bool {
-        self.leads_out(endpoint) && self.siblings(&endpoint.id).all(|e| !e.default_route)
+        self.has_egress(endpoint) && self.siblings(&endpoint.id).all(|e| !e.default_route)
     }
 
     /// The endpoint that inherits the default route when `gone` is detached: the oldest. An engine that configures
@@ -20,12 +20,12 @@ impl NodeState {
             return None;
         }
         let siblings = self.siblings(&gone.id);
-        let siblings = siblings.filter(|e| self.leads_out(e) && self.is_published(e));
+        let siblings = siblings.filter(|e| self.has_egress(e) && self.is_published(e));
         siblings.min_by_key(|e| (&e.created, &e.id)).cloned()
     }
 
     /// Whether an endpoint's network has egress, that is, is not internal.
-    pub fn leads_out(&self, endpoint: &EndpointRecord) -> bool {
+    pub fn has_egress(&self, endpoint: &EndpointRecord) -> bool {
         self.tables.network_of(endpoint).is_some_and(|network| !network.internal)
     }
 

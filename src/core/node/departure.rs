@@ -18,7 +18,7 @@ const MAX_UNINFORMED_HEIRS: usize = 3;
 #[derive(Debug)]
 pub struct LeaveAttempt {
     /// The request to be removed, once the first of `to_ask` has been given the ranges.
-    farewell: Option<RpcRequest>,
+    leave_request: Option<RpcRequest>,
     to_ask: VecDeque<NodeId>,
     /// The member that is being asked, and whether to remove this node.
     asked: Option<(NodeId, bool)>,
@@ -37,7 +37,7 @@ impl LeaveAttempt {
             let why = "this host is a member of no cluster but its own";
             return Err(Refusal::Conflict(why.to_owned()));
         }
-        let (to_ask, why) = match host.machine.farewell(now) {
+        let (to_ask, why) = match host.machine.leave_request(now) {
             Ok(_) => {
                 (host.machine.heirs().into(), "no member is up that could take over its address ranges".to_owned())
             }
@@ -45,14 +45,14 @@ impl LeaveAttempt {
         };
         // A removed node has no ranges left to hand over.
         let removed = host.machine.removed_by().or(host.machine.disowned_by()).is_some();
-        Ok(LeaveAttempt { farewell: None, to_ask, asked: None, passed_over: 0, removed, why })
+        Ok(LeaveAttempt { leave_request: None, to_ask, asked: None, passed_over: 0, removed, why })
     }
 
     /// The next request. `None` if the host can leave, or nobody is left to ask.
     pub fn next(&mut self, host: &NodeState) -> Option<PeerRpc> {
         while !self.removed {
             let node = self.to_ask.pop_front()?;
-            let request = self.farewell.take().unwrap_or(ClusterState::ASK_HEIR);
+            let request = self.leave_request.take().unwrap_or(ClusterState::ASK_HEIR);
             if let Some((exchange, at)) = host.machine.contact(&node) {
                 self.asked = Some((node, matches!(request, RpcRequest::Leave(_))));
                 return Some(PeerRpc { exchange, at, request });
@@ -70,7 +70,7 @@ impl LeaveAttempt {
             Ok(RpcResponse::Refused(why)) => self.why = why,
             Ok(response) => {
                 // The entries may say that this host was removed. If not, the next member is asked.
-                let _ = host.machine.absorb(now, node, response);
+                let _ = host.machine.merge_entries(now, node, response);
                 self.removed = host.machine.removed_by().is_some();
             }
             Err(why) => {
@@ -87,9 +87,9 @@ impl LeaveAttempt {
             return self.to_ask.push_back(heir);
         }
         host.machine.hand_over(now, heir, is_informed);
-        match host.machine.farewell(now) {
+        match host.machine.leave_request(now) {
             Ok(request) => {
-                self.farewell = Some(request);
+                self.leave_request = Some(request);
                 self.to_ask.push_front(heir);
             }
             Err(why) => self.why = why,

@@ -32,7 +32,7 @@ impl NodeState {
         self.check_free_interface(id, attachment)?;
         let network = self.tables.network(&network.to_string())?.clone();
         if !new.allowed.is_empty() {
-            self.machine.check_additions("--allow-address").map_err(Refusal::Conflict)?;
+            self.machine.check_extension_support("--allow-address").map_err(Refusal::Conflict)?;
         }
         self.check_shared_ports(&new.published)?;
         self.remove_replaced_orphans(now, &network.id, new);
@@ -55,12 +55,12 @@ impl NodeState {
     pub fn open_gateway(&mut self, now: Now, id: &Id, mut ports: Vec<Published>) -> Result<(), Refusal> {
         let Some(old) = self.own_endpoint(id) else { return Ok(()) };
         self.check_many_ports(&ports)?;
-        let here = self.tables.ports_here();
+        let here = self.tables.local_ports();
         if let Some((port, holder)) = ports.iter().find_map(|p| Some((p, here.holder(p)?))) {
             let why = format!("port {port} is published by {holder} already: choose another");
             return Err(Refusal::Conflict(why));
         }
-        self.tables.settle_ports_here(&mut ports)?;
+        self.tables.assign_local_ports(&mut ports)?;
         self.check_shared_ports(&ports)?;
         if !old.default_route || !ports.is_empty() {
             let published = [old.published.clone(), ports].concat();
@@ -93,7 +93,7 @@ impl NodeState {
         let Some(port) = self.tables.published_elsewhere(ports) else { return Ok(()) };
         let number = port.published.unwrap_or_default();
         let what = format!("port {number}/{} on several hosts", port.protocol);
-        self.machine.check_additions(&what).map_err(Refusal::Conflict)
+        self.machine.check_extension_support(&what).map_err(Refusal::Conflict)
     }
 
     fn check_free_interface(&self, id: &Id, new: &Attachment) -> Result<(), Refusal> {
@@ -167,15 +167,15 @@ impl NodeState {
 
     /// Orphaned endpoints, as `(network, id, body)`: this node's entries without a record of their interface. They
     /// appear after a restore from a backup, when peers send this node its later entries back.
-    pub fn strays(&self) -> impl Iterator<Item = (Id, Id, &EndpointBody)> {
+    pub fn orphaned_endpoints(&self) -> impl Iterator<Item = (Id, Id, &EndpointBody)> {
         let own = self.machine.endpoints_at(self.machine.me());
-        let strays = own.filter(|(_, _, id, _)| !self.attachments.contains_key(id));
-        strays.map(|(_, network, id, body)| (network, id, body))
+        let orphans = own.filter(|(_, _, id, _)| !self.attachments.contains_key(id));
+        orphans.map(|(_, network, id, body)| (network, id, body))
     }
 
     /// Deletes the entry of an orphaned endpoint.
-    pub fn withdraw_stray(&mut self, now: Now, id: &Id) {
-        let network = self.strays().find(|(_, stray, _)| stray == id).map(|(network, ..)| network);
+    pub fn withdraw_orphan(&mut self, now: Now, id: &Id) {
+        let network = self.orphaned_endpoints().find(|(_, stray, _)| stray == id).map(|(network, ..)| network);
         if let Some(network) = network {
             records::write_endpoint(&mut self.machine, now, network, *id, None);
         }
@@ -185,14 +185,19 @@ impl NodeState {
     fn remove_replaced_orphans(&mut self, now: Now, network: &Id, new: &NewEndpoint) {
         let name = new.name.clone().unwrap_or_else(|| new.proposed_name());
         let is_same = |body: &EndpointBody| body.name == name || body.addresses.iter().any(|ip| new.ips.contains(ip));
-        let same = self.strays().filter(|(of, _, body)| of == network && is_same(body));
+        let same = self.orphaned_endpoints().filter(|(of, _, body)| of == network && is_same(body));
         for id in same.map(|(_, id, _)| id).collect::<Vec<Id>>() {
             records::write_endpoint(&mut self.machine, now, *network, id, None);
         }
     }
 
     /// The membership of a new endpoint in a service. Fails if the service is not on the network.
-    pub fn backing(&self, network: &Id, service: &Id, weight: Option<u16>) -> Result<ServiceMembership, Refusal> {
+    pub fn service_membership(
+        &self,
+        network: &Id,
+        service: &Id,
+        weight: Option<u16>,
+    ) -> Result<ServiceMembership, Refusal> {
         let service = self.tables.service(&service.to_string())?;
         if !service.is_on(network) {
             let network = &self.tables.network(&network.to_string())?.name;
@@ -202,7 +207,7 @@ impl NodeState {
                 service.name
             )));
         }
-        let standing = service.first_standing();
+        let standing = service.initial_health();
         Ok(ServiceMembership { service: service.id, weight: weight.unwrap_or(DEFAULT_BACKEND_WEIGHT), standing })
     }
 }

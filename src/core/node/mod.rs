@@ -147,7 +147,7 @@ pub struct UndoLog {
 }
 
 impl NodeState {
-    /// A host with an empty list of endpoints, networks and services. Call [`NodeState::follow_all`] to fill the
+    /// A host with an empty list of endpoints, networks and services. Call [`NodeState::rebuild_tables`] to fill the
     /// tables.
     pub fn new(machine: ClusterState, tables: Tables, attachments: BTreeMap<Id, Attachment>) -> NodeState {
         NodeState {
@@ -179,7 +179,7 @@ impl NodeState {
     }
 
     /// Fails if the cluster has removed this host.
-    pub fn check_belongs(&self) -> Result<(), Refusal> {
+    pub fn check_not_removed(&self) -> Result<(), Refusal> {
         match self.removed_by() {
             Some(by) => Err(Refusal::Conflict(removal_notice(&by))),
             None => Ok(()),

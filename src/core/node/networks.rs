@@ -109,7 +109,7 @@ impl NodeState {
 
     /// Removes a network that is not in use. Returns the network's name.
     pub fn remove_network(&mut self, now: Now, id: &Id) -> Result<String, Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         let network = self.tables.network(&id.to_string())?.clone();
         self.check_unused(now, &network)?;
         self.withdraw_network(now, id)?;
@@ -118,7 +118,7 @@ impl NodeState {
 
     /// Removes a network that its container engine knows to be unused.
     pub fn withdraw_network(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         self.note_vteps(id);
         self.machine.write(now, EntryKey::Network(*id), None);
         Ok(())
@@ -155,7 +155,7 @@ impl NodeState {
         id: &Id,
         revise: impl FnOnce(&mut NetworkRecord),
     ) -> Result<(), Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         let Some(network) = self.tables.get_network(id) else { return Ok(()) };
         let mut revised = network.clone();
         revise(&mut revised);

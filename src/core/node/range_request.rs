@@ -79,8 +79,8 @@ impl<T, F: FnMut(&mut NodeState, Now) -> IpamResult<T>> Allocation<F> {
 
     /// Runs the command, or returns the next request. The node's state changes only if the command succeeds.
     pub fn next(&mut self, host: &mut NodeState, now: Now) -> Result<AllocationStep<T>, Refusal> {
-        host.check_belongs()?;
-        host.machine.check_sole().map_err(Refusal::Conflict)?;
+        host.check_not_removed()?;
+        host.machine.check_not_cloned().map_err(Refusal::Conflict)?;
         if let RangeRequestStep::Refused(node, resource) = self.step
             && let Some((exchange, at)) = host.machine.contact(&node)
         {
@@ -110,7 +110,7 @@ impl<T, F: FnMut(&mut NodeState, Now) -> IpamResult<T>> Allocation<F> {
                 continue;
             }
             (peer.times, peer.ranges) = (peer.times + 1, ranges);
-            let mut request = machine.ask_for_share(resource, share.want).map_err(Refusal::Conflict)?;
+            let mut request = machine.request_range(resource, share.want).map_err(Refusal::Conflict)?;
             if let RpcRequest::Share { entries, .. } = &mut request {
                 entries.extend(transfers_to(host, *node, resource));
             }
@@ -140,7 +140,7 @@ impl<T, F: FnMut(&mut NodeState, Now) -> IpamResult<T>> Allocation<F> {
         let (RangeRequestStep::Asked(node, _) | RangeRequestStep::Fetching(node)) = step else { return None };
         let has_answered = answer.is_ok();
         let absorbed = match answer {
-            Ok(response) => host.machine.absorb(now, node, response),
+            Ok(response) => host.machine.merge_entries(now, node, response),
             Err(why) => Err(format!("no answer: {why}")),
         };
         let RangeRequestStep::Asked(_, resource) = step else { return None };

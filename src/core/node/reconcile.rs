@@ -29,7 +29,7 @@ impl NodeState {
             entries.extend(changed);
             // A copy of this node may be running, and must not write as it.
             let is_settled = self.unsettled.is_empty() && self.rules.is_settled();
-            if is_settled || self.machine.check_sole().is_err() || self.machine.removed_by().is_some() {
+            if is_settled || self.machine.check_not_cloned().is_err() || self.machine.removed_by().is_some() {
                 break;
             }
             self.settle(now);
@@ -120,7 +120,7 @@ impl NodeState {
     }
 
     /// Rebuilds the tables from the cluster's entries, after a start or a change of the cluster.
-    pub fn follow_all(&mut self, now: Now) {
+    pub fn rebuild_tables(&mut self, now: Now) {
         let stale: Vec<Id> = self.tables.networks().map(|n| n.id).collect();
         stale.iter().for_each(|id| self.tables.remove_network(id));
         let stale: Vec<Id> = self.tables.endpoints().map(|e| e.id).collect();
@@ -248,7 +248,7 @@ impl NodeState {
 
     fn presence(&self, now: Now, node: NodeId) -> NodePresence {
         let (machine, silent) = (&self.machine, self.machine.is_silent(now, &node));
-        let is_carried = (silent || machine.is_visible(now, &node)) && machine.has_its_address(&node);
+        let is_carried = (silent || machine.is_visible(now, &node)) && machine.holds_its_vtep(&node);
         NodePresence { vtep: machine.replica().node(&node).filter(|_| is_carried).map(|node| node.vtep), silent }
     }
 
@@ -286,7 +286,7 @@ impl NodeState {
         if is_named(found) {
             return Ok(found);
         }
-        match self.away_endpoints(now).find(|(_, e)| is_named(e)) {
+        match self.endpoints_of_silent_nodes(now).find(|(_, e)| is_named(e)) {
             None => Ok(found),
             Some((host, e)) => {
                 Err(Refusal::NotFound(format!("endpoint {} is on host {host}, which does not answer", e.name)))
@@ -316,7 +316,7 @@ impl NodeState {
     }
 
     /// The endpoints of unresponsive nodes, each with its node's name. The tables do not list them.
-    pub fn away_endpoints(&self, now: Now) -> impl Iterator<Item = (String, EndpointRecord)> {
+    pub fn endpoints_of_silent_nodes(&self, now: Now) -> impl Iterator<Item = (String, EndpointRecord)> {
         let machine = &self.machine;
         machine.endpoints_away(now).filter_map(|(node, network, id, body)| {
             let holder = EndpointLocation::Vtep(machine.replica().node(&node)?.vtep);

@@ -48,7 +48,7 @@ impl NodeState {
         name: &str,
         is_meant: impl Fn(&str, &Id) -> bool,
     ) -> Result<Option<Vec<Subject>>, Refusal> {
-        let away: Vec<EndpointRecord> = self.away_endpoints(now).map(|(_, endpoint)| endpoint).collect();
+        let away: Vec<EndpointRecord> = self.endpoints_of_silent_nodes(now).map(|(_, endpoint)| endpoint).collect();
         let by_engine = |e: &EndpointRecord| {
             name.len() >= MIN_SUBJECT_ID_DIGITS && e.container.as_ref().is_some_and(|id| id.starts_with(name))
         };

@@ -15,7 +15,7 @@ use crate::core::tables::{Id, Refusal};
 impl NodeState {
     /// Fails if a member would not obey rules.
     pub fn check_can_have_rules(&self) -> Result<(), Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         self.machine.check_level(Release::WITH_POLICY, "policy").map_err(Refusal::Conflict)
     }
 
@@ -72,7 +72,7 @@ impl NodeState {
         }
         // Rules can always be removed, also after a member was downgraded.
         if rules.iter().all(|rule| before.binary_search(rule).is_ok()) {
-            self.check_belongs()?;
+            self.check_not_removed()?;
         } else {
             self.check_can_have_rules()?;
             check_rule_count(rules.len())?;

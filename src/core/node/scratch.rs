@@ -72,7 +72,7 @@ impl RecordsCopy {
             machine.publish_vips(now, &network, &service, vips);
         }
         let mut host = NodeState::new(machine, Tables::new(0, self.underlay), BTreeMap::new());
-        host.follow_all(now);
+        host.rebuild_tables(now);
         for (subject, rules) in self.rules {
             // Concurrent changes can add up to more rules than one node may write. The subject then has none here.
             let _ = host.set_rules(now, &subject, &rules);

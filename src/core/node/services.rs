@@ -101,7 +101,7 @@ impl NodeState {
         check_list_lengths([("networks", service.networks.len()), ("aliases", service.aliases.len())])?;
         let mut service = service.clone();
         self.check_many_ports(&service.published)?;
-        self.tables.settle_ports(&service.id, &mut service.published)?;
+        self.tables.assign_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         for network in &service.networks {
             self.tables.network(&network.to_string())?;
@@ -121,7 +121,7 @@ impl NodeState {
         service.networks.retain(|id| !self.machine.replica().is_deleted(&EntryKey::Network(*id)));
         apply(self, &mut service, networks, update)?;
         self.check_many_ports(&service.published)?;
-        self.tables.settle_ports(&service.id, &mut service.published)?;
+        self.tables.assign_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         self.publish_service(now, service)
     }
@@ -145,10 +145,10 @@ impl NodeState {
         service: &ServiceRecord,
         vips: &BTreeMap<Id, BTreeSet<IpAddr>>,
     ) -> Result<(), Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         let mut service = service.clone();
         self.check_many_ports(&service.published)?;
-        self.tables.settle_ports(&service.id, &mut service.published)?;
+        self.tables.assign_ports(&service.id, &mut service.published)?;
         service.entry().check()?;
         records::write_service(&mut self.machine, now, service.id, Some(&service));
         for network in &service.networks {
@@ -160,7 +160,7 @@ impl NodeState {
 
     /// Removes a service. The service's endpoints stay attached.
     pub fn remove_service(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
-        self.check_belongs()?;
+        self.check_not_removed()?;
         records::write_service(&mut self.machine, now, *id, None);
         Ok(())
     }
@@ -172,7 +172,7 @@ impl NodeState {
             return Ok(());
         }
         let what = format!("publishing more than {PORTS_PER_ENTRY} ports");
-        self.machine.check_additions(&what).map_err(Refusal::Conflict)
+        self.machine.check_extension_support(&what).map_err(Refusal::Conflict)
     }
 }
 

@@ -52,7 +52,7 @@ fn start(n: u8, entries: Vec<SignedEntry>) -> NodeState {
     let machine = ClusterState::new(NOW, start, [n; 32], [n; 16]);
     let underlay = LocalUnderlay { vtep: node(n).vtep, mtu: 1500 };
     let mut host = NodeState::new(machine, Tables::new(7, underlay), BTreeMap::new());
-    host.follow_all(NOW);
+    host.rebuild_tables(NOW);
     host
 }
 
@@ -142,11 +142,11 @@ fn the_address_of_a_lost_hosts_container_is_refused_by_the_containers_name() {
     let network = create(&mut first, "web", "10.1.0.0/24");
     let endpoint = attach(&mut first, &network, 1);
     let mut host = start(2, first.machine.replica().entries().cloned().collect());
-    assert_eq!(host.away_endpoints(NOW).count(), 0);
+    assert_eq!(host.endpoints_of_silent_nodes(NOW).count(), 0);
     let later = NOW + Duration::from_secs(60);
     host.show_nodes(later);
     assert_eq!(host.tables.endpoints().count(), 0);
-    let away: Vec<_> = host.away_endpoints(later).map(|(host, e)| (host, e.id)).collect();
+    let away: Vec<_> = host.endpoints_of_silent_nodes(later).map(|(host, e)| (host, e.id)).collect();
     assert_eq!(away, [("n1".to_owned(), endpoint.id)]);
     let other = EndpointRecord { id: Id([0xc1; 32]), name: "other".into(), ..endpoint.clone() };
     host.tables.put_endpoint(other);
@@ -252,7 +252,7 @@ fn an_endpoint_without_an_interface_waits_for_its_container() {
     let (lost, kept) = (attach(&mut host, &network, 1), attach(&mut host, &network, 2));
     host.attachments.remove(&lost.id);
     host.attachments.insert(Id([9; 32]), attachment("eth9"));
-    host.follow_all(NOW);
+    host.rebuild_tables(NOW);
     host.release_incomplete();
     let changes = host.follow(NOW);
     assert_eq!(changes.attachments, [Id([9; 32])].into());
@@ -260,9 +260,9 @@ fn an_endpoint_without_an_interface_waits_for_its_container() {
     let here: Vec<&EndpointRecord> = host.tables.endpoints().collect();
     assert_eq!(here, [&kept]);
     assert_eq!(here[0].holder, EndpointLocation::Here);
-    assert_eq!(host.strays().map(|(_, id, _)| id).collect::<Vec<_>>(), [lost.id]);
+    assert_eq!(host.orphaned_endpoints().map(|(_, id, _)| id).collect::<Vec<_>>(), [lost.id]);
     assert_eq!(attach(&mut host, &network, 1).addresses, lost.addresses);
-    assert_eq!((host.strays().count(), host.machine.endpoints().count()), (0, 2));
+    assert_eq!((host.orphaned_endpoints().count(), host.machine.endpoints().count()), (0, 2));
 }
 
 /// A resolver outside could have the names of other parties' machines.
@@ -278,7 +278,7 @@ fn nobody_outside_is_asked_for_names_on_a_silent_host() {
     host.show_nodes(NOW + Duration::from_secs(3600));
     assert_eq!(host.tables.endpoints().count(), 1, "the other is hidden");
     let view = DnsView::new(host.tables.zones().into_values().collect(), host.tables.subnets());
-    let view = view.knowing(host.tables.known_names());
+    let view = view.with_names(host.tables.known_names());
     let asked = |name: &[u8]| {
         let header = [0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         let query = [&header[..], name, &[0, 0, 1, 0, 1]].concat();
@@ -300,7 +300,7 @@ fn stored_names_that_differ_only_in_case_stay() {
     host.revise_network(NOW, &network, |network| network.internal = true).unwrap();
     let renamed = host.revise_network(NOW, &network, |network| network.name = "Web".into());
     assert!(renamed.unwrap_err().to_string().contains("network WEB exists already"));
-    assert_eq!(host.tables.network_namesakes().len(), 1);
+    assert_eq!(host.tables.network_name_conflicts().len(), 1);
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn an_entry_with_the_id_of_another_hosts_endpoint_does_not_remove_it() {
     for written in [Some(&copy), None] {
         records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, written);
         let entries = other.machine.replica().entries().cloned().collect();
-        first.machine.absorb(NOW, other.machine.me(), RpcResponse::Entries(entries)).unwrap();
+        first.machine.merge_entries(NOW, other.machine.me(), RpcResponse::Entries(entries)).unwrap();
         assert_eq!(first.machine.endpoints().count(), 1 + usize::from(written.is_some()));
         first.follow(NOW);
         assert_eq!(first.tables.get_endpoint(&endpoint.id), Some(&endpoint));

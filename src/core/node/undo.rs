@@ -47,7 +47,7 @@ impl NodeState {
     pub fn put_back(&mut self, now: Now, before: UndoLog) {
         if let Some(machine) = before.machine {
             self.machine = *machine;
-            self.follow_all(now);
+            self.rebuild_tables(now);
         }
         self.machine.put_back(now, before.entries);
         for (id, attachment) in before.attachments {

@@ -33,7 +33,7 @@ pub(super) struct PlanCache {
     /// By network. They are not invalidated, but follow each change of an endpoint.
     pub(super) lookups: BTreeMap<Id, NetworkLookups>,
     /// The VTEP of each address on non-internal networks, while ports are published. It follows each change, too.
-    pub(super) callers: Option<RankedMap<IpAddr, IpAddr>>,
+    pub(super) hairpin_clients: Option<RankedMap<IpAddr, IpAddr>>,
 }
 
 /// The names of one service on one network.
@@ -83,8 +83,8 @@ impl PlanCache {
     pub(super) fn touch_endpoint(&mut self, endpoint: Option<&EndpointRecord>) {
         let Some(endpoint) = endpoint else { return };
         self.touch_network(&endpoint.network);
-        if let Some(backing) = &endpoint.service {
-            self.touch_backends(&backing.service);
+        if let Some(membership) = &endpoint.service {
+            self.touch_backends(&membership.service);
         }
         if let Some(published) = self.published.as_mut().filter(|_| !endpoint.published.is_empty()) {
             published.stale.insert(endpoint.id);

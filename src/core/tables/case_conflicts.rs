@@ -8,14 +8,14 @@ use crate::core::compact::CollectBTree;
 
 impl Tables {
     /// Networks whose names differ only in case, in pairs.
-    pub fn network_namesakes(&self) -> Vec<(&str, &str)> {
+    pub fn network_name_conflicts(&self) -> Vec<(&str, &str)> {
         let names = || self.networks().map(|n| ((), n.name.as_str()));
         pairs(names).into_iter().map(|((), one, other)| (one, other)).collect()
     }
 
     /// Pairs of endpoints whose names differ only in case, after the id of their network.
-    pub fn endpoint_namesakes(&self) -> Vec<(Id, &str, &str)> {
-        pairs(|| self.endpoints.possible_namesakes().filter(|e| !e.silent).map(|e| (e.network, e.name.as_str())))
+    pub fn endpoint_name_conflicts(&self) -> Vec<(Id, &str, &str)> {
+        pairs(|| self.endpoints.possible_name_conflicts().filter(|e| !e.silent).map(|e| (e.network, e.name.as_str())))
     }
 }
 

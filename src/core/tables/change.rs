@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
-use super::lookups::{LookupChange, change_callers};
+use super::lookups::{LookupChange, change_hairpin_clients};
 use super::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, Refusal, ServiceRecord, Tables};
 use crate::core::plan::{self, PortId};
 
@@ -24,7 +24,7 @@ impl Tables {
         let is_used = self.endpoints.of_network(*id).next().is_some();
         if is_used && self.networks.get(id).map(|network| network.internal) != internal {
             self.endpoints.of_network(*id).for_each(|endpoint| self.cache.touch_endpoint(Some(endpoint)));
-            self.cache.callers = None;
+            self.cache.hairpin_clients = None;
         }
     }
 
@@ -45,8 +45,8 @@ impl Tables {
             lookups.change(change, endpoint, self.ports.get(id).copied());
         }
         let is_open = self.networks.get(&endpoint.network).is_some_and(|network| !network.internal);
-        if let Some(callers) = self.cache.callers.as_mut().filter(|_| is_open) {
-            change_callers(callers, change, endpoint, self.underlay.vtep);
+        if let Some(hairpin_clients) = self.cache.hairpin_clients.as_mut().filter(|_| is_open) {
+            change_hairpin_clients(hairpin_clients, change, endpoint, self.underlay.vtep);
         }
     }
 
@@ -171,7 +171,7 @@ impl Tables {
     /// Changes this host's VTEP and MTU.
     pub fn set_underlay(&mut self, underlay: LocalUnderlay) {
         self.underlay = underlay;
-        self.cache.callers = None;
+        self.cache.hairpin_clients = None;
         self.cache.networks.clear();
     }
 

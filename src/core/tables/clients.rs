@@ -18,7 +18,7 @@ pub struct ClientShards {
 
 impl ClientShards {
     /// The common shard has the host's processes, and clients from other networks.
-    pub fn group_of(&self, vni: Vni, client: IpAddr) -> ShardId {
+    pub fn shard_of(&self, vni: Vni, client: IpAddr) -> ShardId {
         let allowed = || {
             let fitting = self.allowed.iter().filter(|(on, net, _)| *on == vni && net.contains(&client));
             fitting.max_by_key(|(_, net, _)| net.prefix_len()).map(|(_, _, shard)| shard)

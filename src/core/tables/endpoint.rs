@@ -93,7 +93,7 @@ impl EndpointRecord {
 
     /// Whether the endpoint takes new flows as a backend of its service.
     pub fn takes_flows(&self, service: &ServiceRecord) -> bool {
-        self.service.as_ref().is_some_and(|backing| service.can_use(&self.id, backing))
+        self.service.as_ref().is_some_and(|membership| service.can_use(&self.id, membership))
     }
 
     /// The single addresses in a network's subnets that the endpoint may use besides its own.

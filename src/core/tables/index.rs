@@ -28,7 +28,7 @@ pub(super) struct EndpointIndex {
     /// Only networks that have endpoints. The network may be unknown.
     networks: BTreeMap<Id, NetworkEndpoints>,
     /// Networks, paired with a hash that the names of several endpoints have.
-    namesakes: BTreeSet<(Id, u32)>,
+    name_conflicts: BTreeSet<(Id, u32)>,
 }
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ impl EndpointIndex {
             here: BTreeSet::new(),
             publishers: BTreeSet::new(),
             networks: BTreeMap::new(),
-            namesakes: BTreeSet::new(),
+            name_conflicts: BTreeSet::new(),
         }
     }
 
@@ -106,8 +106,8 @@ impl EndpointIndex {
     }
 
     /// Includes all endpoints that have the name of another one on their network, in any case.
-    pub(super) fn possible_namesakes(&self) -> impl Iterator<Item = &EndpointRecord> {
-        self.namesakes.iter().flat_map(|(network, hash)| self.with_hash(*network, *hash))
+    pub(super) fn possible_name_conflicts(&self) -> impl Iterator<Item = &EndpointRecord> {
+        self.name_conflicts.iter().flat_map(|(network, hash)| self.with_hash(*network, *hash))
     }
 
     pub(super) fn by_address(&self, network: &Id) -> Option<&EndpointsByAddress> {
@@ -145,7 +145,7 @@ impl EndpointIndex {
             vteps: BTreeMap::new(),
         });
         on.by_id.insert(endpoint.clone(), |other| other.id.cmp(&id));
-        self.namesakes.extend(on.with_hash(hash).next().map(|_| (endpoint.network, hash)));
+        self.name_conflicts.extend(on.with_hash(hash).next().map(|_| (endpoint.network, hash)));
         on.by_name.insert((hash, endpoint.clone()), |(its_hash, other)| (*its_hash, other.id).cmp(&(hash, id)));
         endpoint.addresses.iter().for_each(|ip| on.by_address.claim(*ip, rank(&endpoint), endpoint.clone()));
         match endpoint.holder {
@@ -159,8 +159,8 @@ impl EndpointIndex {
     pub(super) fn remove(&mut self, id: &Id) -> bool {
         let Some(endpoint) = self.by_id.remove(|other| other.id.cmp(id)) else { return false };
         let hash = self.hash_of(&endpoint.name);
-        if let Some(backing) = &endpoint.service {
-            self.backends.remove(&(backing.service, *id));
+        if let Some(membership) = &endpoint.service {
+            self.backends.remove(&(membership.service, *id));
         }
         self.here.remove(id);
         self.publishers.remove(id);
@@ -168,7 +168,7 @@ impl EndpointIndex {
         on.by_id.remove(|other| other.id.cmp(id));
         on.by_name.remove(|(its_hash, other)| (*its_hash, other.id).cmp(&(hash, *id)));
         if on.with_hash(hash).nth(1).is_none() {
-            self.namesakes.remove(&(endpoint.network, hash));
+            self.name_conflicts.remove(&(endpoint.network, hash));
         }
         endpoint.addresses.iter().for_each(|ip| on.by_address.withdraw(*ip, rank(&endpoint), endpoint.clone()));
         if let EndpointLocation::Vtep(vtep) = endpoint.holder

@@ -52,8 +52,8 @@ impl NetworkLookups {
 }
 
 /// Changes the table of containers that may connect to published ports. `own` is this host's VTEP.
-pub(super) fn change_callers(
-    callers: &mut RankedMap<IpAddr, IpAddr>,
+pub(super) fn change_hairpin_clients(
+    hairpin_clients: &mut RankedMap<IpAddr, IpAddr>,
     change: LookupChange,
     endpoint: &EndpointRecord,
     own: IpAddr,
@@ -64,8 +64,8 @@ pub(super) fn change_callers(
     };
     for ip in &endpoint.addresses {
         match change {
-            LookupChange::Add => callers.claim(*ip, 0, vtep),
-            LookupChange::Remove => callers.withdraw(*ip, 0, vtep),
+            LookupChange::Add => hairpin_clients.claim(*ip, 0, vtep),
+            LookupChange::Remove => hairpin_clients.withdraw(*ip, 0, vtep),
         }
     }
 }

@@ -183,7 +183,7 @@ impl Neighborhood for RecordedNeighborhood<'_> {
         let (tables, network, seed) = (self.tables, &self.network.id, self.tables.seed);
         let endpoint = tables.endpoint_at(network, ip);
         let service = match endpoint {
-            Some(endpoint) => endpoint.service.as_ref().and_then(|backing| tables.get_service(&backing.service)),
+            Some(endpoint) => endpoint.service.as_ref().and_then(|membership| tables.get_service(&membership.service)),
             None => tables.vip_holders(network).get(&ip).copied(),
         };
         let own = endpoint.into_iter().flat_map(|e| endpoint_tags(seed, e, tables.labels_of(&e.id)).own);

@@ -52,7 +52,7 @@ impl PolicyState {
         &self,
         endpoint: &EndpointRecord,
     ) -> impl Iterator<Item = (&Subject, &Arc<RuleSet>)> + use<'_> {
-        let service = endpoint.service.as_ref().map(|backing| Subject::Service(backing.service));
+        let service = endpoint.service.as_ref().map(|membership| Subject::Service(membership.service));
         let labels = self.labels.get(&endpoint.id).filter(|_| self.has_label_rules()).into_iter().flatten();
         let labels = labels.map(|(key, value)| Subject::Label(key.clone(), value.clone()));
         let subjects = [Subject::Endpoint(endpoint.id)].into_iter().chain(service).chain(labels);
@@ -72,6 +72,6 @@ impl PolicyState {
 pub(super) fn endpoint_tags(seed: u64, endpoint: &EndpointRecord, labels: Option<&Labels>) -> EndpointTags {
     let names = [&endpoint.name].into_iter().chain(&endpoint.aliases).map(|name| PeerTag::name(seed, name));
     let labels = labels.into_iter().flatten().map(|(key, value)| PeerTag::label(seed, key, value));
-    let service = endpoint.service.as_ref().map(|backing| backing.service.0);
+    let service = endpoint.service.as_ref().map(|membership| membership.service.0);
     EndpointTags { own: names.chain(labels).collect(), service }
 }

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 
 use super::cache::NetworkRuntime;
 use super::index::rank;
-use super::lookups::{LookupChange, NetworkLookups, change_callers};
+use super::lookups::{LookupChange, NetworkLookups, change_hairpin_clients};
 use super::{Id, NetworkRecord, Tables};
 use crate::core::collections::ranked_map::RankedMap;
 use crate::core::compact::{CollectBTree, OrderBy};
@@ -29,12 +29,12 @@ impl Tables {
             .with_port_owners(self.ports.iter().map(|(id, port)| (*port, id.0)))
             .with_hidden(self.hidden.clone())
             .with_partial_checksums(self.partial_checksums.iter().copied().filter(|_| !self.completes_checksums));
-        if self.entrances().is_empty() {
-            self.cache.callers = None;
+        if self.ingress_networks().is_empty() {
+            self.cache.hairpin_clients = None;
             return plan;
         }
-        let callers = self.cache.callers.take().unwrap_or_else(|| self.callers());
-        plan.with_caller_table(self.cache.callers.insert(callers).clone())
+        let hairpin_clients = self.cache.hairpin_clients.take().unwrap_or_else(|| self.hairpin_clients());
+        plan.with_hairpin_table(self.cache.hairpin_clients.insert(hairpin_clients).clone())
     }
 
     /// Sets the VTEPs of the nodes that take partial TCP checksums. Returns whether they have changed.
@@ -76,13 +76,13 @@ impl Tables {
     }
 
     /// The addresses of all containers on non-internal networks, each with the VTEP of its host.
-    fn callers(&self) -> RankedMap<IpAddr, IpAddr> {
-        let mut callers = RankedMap::new(self.seed);
+    fn hairpin_clients(&self) -> RankedMap<IpAddr, IpAddr> {
+        let mut hairpin_clients = RankedMap::new(self.seed);
         let open = self.networks().filter(|network| !network.internal);
         for endpoint in open.flat_map(|network| self.endpoints.of_network(network.id)) {
-            change_callers(&mut callers, LookupChange::Add, endpoint, self.underlay.vtep);
+            change_hairpin_clients(&mut hairpin_clients, LookupChange::Add, endpoint, self.underlay.vtep);
         }
-        callers
+        hairpin_clients
     }
 
     /// The DNS zones of all networks in the plan, by the network's id. Zones that have not changed
@@ -158,7 +158,7 @@ impl Tables {
     fn local_networks(&self) -> Vec<&NetworkRecord> {
         let endpoints = self.ports.keys().filter_map(|id| self.endpoints.get(id));
         let mut ids: BTreeSet<&Id> = endpoints.map(|e| &e.network).into_set();
-        ids.extend(self.entrances());
+        ids.extend(self.ingress_networks());
         let mut networks: Vec<&NetworkRecord> = ids.into_iter().filter_map(|id| self.networks.get(id)).collect();
         networks.order_by_key(|n| (n.vni, !n.encrypted(), &n.id));
         networks

@@ -25,12 +25,12 @@ use crate::core::plan::{IngressTarget, PublishedPorts};
 impl Tables {
     /// All published ports, each with the sockets to open on this host. Ports without a ready
     /// container are closed, so that clients are refused at once.
-    pub fn openings(&mut self, own: &[InterfaceAddress]) -> Vec<PublishedPortState> {
+    pub fn published_port_states(&mut self, own: &[InterfaceAddress]) -> Vec<PublishedPortState> {
         let ready = self.ready_vips();
         let mut owners: Vec<PortPublisher<'_>> = self.publishers().collect();
         owners.order_by_key(|owner| owner.age());
         let standby = self.standby_endpoints();
-        let mut openings = Vec::new();
+        let mut port_states = Vec::new();
         for owner in owners {
             let network = self.ingress_network_of(owner);
             let targets = [PublishMode::Ingress, PublishMode::Host].map(|mode| {
@@ -44,30 +44,30 @@ impl Tables {
                     Some(active) => Err(PortClosedReason::OtherNetwork(active.name.clone())),
                     None => bindings(port, network, targets, own),
                 };
-                openings.push((owner, PublishedPortState { owner: *owner.id(), port: port.clone(), bindings }));
+                port_states.push((owner, PublishedPortState { owner: *owner.id(), port: port.clone(), bindings }));
             }
         }
-        conflicts::resolve_conflicts(&mut openings);
-        openings.into_iter().map(|(_, opening)| opening).collect()
+        conflicts::resolve_conflicts(&mut port_states);
+        port_states.into_iter().map(|(_, port_state)| port_state).collect()
     }
 
     /// The targets of ports whose service has no ready container. Containers can still end their existing
     /// connections there, and new ones are refused.
     fn idle_bindings<'a>(
         &self,
-        openings: &'a [PublishedPortState],
+        port_states: &'a [PublishedPortState],
         own: &[InterfaceAddress],
     ) -> Vec<(&'a PublishedPortState, Vec<(ListenSocket, IngressTarget)>)> {
         let mut all = Vec::new();
-        for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
-            let is_idle = |opening: &&PublishedPortState| opening.bindings == Err(PortClosedReason::Idle);
+        for of_owner in port_states.chunk_by(|a, b| a.owner == b.owner) {
+            let is_idle = |port_state: &&PublishedPortState| port_state.bindings == Err(PortClosedReason::Idle);
             let service = of_owner.iter().find(is_idle).and_then(|o| self.services.get(&o.owner));
             let Some(service) = service else { continue };
             let Some(network) = self.ingress_network_of(PortPublisher::Service(service)) else { continue };
             let vips: Vec<IpAddr> = self.vips(&service.id, &network.id).copied().collect();
-            all.extend(of_owner.iter().filter(is_idle).map(|opening| {
-                let places = bind_addresses(opening.port.bind.as_ref(), own);
-                (opening, sockets_with_targets(network, &opening.port, &places, &vips))
+            all.extend(of_owner.iter().filter(is_idle).map(|port_state| {
+                let places = bind_addresses(port_state.port.bind.as_ref(), own);
+                (port_state, sockets_with_targets(network, &port_state.port, &places, &vips))
             }));
         }
         all
@@ -76,13 +76,13 @@ impl Tables {
     /// The UDP sockets that are closed only because their containers' hosts are unreachable.
     pub fn suspended_udp_bindings(
         &self,
-        openings: &[PublishedPortState],
+        port_states: &[PublishedPortState],
         own: &[InterfaceAddress],
     ) -> Vec<(ListenSocket, IngressTarget)> {
         let mut all = Vec::new();
-        for of_owner in openings.chunk_by(|a, b| a.owner == b.owner) {
-            let is_idle = |opening: &&PublishedPortState| {
-                opening.port.protocol == Protocol::Udp && opening.bindings == Err(PortClosedReason::Idle)
+        for of_owner in port_states.chunk_by(|a, b| a.owner == b.owner) {
+            let is_idle = |port_state: &&PublishedPortState| {
+                port_state.port.protocol == Protocol::Udp && port_state.bindings == Err(PortClosedReason::Idle)
             };
             let idle = of_owner.iter().find(is_idle);
             let Some((network, targets)) = idle.and_then(|o| self.unreachable_targets(&o.owner)) else {
@@ -152,27 +152,27 @@ impl Tables {
     /// unspecified address stands for all addresses of all hosts.
     pub fn called(
         &self,
-        openings: &[PublishedPortState],
+        port_states: &[PublishedPortState],
         own: &[InterfaceAddress],
     ) -> BTreeMap<(SocketAddr, u8), IngressTarget> {
         let number = |port: &Published| (port.protocol, port.published);
         // Other hosts forward these ports to containers of their own, or nowhere.
-        let of_hosts = openings.iter().filter(|o| o.port.mode == PublishMode::Host);
+        let of_hosts = port_states.iter().filter(|o| o.port.mode == PublishMode::Host);
         let of_hosts = of_hosts.map(|o| number(&o.port)).into_set();
-        let idle = self.idle_bindings(openings, own).into_iter();
-        let open = openings.iter().filter_map(|o| Some((o, o.bindings.clone().ok()?)));
+        let idle = self.idle_bindings(port_states, own).into_iter();
+        let open = port_states.iter().filter_map(|o| Some((o, o.bindings.clone().ok()?)));
         let mut called = BTreeMap::new();
         // If two services have published one port, the open one has it.
-        for (opening, bindings) in idle.chain(open) {
+        for (port_state, bindings) in idle.chain(open) {
             for (binding, to) in &bindings {
-                let here = of_hosts.contains(&number(&opening.port)) && binding.at.ip().is_unspecified();
+                let here = of_hosts.contains(&number(&port_state.port)) && binding.at.ip().is_unspecified();
                 let own = own.iter().map(|(_, ip)| *ip).filter(|_| here);
                 let own = own.filter(|ip| ip.is_ipv6() == binding.at.is_ipv6());
                 let places: Vec<IpAddr> = if here { own.collect() } else { vec![binding.at.ip()] };
                 called.extend(places.iter().map(|ip| (binding.called_at(*ip), *to)));
             }
         }
-        let elsewhere = openings.iter().filter_map(|o| self.remote_hairpin_targets(o)).flatten();
+        let elsewhere = port_states.iter().filter_map(|o| self.remote_hairpin_targets(o)).flatten();
         called.extend(elsewhere.map(|(binding, to)| (binding.called_at(binding.at.ip()), to)));
         called
     }
@@ -197,7 +197,7 @@ impl Tables {
     }
 
     /// The ingress networks. They are in every host's plan, because outside clients may enter at any host.
-    pub fn entrances(&self) -> BTreeSet<&Id> {
+    pub fn ingress_networks(&self) -> BTreeSet<&Id> {
         let everywhere =
             |owner: &PortPublisher<'_>| owner.published().iter().any(|port| port.mode == PublishMode::Ingress);
         let owners = self.publishers().filter(everywhere);
@@ -262,14 +262,14 @@ impl Tables {
     }
 
     /// The hairpin targets for another host's port, if each host forwards that port to a different container.
-    fn remote_hairpin_targets(&self, opening: &PublishedPortState) -> Option<Vec<(ListenSocket, IngressTarget)>> {
-        if !matches!(opening.bindings, Err(PortClosedReason::Shared(_) | PortClosedReason::Elsewhere(_))) {
+    fn remote_hairpin_targets(&self, port_state: &PublishedPortState) -> Option<Vec<(ListenSocket, IngressTarget)>> {
+        if !matches!(port_state.bindings, Err(PortClosedReason::Shared(_) | PortClosedReason::Elsewhere(_))) {
             return None;
         }
-        let endpoint = self.endpoints.get(&opening.owner)?;
+        let endpoint = self.endpoints.get(&port_state.owner)?;
         let EndpointLocation::Vtep(vtep) = endpoint.holder else { return None };
         let network = self.network_of(endpoint)?;
-        let at_vtep = opening.port.bind.as_ref().is_none_or(|bind| bind.covers(vtep));
-        at_vtep.then(|| sockets_with_targets(network, &opening.port, &[vtep], &endpoint.addresses))
+        let at_vtep = port_state.port.bind.as_ref().is_none_or(|bind| bind.covers(vtep));
+        at_vtep.then(|| sockets_with_targets(network, &port_state.port, &[vtep], &endpoint.addresses))
     }
 }

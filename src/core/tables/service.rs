@@ -195,11 +195,11 @@ impl ServiceRecord {
     }
 
     /// An endpoint's effective weight; 0 means no new flows.
-    pub fn weight_of(&self, endpoint: &Id, backing: &ServiceMembership) -> u16 {
+    pub fn weight_of(&self, endpoint: &Id, membership: &ServiceMembership) -> u16 {
         if self.engine.stopping.contains(&EngineServiceState::key(endpoint)) {
             return 0;
         }
-        self.weights.get(endpoint).copied().unwrap_or(backing.weight)
+        self.weights.get(endpoint).copied().unwrap_or(membership.weight)
     }
 
     /// The aliases on one network.
@@ -208,12 +208,12 @@ impl ServiceRecord {
     }
 
     /// Whether an endpoint takes new flows.
-    pub fn can_use(&self, endpoint: &Id, backing: &ServiceMembership) -> bool {
-        backing.standing.is_usable(self.weight_of(endpoint, backing))
+    pub fn can_use(&self, endpoint: &Id, membership: &ServiceMembership) -> bool {
+        membership.standing.is_usable(self.weight_of(endpoint, membership))
     }
 
     /// The first state of a newly attached endpoint.
-    pub fn first_standing(&self) -> BackendHealth {
+    pub fn initial_health(&self) -> BackendHealth {
         if self.health.is_some() { BackendHealth::Starting } else { BackendHealth::Ready }
     }
 }

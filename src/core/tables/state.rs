@@ -92,7 +92,7 @@ impl Tables {
     }
 
     /// The traffic counters of an encrypted network; `None` if there is no such network.
-    pub fn ledger(&self, network: &Id) -> Option<EncryptionStats> {
+    pub fn encryption_counters(&self, network: &Id) -> Option<EncryptionStats> {
         let encrypted = self.networks.get(network).is_some_and(NetworkRecord::encrypted);
         encrypted.then(|| self.runtime.get(network).map(|l| l.counters.read()).unwrap_or_default())
     }

@@ -304,9 +304,9 @@ fn names_that_differ_only_in_case_are_the_same() {
     assert_eq!(tables.network("Web").unwrap().id, id(1));
     assert_eq!(tables.endpoint("CaP").unwrap().id, id(10));
     // Version 0.1 has stored such pairs.
-    assert_eq!(tables.endpoint_namesakes(), []);
+    assert_eq!(tables.endpoint_name_conflicts(), []);
     tables.put_endpoint(remote(1, 14, "CAP", &["10.1.0.9"], "192.0.2.2"));
-    assert_eq!(tables.endpoint_namesakes(), [(id(1), "cap", "CAP")]);
+    assert_eq!(tables.endpoint_name_conflicts(), [(id(1), "cap", "CAP")]);
     assert_eq!(tables.endpoint("CAP").unwrap().id, id(14));
     assert_eq!(tables.endpoint("cap").unwrap().id, id(10));
     let stored = tables.network("web").unwrap().clone();

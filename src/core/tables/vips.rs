@@ -120,10 +120,10 @@ impl Tables {
     fn backends_at(&self, service: &ServiceRecord, network: &Id, ipv4: bool) -> Vec<VipBackend> {
         let here = |e: &&EndpointRecord| e.network == *network && self.is_made(e);
         let backend = |e: &EndpointRecord| {
-            let backing = e.service.as_ref()?;
+            let membership = e.service.as_ref()?;
             let ip = *e.addresses.iter().find(|ip| ip.is_ipv4() == ipv4)?;
-            let weight = service.weight_of(&e.id, backing);
-            let standing = match backing.standing {
+            let weight = service.weight_of(&e.id, membership);
+            let standing = match membership.standing {
                 _ if !self.is_reachable(e) => BackendHealth::Silent,
                 BackendHealth::Ready if self.is_drained(e) => BackendHealth::Draining,
                 standing => standing,
@@ -136,7 +136,7 @@ impl Tables {
 
 /// Whether a backend's container runs and is not being stopped, whatever its health.
 fn is_running(endpoint: &EndpointRecord) -> bool {
-    endpoint.service.as_ref().is_some_and(|backing| backing.standing != BackendHealth::Draining)
+    endpoint.service.as_ref().is_some_and(|membership| membership.standing != BackendHealth::Draining)
 }
 
 /// Keeps only addresses that can be virtual IPs of a network. Other hosts never choose the

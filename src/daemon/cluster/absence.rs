@@ -73,7 +73,7 @@ impl Control {
         let policies: Vec<_> = endpoints.iter().map(|(endpoint, _)| self.lock().host.policy_of(&endpoint.id)).collect();
         let joined = self.change(|state| {
             let tag = token.tag().0;
-            self.start_anew(state, StoredIdentity { tag, ..newcomer }, entries)
+            self.restart_cluster_state(state, StoredIdentity { tag, ..newcomer }, entries)
         });
         if let Err(e) = joined {
             self.restore(Vec::new());

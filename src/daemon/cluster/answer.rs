@@ -22,7 +22,7 @@ impl Control {
             matches!(request, Share { .. } | Events { .. } | Routes | Question(_) | Drain { .. } | Detach { .. });
         let work = has_work.then(|| request.clone());
         let (response, removal) = self.change_nowait(|state| {
-            state.cluster.diagnoses.callers.insert(peer, (source, self.now()));
+            state.cluster.diagnoses.last_requests.insert(peer, (source, self.now()));
             let response = state.host.machine.request(self.now(), peer, request);
             let begun = leaves && response == RpcResponse::Done;
             (response, begun.then(|| state.cluster.await_removal()))
@@ -61,11 +61,11 @@ impl Control {
             return answer;
         }
         // The handshake has proven the key. The request must name the same key.
-        let RpcRequest::Join { exchange: said, entries } = &request else {
+        let RpcRequest::Join { exchange: x25519_key, entries } = &request else {
             return RpcResponse::Refused("a host that is no member may only ask to join".to_owned());
         };
         let author = entries.first().map(|e| e.author);
-        let (true, Some(newcomer)) = (*said == exchange, author) else {
+        let (true, Some(newcomer)) = (*x25519_key == exchange, author) else {
             return RpcResponse::Refused("the join request has no entry, or not the handshake's key".to_owned());
         };
         let (own, admits) = {

@@ -225,7 +225,7 @@ impl Control {
             }
             cluster.stored_identity.tag = cluster.tag.0;
             state.host.machine.set_waiting(false);
-            state.journal.write_anew();
+            state.journal.rewrite_all_entries();
             Ok(())
         })?;
         tracing::info!("set up the cluster of the configuration");

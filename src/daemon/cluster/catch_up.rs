@@ -33,7 +33,7 @@ impl Control {
         &self,
         reference: &str,
     ) -> Result<(DaemonStateGuard<'_>, NetworkRecord), Error> {
-        let state = self.lock_knowing(|state| is_known(state, reference));
+        let state = self.lock_caught_up(|state| is_known(state, reference));
         let network = state.host.tables.network(reference)?.clone();
         Ok((state, network))
     }
@@ -45,7 +45,7 @@ impl Control {
         reference: &str,
         on: Option<&Id>,
     ) -> Result<(DaemonStateGuard<'_>, ServiceRecord), Error> {
-        let state = self.lock_knowing(|state| match state.host.tables.service(reference) {
+        let state = self.lock_caught_up(|state| match state.host.tables.service(reference) {
             Ok(service) => on.is_none_or(|network| service.is_on(network)),
             Err(refusal) => !matches!(refusal, Refusal::NotFound(_)),
         });
@@ -56,12 +56,12 @@ impl Control {
     /// Finds a service's id, after comparing tables with others. A change must start from the
     /// latest record, or it would undo another host's change.
     pub(in crate::daemon) fn latest_service(&self, reference: &str) -> Result<Id, Error> {
-        let state = self.lock_knowing(|_| false);
+        let state = self.lock_caught_up(|_| false);
         Ok(state.host.tables.service(reference)?.id)
     }
 
     /// Locks the state. If `known` is false, compares tables with other hosts first.
-    pub(in crate::daemon) fn lock_knowing(&self, known: impl Fn(&DaemonState) -> bool) -> DaemonStateGuard<'_> {
+    pub(in crate::daemon) fn lock_caught_up(&self, known: impl Fn(&DaemonState) -> bool) -> DaemonStateGuard<'_> {
         let state = self.lock();
         if known(&state) {
             return state;
@@ -144,7 +144,7 @@ impl Control {
                 None => {
                     let goes_on = matches!(response, RpcResponse::Entries(_));
                     // A refusal brings nothing new.
-                    let _ = machine.absorb(now, node, response);
+                    let _ = machine.merge_entries(now, node, response);
                     behind.filter(|_| goes_on)
                 }
             };

@@ -69,7 +69,7 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
     let (machine, diagnoses) = (&state.host.machine, &mut state.cluster.diagnoses);
     let replica = machine.replica();
     diagnoses.latest.retain(|id, _| replica.is_member(id));
-    diagnoses.callers.retain(|id, _| replica.is_member(id));
+    diagnoses.last_requests.retain(|id, _| replica.is_member(id));
     // Such a host sends no datagrams.
     if !machine.takes_part() || machine.removed_by().is_some() {
         return Vec::new();
@@ -78,7 +78,7 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
         let is_down = !machine.is_up(id);
         match diagnoses.latest.get(id) {
             Some(PeerDiagnosis { cause: UnreachableCause::NoAnswer, at, .. }) if is_down => {
-                let has_called = diagnoses.callers.get(id).is_some_and(|(_, called)| called > at);
+                let has_called = diagnoses.last_requests.get(id).is_some_and(|(_, called)| called > at);
                 has_called || now >= *at + SILENT_DIAGNOSIS_INTERVAL
             }
             Some(last) if last.cause != UnreachableCause::None || last.data_path_failed => true,
@@ -113,7 +113,7 @@ fn data_path_fails(machine: &ClusterState, id: &NodeId) -> bool {
 /// The source address of a member that has sent a request since it went down.
 fn caller(state: &DaemonState, now: Now, id: &NodeId) -> Option<IpAddr> {
     let machine = &state.host.machine;
-    let (source, at) = *state.cluster.diagnoses.callers.get(id)?;
+    let (source, at) = *state.cluster.diagnoses.last_requests.get(id)?;
     let lifetime = SIGN_OF_LIFE_LIFETIME + DIAGNOSIS_INTERVAL * machine.replica().members().count() as u32;
     let while_down = !machine.is_up(id) && machine.down_since(id).is_none_or(|down| down < at);
     (while_down && now < at + lifetime).then_some(source)

@@ -145,7 +145,7 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
             ClusterOutput::Removal(result) => control.removal_ended(result),
             ClusterOutput::Visible => control.change_nowait(|state| {
                 state.host.show_nodes(control.now());
-                state.cluster.logged.expect_news();
+                state.cluster.logged.mark_members_changed();
                 control.relays_changed.notify_one();
             }),
             ClusterOutput::PathMtu { vtep, mtu } => control.change_nowait(|state| {
@@ -154,7 +154,7 @@ fn dispatch(control: &Arc<Control>, sockets: &ControlSockets) -> Duration {
             }),
         }
     }
-    control.tell_news();
+    control.log_cluster_events();
     due
 }
 
@@ -168,12 +168,12 @@ fn receive(control: &Control, udp: &UdpSocket, buffer: &mut [u8]) {
 /// Runs the Noise handshake on inbound connections.
 pub(super) struct RpcAcceptor {
     handshakes: VecDeque<AbortHandle>,
-    callers: Arc<Semaphore>,
+    rpc_permits: Arc<Semaphore>,
 }
 
 impl RpcAcceptor {
     pub(super) fn new() -> RpcAcceptor {
-        RpcAcceptor { handshakes: VecDeque::new(), callers: Arc::new(Semaphore::new(MAX_INBOUND_RPC_CONNECTIONS)) }
+        RpcAcceptor { handshakes: VecDeque::new(), rpc_permits: Arc::new(Semaphore::new(MAX_INBOUND_RPC_CONNECTIONS)) }
     }
 
     pub(super) fn meet(&mut self, control: &Arc<Control>, stream: TcpStream, from: SocketAddr) {
@@ -184,11 +184,11 @@ impl RpcAcceptor {
             oldest.abort();
             control.count_refused_connection();
         }
-        let (control, callers) = (control.clone(), self.callers.clone());
+        let (control, rpc_permits) = (control.clone(), self.rpc_permits.clone());
         let meeting = tokio::spawn(async move {
             // An unauthenticated connection is closed without an answer. Members ask again.
             let welcome = match authenticate(&control, stream).await {
-                Ok(caller) => callers.try_acquire_owned().is_ok_and(|permit| {
+                Ok(caller) => rpc_permits.try_acquire_owned().is_ok_and(|permit| {
                     // A separate task, so that new connections do not end this one.
                     tokio::spawn(serve(control.clone(), caller, from.ip(), permit));
                     true
@@ -208,7 +208,7 @@ impl RpcAcceptor {
 
 async fn authenticate(control: &Control, stream: TcpStream) -> io::Result<RpcServerConnection> {
     let token = control.token().ok_or(io::ErrorKind::NotConnected)?;
-    let is_known = |key: &[u8; 32]| control.peer_by_exchange(key).is_some();
+    let is_known = |key: &[u8; 32]| control.peer_by_x25519_key(key).is_some();
     RpcServerConnection::accept(stream, &control.identity(), token.tag(), &token, is_known).await
 }
 
@@ -233,7 +233,7 @@ async fn serve_requests(
     while let Some(request) = caller.request().await? {
         let response = match caller.by_token {
             true => control.admit(exchange, source, request).await,
-            false => match control.peer_by_exchange(&exchange) {
+            false => match control.peer_by_x25519_key(&exchange) {
                 Some(peer) if matches!(request, RpcRequest::Park { .. } | RpcRequest::Through { .. }) => {
                     match control.answer(peer, source, request.clone()).await {
                         RpcResponse::Done => return Ok(Some((peer, request))),

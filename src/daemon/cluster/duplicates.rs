@@ -13,7 +13,7 @@ use crate::daemon::state::{DaemonState, StoredIdentity};
 pub(super) fn find(state: &DaemonState, now: Now) -> Vec<String> {
     let machine = &state.host.machine;
     let own = machine.own();
-    let identity = machine.check_sole().err().filter(|_| !machine.is_deciding());
+    let identity = machine.check_not_cloned().err().filter(|_| !machine.is_detecting_clones());
     let address = machine.same_address(now).into_iter().map(|id| {
         format!(
             "node {} has this host's address {} too, so frames for one of the two reach the other: give one of them \
@@ -33,7 +33,7 @@ impl Control {
     /// Handles a host that has a copy of this host's data directory, or of its memory, with all
     /// keys.
     pub(super) fn copied(&self, at: SocketAddr) {
-        self.warn_of_mended(format!(
+        self.warn_of_resolved(format!(
             "the host at {} has a copy of this host's data directory: a host that starts with a copy becomes a node \
              of its own",
             at.ip()
@@ -55,10 +55,10 @@ impl Control {
         let renamed = self.change(|state| {
             let stored_identity =
                 StoredIdentity { seed: seed.0, tag: state.cluster.stored_identity.tag, ..StoredIdentity::new()? };
-            self.start_anew(state, stored_identity, entries)
+            self.restart_cluster_state(state, stored_identity, entries)
         });
         match renamed {
-            Ok(()) => self.warn_of_mended(format!(
+            Ok(()) => self.warn_of_resolved(format!(
                 "this host has a copy of the data directory of the host at {}: it is a new node now, and {} of its \
                  endpoints are to be attached again",
                 other.ip(),
@@ -70,8 +70,8 @@ impl Control {
     }
 
     /// Logs a fault that is already resolved. `status` shows it for some seconds.
-    fn warn_of_mended(&self, sentence: String) {
+    fn warn_of_resolved(&self, sentence: String) {
         tracing::warn!("{sentence}");
-        self.lock().problems.note_mended(sentence, Instant::now());
+        self.lock().problems.note_resolved(sentence, Instant::now());
     }
 }

@@ -18,7 +18,7 @@ const REKEY_CLOCK_STEP: Duration = Duration::from_secs(10);
 
 impl Control {
     /// Replaces the state machine with a new one that has the given identity and entries.
-    pub(super) fn start_anew(
+    pub(super) fn restart_cluster_state(
         &self,
         state: &mut DaemonState,
         stored_identity: StoredIdentity,
@@ -27,7 +27,7 @@ impl Control {
         let node = describe(&self.options, &state.underlay)?;
         let started = ClusterRuntime::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
         state.replace_cluster(started);
-        state.host.follow_all(self.now());
+        state.host.rebuild_tables(self.now());
         Ok(())
     }
 
@@ -38,7 +38,8 @@ impl Control {
         let stored_identity = state.cluster.stored_identity.clone();
         // A copied data directory that has started without a network must go on asking for its original.
         let machine = &state.host.machine;
-        let origin = IdentityOrigin::Disk { same_machine: machine.is_deciding() || machine.check_sole().is_ok() };
+        let origin =
+            IdentityOrigin::Disk { same_machine: machine.is_detecting_clones() || machine.check_not_cloned().is_ok() };
         let waiting = state.host.machine.is_waiting();
         state.replace_cluster(ClusterRuntime::start(stored_identity, origin, entries, node, self.now())?);
         state.host.machine.set_waiting(waiting);
@@ -63,7 +64,7 @@ impl Control {
             loop {
                 // Created before the check, so that a notification in between is not lost.
                 let changed = self.decided.notified();
-                if !self.lock().host.machine.is_deciding() {
+                if !self.lock().host.machine.is_detecting_clones() {
                     return;
                 }
                 changed.await;
@@ -94,7 +95,7 @@ impl Control {
         let mut state = self.lock();
         state.host.machine.reseed(seed, session);
         self.dataplane.renew_keys(generation(), secret);
-        state.told = Default::default();
+        state.last_peer_config = Default::default();
         self.sync_peer_config(&mut state);
         Ok(())
     }

@@ -64,7 +64,7 @@ impl Control {
         let entries = self.ask_each_to_join(hosts, token, &identity, &|_| query.clone())?;
         let me = self.lock().host.machine.me();
         // Entries are never refused.
-        let _ = self.with_machine(|machine, now| machine.absorb(now, me, RpcResponse::Entries(entries)));
+        let _ = self.with_machine(|machine, now| machine.merge_entries(now, me, RpcResponse::Entries(entries)));
         Ok(())
     }
 
@@ -201,14 +201,14 @@ impl Control {
             }
             check_alone(state)?;
             let tag = token.tag().0;
-            self.start_anew(state, StoredIdentity { tag, ..newcomer }, entries)
+            self.restart_cluster_state(state, StoredIdentity { tag, ..newcomer }, entries)
         })?;
         let nodes = self.lock().host.machine.replica().members().count();
         tracing::info!(nodes, "joined a cluster");
         // The next command may create a network, for which others must give a VNI. A new member learns
         // their owners from others.
         let knows = |state: &DaemonState| state.host.machine.owned_ranges(IpamResource::Vni).next().is_some();
-        drop(self.lock_knowing(knows));
+        drop(self.lock_caught_up(knows));
         Ok(())
     }
 }
@@ -236,13 +236,13 @@ pub(super) fn resolve(host: &str, default: u16) -> Result<Vec<SocketAddr>, Strin
 /// Whether this host belongs to the cluster of a token already. Fails if the cluster has removed
 /// this host.
 fn is_member_of(state: &DaemonState, token: &JoinToken) -> Result<bool, Error> {
-    state.host.check_belongs()?;
+    state.host.check_not_removed()?;
     Ok(state.cluster.tag == token.tag() && !state.host.machine.is_waiting())
 }
 
 /// Fails if this host is in another cluster, or has networks that joining would lose.
 fn check_alone(state: &DaemonState) -> Result<(), Error> {
-    state.host.check_belongs()?;
+    state.host.check_not_removed()?;
     let members = state.host.machine.replica().members().count();
     if members > 1 {
         return Err(Error::conflict(format!(

@@ -73,8 +73,8 @@ impl Control {
         (outputs, machine.store_failed(), machine.due().saturating_sub(self.now()))
     }
 
-    fn peer_by_exchange(&self, exchange: &[u8; 32]) -> Option<NodeId> {
-        self.lock().host.machine.peer_by_exchange(exchange)
+    fn peer_by_x25519_key(&self, exchange: &[u8; 32]) -> Option<NodeId> {
+        self.lock().host.machine.peer_by_x25519_key(exchange)
     }
 
     fn identity(&self) -> Arc<NodeIdentity> {
@@ -86,7 +86,7 @@ impl Control {
     }
 
     /// Logs what has changed in the cluster since the last call.
-    pub(super) fn tell_news(&self) {
+    pub(super) fn log_cluster_events(&self) {
         let news = {
             let DaemonState { cluster, host, .. } = &mut *self.lock();
             cluster.logged.news(&host.machine)

@@ -75,7 +75,7 @@ impl Control {
     async fn tell_underlay(&self, peer: &NodeId, call_back: bool) -> UnderlayAnswer {
         let (source, node) = {
             let state = self.lock();
-            let source = state.cluster.diagnoses.callers.get(peer).map(|(source, _)| *source);
+            let source = state.cluster.diagnoses.last_requests.get(peer).map(|(source, _)| *source);
             (source, state.host.machine.replica().node(peer).filter(|_| call_back).cloned())
         };
         let unreached = match node {

@@ -37,7 +37,7 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
     problems.extend(ActiveProblem::about("cluster", unsettled(state, control.now())));
     problems.extend(ActiveProblem::about("cluster", missed_history(machine)));
     problems.extend(ActiveProblem::about("endpoint", state.cut_off.iter().map(|c| c.sentence.clone())));
-    problems.extend(strays(state));
+    problems.extend(orphaned_endpoints(state));
     problems.extend(blocked_data_ports(state, control.options.data_port));
     problems.extend(path_mtu_problems(machine));
     problems
@@ -193,7 +193,7 @@ fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
 }
 
 /// Sentences about endpoints here that a restored backup does not have.
-fn strays(state: &DaemonState) -> Vec<ActiveProblem> {
+fn orphaned_endpoints(state: &DaemonState) -> Vec<ActiveProblem> {
     let sentence = |(network, _, body): (Id, Id, &EndpointBody)| {
         let network = state.host.tables.get_network(&network).map_or("", |n| &n.name);
         let what = format!(
@@ -203,8 +203,8 @@ fn strays(state: &DaemonState) -> Vec<ActiveProblem> {
         );
         ActiveProblem::of("endpoint", &body.name, what)
     };
-    let strays = state.host.strays().map(sentence);
-    ActiveProblem::few("endpoint", strays, "endpoints are to be attached again")
+    let orphans = state.host.orphaned_endpoints().map(sentence);
+    ActiveProblem::few("endpoint", orphans, "endpoints are to be attached again")
 }
 
 /// A sentence if address ranges of removed nodes wait for members that are down.

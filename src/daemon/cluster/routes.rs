@@ -66,7 +66,7 @@ impl Control {
         // A company's route to 10.0.0.0/8 would leave no subnet.
         let covers = |net: &IpNet| pools.iter().any(|pool| net.contains(&IpNet::from(*pool)));
         let apart = |prefix_lens: &[u8]| {
-            let of_len = |len: u8| elsewhere.iter().filter_map(move |net| surroundings(*net, len));
+            let of_len = |len: u8| elsewhere.iter().filter_map(move |net| enclosing_subnet(*net, len));
             let around = prefix_lens.iter().copied().flat_map(of_len);
             let taken = elsewhere.iter().copied().chain(around).filter(|net| !covers(net));
             choose(&taken.chain(own_routes.iter().copied()).collect::<Vec<_>>())
@@ -115,7 +115,7 @@ fn in_use(dns: &[IpAddr]) -> Result<Vec<IpNet>, Error> {
 }
 
 /// The subnet of this length around a single IPv4 address. Only IPv4 subnets are chosen automatically.
-fn surroundings(net: IpNet, prefix_len: u8) -> Option<IpNet> {
+fn enclosing_subnet(net: IpNet, prefix_len: u8) -> Option<IpNet> {
     let is_single = net.addr().is_ipv4() && net.prefix_len() == net.max_prefix_len();
     is_single.then(|| IpNet::new_assert(net.addr(), prefix_len).trunc())
 }

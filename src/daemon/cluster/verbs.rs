@@ -46,13 +46,13 @@ impl Control {
     pub fn cluster_token(&self, rotate: bool) -> Result<api::Token, Error> {
         if rotate {
             self.change(|state| {
-                state.host.check_belongs()?;
+                state.host.check_not_removed()?;
                 state.host.machine.rotate_token(self.now());
                 Ok(())
             })?;
         }
         let state = self.lock();
-        state.host.check_belongs()?;
+        state.host.check_not_removed()?;
         let Some(token) = state.token() else {
             return Err(Error::Failed("this host's cluster has no token: rotate it".to_owned()));
         };
@@ -75,7 +75,7 @@ impl Control {
     pub fn cluster_rotate_key(&self) -> Result<api::Cluster, Error> {
         // The ring has the key at once, and cannot undo that.
         self.change_without_rollback(|state| {
-            state.host.check_belongs()?;
+            state.host.check_not_removed()?;
             state.host.machine.rotate_key(self.now());
             Ok(())
         })?;
@@ -98,7 +98,7 @@ impl Control {
         self.change_nowait(|state| departure.end(&mut state.host, self.now(), request.force))?;
         self.change(|state| {
             state.host.check_idle()?;
-            self.start_anew(state, StoredIdentity::new()?, Vec::new())
+            self.restart_cluster_state(state, StoredIdentity::new()?, Vec::new())
         })?;
         tracing::info!("left the cluster");
         Ok(())
@@ -116,12 +116,12 @@ impl Control {
         thread::sleep(until_known);
         let mut before = {
             let state = self.lock();
-            state.host.check_belongs()?;
+            state.host.check_not_removed()?;
             members(&state)
         };
         // Another host may have recovered the cluster already.
         self.with_machine(|machine, _| machine.follow_recovery(true));
-        drop(self.lock_knowing(|_| false));
+        drop(self.lock_caught_up(|_| false));
         let lost = self.change_without_rollback(|state| {
             state.host.machine.follow_recovery(false);
             let recovered = state.host.machine.recover(self.now());
@@ -148,7 +148,7 @@ impl Control {
     pub fn remove_nodes(&self, references: &str) -> Result<(), Error> {
         check_list_lengths([("nodes", references.split(',').count())])?;
         let ended = self.change_without_rollback(|state| {
-            state.host.check_belongs()?;
+            state.host.check_not_removed()?;
             let dead =
                 references.split(',').map(|reference| find_node(state, reference)).collect::<Result<Vec<_>, _>>()?;
             let up = dead.iter().find(|id| state.host.machine.is_up(id));

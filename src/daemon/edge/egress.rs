@@ -35,9 +35,9 @@ pub(super) fn open(
     host: Option<PortId>,
     entrances: BTreeMap<u32, IngressTarget>,
     udp_sources: UdpSourcePorts,
-    (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
+    (port_states, own): (&[PublishedPortState], &[InterfaceAddress]),
 ) {
-    let bindings = shared.lock().host.tables.called(openings, own);
+    let bindings = shared.lock().host.tables.called(port_states, own);
     let mut state = shared.lock();
     let rules = rules(shared, &state, own.iter().map(|(_, ip)| *ip).collect());
     let replica = state.host.machine.replica();

@@ -102,19 +102,19 @@ impl EdgeSupervisor {
         });
         let own = addresses.as_deref().unwrap_or_default();
         // Under one lock: a host that came back in between would be in neither list.
-        let (openings, suspended) = {
+        let (port_states, suspended) = {
             let tables = &mut self.shared.lock().host.tables;
-            let openings = tables.openings(own);
-            let suspended = tables.suspended_udp_bindings(&openings, own);
-            (openings, suspended)
+            let port_states = tables.published_port_states(own);
+            let suspended = tables.suspended_udp_bindings(&port_states, own);
+            (port_states, suspended)
         };
-        ports::vacate_source_ports(&self.shared, &openings);
+        ports::vacate_source_ports(&self.shared, &port_states);
         let EdgeSupervisorState { running, host, problem, full, failed } = &mut *edge;
         let mut error = None;
         match running {
             Some(running) if addresses.is_ok() => {
                 let port = self.reconcile_host_tap(host);
-                running.reconcile_ports(&self.shared, port, (&openings, own), suspended, failed);
+                running.reconcile_ports(&self.shared, port, (&port_states, own), suspended, failed);
             }
             Some(_) => {
                 let closed = |e| format!("containers cannot reach the outside for now: {e}");
@@ -129,14 +129,14 @@ impl EdgeSupervisor {
         });
         let host = host.iter().filter(|_| running.is_some()).flat_map(host_problems);
         let failures = ports::problems(failed);
-        let conflicts = ports::conflicts(&openings);
+        let conflicts = ports::conflicts(&port_states);
         let problems = problem.iter().cloned().chain(stopped).chain(quota_problems::recent(full));
         let problems = problems.chain(failures).chain(error);
         let problems = problems.chain(conflicts).chain(host);
         let problems = problems.collect();
         let lingering = running.iter().flat_map(|running| running.lingering.keys());
         let lingering = lingering.map(|binding| binding.at.port()).into_set();
-        let closed = ports::closed(&openings, failed, &lingering, problem.as_deref());
+        let closed = ports::closed(&port_states, failed, &lingering, problem.as_deref());
         let program = running.as_ref().map(|running| running.program.clone());
         let old = program.filter(|program| !program.is_own);
         let namespace = running.as_ref().map(|running| running.namespace.clone());
@@ -166,8 +166,8 @@ impl EdgeSupervisor {
     /// The sockets of this host's published ports, each with its port in the containers.
     pub(super) fn published_sockets(&self) -> Result<BTreeSet<(ListenSocket, u16)>, Error> {
         let own = ports::own_addresses(&self.shared)?;
-        let openings = self.shared.lock().host.tables.openings(&own.0);
-        let sockets = openings.iter().flat_map(|o| o.bindings.iter().flatten().map(|(at, _)| (*at, o.port.target)));
+        let port_states = self.shared.lock().host.tables.published_port_states(&own.0);
+        let sockets = port_states.iter().flat_map(|o| o.bindings.iter().flatten().map(|(at, _)| (*at, o.port.target)));
         Ok(sockets.into_set())
     }
 

@@ -14,11 +14,12 @@ impl EdgeSupervisor {
     /// Blocks.
     pub(in crate::daemon) fn port_state(&self, port: u16, protocol: Protocol) -> Result<HostPort, Error> {
         let (mut own, _) = ports::own_addresses(&self.shared)?;
-        let (mut openings, vtep, local) = {
+        let (mut port_states, vtep, local) = {
             let mut state = self.shared.lock();
-            (state.host.tables.openings(&own), state.vtep(), state.underlay.vtep)
+            (state.host.tables.published_port_states(&own), state.vtep(), state.underlay.vtep)
         };
-        openings.retain(|opening| (opening.port.published, opening.port.protocol) == (Some(port), protocol));
+        port_states
+            .retain(|port_state| (port_state.port.published, port_state.port.protocol) == (Some(port), protocol));
         let underlay = own.iter().find(|(_, ip)| *ip == local).map(|(interface, _)| interface.clone());
         own.order_by_key(|(interface, ip)| (*ip != vtep, *ip != local, Some(interface) != underlay.as_ref()));
         let addresses = own.iter().map(|(_, ip)| *ip).take(MAX_REPORTED_ADDRESSES).collect();
@@ -26,12 +27,12 @@ impl EdgeSupervisor {
             own.iter().filter(|(interface, ip)| *ip == vtep || Some(interface) == underlay.as_ref()).count();
         let mut state = HostPort { addresses, on_underlay, ..HostPort::default() };
         let by_engine = self.shared.published_by_engine();
-        state.is_engines = openings.iter().any(|o| o.bindings.is_ok() && by_engine.contains(&o.owner));
+        state.is_engines = port_states.iter().any(|o| o.bindings.is_ok() && by_engine.contains(&o.owner));
         let mut reasons = Vec::new();
-        for opening in &openings {
-            let closed = self.closed_ports(&opening.owner);
-            let failure = closed.into_iter().find(|closed| closed.port == opening.port);
-            match (&opening.bindings, failure) {
+        for port_state in &port_states {
+            let closed = self.closed_ports(&port_state.owner);
+            let failure = closed.into_iter().find(|closed| closed.port == port_state.port);
+            match (&port_state.bindings, failure) {
                 (Ok(sockets), None) => state.open.extend(sockets.iter().map(|(socket, _)| socket.at.ip())),
                 (Ok(_), Some(failure)) => reasons.push((false, failure.reason)),
                 (Err(reason), _) => {

@@ -68,14 +68,14 @@ impl RunningEdge {
         &mut self,
         shared: &DaemonShared,
         host: Option<PortId>,
-        (openings, own): (&[PublishedPortState], &[InterfaceAddress]),
+        (port_states, own): (&[PublishedPortState], &[InterfaceAddress]),
         suspended: Vec<(ListenSocket, IngressTarget)>,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) {
         let by_engine = shared.published_by_engine();
-        let ours = openings.iter().filter(|opening| !by_engine.contains(&opening.owner));
+        let ours = port_states.iter().filter(|port_state| !by_engine.contains(&port_state.owner));
         let mut wanted: BTreeMap<ListenSocket, IngressTarget> =
-            ours.flat_map(|opening| opening.bindings.iter().flatten()).copied().into_map();
+            ours.flat_map(|port_state| port_state.bindings.iter().flatten()).copied().into_map();
         if !has_ipv6() {
             wanted.retain(|binding, _| binding.at.is_ipv4());
         }
@@ -108,10 +108,10 @@ impl RunningEdge {
             let sent = self.bindings.iter().filter(|(_, listener)| **listener < first_new);
             let sent = sent.filter_map(|(at, listener)| Some((*at, *wanted.get(at)?, *listener)));
             let udp_sources = match self.program.knows_udp_sources() {
-                true => udp_ports::source_ports(&shared.options, openings, sent),
+                true => udp_ports::source_ports(&shared.options, port_states, sent),
                 false => UdpSourcePorts::default(),
             };
-            egress::open(shared, host, entrances.into_map(), udp_sources, (openings, own));
+            egress::open(shared, host, entrances.into_map(), udp_sources, (port_states, own));
             if let Some(link) = self.link.take() {
                 shared.dataplane.set_edge(Some(link));
             }
@@ -206,9 +206,9 @@ impl RunningEdge {
 }
 
 /// Keeps the source ports of VXLAN away from all published UDP ports, also from those that open only later.
-pub(super) fn vacate_source_ports(shared: &DaemonShared, openings: &[PublishedPortState]) {
-    let udp = openings.iter().filter(|opening| opening.port.protocol == Protocol::Udp);
-    let published: BTreeSet<u16> = udp.filter_map(|opening| opening.port.published).into_set();
+pub(super) fn vacate_source_ports(shared: &DaemonShared, port_states: &[PublishedPortState]) {
+    let udp = port_states.iter().filter(|port_state| port_state.port.protocol == Protocol::Udp);
+    let published: BTreeSet<u16> = udp.filter_map(|port_state| port_state.port.published).into_set();
     shared.dataplane.vacate_ports(&|port| published.contains(&port));
 }
 
@@ -264,11 +264,11 @@ pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<String> {
 }
 
 /// Sentences about ports that both sides of a network partition have published.
-pub(super) fn conflicts(openings: &[PublishedPortState]) -> Vec<String> {
+pub(super) fn conflicts(port_states: &[PublishedPortState]) -> Vec<String> {
     let mut taken: BTreeMap<String, Vec<Published>> = BTreeMap::new();
-    for opening in openings {
-        if let Err(reason @ PortClosedReason::Taken(_)) = &opening.bindings {
-            taken.entry(reason.to_string()).or_default().push(opening.port.clone());
+    for port_state in port_states {
+        if let Err(reason @ PortClosedReason::Taken(_)) = &port_state.bindings {
+            taken.entry(reason.to_string()).or_default().push(port_state.port.clone());
         }
     }
     let ranges = taken
@@ -280,16 +280,16 @@ pub(super) fn conflicts(openings: &[PublishedPortState]) -> Vec<String> {
 /// The ports that are closed here, and why. `failed`: those that could not be opened. `lingering`: the UDP ports that
 /// are still open without a ready container.
 pub(super) fn closed(
-    openings: &[PublishedPortState],
+    port_states: &[PublishedPortState],
     failed: &BTreeMap<ListenSocket, String>,
     lingering: &BTreeSet<u16>,
     edge: Option<&str>,
 ) -> ClosedPorts {
     let mut closed = ClosedPorts::new();
-    for opening in openings {
-        let Published { protocol, published, .. } = opening.port;
+    for port_state in port_states {
+        let Published { protocol, published, .. } = port_state.port;
         let lingers = protocol == Protocol::Udp && published.is_some_and(|port| lingering.contains(&port));
-        let reason = match &opening.bindings {
+        let reason = match &port_state.bindings {
             Err(PortClosedReason::Idle) if lingers => None,
             Err(reason) => Some(reason.to_string()),
             Ok(bindings) => {
@@ -298,9 +298,9 @@ pub(super) fn closed(
             }
         };
         closed
-            .entry(opening.owner)
+            .entry(port_state.owner)
             .or_default()
-            .extend(reason.map(|reason| ClosedPort { port: opening.port.clone().into(), reason }));
+            .extend(reason.map(|reason| ClosedPort { port: port_state.port.clone().into(), reason }));
     }
     closed
 }
@@ -313,13 +313,13 @@ mod tests {
     #[test]
     fn a_udp_port_that_lingers_is_not_listed_as_closed() {
         let owner = Id([1; 32]);
-        let openings = [(Protocol::Udp, 53), (Protocol::Udp, 54), (Protocol::Tcp, 53)].map(|(protocol, number)| {
+        let port_states = [(Protocol::Udp, 53), (Protocol::Udp, 54), (Protocol::Tcp, 53)].map(|(protocol, number)| {
             let (published, mode) = (Some(number), PublishMode::Ingress);
             let port = Published { protocol, published, target: 53, mode, bind: None };
             PublishedPortState { owner, port, bindings: Err(PortClosedReason::Idle) }
         });
-        let all = closed(&openings, &BTreeMap::new(), &BTreeSet::new(), None);
+        let all = closed(&port_states, &BTreeMap::new(), &BTreeSet::new(), None);
         assert_eq!(all[&owner].len(), 3);
-        assert_eq!(closed(&openings, &BTreeMap::new(), &[53].into(), None)[&owner], all[&owner][1..]);
+        assert_eq!(closed(&port_states, &BTreeMap::new(), &[53].into(), None)[&owner], all[&owner][1..]);
     }
 }

@@ -34,11 +34,11 @@ const MAX_BURST_SOCKETS_PER_TARGET: usize = 64;
 /// with its listener.
 pub(super) fn source_ports(
     options: &DaemonOptions,
-    openings: &[PublishedPortState],
+    port_states: &[PublishedPortState],
     open: impl Iterator<Item = (ListenSocket, IngressTarget, u32)>,
 ) -> UdpSourcePorts {
-    let udp = openings.iter().filter(|opening| opening.port.protocol == Protocol::Udp);
-    let taken = udp.filter_map(|opening| opening.port.published).chain([options.data_port, options.gossip_port]);
+    let udp = port_states.iter().filter(|port_state| port_state.port.protocol == Protocol::Udp);
+    let taken = udp.filter_map(|port_state| port_state.port.published).chain([options.data_port, options.gossip_port]);
     let mut open: Vec<_> = open.filter(|(at, target, _)| at.udp && at.at.is_ipv6() == target.to.is_ipv6()).collect();
     // A program announces its own number, so that comes first if the port is published under several.
     open.order_by_key(|(at, target, _)| at.at.port() != target.to.port());

@@ -58,7 +58,7 @@ impl Control {
         // So may a container, whose flows end by this. Of a range, another port will do.
         let exact = udp.iter().map(|w| &w.numbers).filter(|numbers| numbers.start() == numbers.end());
         self.edge.vacate_udp_ports(&exact.map(|numbers| *numbers.start()).collect::<Vec<_>>());
-        let mut here = self.lock().host.tables.ports_here();
+        let mut here = self.lock().host.tables.local_ports();
         wanted.iter().map(|wanted| wanted.take_from(&mut here)).collect()
     }
 }

@@ -48,7 +48,7 @@ impl Control {
         request.to.parse::<Destination>().map_err(Error::invalid)?;
         let (name, node) = {
             let host = &self.lock().host;
-            let mut away = host.away_endpoints(self.now());
+            let mut away = host.endpoints_of_silent_nodes(self.now());
             match source::find(host, self.now(), &request.from) {
                 Ok(endpoint) => (endpoint.name.clone(), host.other_node_of(endpoint)),
                 Err(refusal) => {

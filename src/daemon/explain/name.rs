@@ -42,7 +42,7 @@ pub(super) fn diagnose(
         steps.note("name", StepResult::Impaired, found);
         return Ok(UnresolvedTarget::Service(service.id, network.id));
     }
-    let away: Vec<_> = host.away_endpoints(now).map(|(_, endpoint)| endpoint).collect();
+    let away: Vec<_> = host.endpoints_of_silent_nodes(now).map(|(_, endpoint)| endpoint).collect();
     let endpoints = away.iter().chain(tables.endpoints()).filter_map(|e| Some((e, tables.network_of(e)?)));
     let endpoints: Vec<_> = endpoints.filter(|(e, network)| fits(&e.name, &e.aliases, network)).collect();
     let seen = endpoints.iter().find(|(_, network)| source.is_on(network));

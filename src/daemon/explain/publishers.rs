@@ -43,7 +43,7 @@ pub(super) fn find(
         found.spreads_one_client |= service.affinity.is_none();
         found.of_services.push((all, published.target));
     }
-    let away: Vec<_> = state.host.away_endpoints(control.now()).map(|(_, endpoint)| endpoint).collect();
+    let away: Vec<_> = state.host.endpoints_of_silent_nodes(control.now()).map(|(_, endpoint)| endpoint).collect();
     for endpoint in tables.endpoints().chain(&away) {
         let Some(published) = endpoint.published.iter().find(is_it) else { continue };
         steps.ok("route", format!("{} publishes {published}", endpoint.name));
@@ -115,6 +115,6 @@ pub(super) fn is_port_of_a_host(control: &Control, to: SocketAddr) -> Option<boo
     let is_published = !hosts.is_empty()
         && (host.tables.services().any(|it| has_it(&it.published))
             || host.tables.endpoints().any(|it| has_it(&it.published))
-            || host.away_endpoints(control.now()).any(|(_, it)| has_it(&it.published)));
+            || host.endpoints_of_silent_nodes(control.now()).any(|(_, it)| has_it(&it.published)));
     is_published.then(|| hosts.iter().any(|id| !host.machine.is_up(id)))
 }

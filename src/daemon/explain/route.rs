@@ -62,12 +62,12 @@ pub(super) struct RouteLookup<'a> {
 impl RouteLookup<'_> {
     /// Where the container's packets to `to` go.
     pub(super) fn route(&self, steps: &mut StepLog, to: SocketAddr, protocol: Protocol) -> Result<NextHop, StepFailed> {
-        let (ip, legs) = (to.ip(), &self.source.interfaces);
+        let (ip, interfaces) = (to.ip(), &self.source.interfaces);
         let is_near = |network: &NetworkRecord| {
             let planned = self.plan.network(network.vni);
             network.pool_of(ip).is_some() || planned.is_some_and(|network| network.is_shared(ip))
         };
-        if let Some((_, network)) = legs.iter().find(|(_, network)| is_near(network)) {
+        if let Some((_, network)) = interfaces.iter().find(|(_, network)| is_near(network)) {
             if self.host.tables.is_isolated(network) {
                 let name = &network.name;
                 let problem = format!("network {name} carries published ports only: put both on another network");
@@ -87,7 +87,7 @@ impl RouteLookup<'_> {
             let via = format!("{to} is a published port; ");
             return self.within(steps, network, behind, &via);
         }
-        let mut sources = legs.iter().flat_map(|(endpoint, _)| &endpoint.addresses);
+        let mut sources = interfaces.iter().flat_map(|(endpoint, _)| &endpoint.addresses);
         if !sources.any(|from| egress.rules.allow_from(*from, to)) {
             return Err(steps.fail("route", format!("{ip} is closed to containers"), closed(steps, &egress.rules, to)));
         }
@@ -109,7 +109,7 @@ impl RouteLookup<'_> {
             return Ok(NextHop::Service(service.id, network.id, to));
         }
         let has = |e: &EndpointRecord| e.network == network.id && e.addresses.contains(&ip);
-        let away = || host.away_endpoints(self.now).map(|(_, endpoint)| endpoint).find(has);
+        let away = || host.endpoints_of_silent_nodes(self.now).map(|(_, endpoint)| endpoint).find(has);
         if let Some(endpoint) = host.tables.endpoints().find(|e| has(e)).cloned().or_else(away) {
             steps.ok("route", format!("{via}{ip} is {} on {name}", endpoint.name));
             return Ok(NextHop::Container(TraceTarget::new(host, &endpoint, to)));
@@ -133,9 +133,9 @@ impl RouteLookup<'_> {
 
     /// The egress of the network that has the container's default route.
     fn egress(&self, steps: &mut StepLog, ip: IpAddr) -> Result<&Egress, StepFailed> {
-        let TraceSource { name, interfaces: legs, .. } = self.source;
+        let TraceSource { name, interfaces, .. } = self.source;
         let has_family = |e: &EndpointRecord| e.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4());
-        let open = legs.iter().filter(|(_, network)| !network.internal);
+        let open = interfaces.iter().filter(|(_, network)| !network.internal);
         let chosen = open.clone().filter(|(e, _)| has_family(e)).min_by_key(|(e, _)| !e.default_route);
         let exit = chosen.and_then(|(_, network)| self.plan.network(network.vni)?.exit.as_deref());
         let problem = match chosen {

@@ -53,7 +53,7 @@ struct NetworkMetrics {
     label: String,
     traffic: TrafficTotals,
     /// `None` unless the network is encrypted.
-    ledger: Option<EncryptionStats>,
+    encryption: Option<EncryptionStats>,
     /// Each subnet with its cluster-wide address usage.
     subnets: Vec<(IpNet, api::Capacity)>,
 }
@@ -120,7 +120,7 @@ fn networks_of(state: &DaemonState) -> Vec<NetworkMetrics> {
     let network = |(network, label): (&tables::NetworkRecord, String)| NetworkMetrics {
         label,
         traffic: state.host.tables.traffic(&network.id),
-        ledger: state.host.tables.ledger(&network.id),
+        encryption: state.host.tables.encryption_counters(&network.id),
         subnets: cluster::view::subnets(&state.host.machine, &network.entry()),
     };
     networks.map(network).collect()
@@ -180,13 +180,13 @@ fn networks(page: &mut MetricsPage, networks: &[NetworkMetrics]) {
     page.gauges("network_addresses_free", help, free);
 
     let clear = |counted: fn(&EncryptionStats) -> u64| {
-        let encrypted = networks.iter().filter_map(|n| Some((n, n.ledger.as_ref()?)));
-        encrypted.map(move |(n, ledger)| (labels(&[("network", &n.label)]), counted(ledger)))
+        let encrypted = networks.iter().filter_map(|n| Some((n, n.encryption.as_ref()?)));
+        encrypted.map(move |(n, encryption)| (labels(&[("network", &n.label)]), counted(encryption)))
     };
     let help = "Plaintext frames that others sent to an encrypted network. They were dropped.";
-    page.counter("network_clear_frames_refused", help, clear(|ledger| ledger.clear_refused));
+    page.counter("network_clear_frames_refused", help, clear(|encryption| encryption.clear_refused));
     let help = "Frames of an encrypted network that a bug in vxmesh left unencrypted. They were dropped.";
-    let leaks = clear(|ledger| ledger.clear_sent + ledger.clear_accepted);
+    let leaks = clear(|encryption| encryption.clear_sent + encryption.clear_accepted);
     page.counter("network_clear_frames_stopped", help, leaks);
 }
 

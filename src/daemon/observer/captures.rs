@@ -37,7 +37,7 @@ struct RunningCapture {
 pub(in crate::daemon) struct CaptureRegistry {
     running: Mutex<BTreeMap<String, RunningCapture>>,
     /// Serializes the commands to the workers, so that an older list cannot overwrite a newer one.
-    telling: Mutex<()>,
+    update_lock: Mutex<()>,
     pub(in crate::daemon) probes: ProbeWatches,
 }
 
@@ -100,7 +100,7 @@ impl CaptureRegistry {
 
     /// Sends the list of running captures to the workers. May wait for them.
     pub(in crate::daemon) fn sync_workers(&self, shared: &DaemonShared) {
-        let _turn = locked(&self.telling);
+        let _turn = locked(&self.update_lock);
         let all: Vec<_> = locked(&self.running).values().map(|it| it.capture.clone()).collect();
         shared.dataplane.capture(&[all, self.probes.taps()].concat());
     }

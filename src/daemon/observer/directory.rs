@@ -78,7 +78,7 @@ impl NameSnapshot {
             ..NameSnapshot::default()
         };
         host.tables.networks().for_each(|network| census.add_network(host, network));
-        for id in host.machine.replica().members().filter(|id| host.machine.has_its_address(id)) {
+        for id in host.machine.replica().members().filter(|id| host.machine.holds_its_vtep(id)) {
             let Some(node) = host.machine.replica().node(&id) else { continue };
             let party = bare(PartyKind::Host, node.name.clone());
             census.places.insert(PartyKey::Host(node.vtep), Arc::new(NamedParty::of(party, false)));
@@ -148,7 +148,7 @@ impl NameSnapshot {
             id: Some(endpoint.id.to_string()),
             network: Some(network.to_owned()),
             node_name: Some(node_name),
-            service: endpoint.service.as_ref().and_then(|backing| self.services.get(&backing.service).cloned()),
+            service: endpoint.service.as_ref().and_then(|membership| self.services.get(&membership.service).cloned()),
         };
         NamedParty::of(party, is_watched).with_record(endpoint, self.labels.shared(&endpoint.id))
     }

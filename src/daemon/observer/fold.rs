@@ -61,7 +61,7 @@ impl LinkFolding<'_> {
         links.sort_by_cached_key(|it| (!self.is_in_focus(it), size(it)));
         let mut rest = links.split_off(max / 2);
         for step in FOLD_STEPS {
-            rest.iter_mut().for_each(|it| self.blur(it, step));
+            rest.iter_mut().for_each(|it| self.drop_detail(it, step));
             merge_equal(&mut rest);
             if links.len() + rest.len() <= max {
                 break;
@@ -76,7 +76,7 @@ impl LinkFolding<'_> {
         names.any(|name| self.focus.split(',').any(|wanted| wanted == name))
     }
 
-    fn blur(&self, LinkReport { link, workloads, refusal }: &mut LinkReport, step: FoldStep) {
+    fn drop_detail(&self, LinkReport { link, workloads, refusal }: &mut LinkReport, step: FoldStep) {
         let source_host = link.source.node_name.as_deref();
         let is_outgoing = source_host.is_some() && self.host.is_none_or(|host| source_host == Some(host));
         let source = (&mut link.source, &mut workloads.source_workload);

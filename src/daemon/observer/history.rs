@@ -126,7 +126,7 @@ struct ContainerHistory {
     queries: VecDeque<Retained<NamedQuery>>,
     asked: AskedNames,
     /// When queries were last left out.
-    hasty: Option<Now>,
+    queries_dropped_at: Option<Now>,
 }
 
 impl ContainerHistory {
@@ -268,7 +268,7 @@ impl TrafficHistory {
     ) -> Vec<NamedFlow> {
         let (past, mut refused) = (self.containers.entry(client.container_id.clone()).or_default(), Vec::new());
         past.own.get_or_insert_with(|| client.clone());
-        past.hasty = if are_more { Some(now) } else { past.hasty };
+        past.queries_dropped_at = if are_more { Some(now) } else { past.queries_dropped_at };
         for mut query in queries {
             let (name, addresses) = (&query.answer.name, &query.answer.addresses);
             let is_domain = name.contains('.') && !name.ends_with(CLUSTER_DOMAIN);
@@ -365,7 +365,7 @@ impl TrafficHistory {
 
     /// The names of containers whose DNS queries were recently left out.
     pub(super) fn lacking_queries(&self, now: Now) -> Vec<String> {
-        self.names_with(|past| past.hasty, now)
+        self.names_with(|past| past.queries_dropped_at, now)
     }
 
     fn names_with(&self, overflow: fn(&ContainerHistory) -> Option<Now>, now: Now) -> Vec<String> {

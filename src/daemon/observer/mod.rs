@@ -282,10 +282,10 @@ impl TrafficObserver {
         let (mut search, now) = (FlowSearch::new(&conditions), self.shared.dataplane.now());
         let history = locked(&self.history);
         history.queries(after).for_each(|query| search.see(query, query.at, query.views(now)));
-        let (next, hasty, epoch) = (history.number, history.lacking_queries(now), self.epoch());
+        let (next, lacking, epoch) = (history.number, history.lacking_queries(now), self.epoch());
         drop(history);
-        let warning = format!("DNS queries of {} are missing, because there were too many at once", listed(&hasty));
-        let warnings = if hasty.is_empty() { Vec::new() } else { vec![warning] };
+        let warning = format!("DNS queries of {} are missing, because there were too many at once", listed(&lacking));
+        let warnings = if lacking.is_empty() { Vec::new() } else { vec![warning] };
         Ok(HostList { warnings, ..search.finish(next, |query| query.show(epoch)) })
     }
 

@@ -22,7 +22,7 @@ impl Control {
     /// A subject may be new on another host, so an unknown one is looked for there first.
     pub(super) fn find_subjects(&self, text: &str) -> Result<Vec<Subject>, Error> {
         let find = |host: &NodeState| host.find_subjects(self.now(), text);
-        let state = self.lock_knowing(|state| !matches!(find(&state.host), Err(Refusal::NotFound(_))));
+        let state = self.lock_caught_up(|state| !matches!(find(&state.host), Err(Refusal::NotFound(_))));
         Ok(find(&state.host)?)
     }
 
@@ -36,7 +36,7 @@ impl Control {
             None => return Err(Error::invalid("rules need a subject: name a container, service, network or label")),
         };
         // A rule to remove may be new on another host, and a replacement must know all that it replaces.
-        drop(self.lock_knowing(|state| {
+        drop(self.lock_caught_up(|state| {
             !change.replace
                 && !subjects.iter().any(|subject| state.host.tables.awaits_rules(subject))
                 && !matches!(removals(&state.host, &subjects, change), Err(Refusal::NotFound(_)))
@@ -45,7 +45,7 @@ impl Control {
         let mut changed = self.change(|state| Ok(apply(&mut state.host, self.now(), &subjects, change)?))?;
         changed.notes.extend(self.lock().host.rule_difference(&before));
         // Gossip would take a moment, and the caller's next step may be to start something on another host.
-        let state = self.lock_knowing(|_| false);
+        let state = self.lock_caught_up(|_| false);
         let machine = &state.host.machine;
         let away = machine.replica().others().filter(|node| !machine.is_visible(self.now(), node));
         let away: Vec<String> = away.map(|node| machine.name_of(&node)).collect();

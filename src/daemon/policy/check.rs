@@ -147,8 +147,8 @@ fn containers_of(host: &NodeState, subjects: &[Subject]) -> Vec<Vec<EndpointReco
 
 /// Any program can choose its interface, and tries each address of a name.
 fn ways_out<'a>(host: &NodeState, container: &'a [EndpointRecord], others: &[Counterpart<'a>]) -> Vec<Way<'a>> {
-    let has_egress = container.iter().any(|endpoint| host.leads_out(endpoint));
-    let interfaces = container.iter().filter(|endpoint| !has_egress || host.leads_out(endpoint));
+    let has_egress = container.iter().any(|endpoint| host.has_egress(endpoint));
+    let interfaces = container.iter().filter(|endpoint| !has_egress || host.has_egress(endpoint));
     let mut ways: Vec<Way<'a>> = interfaces.flat_map(|e| others.iter().map(move |other| (e, other.clone()))).collect();
     if ways.iter().any(|(own, other)| source_for(own, other.ip).is_some()) {
         ways.retain(|(own, other)| source_for(own, other.ip).is_some());

@@ -27,16 +27,16 @@ impl DaemonShared {
     pub(super) fn sync_peer_config(&self, state: &mut DaemonState) {
         let NodeState { machine, tables, .. } = &state.host;
         let config = config(machine, tables, self.options.data_port);
-        if !state.told.is(&config) {
+        if !state.last_peer_config.is(&config) {
             self.dataplane.set_peers(config.clone());
-            state.told = LastPeerConfig(Some(config));
+            state.last_peer_config = LastPeerConfig(Some(config));
         }
     }
 
     /// A cheaper [`DaemonShared::sync_peer_config`], for when only the key ring may have changed. Keys rotate without a
     /// command.
     pub(super) fn sync_key_ring(&self, state: &mut DaemonState) {
-        if !state.told.has_keys_of(&state.host.machine) {
+        if !state.last_peer_config.has_keys_of(&state.host.machine) {
             self.sync_peer_config(state);
         }
     }
@@ -45,13 +45,13 @@ impl DaemonShared {
 fn config(machine: &ClusterState, tables: &Tables, port: u16) -> SealConfig {
     let replica = machine.replica();
     let wanted = wanted(tables, replica.members().filter_map(|id| Some(replica.node(&id)?.vtep)));
-    let others = replica.others().filter(|id| machine.has_its_address(id));
+    let others = replica.others().filter(|id| machine.holds_its_vtep(id));
     let peers = others.filter_map(|node| {
-        let (vtep, public) = (replica.node(&node)?.vtep, replica.exchange_of(&node)?);
+        let (vtep, public) = (replica.node(&node)?.vtep, replica.x25519_key_of(&node)?);
         Some(SealPeer { node, public, vtep, wanted: wanted.contains(&vtep) })
     });
     SealConfig {
-        private: replica.identity().exchange_private(),
+        private: replica.identity().x25519_private(),
         peers: peers.collect(),
         keys: machine.ring().keys.clone(),
         primary: machine.ring().primary,
@@ -70,12 +70,12 @@ fn wanted(tables: &Tables, members: impl Iterator<Item = IpAddr>) -> BTreeSet<Ip
     }
     let here = tables.endpoints_here().map(|e| &e.network);
     let mut shared: BTreeSet<&Id> = here.filter(|id| encrypted.contains(id)).into_set();
-    let entrances = tables.entrances().into_iter().filter(|id| encrypted.contains(id));
-    let entrances: BTreeSet<&Id> = entrances.into_set();
+    let ingress_networks = tables.ingress_networks().into_iter().filter(|id| encrypted.contains(id));
+    let ingress_networks: BTreeSet<&Id> = ingress_networks.into_set();
     // A local endpoint is on a network with published ports, whose clients may enter at any node.
-    if entrances.iter().any(|id| shared.contains(id)) {
+    if ingress_networks.iter().any(|id| shared.contains(id)) {
         return members.into_set();
     }
-    shared.extend(entrances);
+    shared.extend(ingress_networks);
     shared.into_iter().flat_map(|id| tables.vteps_with_endpoints(*id)).into_set()
 }

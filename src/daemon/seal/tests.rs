@@ -52,7 +52,7 @@ fn admit(machine: &mut ClusterState, n: u8) {
     let newcomer = host(n);
     let me = newcomer.me();
     let own = newcomer.replica().entry(&EntryKey::Node(me)).cloned();
-    let request = RpcRequest::Join { exchange: identity(n).exchange_public(), entries: own.into_iter().collect() };
+    let request = RpcRequest::Join { exchange: identity(n).x25519_public(), entries: own.into_iter().collect() };
     let admitted = machine.admit(NOW, me, request);
     assert!(matches!(admitted, RpcResponse::Entries(_)), "{admitted:?}");
 }
@@ -115,15 +115,15 @@ impl Lab {
 fn all_other_members_are_told_with_their_keys() {
     let lab = Lab::new();
     let config = lab.config();
-    assert_eq!(config.private, identity(1).exchange_private());
+    assert_eq!(config.private, identity(1).x25519_private());
     assert_eq!(
         x25519_dalek::x25519(*config.private, x25519_dalek::X25519_BASEPOINT_BYTES),
-        identity(1).exchange_public()
+        identity(1).x25519_public()
     );
     assert_eq!((config.primary, config.port), (1, 4789));
     assert!(config.keys.contains_key(&1));
     let expected =
-        |n| SealPeer { node: identity(n).id(), public: identity(n).exchange_public(), vtep: vtep(n), wanted: false };
+        |n| SealPeer { node: identity(n).id(), public: identity(n).x25519_public(), vtep: vtep(n), wanted: false };
     let mut peers = config.peers;
     peers.sort_by_key(|p| p.vtep);
     assert_eq!(peers, [expected(2), expected(3)]);

@@ -17,7 +17,7 @@ impl SessionViews {
     /// The sessions that the data plane has reported.
     pub(in crate::daemon) fn new(reports: &[SessionReport], state: &DaemonState) -> SessionViews {
         let name = |node: &NodeId| state.host.machine.name_of(node);
-        let wanted = |node: &NodeId| state.told.wants(node);
+        let wanted = |node: &NodeId| state.last_peer_config.wants(node);
         SessionViews::of(reports, name, wanted)
     }
 
@@ -91,7 +91,7 @@ fn is_of_interest(s: &api::Session) -> bool {
 
 /// The `encrypted` section of `status`.
 pub(in crate::daemon) fn encrypted(
-    ability: &CipherRanking,
+    cipher_ranking: &CipherRanking,
     state: &DaemonState,
     reports: &[SessionReport],
 ) -> api::Encrypted {
@@ -103,15 +103,15 @@ pub(in crate::daemon) fn encrypted(
     networks.order_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let mut sessions: Vec<api::Session> = sessions.0.into_values().collect();
     sessions.order_by(|a, b| a.node.cmp(&b.node));
-    api::Encrypted { ciphers: ciphers(ability), networks, sessions }
+    api::Encrypted { ciphers: ciphers(cipher_ranking), networks, sessions }
 }
 
-fn ciphers(ability: &CipherRanking) -> Vec<api::Cipher> {
+fn ciphers(cipher_ranking: &CipherRanking) -> Vec<api::Cipher> {
     let cipher = |(suite, pace): &(crate::core::seal::cipher::CipherSuite, std::time::Duration)| {
         let nanoseconds = u64::try_from(pace.as_nanos()).unwrap_or(u64::MAX);
         api::Cipher { name: suite.name().to_owned(), nanoseconds }
     };
-    ability.ciphers.iter().map(cipher).collect()
+    cipher_ranking.ciphers.iter().map(cipher).collect()
 }
 
 /// `nodes` says which node holds each endpoint of another host.
@@ -122,7 +122,7 @@ pub(super) fn network(
     network: &NetworkRecord,
     name: impl Fn(&NodeId) -> String,
 ) -> api::EncryptedNetwork {
-    let read = tables.ledger(&network.id).unwrap_or_default();
+    let read = tables.encryption_counters(&network.id).unwrap_or_default();
     let here = tables.endpoints_of(&network.id).any(|e| e.holder == EndpointLocation::Here);
     let there = tables.endpoints_of(&network.id).filter(|_| here);
     let there: BTreeSet<NodeId> = there.filter_map(|e| nodes.get(&e.id).copied()).into_set();
@@ -147,7 +147,7 @@ pub(super) fn network(
 /// Problems for encrypted networks on which the last-line checks have caught plaintext frames. That is always a bug.
 pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
     let leaky = |network: &NetworkRecord| {
-        let read = tables.ledger(&network.id)?;
+        let read = tables.encryption_counters(&network.id)?;
         let (sent, accepted) = (read.clear_sent, read.clear_accepted);
         (sent + accepted > 0).then(|| {
             let what = format!(

@@ -48,8 +48,8 @@ impl<'a> ServiceIndex<'a> {
         let (now, machine) = (control.now(), &state.host.machine);
         let mut away = BTreeMap::<_, Vec<_>>::new();
         for (node, network, id, body) in machine.endpoints_away(now) {
-            let Some(backing) = &body.service else { continue };
-            away.entry(&backing.service).or_default().push((node, network, id, body));
+            let Some(membership) = &body.service else { continue };
+            away.entry(&membership.service).or_default().push((node, network, id, body));
         }
         ServiceIndex { control, state, away, names, vips, taken }
     }
@@ -93,10 +93,10 @@ impl<'a> ServiceIndex<'a> {
 
     /// A backend that is in the tables.
     fn backend(&self, service: &ServiceRecord, endpoint: &EndpointRecord) -> Option<api::Backend> {
-        let (host, backing) = (&self.state.host, endpoint.service.as_ref()?);
-        let weight = service.weight_of(&endpoint.id, backing);
+        let (host, membership) = (&self.state.host, endpoint.service.as_ref()?);
+        let weight = service.weight_of(&endpoint.id, membership);
         let network = host.tables.network_of(endpoint).map_or("", |n| &n.name);
-        let (state, reason) = match backing.standing {
+        let (state, reason) = match membership.standing {
             _ if !service.is_on(&endpoint.network) => {
                 let reason = format!(
                     "service {0} is not on network {network}: `vxmesh service update --network-add {network} {0}` \
@@ -223,20 +223,20 @@ fn why_unreachable(why: UnreachableReason, node: &str) -> String {
 
 /// The service of an endpoint, if there is such a service.
 pub(in crate::daemon) fn membership(state: &DaemonState, endpoint: &EndpointRecord) -> Option<api::Membership> {
-    let backing = endpoint.service.as_ref()?;
-    let service = state.host.tables.get_service(&backing.service)?;
+    let membership = endpoint.service.as_ref()?;
+    let service = state.host.tables.get_service(&membership.service)?;
     let backend_state = match state.host.tables.unreachable(endpoint) {
         _ if !service.is_on(&endpoint.network) => api::BackendState::OffNetwork,
         Some(_) => api::BackendState::Away,
-        None if backing.standing == BackendHealth::Ready && state.host.tables.is_drained(endpoint) => {
+        None if membership.standing == BackendHealth::Ready && state.host.tables.is_drained(endpoint) => {
             api::BackendState::Draining
         }
-        None => backing.standing.into(),
+        None => membership.standing.into(),
     };
     Some(api::Membership {
         name: service.name.clone(),
         id: service.id.to_string(),
-        weight: service.weight_of(&endpoint.id, backing),
+        weight: service.weight_of(&endpoint.id, membership),
         state: backend_state,
     })
 }
@@ -276,8 +276,9 @@ pub(in crate::daemon) fn served(state: &DaemonState, now: Now) -> BTreeSet<Id> {
 /// endpoint, or all endpoints for their first health check, nor if its engine wants no task to run.
 fn is_idle(state: &DaemonState, service: &ServiceRecord) -> bool {
     let mut backends = state.host.tables.backends_of(&service.id).peekable();
-    let starting =
-        |e: &EndpointRecord| e.service.as_ref().is_some_and(|backing| backing.standing == BackendHealth::Starting);
+    let starting = |e: &EndpointRecord| {
+        e.service.as_ref().is_some_and(|membership| membership.standing == BackendHealth::Starting)
+    };
     !service.engine.is_dormant
         && !is_usable(state, service)
         && match backends.peek() {

@@ -68,7 +68,7 @@ impl LoggedCluster {
     }
 
     /// Notes that members may have come, gone, failed or come back.
-    pub(in crate::daemon) fn expect_news(&mut self) {
+    pub(in crate::daemon) fn mark_members_changed(&mut self) {
         self.stale = true;
     }
 
@@ -91,13 +91,13 @@ impl LoggedCluster {
         let mut news = self.changed_entries(machine);
         // A removed host gets no more updates about the others; `status` says so.
         if std::mem::take(&mut self.stale) && machine.removed_by().is_none() {
-            news.extend(self.member_news(machine));
-            news.extend(self.secret_news(machine));
+            news.extend(self.member_events(machine));
+            news.extend(self.secret_events(machine));
         }
         news
     }
 
-    fn member_news(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
+    fn member_events(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
         let now = members(machine);
         let before = std::mem::replace(&mut self.members, now.clone());
         let mut news = Vec::new();
@@ -115,7 +115,7 @@ impl LoggedCluster {
         news
     }
 
-    fn secret_news(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
+    fn secret_events(&mut self, machine: &ClusterState) -> Vec<ClusterLogEvent> {
         let author = |key: &EntryKey| {
             let entry = machine.replica().entry(key);
             entry.map(|entry| machine.name_of(&entry.author)).unwrap_or_default()

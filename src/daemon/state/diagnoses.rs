@@ -66,5 +66,5 @@ pub(in crate::daemon) struct PeerDiagnoses {
     /// The relays at which this hidden host parks connections, and how the last attempt at each has ended.
     pub(in crate::daemon) relays: BTreeMap<NodeId, Result<(), ParkingFailure>>,
     /// The source address and the time of each member's last request.
-    pub(in crate::daemon) callers: BTreeMap<NodeId, (IpAddr, Now)>,
+    pub(in crate::daemon) last_requests: BTreeMap<NodeId, (IpAddr, Now)>,
 }

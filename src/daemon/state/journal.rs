@@ -50,7 +50,7 @@ pub(in crate::daemon) struct Journal {
     /// Records that are not on the disk.
     changes: node::DirtyRecords,
     /// Whether to replace all entries on the disk.
-    anew: bool,
+    rewrite_all: bool,
     /// The identity that the current change has replaced.
     pub(in crate::daemon) replaced: Option<Box<ClusterRuntime>>,
     /// Changes whose callers wait, by number.
@@ -116,18 +116,18 @@ impl Journal {
     }
 
     /// Replaces this host's identity and all entries on the disk with the next write.
-    pub(in crate::daemon) fn write_anew(&mut self) {
-        self.anew = true;
+    pub(in crate::daemon) fn rewrite_all_entries(&mut self) {
+        self.rewrite_all = true;
     }
 
     /// Whether the current change writes everything anew.
-    pub(in crate::daemon) fn writes_anew(&self) -> bool {
-        self.anew
+    pub(in crate::daemon) fn is_rewriting_all(&self) -> bool {
+        self.rewrite_all
     }
 
     /// Marks a refused batch as unwritten.
     pub(in crate::daemon) fn mark_unsaved(&mut self, batch: JournalBatch) {
-        self.anew |= batch.anew.is_some();
+        self.rewrite_all |= batch.rewrite_all.is_some();
         self.add(node::DirtyRecords {
             entries: batch.entries.into_iter().map(|(key, _)| key).into_set(),
             attachments: batch.attachments.into_iter().map(|(id, _)| id).into_set(),
@@ -141,8 +141,8 @@ impl Journal {
     pub(in crate::daemon) fn take_batch(&mut self, host: &NodeState, cluster: &ClusterRuntime) -> Option<JournalBatch> {
         let replica = host.machine.replica();
         let changes = std::mem::take(&mut self.changes);
-        let anew = std::mem::take(&mut self.anew).then(|| cluster.stored_identity.clone());
-        let entries: Vec<_> = match anew {
+        let rewrite_all = std::mem::take(&mut self.rewrite_all).then(|| cluster.stored_identity.clone());
+        let entries: Vec<_> = match rewrite_all {
             Some(_) => replica.entries().map(|entry| (entry.key, Some(entry.clone()))).collect(),
             None => {
                 let entry = |key| (key, replica.entry(&key).cloned());
@@ -157,7 +157,7 @@ impl Journal {
             node: replica.me(),
             generation: cluster.stored_identity.generation,
             version: replica.newest(),
-            anew,
+            rewrite_all,
             entries,
             attachments: changes.attachments.into_iter().map(attachment).collect(),
             departed: changes.departed.into_iter().map(|id| (id, host.departed.get(&id).cloned())).collect(),
@@ -177,7 +177,7 @@ pub(in crate::daemon) struct JournalBatch {
     pub(in crate::daemon) generation: u64,
     /// An upper bound for the versions of this host's entries in the batch.
     pub(in crate::daemon) version: EntryVersion,
-    anew: Option<StoredIdentity>,
+    rewrite_all: Option<StoredIdentity>,
     entries: Vec<(EntryKey, Option<SignedEntry>)>,
     attachments: Vec<(Id, Option<Attachment>)>,
     departed: Vec<(Id, Option<DepartedEndpoint>)>,
@@ -192,11 +192,11 @@ impl JournalBatch {
 
     fn is_empty(&self) -> bool {
         let records = self.attachments.len() + self.departed.len() + self.vteps.len() + self.endpoint_owners.len();
-        self.anew.is_none() && self.entries.is_empty() && records == 0
+        self.rewrite_all.is_none() && self.entries.is_empty() && records == 0
     }
 
     pub(in crate::daemon) fn write(&self, changes: &StoreTransaction<'_>) -> Result<(), Error> {
-        if let Some(stored_identity) = &self.anew {
+        if let Some(stored_identity) = &self.rewrite_all {
             changes.put(store::NODE, "self", stored_identity)?;
             changes.forget_entries()?;
         }

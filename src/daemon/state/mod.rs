@@ -100,7 +100,7 @@ pub(super) struct DaemonState {
     /// This host's identity, and the callers that wait for other hosts.
     pub(super) cluster: ClusterRuntime,
     /// The other hosts as the data plane knows them.
-    pub(super) told: LastPeerConfig,
+    pub(super) last_peer_config: LastPeerConfig,
     /// The encrypted sessions that were logged last.
     pub(super) logged_sessions: sessions::LoggedSessions,
     /// The daemon's start as Unix time, recomputed from the current wall clock. It moves when the clock is stepped.
@@ -130,7 +130,7 @@ impl DaemonState {
     pub(super) fn replace_cluster(&mut self, (cluster, machine): (ClusterRuntime, ClusterState)) {
         let before = std::mem::replace(&mut self.cluster, cluster);
         self.host.replace_machine(machine);
-        self.journal.write_anew();
+        self.journal.rewrite_all_entries();
         self.journal.replaced.get_or_insert_with(|| Box::new(before));
     }
 
@@ -208,7 +208,7 @@ impl DaemonShared {
             underlay,
             host,
             cluster,
-            told: LastPeerConfig::default(),
+            last_peer_config: LastPeerConfig::default(),
             logged_sessions: sessions::LoggedSessions::default(),
             started_at: None,
             wait: None,

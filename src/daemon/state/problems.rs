@@ -82,7 +82,7 @@ pub(in crate::daemon) struct ProblemTracker {
     /// Why the last SIGHUP has kept the old settings.
     pub(in crate::daemon) config: Option<String>,
     /// Resolved faults, with the time of each, the latest last.
-    mended: VecDeque<(Instant, String)>,
+    resolved: VecDeque<(Instant, String)>,
     /// The time when each problem began, and whether it was logged, by sentence.
     known: BTreeMap<String, (Instant, bool)>,
     looked: Option<Instant>,
@@ -124,17 +124,17 @@ impl ProblemTracker {
     }
 
     /// Notes a fault that was already logged.
-    pub(in crate::daemon) fn note_mended(&mut self, sentence: String, now: Instant) {
-        if self.mended.len() >= MAX_RESOLVED_FAULTS {
-            self.mended.pop_front();
+    pub(in crate::daemon) fn note_resolved(&mut self, sentence: String, now: Instant) {
+        if self.resolved.len() >= MAX_RESOLVED_FAULTS {
+            self.resolved.pop_front();
         }
         self.known.insert(sentence.clone(), (now, true));
-        self.mended.push_back((now, sentence));
+        self.resolved.push_back((now, sentence));
     }
 
-    pub(in crate::daemon) fn mended(&self, now: Instant) -> impl Iterator<Item = String> {
+    pub(in crate::daemon) fn resolved(&self, now: Instant) -> impl Iterator<Item = String> {
         let recent = move |at: &Instant| now.saturating_duration_since(*at) < RESOLVED_FAULT_LIFETIME;
-        self.mended.iter().filter(move |(at, _)| recent(at)).map(|(_, sentence)| sentence.clone())
+        self.resolved.iter().filter(move |(at, _)| recent(at)).map(|(_, sentence)| sentence.clone())
     }
 
     pub(in crate::daemon) fn seconds(&self, sentence: &str, now: Instant) -> u64 {
@@ -162,9 +162,9 @@ mod tests {
         assert_eq!(problems.follow(found(&["long"]), at(6)), ProblemChanges::default());
         assert_eq!((problems.seconds("long", at(7)), problems.seconds("short", at(7))), (7, 0));
         assert_eq!(problems.follow(found(&[]), at(9)), news(&[], &["long"]));
-        problems.note_mended("mended".to_owned(), at(10));
-        assert_eq!(problems.mended(at(19)).collect::<Vec<_>>(), ["mended"]);
+        problems.note_resolved("mended".to_owned(), at(10));
+        assert_eq!(problems.resolved(at(19)).collect::<Vec<_>>(), ["mended"]);
         assert_eq!(problems.follow(found(&["mended"]), at(19)), ProblemChanges::default());
-        assert_eq!(problems.mended(at(20)).count(), 0);
+        assert_eq!(problems.resolved(at(20)).count(), 0);
     }
 }

@@ -68,14 +68,14 @@ impl Watcher {
     fn receive(&mut self, numbers: std::ops::Range<u32>, is_attached: bool) {
         let entries = numbers.map(|n| {
             let is_backend = n % 10 == 0 && !(100..20_000).contains(&n);
-            let backing = ServiceMembership { service: SERVICE, weight: 1, standing: BackendHealth::Ready };
+            let membership = ServiceMembership { service: SERVICE, weight: 1, standing: BackendHealth::Ready };
             let body = EndpointBody {
                 name: format!("Box{n}"),
                 mac: Mac::for_ip(address(n)),
                 addresses: vec![address(n)],
                 aliases: Vec::new(),
                 created: String::new(),
-                service: is_backend.then_some(backing),
+                service: is_backend.then_some(membership),
                 default_route: false,
                 container: None,
                 published: Vec::new(),

@@ -77,23 +77,23 @@ const REBALANCE_MIN_GAIN: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardMap {
     workers: usize,
-    homes: PerShard<usize>,
+    home_workers: PerShard<usize>,
 }
 
 impl ShardMap {
     /// Assigns the shards round-robin. `workers` must not be 0.
     pub fn new(workers: usize) -> ShardMap {
-        ShardMap { workers, homes: std::array::from_fn(|group| group.saturating_sub(1) % workers) }
+        ShardMap { workers, home_workers: std::array::from_fn(|group| group.saturating_sub(1) % workers) }
     }
 
     pub fn assign(&mut self, shard: ShardId, worker: usize) {
-        self.homes[shard.index()] = worker % self.workers;
+        self.home_workers[shard.index()] = worker % self.workers;
     }
 
     /// The worker that serves a shard. `stuck` has, for each worker, the shard that stalls it. Free workers serve a
     /// stalled worker's other shards meanwhile.
     pub fn worker(&self, shard: ShardId, stuck: &[Option<ShardId>]) -> usize {
-        let home = self.homes[shard.index()];
+        let home = self.home_workers[shard.index()];
         let holder = stuck.iter().position(|held| *held == Some(shard));
         let free: Vec<usize> = (0..self.workers).filter(|w| stuck[*w].is_none()).collect();
         match holder {
@@ -105,14 +105,14 @@ impl ShardMap {
 
     /// Rebalances: moves at most one shard from a busy worker to the idlest. `loads` are the shards' busy times in
     /// the last second.
-    pub fn relieve(&mut self, loads: &PerShard<Duration>) {
-        let homes = self.homes;
-        let shards = |worker| ShardId::of_containers().filter(move |g| homes[g.index()] == worker);
+    pub fn rebalance(&mut self, loads: &PerShard<Duration>) {
+        let home_workers = self.home_workers;
+        let shards = |worker| ShardId::of_containers().filter(move |g| home_workers[g.index()] == worker);
         let load = |worker| shards(worker).map(|shard| loads[shard.index()]).sum::<Duration>();
         let idlest = (0..self.workers).map(|worker| (load(worker), worker)).min();
         let Some((low, idle)) = idlest.filter(|(low, _)| *low < REBALANCE_IDLE_THRESHOLD) else { return };
         let reliefs = ShardId::of_containers().filter_map(|shard| {
-            let (high, own) = (load(self.homes[shard.index()]), loads[shard.index()]);
+            let (high, own) = (load(self.home_workers[shard.index()]), loads[shard.index()]);
             // How much the larger of the two workers' loads would fall.
             let relief = high.checked_sub((high - own).max(low + own))?;
             (high > REBALANCE_BUSY_THRESHOLD && relief >= REBALANCE_MIN_GAIN).then_some((relief, shard))
@@ -148,8 +148,8 @@ mod tests {
         let mut loads = [Duration::ZERO; ShardId::COUNT];
         loads[1..].iter_mut().zip(millis).for_each(|(to, n)| *to = Duration::from_millis(*n));
         let (before, mut after) = (ShardMap::new(workers), ShardMap::new(workers));
-        after.relieve(&loads);
-        after.homes.into_iter().enumerate().filter(|(g, home)| before.homes[*g] != *home).collect()
+        after.rebalance(&loads);
+        after.home_workers.into_iter().enumerate().filter(|(g, home)| before.home_workers[*g] != *home).collect()
     }
 
     #[test]

@@ -395,7 +395,7 @@ impl<'a> OutFrame<'a> {
         view: &'a View,
         offload: &'a Offload,
     ) -> OutFrame<'a> {
-        let (len, shard) = (frame.len(), network.group_for(Mac::read(frame).unwrap_or(view.dst)));
+        let (len, shard) = (frame.len(), network.shard_for(Mac::read(frame).unwrap_or(view.dst)));
         OutFrame { vni: network.vni, encap: network.encap(), shard, port, len, view, offload }
     }
 
@@ -416,10 +416,10 @@ fn check(
 ) -> Result<Encapsulated, DropReason> {
     let (shard, frames) = (shard.unwrap_or(ShardId::COMMON), frames as u64);
     match tunnel.encap {
-        Encap::Sealed => drop(plan.ledger(tunnel.vni).inspect(|l| l.count_sealed(shard, frames))),
+        Encap::Sealed => drop(plan.encryption_counters(tunnel.vni).inspect(|l| l.count_sealed(shard, frames))),
         Encap::Plain => {
             let first = datagrams.bytes(written.range.clone());
-            let counters = vxlan::peek(first).and_then(|vni| plan.ledger(vni));
+            let counters = vxlan::peek(first).and_then(|vni| plan.encryption_counters(vni));
             if let Some(counters) = counters {
                 counters.count_clear_sent(shard, frames);
                 return Err(DropReason::ClearLeaving);

@@ -53,7 +53,7 @@ pub(super) fn start_pool(
         let name = format!("vxmesh-worker{}", number + 1);
         start(name, Box::new(move |pool| work(pool, number, poll, buffers)))?;
     }
-    start("vxmesh-mover".into(), Box::new(move |pool| pool.run_mover(&parker)))?;
+    start("vxmesh-mover".into(), Box::new(move |pool| pool.run_rebalancer(&parker)))?;
     Ok(pool)
 }
 

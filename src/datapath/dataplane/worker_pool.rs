@@ -51,7 +51,7 @@ pub(super) struct WorkerPool {
     workers: Vec<CachePadded<WorkerSlot>>,
     /// Workers never take this lock.
     shard_map: Mutex<ShardMap>,
-    mover: Unparker,
+    rebalancer: Unparker,
     moves: AtomicU64,
     ended: AtomicBool,
 }
@@ -62,7 +62,7 @@ impl WorkerPool {
         shared: Arc<SharedByShards>,
         shards: Vec<Shard>,
         polls: &[Poll],
-        mover: &Parker,
+        rebalancer: &Parker,
     ) -> io::Result<WorkerPool> {
         let shard_map = ShardMap::new(polls.len());
         let (mut members, mut slots) = (Vec::new(), Vec::new());
@@ -77,8 +77,8 @@ impl WorkerPool {
             members[worker].watch(shard_id, &slot)?;
             slots.push(CachePadded::new(slot));
         }
-        let (shard_map, mover) = (Mutex::new(shard_map), mover.unparker().clone());
-        Ok(WorkerPool { shared, slots, workers: members, shard_map, mover, moves: 0.into(), ended: false.into() })
+        let (shard_map, rebalancer) = (Mutex::new(shard_map), rebalancer.unparker().clone());
+        Ok(WorkerPool { shared, slots, workers: members, shard_map, rebalancer, moves: 0.into(), ended: false.into() })
     }
 
     fn slot(&self, shard: ShardId) -> &ShardSlot {
@@ -95,7 +95,7 @@ impl WorkerPool {
         // If the previous owner still holds the lock, it wakes us on release (see below).
         let mut shard = is_ours().then(|| slot.shard.try_lock())?.ok()?;
         member.turn.store((self.shared.now().as_micros() as u64) << 4 | shard_id.index() as u64, Relaxed);
-        self.mover.unpark();
+        self.rebalancer.unpark();
         shard.take_if(|shard| !turn(shard));
         let due = shard.as_ref().and_then(Shard::due);
         drop(shard);
@@ -107,7 +107,7 @@ impl WorkerPool {
     }
 
     /// The mover thread: takes shards away from overloaded and from blocked workers, until [`WorkerPool::stop`].
-    pub(super) fn run_mover(&self, parker: &Parker) {
+    pub(super) fn run_rebalancer(&self, parker: &Parker) {
         let mut relieved = 0;
         while !self.ended.load(SeqCst) {
             thread::sleep(BLOCKED_TURN_THRESHOLD);
@@ -115,7 +115,7 @@ impl WorkerPool {
             let is_idle = self.workers.iter().all(|member| member.turn.load(Relaxed) == 0);
             self.change(|shard_map| {
                 if std::mem::replace(&mut relieved, second) != second {
-                    shard_map.relieve(&self.shared.last_loads());
+                    shard_map.rebalance(&self.shared.last_loads());
                 }
             });
             // An idle host has no timer running here: the next turn of any worker unparks the mover.
@@ -165,7 +165,7 @@ impl WorkerPool {
     /// Ends the workers and the mover.
     pub(super) fn stop(&self) {
         self.ended.store(true, SeqCst);
-        self.mover.unpark();
+        self.rebalancer.unpark();
         // Fails only if the worker has ended.
         self.workers.iter().for_each(|member| drop(member.stop.wake()));
     }

@@ -194,8 +194,8 @@ impl ProxyConnection {
         let allowance = out.allowance;
         let before = [out.is_over(), back.is_over()];
         let outer = &mut self.outer;
-        let done = out.run(inner, outer, tools).inspect_err(|_| back.salvage(outer, inner, tools))?;
-        let done = back.run(outer, inner, tools).inspect_err(|_| out.salvage(inner, outer, tools))? && done;
+        let done = out.run(inner, outer, tools).inspect_err(|_| back.drain_before_reset(outer, inner, tools))?;
+        let done = back.run(outer, inner, tools).inspect_err(|_| out.drain_before_reset(inner, outer, tools))? && done;
         // No event tells of the bytes behind those that the gate has let pass.
         let done = done && (out.allowance != Some(0) || allowance == Some(0));
         match [out.is_over(), back.is_over()] {

@@ -36,8 +36,8 @@ pub(super) struct InnerSockets {
     /// Receives and sends all UDP of containers.
     pub(super) datagrams: OwnedFd,
     pub(super) drops: DropMeter,
-    callers: Receiver<Vec<OwnedFd>>,
-    stock: Vec<OwnedFd>,
+    socket_batches: Receiver<Vec<OwnedFd>>,
+    spare_sockets: Vec<OwnedFd>,
 }
 
 impl InnerSockets {
@@ -48,22 +48,22 @@ impl InnerSockets {
         socket::prepare_tcp(&listener)?;
         receive_marks(&datagrams, address.is_ipv6())?;
         let drops = DropMeter::new(&datagrams);
-        let (batches, callers) = mpsc::sync_channel(1);
-        let maker = thread::Builder::new().name("edge-sockets".into());
-        maker.spawn(move || {
+        let (batches, socket_batches) = mpsc::sync_channel(1);
+        let builder = thread::Builder::new().name("edge-sockets".into());
+        builder.spawn(move || {
             drop_privileges(user);
             supply(address, &batches);
         })?;
-        Ok(InnerSockets { listener, datagrams, drops, callers, stock: Vec::new() })
+        Ok(InnerSockets { listener, datagrams, drops, socket_batches, spare_sockets: Vec::new() })
     }
 
     /// A socket that is ready to connect to a flow's address. `None` where the process has no
     /// descriptors left.
     pub(super) fn take_socket(&mut self) -> Option<OwnedFd> {
-        if self.stock.is_empty() {
-            self.stock = self.callers.recv_timeout(Duration::from_secs(1)).ok()?;
+        if self.spare_sockets.is_empty() {
+            self.spare_sockets = self.socket_batches.recv_timeout(Duration::from_secs(1)).ok()?;
         }
-        self.stock.pop()
+        self.spare_sockets.pop()
     }
 }
 
@@ -101,8 +101,8 @@ fn open_by(
     user: EdgeUser,
 ) -> io::Result<(File, Vec<InnerSockets>)> {
     let (ready, opened) = mpsc::sync_channel(1);
-    let maker = thread::Builder::new().name("edge-inside".into());
-    maker.spawn(move || {
+    let builder = thread::Builder::new().name("edge-inside".into());
+    builder.spawn(move || {
         // Threads that are started here live in the namespace too.
         let made = enter().and_then(|(namespace, sockets)| {
             disable_timestamp_offsets();

@@ -87,7 +87,7 @@ impl FlowQuotas {
     }
 
     /// Flows above a lower limit go on.
-    pub(super) fn set_most(&mut self, max: usize) {
+    pub(super) fn set_limit(&mut self, max: usize) {
         self.max = max;
     }
 

@@ -124,7 +124,12 @@ impl RelayDirection {
 
     /// Passes on what `from` has received before its reset, although its event may not have been seen yet. A server
     /// that refuses an upload says why, and closes.
-    pub(super) fn salvage(&mut self, from: &mut RelaySocket, to: &mut RelaySocket, tools: &mut RelayBuffers) {
+    pub(super) fn drain_before_reset(
+        &mut self,
+        from: &mut RelaySocket,
+        to: &mut RelaySocket,
+        tools: &mut RelayBuffers,
+    ) {
         from.readable = true;
         // The connection is reset in any case.
         let _ = self.run(from, to, tools);

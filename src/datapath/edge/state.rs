@@ -44,7 +44,7 @@ impl EdgeState {
     /// Gives connections the descriptors that published ports leave.
     pub(super) fn fit_connection_quota(&mut self) {
         let max = self.descriptors.connections(self.port_sockets());
-        self.shared.quotas.set_most(max);
+        self.shared.quotas.set_limit(max);
     }
 
     /// Tells the daemon how many published ports fit, unless it knows.

@@ -293,7 +293,7 @@ impl UdpProxy {
 
     /// Closes the containers' sockets at these ports of the host. The next datagram of each flow gets another port.
     pub(super) fn vacate(&mut self, wanted: &[u16], shared: &mut EdgeContext) {
-        let ports = self.ports.occupants(wanted);
+        let ports = self.ports.sockets_on_ports(wanted);
         if !ports.is_empty() {
             self.end_where(|remote| ports.binary_search(&remote.port).is_ok(), shared);
         }

@@ -208,7 +208,7 @@ impl OuterUdpSockets {
     }
 
     /// The sockets of containers that have one of these ports, both in ascending order.
-    pub(super) fn occupants(&mut self, wanted: &[u16]) -> Vec<u32> {
+    pub(super) fn sockets_on_ports(&mut self, wanted: &[u16]) -> Vec<u32> {
         let mut found = Vec::new();
         for number in self.containers.values() {
             let Some(port) = self.ports.get_mut(number) else { continue };

@@ -248,9 +248,9 @@ impl DnsServer {
         served: &mut ServedSandboxes,
         wanted: &BTreeMap<NamespaceId, SandboxDnsSpec>,
     ) -> BTreeMap<NamespaceId, String> {
-        let ServedSandboxes { servers, with_dnat_rule: ruled, .. } = served;
+        let ServedSandboxes { servers, with_dnat_rule, .. } = served;
         for (sandbox, server) in servers.extract_if(.., |id, _| !wanted.contains_key(id)) {
-            if let Some(redirect) = ruled.remove(&sandbox) {
+            if let Some(redirect) = with_dnat_rule.remove(&sandbox) {
                 redirect.withdraw();
                 self.early().remove(&sandbox);
             }
@@ -263,7 +263,7 @@ impl DnsServer {
             if servers.contains_key(identity) {
                 let failure = self.service.bridges().get(&DnsClient::Sandbox(*identity)).and_then(|b| b.failure());
                 unserved.extend(failure.map(|why| (*identity, why)));
-                if let Some(redirect) = ruled.get(identity) {
+                if let Some(redirect) = with_dnat_rule.get(identity) {
                     // The sandbox's task follows its rules at once, but does not retry a failed change.
                     redirect.set_closed(|| self.service.gates.confines(&DnsClient::Sandbox(*identity)));
                     unserved.extend(redirect.failure().map(|why| (*identity, why)));
@@ -273,7 +273,7 @@ impl DnsServer {
             match self.open_sockets(runtime, *identity, wanted) {
                 Ok((server, redirect)) => {
                     servers.insert(*identity, server);
-                    ruled.extend(redirect.map(|redirect| (*identity, redirect)));
+                    with_dnat_rule.extend(redirect.map(|redirect| (*identity, redirect)));
                 }
                 Err(why) => drop(unserved.insert(*identity, why.to_string())),
             }

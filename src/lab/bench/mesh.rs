@@ -44,10 +44,10 @@ pub(super) enum LaneEncryption {
 pub(super) fn two_hosts(
     underlay: LabUnderlay,
     flags: &[&str],
-    secrecy: LaneEncryption,
+    encryption: LaneEncryption,
     guard: &LabGuard,
 ) -> anyhow::Result<BenchLane> {
-    let hosts = start(&underlay, 2, flags, secrecy, guard)?;
+    let hosts = start(&underlay, 2, flags, encryption, guard)?;
     hosts[1].join(&hosts[0])?;
     hosts[1].await_status(|s| s.networks == 1)?;
     let from = container(&hosts[0], 11)?;
@@ -183,12 +183,12 @@ pub(super) fn start(
     underlay: &LabUnderlay,
     count: usize,
     flags: &[&str],
-    secrecy: LaneEncryption,
+    encryption: LaneEncryption,
     guard: &LabGuard,
 ) -> anyhow::Result<Vec<LabHost>> {
     let hosts = underlay.sites[..count].iter().map(|site| start_host(site, flags, guard));
     let hosts = hosts.collect::<anyhow::Result<Vec<_>>>()?;
-    create_network(&hosts[0], BENCH_NETWORK, 77, (secrecy == LaneEncryption::Encrypted).then_some("encrypted"))?;
+    create_network(&hosts[0], BENCH_NETWORK, 77, (encryption == LaneEncryption::Encrypted).then_some("encrypted"))?;
     Ok(hosts)
 }
 

@@ -13,10 +13,10 @@ use crate::lab::underlay::LabUnderlay;
 /// Builds a lane. An error of kind [`io::ErrorKind::Unsupported`] somewhere in
 /// its chain says that this kernel cannot do that.
 pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard) -> anyhow::Result<BenchLane> {
-    let workers = |count, secrecy| {
-        let cipher = if secrecy == Encrypted { "aes-256-gcm" } else { "auto" };
+    let workers = |count, encryption| {
+        let cipher = if encryption == Encrypted { "aes-256-gcm" } else { "auto" };
         let flags = ["--workers", count, "--cipher", cipher];
-        mesh::crowd(mesh::two_hosts(underlay(wire)?, &flags, secrecy, guard)?, 30)
+        mesh::crowd(mesh::two_hosts(underlay(wire)?, &flags, encryption, guard)?, 30)
     };
     let wireguard = |program| anyhow::Ok(vpns::wireguard(program, underlay(wire)?, guard)?);
     let built = match kind {

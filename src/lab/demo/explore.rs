@@ -11,14 +11,14 @@ use super::world::DemoLab;
 use crate::lab::privilege::LabPrivilege;
 
 /// Prints the command to type after a demo whose lab is gone.
-pub(super) fn suggest_keep(report: &DemoReport, standing: LabPrivilege) {
+pub(super) fn suggest_keep(report: &DemoReport, privilege: LabPrivilege) {
     report.text("\n`--verbose` shows every check. Next, keep the lab up and open its web UI:");
-    report.paste(&[&format!("{}{}", sudo(standing), program()), "demo --keep"]);
+    report.paste(&[&format!("{}{}", sudo(privilege), program()), "demo --keep"]);
 }
 
 /// Prints how to look around in the lab, and how to end it.
-pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege) {
-    let sudo = sudo(standing);
+pub(super) fn print(world: &DemoLab, report: &DemoReport, privilege: LabPrivilege) {
+    let sudo = sudo(privilege);
     let (program, socket) = (format!("{sudo}{}", program()), quoted(&world.hosts[0].socket()));
     let vxmesh = |verb: &str| report.paste(&[&program, &format!("--socket {socket} {verb}")]);
     report.text("\nThe lab is up, and its containers call each other. From another terminal,");
@@ -28,7 +28,7 @@ pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege
     vxmesh("top");
 
     let namespace = |role| world.sandbox(role).map(|it| it.path().display().to_string()).unwrap_or_default();
-    let user = match standing {
+    let user = match privilege {
         LabPrivilege::Root => String::new(),
         LabPrivilege::UserNamespace => format!(" --preserve-credentials --user=/proc/{}/ns/user", std::process::id()),
     };
@@ -53,8 +53,8 @@ pub(super) fn print(world: &DemoLab, report: &DemoReport, standing: LabPrivilege
 }
 
 /// What a command needs in the user's own shell, if the demo runs under sudo.
-fn sudo(standing: LabPrivilege) -> &'static str {
-    if standing == LabPrivilege::Root && env::var_os("SUDO_USER").is_some() { "sudo " } else { "" }
+fn sudo(privilege: LabPrivilege) -> &'static str {
+    if privilege == LabPrivilege::Root && env::var_os("SUDO_USER").is_some() { "sudo " } else { "" }
 }
 
 /// This program as a shell finds it. After `cargo run`, it is not in the `PATH`.

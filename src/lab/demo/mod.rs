@@ -51,7 +51,7 @@ pub fn run(keep: bool) -> anyhow::Result<()> {
 
 /// As [`run`], with a choice of how much is printed.
 pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
-    let standing = privilege::obtain()?;
+    let privilege = privilege::obtain()?;
     let interrupt = BlockedSignals::hold()?;
     let guard = LabGuard::new()?;
     let mut report = DemoReport::new(detail);
@@ -65,10 +65,10 @@ pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
         }
     });
 
-    if standing == LabPrivilege::UserNamespace {
+    if privilege == LabPrivilege::UserNamespace {
         report.remark("not root: the lab is in a user namespace of its own");
     }
-    let outcome = perform(&guard, &mut report, standing, keep, &exit_code);
+    let outcome = perform(&guard, &mut report, privilege, keep, &exit_code);
     guard.clean();
     outcome?;
     let left = guard.directory();
@@ -78,7 +78,7 @@ pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
     report.verdict()?;
     // In the full output, the count stays the last line, for scripts.
     if detail == DemoDetail::Short {
-        explore::suggest_keep(&report, standing);
+        explore::suggest_keep(&report, privilege);
     }
     Ok(())
 }
@@ -87,7 +87,7 @@ pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
 fn perform(
     guard: &LabGuard,
     report: &mut DemoReport,
-    standing: LabPrivilege,
+    privilege: LabPrivilege,
     keep: bool,
     exit_code: &AtomicI32,
 ) -> anyhow::Result<()> {
@@ -102,7 +102,7 @@ fn perform(
         report.summary();
         // This must happen before the output mentions Ctrl-C.
         exit_code.store(i32::from(report.verdict().is_err()), Ordering::Relaxed);
-        explore::print(&world, report, standing);
+        explore::print(&world, report, privilege);
         loop {
             std::thread::park();
         }

@@ -31,7 +31,7 @@ pub(super) fn samples() -> Vec<Sample> {
     };
 
     let (peer, seed) = (NodeIdentity::from_seed(&[2; 32]), [11; 32]);
-    let to = peer.exchange_public();
+    let to = peer.x25519_public();
     let member = RpcHandshake::initiate_member(&author(), &to, token().tag(), &seed).write().unwrap();
     let accepts = |bytes: &[u8]| {
         let peer = NodeIdentity::from_seed(&[2; 32]);

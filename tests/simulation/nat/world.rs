@@ -136,12 +136,12 @@ impl NatWorld {
         let others = self.hosts.iter().enumerate().filter(|(other, _)| *other != at);
         let peers = others.map(|(_, LinkHost { identity, vtep, .. })| SealPeer {
             node: identity.id(),
-            public: identity.exchange_public(),
+            public: identity.x25519_public(),
             vtep: *vtep,
             wanted: false,
         });
         let (peers, host) = (peers.collect(), &mut self.hosts[at]);
-        let (private, keys) = (host.identity.exchange_private(), [(1, ClusterSecret([1; 32]))].into());
+        let (private, keys) = (host.identity.x25519_private(), [(1, ClusterSecret([1; 32]))].into());
         let config = SealConfig { private, peers, keys, primary: 1, port: PORT, name: host.router.map(|_| host.vtep) };
         host.start(self.now, self.dice.chance(500), self.dice.bytes());
         host.seal().unwrap().configure(self.now, config.with_hidden_links());

@@ -145,7 +145,7 @@ impl World {
         if joins && !self.hosts[host].joined {
             return self.unanswered(from, life, caller, Duration::from_millis(1));
         }
-        let peer = machine.peer_by_exchange(&exchange);
+        let peer = machine.peer_by_x25519_key(&exchange);
         let Some(peer) = (if joins { newcomer } else { peer }) else {
             // Hosts close the connections of strangers.
             return self.unanswered(from, life, caller, Duration::from_millis(1));
@@ -285,7 +285,7 @@ impl World {
         let mut left = false;
         self.with_node(host, |node, clock| left = departure.end(node, clock, false).is_ok());
         if left {
-            self.start_anew(host);
+            self.restart_cluster_state(host);
         }
     }
 
@@ -298,7 +298,7 @@ impl World {
     }
 
     /// Restarts a host as a new node, which joins again.
-    pub fn start_anew(&mut self, host: usize) {
+    pub fn restart_cluster_state(&mut self, host: usize) {
         self.become_another(host);
         self.start(host);
         let pause = self.dice.millis(0, 2000);

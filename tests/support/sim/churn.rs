@@ -198,7 +198,7 @@ impl World {
             while self.detach(host).is_some() {}
             self.leave(host);
         } else {
-            self.start_anew(host);
+            self.restart_cluster_state(host);
         }
         let is_ready = |w: &World| {
             let knows = |m: &ClusterState| m.me() != old && m.networks().next().is_some();

@@ -178,7 +178,7 @@ impl World {
             .filter(|other| !self.truth.removed.contains(&self.hosts[*other].id()))
             .collect();
         if stay.len() > 1 && self.find_each_other(stay) {
-            self.start_anew(host);
+            self.restart_cluster_state(host);
         }
     }
 
@@ -211,7 +211,7 @@ impl World {
     pub fn replace_removed(&mut self) {
         for host in 0..self.hosts.len() {
             if self.truth.removed.contains(&self.hosts[host].id()) {
-                self.start_anew(host);
+                self.restart_cluster_state(host);
             }
         }
     }

@@ -45,7 +45,7 @@ struct StoredIdentity {
 impl StoredIdentity {
     fn new(seed: [u8; 32]) -> StoredIdentity {
         let identity = NodeIdentity::from_seed(&seed);
-        let (id, exchange) = (identity.id(), identity.exchange_public());
+        let (id, exchange) = (identity.id(), identity.x25519_public());
         StoredIdentity { seed, generation: 0, id, exchange }
     }
 }
@@ -192,7 +192,7 @@ impl Host {
         let underlay = LocalUnderlay { vtep: self.address.ip(), mtu: 1500 };
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
         let mut node = node::NodeState::new(machine, tables, self.attachments.clone());
-        node.follow_all(clock);
+        node.rebuild_tables(clock);
         node.release_incomplete();
         self.node = Some(node);
     }

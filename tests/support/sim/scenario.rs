@@ -207,7 +207,7 @@ fn tables_differ(node: &mut node::NodeState, clock: Now) -> bool {
         (Vec::from_iter(node.tables.networks().cloned()), Vec::from_iter(node.tables.services().cloned()))
     };
     let followed = records(node);
-    node.follow_all(clock);
+    node.rebuild_tables(clock);
     !has_all || followed != records(node)
 }
 
@@ -252,7 +252,7 @@ pub fn copies(seed: u64) -> Result<(), String> {
         world.kill(ORIGINAL);
     }
     copies.clone().for_each(|host| world.start_copy(ORIGINAL, host));
-    let sole = |h: &Host| h.machine().is_some_and(|m| m.check_sole().is_ok());
+    let sole = |h: &Host| h.machine().is_some_and(|m| m.check_not_cloned().is_ok());
     let decided = |w: &World| w.hosts[copies.clone()].iter().all(sole);
     if world.until(Duration::from_millis(10), Duration::from_secs(60), decided).is_none() {
         return Err(format!("not all copies know who they are: {}", state(&world)));

@@ -29,7 +29,7 @@ impl LocalHealth {
     }
 
     /// Returns how long to wait where a healthy node would wait for `time`.
-    pub(super) fn stretch(self, time: Duration) -> Duration {
+    pub(super) fn scale_timeout(self, time: Duration) -> Duration {
         time.saturating_mul(1 + u32::from(self.0))
     }
 }

@@ -49,7 +49,7 @@ impl Membership {
         let Some(mut packet) = self.validate(bytes) else { return };
         let me = *self.me();
         let Header { src: sender, dst, .. } = packet.header;
-        self.remind(sender);
+        self.send_last_generation(sender);
         let overtaken = self.filter_updates(&mut packet.news);
         // foca refuses what breaks the protocol, and then has no effects.
         let _ = self.foca.handle_data(&packet.encode(), &mut self.effects);

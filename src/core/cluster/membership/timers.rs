@@ -37,15 +37,15 @@ struct Suspicion {
 
 impl Suspicion {
     fn due(&self, health: LocalHealth) -> Now {
-        self.since.saturating_add(health.stretch(self.timeout))
+        self.since.saturating_add(health.scale_timeout(self.timeout))
     }
 }
 
 impl SwimTimers {
     pub(super) fn add(&mut self, now: Now, health: LocalHealth, timer: Timer<SwimPeer>, after: Duration) {
         let (kind, after) = match &timer {
-            Timer::SendIndirectProbe { .. } => (SwimTimerKind::Relay, health.stretch(after)),
-            Timer::ProbeRandomMember(_) => (SwimTimerKind::Probe, health.stretch(after)),
+            Timer::SendIndirectProbe { .. } => (SwimTimerKind::Relay, health.scale_timeout(after)),
+            Timer::ProbeRandomMember(_) => (SwimTimerKind::Probe, health.scale_timeout(after)),
             Timer::PeriodicGossip(_) => (SwimTimerKind::Gossip, after),
             Timer::PeriodicAnnounce(_) => (SwimTimerKind::Announce, after),
             Timer::ChangeSuspectToDown { member_id, .. } => {

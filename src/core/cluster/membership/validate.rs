@@ -50,7 +50,7 @@ impl Membership {
 
     /// Tells a node that has started with too low a generation which one was its last. Otherwise the node
     /// would have to count up to that one contact at a time.
-    pub(super) fn remind(&mut self, sender: SwimPeer) {
+    pub(super) fn send_last_generation(&mut self, sender: SwimPeer) {
         let known = self.record(&sender.id).filter(|m| m.id().generation > sender.generation);
         if let Some(known) = known.cloned() {
             self.send_message(sender, Message::Gossip, vec![known]);

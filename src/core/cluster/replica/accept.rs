@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use super::super::secret::identity;
 use super::super::voting::{QuorumDecision, is_majority};
-use super::{EntryRefusal, Replica, budget, rules, rumours};
+use super::{EntryRefusal, Replica, budget, gossip_queue, rules};
 use crate::core::compact::OrderBy;
 
 /// How far a version may be ahead of all versions seen so far. The bound keeps one entry from exhausting the Lamport
@@ -34,7 +34,7 @@ impl Replica {
         self.skip_forgotten(&mut entries);
         // Admissions come first, because other entries depend on them.
         entries.order_by_key(|e| (e.key, e.version));
-        let few = entries.len() <= rumours::MAX_REGOSSIPED_ENTRIES;
+        let few = entries.len() <= gossip_queue::MAX_REGOSSIPED_ENTRIES;
         let (mut new, mut waiting) = (0, entries);
         loop {
             let before = waiting.len();
@@ -76,7 +76,7 @@ impl Replica {
             return false;
         }
         if tell {
-            self.rumours.add(&entry);
+            self.gossip_queue.add(&entry);
         }
         self.insert(entry);
         true
@@ -190,7 +190,7 @@ impl Replica {
 
     /// Whether a newer entry is known, or the owner has deleted this one.
     pub(super) fn is_superseded(&self, entry: &SignedEntry) -> bool {
-        let newer = self.entries.get(&entry.key).is_some_and(|old| !entry.beats(old));
+        let newer = self.entries.get(&entry.key).is_some_and(|old| !entry.supersedes(old));
         newer
             || self.is_collected(&entry.key, entry.version)
             || self.is_unused(&entry.key)

@@ -11,7 +11,7 @@ use super::super::entry::{EntryKey, EntryVersion, NodeId, Realm, SignedEntry};
 use super::super::rpc::{BucketSummaries, RpcRequest, RpcResponse, SyncSummaries};
 use super::Replica;
 use super::buckets::{bucket_of, buckets_in};
-use super::rumours::encoded_len;
+use super::gossip_queue::encoded_len;
 use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::release::Release;
 

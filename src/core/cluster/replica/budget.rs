@@ -127,17 +127,17 @@ impl ReplicaBudget {
         if !is_admission(entry) {
             self.counted.insert(entry.clone(), |other| eviction_order(other).cmp(&eviction_order(entry)));
         }
-        self.book(entry, true);
+        self.account_entry(entry, true);
     }
 
     pub(super) fn remove(&mut self, entry: &SignedEntry) {
         if !is_admission(entry) {
             self.counted.remove(|other| eviction_order(other).cmp(&eviction_order(entry)));
         }
-        self.book(entry, false);
+        self.account_entry(entry, false);
     }
 
-    fn book(&mut self, entry: &SignedEntry, adds: bool) {
+    fn account_entry(&mut self, entry: &SignedEntry, adds: bool) {
         let (account, cost) = (BudgetAccount::of(entry), cost(entry));
         let change = |bytes: &mut usize| *bytes = if adds { *bytes + cost } else { *bytes - cost };
         let authors = self.authors.len();

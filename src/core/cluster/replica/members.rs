@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Returns a member's X25519 public key.
-    pub fn exchange_of(&self, id: &NodeId) -> Option<[u8; 32]> {
+    pub fn x25519_key_of(&self, id: &NodeId) -> Option<[u8; 32]> {
         let member: &MemberBody = self.content(&EntryKey::Member(*id)).filter(|_| self.is_member(id))?;
         Some(self.node(id).map_or(member.exchange, |node| node.exchange))
     }

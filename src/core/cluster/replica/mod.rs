@@ -9,13 +9,13 @@ mod buckets;
 mod budget;
 mod entry_map;
 mod extensions;
+mod gossip_queue;
 mod history;
 mod key_lists;
 mod members;
 mod rollback;
 mod room;
 mod rules;
-mod rumours;
 #[cfg(test)]
 mod tests;
 mod vips;
@@ -27,15 +27,15 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 pub use anti_entropy::SyncStep;
+pub(super) use gossip_queue::MAX_DATAGRAMS_PER_ROUND;
 pub(crate) use history::{HistoryFloor, MIN_KEPT_DECISIONS};
 pub use rules::{EntryRefusal, MAX_CONTAINER_ID_LEN, MAX_ENTRY_LEN, shape};
-pub(super) use rumours::MAX_DATAGRAMS_PER_ROUND;
 
 use self::buckets::BucketTree;
 use self::budget::ReplicaBudget;
 use self::entry_map::EntryMap;
+use self::gossip_queue::GossipQueue;
 use self::key_lists::KeyLists;
-use self::rumours::GossipQueue;
 use super::entry::{EndpointBody, EntryBody, EntryKey, EntryVersion, NodeBody, NodeId, Realm, SignedEntry};
 use super::secret::identity::NodeIdentity;
 use super::voting::MembershipChange;
@@ -70,7 +70,7 @@ pub struct Replica {
     /// Whether decisions without a quorum count: see [`Replica::follow_recovery`].
     recovering: bool,
     budget: ReplicaBudget,
-    rumours: GossipQueue,
+    gossip_queue: GossipQueue,
     /// Keys that have changed since [`Replica::take_changes`].
     changes: BTreeSet<EntryKey>,
     refused: BTreeMap<(NodeId, EntryRefusal), u64>,
@@ -102,7 +102,7 @@ impl Replica {
             left_addresses: BTreeSet::new(),
             recovering: false,
             budget: ReplicaBudget::default(),
-            rumours: GossipQueue::default(),
+            gossip_queue: GossipQueue::default(),
             changes: BTreeSet::new(),
             refused: BTreeMap::new(),
             left_out: Vec::new(),
@@ -184,7 +184,7 @@ impl Replica {
     fn drop_entry(&mut self, key: &EntryKey) {
         let Some(entry) = self.entries.remove(key) else { return };
         self.discount(&entry);
-        self.rumours.remove(key);
+        self.gossip_queue.remove(key);
         self.left_vips.remove(key);
         self.changes.insert(*key);
     }
@@ -290,12 +290,12 @@ impl Replica {
     }
 
     /// Whether entries are left to gossip.
-    pub fn has_rumours(&self) -> bool {
-        !self.rumours.is_empty()
+    pub fn has_gossip(&self) -> bool {
+        !self.gossip_queue.is_empty()
     }
 
     /// Whether an entry still waits for its first gossip.
-    pub fn is_untold(&self, key: &EntryKey) -> bool {
-        self.rumours.is_untold(key)
+    pub fn awaits_gossip(&self, key: &EntryKey) -> bool {
+        self.gossip_queue.awaits_gossip(key)
     }
 }

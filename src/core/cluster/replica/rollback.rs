@@ -49,7 +49,7 @@ impl Replica {
 
     /// Returns new entries for a few datagrams of `budget` bytes each, all of which go to `targets` of
     /// `hosts` nodes, and the new entries that are too long for a datagram.
-    pub fn rumours(
+    pub fn take_gossip(
         &mut self,
         budget: usize,
         hosts: usize,
@@ -57,6 +57,6 @@ impl Replica {
     ) -> (Vec<Vec<SignedEntry>>, Vec<SignedEntry>) {
         let (me, stored) = (self.me(), self.stored);
         let tellable = |entry: &SignedEntry| entry.author != me || entry.version <= stored;
-        self.rumours.pack(&self.entries, tellable, budget, hosts, targets)
+        self.gossip_queue.pack(&self.entries, tellable, budget, hosts, targets)
     }
 }

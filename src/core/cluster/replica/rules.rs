@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::super::entry::{EntryBody, EntryKey, IpamResource, SignedEntry};
 use super::super::voting::MAX_VOTERS;
-use super::rumours::encoded_len;
+use super::gossip_queue::encoded_len;
 use crate::core::named;
 use crate::core::tables::{self, NetworkBody};
 

@@ -42,9 +42,9 @@ impl Replica {
     }
 
     /// Gossips an entry once more.
-    pub fn retell(&mut self, key: EntryKey) {
+    pub fn gossip_again(&mut self, key: EntryKey) {
         if let Some(entry) = self.entries.get(&key) {
-            self.rumours.add(entry);
+            self.gossip_queue.add(entry);
         }
     }
 
@@ -53,7 +53,7 @@ impl Replica {
         self.clock += 1;
         let entry = self.identity.sign_entry(key, EntryVersion(self.clock), body);
         let is_own_and_live = key.owner() == Some(self.me()) && entry.body.is_some();
-        self.rumours.add(&entry);
+        self.gossip_queue.add(&entry);
         self.insert(entry);
         if is_own_and_live {
             self.written_here.insert(key);

@@ -44,7 +44,7 @@ impl NodeIdentity {
     }
 
     /// Returns the node's X25519 public key, for Noise handshakes.
-    pub fn exchange_public(&self) -> [u8; 32] {
+    pub fn x25519_public(&self) -> [u8; 32] {
         PublicKey::from(&self.exchange).to_bytes()
     }
 
@@ -67,7 +67,7 @@ impl NodeIdentity {
 
     /// Returns the node's X25519 private key as bytes, for the data plane, which makes sessions in the node's
     /// name.
-    pub fn exchange_private(&self) -> Zeroizing<[u8; 32]> {
+    pub fn x25519_private(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.exchange.to_bytes())
     }
 

@@ -102,7 +102,7 @@ impl RpcHandshake {
 
     /// Returns the length of the message that [`RpcHandshake::read`] needs next, in bytes. 0 if the handshake is
     /// finished, or has a message to write.
-    pub fn awaits(&self) -> usize {
+    pub fn expected_len(&self) -> usize {
         if self.state.is_my_turn() { 0 } else { self.lengths.get(self.done).copied().unwrap_or(0) }
     }
 
@@ -118,9 +118,9 @@ impl RpcHandshake {
         Ok(message)
     }
 
-    /// Handles a received message of [`RpcHandshake::awaits`] bytes.
+    /// Handles a received message of [`RpcHandshake::expected_len`] bytes.
     pub fn read(&mut self, message: &[u8]) -> Result<(), NoiseError> {
-        if message.is_empty() || message.len() != self.awaits() {
+        if message.is_empty() || message.len() != self.expected_len() {
             return Err(NoiseError::Protocol);
         }
         self.state.read_message(message, &mut []).map_err(|_| NoiseError::Forged)?;

@@ -16,7 +16,7 @@ pub(super) fn token(n: u8) -> JoinToken {
 }
 
 pub(super) fn members() -> (RpcHandshake, RpcHandshake) {
-    let peer = identity(2).exchange_public();
+    let peer = identity(2).x25519_public();
     (
         RpcHandshake::initiate_member(&identity(1), &peer, TAG, &[11; 32]),
         RpcHandshake::respond_member(&identity(2), TAG, &[12; 32]),

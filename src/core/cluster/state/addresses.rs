@@ -28,7 +28,7 @@ use crate::core::tables::Id;
 
 impl ClusterState {
     /// Whether a member holds the VTEP address that it advertises, as far as this host knows.
-    pub fn has_its_address(&self, id: &NodeId) -> bool {
+    pub fn holds_its_vtep(&self, id: &NodeId) -> bool {
         !self.probes.claims.contains_key(id)
     }
 
@@ -50,8 +50,7 @@ impl ClusterState {
         }
         let mut claims = BTreeMap::new();
         for (vtep, ids) in named.into_iter().filter(|(_, ids)| ids.len() > 1) {
-            let has_held =
-                |id: &NodeId| before.get(id).is_some_and(|(was, _)| *was == vtep) && self.has_its_address(id);
+            let has_held = |id: &NodeId| before.get(id).is_some_and(|(was, _)| *was == vtep) && self.holds_its_vtep(id);
             let Some(holder) = ids.iter().copied().max_by_key(|id| self.rank(id, vtep, has_held(id))) else {
                 continue;
             };
@@ -111,7 +110,7 @@ impl ClusterState {
 
     /// The members to which there are data paths.
     pub fn data_peers(&self) -> impl Iterator<Item = NodeId> {
-        self.probes.probed.keys().copied().filter(|id| self.has_its_address(id))
+        self.probes.probed.keys().copied().filter(|id| self.holds_its_vtep(id))
     }
 
     /// The state of the data path to a member. `None` if the path is not probed.

@@ -97,7 +97,7 @@ impl ClusterState {
         resource: IpamResource,
         want: RangeRequest,
     ) -> Result<RpcResponse, String> {
-        self.check_sole()?;
+        self.check_not_cloned()?;
         let (key, used) = (EntryKey::OwnedRanges(self.me(), resource), self.used(resource));
         let owned: Option<&OwnedRanges> = self.local.replica.content(&key);
         let mut owned = owned.cloned().ok_or("this host owns no range of the requested resource")?;

@@ -32,8 +32,8 @@ impl ClusterState {
         self.after_changes(now);
     }
 
-    /// Merges the entries of a response to the daemon's request, such as that of [`ClusterState::ask_for_share`].
-    pub fn absorb(&mut self, now: Now, from: NodeId, response: RpcResponse) -> Result<(), String> {
+    /// Merges the entries of a response to the daemon's request, such as that of [`ClusterState::request_range`].
+    pub fn merge_entries(&mut self, now: Now, from: NodeId, response: RpcResponse) -> Result<(), String> {
         match response {
             RpcResponse::Entries(entries) => self.learn(now, from, entries),
             RpcResponse::Removed(entries) => {
@@ -62,13 +62,13 @@ impl ClusterState {
             }
             self.paths_changed(now, &changed);
             self.clone_detector.entries_changed(&mut self.local, now, &changed);
-            if changed.iter().any(|key| self.local.replica.is_untold(key)) {
+            if changed.iter().any(|key| self.local.replica.awaits_gossip(key)) {
                 // Users may run the next command on another host, so new entries are gossiped at once, also
                 // those of other nodes. Older entries, and those that do not fit, wait for the next round.
                 self.gossip_soon(now);
             }
             self.changes.extend(&changed);
-            upkeep::tend(&mut self.local.replica, &changed);
+            upkeep::reconcile_ranges(&mut self.local.replica, &changed);
         }
     }
 

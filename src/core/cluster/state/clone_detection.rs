@@ -40,7 +40,7 @@ const CLONE_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// each response.
 #[derive(Debug, Default)]
 pub(super) struct CloneDetector {
-    standing: CloneStatus,
+    clone_status: CloneStatus,
     /// A silent start whose entry this host overwrote. If the start writes again, it is up.
     replaced: Option<u64>,
     /// Starts of other nodes.
@@ -86,17 +86,17 @@ struct CloneAdmission {
 }
 
 impl CloneDetector {
-    pub(super) fn is_deciding(&self) -> bool {
-        match &self.standing {
+    pub(super) fn is_detecting_clones(&self) -> bool {
+        match &self.clone_status {
             CloneStatus::Asking(asking) => !asking.stuck,
             CloneStatus::Copy(copy) => copy.refusal.is_none(),
             _ => false,
         }
     }
 
-    pub(super) fn check_sole(&self, local: &ClusterContext) -> Result<(), String> {
+    pub(super) fn check_not_cloned(&self, local: &ClusterContext) -> Result<(), String> {
         let me = &local.own.name;
-        Err(match &self.standing {
+        Err(match &self.clone_status {
             CloneStatus::Sole => return Ok(()),
             CloneStatus::Asking(CloneCheck { stuck: true, .. }) => format!(
                 "the data directory of node {me} may be a copy, since this machine has another machine-id than at the \
@@ -125,9 +125,9 @@ impl CloneDetector {
     pub(super) fn ask_for_starts(&mut self, local: &mut ClusterContext, now: Now, same_machine: bool) {
         local.takes_part = false;
         // Only a host that is stuck asks a second time.
-        let stuck = matches!(self.standing, CloneStatus::Asking(_));
+        let stuck = matches!(self.clone_status, CloneStatus::Asking(_));
         let asking = CloneCheck { same_machine, stuck, next: now + CLONE_CHECK_TIMEOUT, ..CloneCheck::default() };
-        self.standing = CloneStatus::Asking(asking);
+        self.clone_status = CloneStatus::Asking(asking);
         announce_start(local);
         // The host that has last written the node's entry may be up.
         let last = local.replica.node(&local.me()).map(|node| node.control);
@@ -139,13 +139,13 @@ impl CloneDetector {
         if at == local.own.control {
             return;
         }
-        if let CloneStatus::Asking(asking) = &mut self.standing {
+        if let CloneStatus::Asking(asking) = &mut self.clone_status {
             asking.next = now + CLONE_CHECK_TIMEOUT;
             if !asking.checked.insert(at) {
                 return;
             }
         }
-        let exchange = local.replica.identity().exchange_public();
+        let exchange = local.replica.identity().x25519_public();
         let request = RpcRequest::Start(own_start(local));
         local.call_at(local.me(), exchange, at, CallPurpose::Other { at }, request);
     }
@@ -164,7 +164,7 @@ impl CloneDetector {
             (CallPurpose::Other { at }, Some(RpcResponse::Starts(starts))) if !starts.is_empty() => {
                 self.meet_other(local, now, DaemonStart { control: at, ..starts[0] });
             }
-            (CallPurpose::Other { at }, _) if matches!(self.standing, CloneStatus::Sole) => {
+            (CallPurpose::Other { at }, _) if matches!(self.clone_status, CloneStatus::Sole) => {
                 self.describe_again(local, at);
             }
             _ => {}
@@ -184,7 +184,7 @@ impl CloneDetector {
         // One more than a member remembers: the start that the node's entry names.
         let others = others.iter().take(MAX_STARTS_PER_NODE + 1);
         others.for_each(|other| self.look_for_other(local, now, other.control));
-        if let CloneStatus::Asking(asking) = &mut self.standing {
+        if let CloneStatus::Asking(asking) = &mut self.clone_status {
             asking.heard |= heard;
         }
     }
@@ -217,17 +217,17 @@ impl CloneDetector {
     /// Handles the discovery of another start that is up.
     fn meet_other(&mut self, local: &mut ClusterContext, now: Now, other: DaemonStart) {
         let own = own_start(local);
-        match &mut self.standing {
+        match &mut self.clone_status {
             CloneStatus::Asking(_) if other.settled || other.number < own.number => {
                 let (other, seed) = (other.control, local.secret());
                 let copy = CloneAdmission { other, seed, asked: 0, next: now, refusal: None };
-                self.standing = CloneStatus::Copy(copy);
+                self.clone_status = CloneStatus::Copy(copy);
                 self.ask_for_admission(local, now);
             }
             CloneStatus::Sole => {
                 if other.settled {
                     // Tell the other start at once, too.
-                    self.standing = CloneStatus::Doubled { other: other.control, next: now };
+                    self.clone_status = CloneStatus::Doubled { other: other.control, next: now };
                 }
                 local.outputs.push_back(ClusterOutput::Copied { at: other.control });
             }
@@ -237,12 +237,12 @@ impl CloneDetector {
 
     /// Ends the check if it is safe to go on as the node. Returns whether it has just ended.
     pub(super) fn decide(&mut self, local: &mut ClusterContext, now: Now) -> bool {
-        let CloneStatus::Asking(asking) = &mut self.standing else { return false };
+        let CloneStatus::Asking(asking) = &mut self.clone_status else { return false };
         if has_pending_requests(local) && !(asking.heard && now >= asking.next) {
             return false;
         }
         if asking.heard || asking.same_machine || local.replica.members().count() < 2 {
-            self.standing = CloneStatus::Sole;
+            self.clone_status = CloneStatus::Sole;
             local.takes_part = true;
             return true;
         }
@@ -252,7 +252,7 @@ impl CloneDetector {
     }
 
     fn ask_for_admission(&mut self, local: &mut ClusterContext, now: Now) {
-        let CloneStatus::Copy(copy) = &mut self.standing else { return };
+        let CloneStatus::Copy(copy) = &mut self.clone_status else { return };
         copy.next = now + CLONE_CHECK_RETRY_INTERVAL;
         copy.asked += 1;
         let nth = copy.asked - 1;
@@ -269,7 +269,7 @@ impl CloneDetector {
 
     /// Handles a member's answer to the request to admit this host as a new node.
     fn admission_answered(&mut self, local: &mut ClusterContext, now: Now, response: Option<RpcResponse>) {
-        let CloneStatus::Copy(copy) = &mut self.standing else { return };
+        let CloneStatus::Copy(copy) = &mut self.clone_status else { return };
         match response {
             Some(RpcResponse::Entries(entries)) => {
                 let (seed, other) = (copy.seed.clone(), copy.other);
@@ -282,7 +282,7 @@ impl CloneDetector {
 
     /// Retries. Call this at [`CloneDetector::due`].
     pub(super) fn retry(&mut self, local: &mut ClusterContext, now: Now) {
-        match &mut self.standing {
+        match &mut self.clone_status {
             CloneStatus::Asking(_) if !has_pending_requests(local) => self.ask_for_starts(local, now, false),
             CloneStatus::Copy(_) => self.ask_for_admission(local, now),
             CloneStatus::Doubled { other, next } => {
@@ -297,7 +297,7 @@ impl CloneDetector {
     }
 
     pub(super) fn due(&self, local: &ClusterContext) -> Option<Now> {
-        match &self.standing {
+        match &self.clone_status {
             CloneStatus::Sole => None,
             CloneStatus::Asking(asking) => (asking.heard || !has_pending_requests(local)).then_some(asking.next),
             CloneStatus::Copy(CloneAdmission { next, .. }) | CloneStatus::Doubled { next, .. } => Some(*next),
@@ -308,11 +308,11 @@ impl CloneDetector {
     pub(super) fn entries_changed(&mut self, local: &mut ClusterContext, now: Now, changed: &BTreeSet<EntryKey>) {
         let me = local.me();
         let node_changed = changed.iter().any(|key| matches!(key, EntryKey::Node(_)));
-        match self.standing {
+        match self.clone_status {
             CloneStatus::Doubled { other, .. } if node_changed => {
                 let at = |id: &NodeId| local.replica.node(id).map(|node| node.control);
                 if local.replica.others().any(|id| at(&id) == Some(other)) {
-                    self.standing = CloneStatus::Sole;
+                    self.clone_status = CloneStatus::Sole;
                     local.describe(local.own.clone());
                 }
             }

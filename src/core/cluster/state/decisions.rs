@@ -55,7 +55,7 @@ impl ClusterState {
         reason: RemovalReason,
     ) -> Result<(), String> {
         self.local.check_disk()?;
-        self.check_sole()?;
+        self.check_not_cloned()?;
         // Each removal is reported by itself.
         if self.proposer.is_removing() || self.reclaim.awaited_until.is_some() {
             return Err("another removal is under way: try again when it has ended".to_owned());
@@ -72,7 +72,7 @@ impl ClusterState {
 
     /// Returns this node's request to be removed, with all entries that the node has written. Fails while the
     /// host cannot write its state.
-    pub fn farewell(&mut self, now: Now) -> Result<RpcRequest, String> {
+    pub fn leave_request(&mut self, now: Now) -> Result<RpcRequest, String> {
         self.local.check_disk()?;
         self.local.rewrite_node(|node| node.leaving = true);
         self.after_changes(now);
@@ -81,7 +81,7 @@ impl ClusterState {
         Ok(RpcRequest::Leave(self.local.replica.entries().filter(own).cloned().collect()))
     }
 
-    /// Withdraws [`ClusterState::farewell`]: this node stays a member.
+    /// Withdraws [`ClusterState::leave_request`]: this node stays a member.
     pub fn stay(&mut self, now: Now) {
         self.local.rewrite_node(|node| node.leaving = false);
         self.after_changes(now);
@@ -96,7 +96,10 @@ impl ClusterState {
         if vote::vouch(&mut self.local, now, &mut self.seats) {
             self.after_changes(now);
         }
-        if self.is_first_voter() && self.check_sole().is_ok() && vote::next_voters(&self.local, now) != self.voters() {
+        if self.is_first_voter()
+            && self.check_not_cloned().is_ok()
+            && vote::next_voters(&self.local, now) != self.voters()
+        {
             self.proposer.propose(now, BTreeSet::new(), RemovalReason::Command);
             self.begin_attempt(now);
         }

@@ -11,7 +11,7 @@ use crate::core::tables::{Id, MAX_ALLOWED_PREFIXES, listed};
 
 impl ClusterState {
     /// Fails if a member runs a version without extensions. `what` needs them, such as `--allow-address`.
-    pub fn check_additions(&self, what: &str) -> Result<(), String> {
+    pub fn check_extension_support(&self, what: &str) -> Result<(), String> {
         self.check_level(Release::WITH_EXTENSIONS, what)
     }
 

@@ -37,7 +37,7 @@ impl ClusterState {
 
     /// Transfers this node's free ranges, and those in use too if the heir [`ClusterState::is_informed`].
     pub(crate) fn hand_over(&mut self, now: Now, heir: NodeId, is_informed: bool) {
-        if self.check_sole().is_err() || self.local.store_failed || !self.local.replica.is_member(&heir) {
+        if self.check_not_cloned().is_err() || self.local.store_failed || !self.local.replica.is_member(&heir) {
             return;
         }
         for (resource, mut owned) in reclaim::own_ranges(&self.local) {

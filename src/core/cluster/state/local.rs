@@ -94,7 +94,7 @@ impl ClusterContext {
 
     pub(super) fn describe(&mut self, node: NodeBody) {
         let me = self.me();
-        let exchange = self.replica.identity().exchange_public();
+        let exchange = self.replica.identity().x25519_public();
         let node = match self.replica.node(&me) {
             Some(NodeBody { floor, settled, vote, .. }) => {
                 NodeBody { floor: *floor, settled: *settled, vote: vote.clone(), exchange, ..node }
@@ -152,7 +152,7 @@ impl ClusterContext {
     }
 
     pub(super) fn contact(&self, id: &NodeId) -> Option<([u8; 32], SocketAddr)> {
-        Some((self.replica.exchange_of(id)?, self.control_of(id)?))
+        Some((self.replica.x25519_key_of(id)?, self.control_of(id)?))
     }
 
     /// Returns a node's control address. While the node's entry is missing, the address comes from the

@@ -120,11 +120,11 @@ impl ClusterState {
     }
 
     /// The node with this X25519 public key: a member, or else a removed node.
-    pub fn peer_by_exchange(&self, exchange: &[u8; 32]) -> Option<NodeId> {
+    pub fn peer_by_x25519_key(&self, exchange: &[u8; 32]) -> Option<NodeId> {
         // Nearly all members have the key of their admission, which spares a search for each of the others.
         let likely = self.local.replica.admitted().filter(|(_, key)| key == exchange).map(|(id, _)| id);
         let mut members = likely.chain(self.local.replica.members());
-        let member = members.find(|id| self.local.replica.exchange_of(id).as_ref() == Some(exchange));
+        let member = members.find(|id| self.local.replica.x25519_key_of(id).as_ref() == Some(exchange));
         let mut admitted = self.local.replica.admitted();
         member.or_else(|| admitted.find(|(_, key)| key == exchange).map(|(id, _)| id))
     }

@@ -8,7 +8,7 @@
 //!   the host.
 //! * Pass the end of every [`ClusterOutput::Call`] to [`ClusterState::answered`], also a failure. Calls have no timer
 //!   here.
-//! * Allocate only while [`ClusterState::check_sole`] succeeds.
+//! * Allocate only while [`ClusterState::check_not_cloned`] succeeds.
 //! * Datagrams, requests and responses may come at any time and in any order. Bad ones are refused, and cause no
 //!   panic.
 //! * With the same seeds, the same calls have the same outputs in the same order.
@@ -116,7 +116,7 @@ use crate::core::tables::{Id, NetworkBody};
 
 released_names!(core_cluster_state);
 
-/// The time between two calls of [`ClusterState::stir`].
+/// The time between two calls of [`ClusterState::mix_entropy`].
 const ENTROPY_MIX_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -142,7 +142,7 @@ pub struct ClusterState {
     tombstones: TombstoneCollector,
     opener: EnvelopeOpener,
     /// When to mix random bytes into the choices and nonces again.
-    next_stir: Now,
+    next_entropy_mix: Now,
     last_gossip: Now,
     next_gossip: Now,
     next_sync: Now,
@@ -224,8 +224,8 @@ impl ClusterState {
     }
 
     /// Whether this host will know in a moment if it may allocate.
-    pub fn is_deciding(&self) -> bool {
-        self.clone_detector.is_deciding()
+    pub fn is_detecting_clones(&self) -> bool {
+        self.clone_detector.is_detecting_clones()
     }
 
     /// Whether this host sends and answers datagrams. It does not while it asks for copies of its data directory.
@@ -239,8 +239,8 @@ impl ClusterState {
     }
 
     /// Fails with an error message while another host may allocate as this node.
-    pub fn check_sole(&self) -> Result<(), String> {
-        self.clone_detector.check_sole(&self.local)
+    pub fn check_not_cloned(&self) -> Result<(), String> {
+        self.clone_detector.check_not_cloned(&self.local)
     }
 
     /// Reseeds the RNG and starts a new nonce sequence, which must differ between clones.
@@ -249,19 +249,19 @@ impl ClusterState {
         self.local.sealer = EnvelopeSealer::new(self.me(), session);
     }
 
-    /// Whether to call [`ClusterState::stir`] before anything else.
+    /// Whether to call [`ClusterState::mix_entropy`] before anything else.
     pub fn wants_random(&self, now: Now) -> bool {
-        now >= self.next_stir
+        now >= self.next_entropy_mix
     }
 
     /// Mixes fresh entropy into the RNG and the nonce counter. A VM that is cloned while it runs would otherwise reuse
     /// the original's nonces under the same key.
-    pub fn stir(&mut self, now: Now, random: [u8; 32]) {
+    pub fn mix_entropy(&mut self, now: Now, random: [u8; 32]) {
         let mut seed = random_bytes(&mut self.local.rng);
         seed.iter_mut().zip(random).for_each(|(byte, random)| *byte ^= random);
         self.local.rng = ChaCha8Rng::from_seed(seed);
         self.local.sealer.skip(self.local.rng.next_u64());
-        self.next_stir = now + ENTROPY_MIX_INTERVAL;
+        self.next_entropy_mix = now + ENTROPY_MIX_INTERVAL;
     }
 
     pub fn networks(&self) -> impl Iterator<Item = &NetworkBody> {

@@ -23,7 +23,7 @@ impl ClusterState {
     /// Founds a cluster in which this node owns all resources.
     pub(super) fn found(&mut self) {
         let me = self.me();
-        let exchange = self.local.replica.identity().exchange_public();
+        let exchange = self.local.replica.identity().x25519_public();
         self.local.replica.write(EntryKey::Member(me), Some(EntryBody::Member(MemberBody { exchange })));
         let (ballot, change) = (Ballot { round: 0, by: me, nonce: 0 }, MembershipChange::of_voters(me, [me].into()));
         let decision = QuorumDecision { ballot, change, votes: BTreeMap::new() };
@@ -132,9 +132,9 @@ impl ClusterState {
 
     /// Returns a request for a part of a resource, with this node's own ranges. Fails while these may not be
     /// on the disk, or while another host may allocate as this node.
-    pub fn ask_for_share(&self, resource: IpamResource, want: RangeRequest) -> Result<RpcRequest, String> {
+    pub fn request_range(&self, resource: IpamResource, want: RangeRequest) -> Result<RpcRequest, String> {
         self.local.check_disk()?;
-        self.check_sole()?;
+        self.check_not_cloned()?;
         let held = self.local.replica.entry(&EntryKey::OwnedRanges(self.me(), resource));
         Ok(RpcRequest::Share { resource, want, entries: held.cloned().into_iter().collect() })
     }

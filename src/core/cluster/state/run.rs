@@ -37,7 +37,7 @@ impl ClusterState {
             next_gossip: now,
             next_sync: now + ANTI_ENTROPY_INTERVAL,
             next_seek: now,
-            next_stir: now,
+            next_entropy_mix: now,
             sync_soon: VecDeque::new(),
             last_heard: None,
             needs_live_peer: true,
@@ -194,7 +194,7 @@ impl ClusterState {
             self.next_sync = now + self.local.jittered(if soon { GOSSIP_INTERVAL } else { ANTI_ENTROPY_INTERVAL });
         }
         self.advance_key_rotation(now);
-        if self.clone_detector.check_sole(&self.local).is_ok() {
+        if self.clone_detector.check_not_cloned(&self.local).is_ok() {
             self.tombstones.tick(&mut self.local, now, self.counters.syncs > 0);
         }
         self.probes.tick(&mut self.local, now);
@@ -214,7 +214,7 @@ impl ClusterState {
         if !self.local.takes_part {
             return self.clone_detector.due(&self.local).unwrap_or(Now::MAX);
         }
-        let heard = self.local.membership.up().next().is_some() && self.local.replica.has_rumours();
+        let heard = self.local.membership.up().next().is_some() && self.local.replica.has_gossip();
         let gossip = heard.then_some(self.next_gossip);
         let others = gossip.into_iter().chain([self.local.membership.due()]).chain(self.probes.due());
         let others = others.chain(self.next_silence).chain(self.clone_detector.due(&self.local));

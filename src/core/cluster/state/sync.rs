@@ -43,7 +43,7 @@ const SYNC_RETRY_INTERVAL: Duration = Duration::from_millis(800);
 impl ClusterState {
     /// Sends fresh entries to some random members. Returns whether the round was full.
     pub(super) fn gossip(&mut self) -> bool {
-        if self.local.store_failed || !self.local.replica.has_rumours() {
+        if self.local.store_failed || !self.local.replica.has_gossip() {
             return false;
         }
         let up = self.up();
@@ -51,7 +51,7 @@ impl ClusterState {
         if targets.is_empty() {
             return false;
         }
-        let (packed, long) = self.local.replica.rumours(MAX_GOSSIP_PAYLOAD, hosts, targets.len());
+        let (packed, long) = self.local.replica.take_gossip(MAX_GOSSIP_PAYLOAD, hosts, targets.len());
         let is_full = packed.len() == MAX_DATAGRAMS_PER_ROUND;
         for to in &targets {
             if !long.is_empty() {
@@ -117,7 +117,7 @@ impl ClusterState {
         let keys = self.local.replica.admission(me).take(MAX_ADMISSION_CHAIN).map(EntryKey::Member);
         let entries = std::iter::once(EntryKey::Node(me)).chain(keys);
         RpcRequest::Join {
-            exchange: self.local.replica.identity().exchange_public(),
+            exchange: self.local.replica.identity().x25519_public(),
             entries: entries.filter_map(|key| self.local.replica.entry(&key).cloned()).collect(),
         }
     }

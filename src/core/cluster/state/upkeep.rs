@@ -12,7 +12,7 @@ use crate::core::tables::{AddressAllocator, Id, NetworkBody, ServiceBody};
 
 /// Updates this node's ranges after entries have changed: takes transfers to this node, forgets transfers
 /// that were taken, and releases ranges and virtual IPs of deleted networks and services.
-pub(super) fn tend(replica: &mut Replica, changed: &BTreeSet<EntryKey>) {
+pub(super) fn reconcile_ranges(replica: &mut Replica, changed: &BTreeSet<EntryKey>) {
     for key in changed {
         match key {
             EntryKey::OwnedRanges(node, resource) if *node != replica.me() => {
@@ -49,7 +49,7 @@ fn complete_transfers(replica: &mut Replica, other: NodeId, resource: IpamResour
     }
     if settled {
         // Nodes that see the settled transfer must also see the receiver's new ranges.
-        replica.retell(EntryKey::OwnedRanges(other, resource));
+        replica.gossip_again(EntryKey::OwnedRanges(other, resource));
     }
 }
 
@@ -79,7 +79,7 @@ fn free_vips(replica: &mut Replica) {
 fn follow_engine(replica: &mut Replica, node: NodeId, network: Id, service: Id) {
     let version = |node| replica.entry(&EntryKey::Vips(node, network, service));
     let (own, other) = (version(replica.me()), version(node));
-    let newer = |own| other.is_some_and(|other| other.body.is_some() && other.beats(own));
+    let newer = |own| other.is_some_and(|other| other.body.is_some() && other.supersedes(own));
     if is_engines(replica, network) && own.is_some_and(newer) {
         replica.write(EntryKey::Vips(replica.me(), network, service), None);
     }

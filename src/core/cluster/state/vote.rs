@@ -40,7 +40,7 @@ pub(super) fn sign(
     }
     // The change may have been decided with this node's vote already.
     let repeated = record.accepted.as_ref().is_some_and(|(_, accepted)| *accepted == change);
-    if let Some(why) = objection(local, now, &change).filter(|_| !repeated) {
+    if let Some(why) = veto_reason(local, now, &change).filter(|_| !repeated) {
         return Err(why);
     }
     let vote = local.replica.identity().sign_vote(number, ballot, &change);
@@ -69,7 +69,7 @@ fn record_of<'a>(local: &'a ClusterContext, id: &NodeId, number: u64) -> Option<
 
 /// Returns why this node does not vote for a change. Only members that do not answer, or have asked for
 /// it, may be removed.
-fn objection(local: &ClusterContext, now: Now, change: &MembershipChange) -> Option<String> {
+fn veto_reason(local: &ClusterContext, now: Now, change: &MembershipChange) -> Option<String> {
     let me = local.me();
     let is_here = |id: &NodeId| *id == me || local.is_visible(now, id);
     let members = |ids: &BTreeSet<NodeId>| ids.iter().all(|id| local.replica.is_member(id));
@@ -159,6 +159,6 @@ pub(super) fn is_blocked(local: &ClusterContext, now: Now) -> bool {
     let heard = voters.iter().filter(|id| local.is_visible(now, id));
     let mut records = heard.map(|id| record_of(local, id, next).unwrap_or(&none));
     let change = must_repeat(&voters, records.clone());
-    change.is_some_and(|change| objection(local, now, change).is_some())
+    change.is_some_and(|change| veto_reason(local, now, change).is_some())
         || records.any(|record| record.promised.round == u32::MAX)
 }

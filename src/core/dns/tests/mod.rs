@@ -230,7 +230,7 @@ fn nobody_outside_is_asked_for_a_name_that_a_network_had() {
     let zone = DnsZone::new("web", false, [entry], []);
     let known = [("web", "api"), ("web", "gone"), ("other", "theirs"), ("other", "www.example.com")];
     let known = known.map(|(network, name)| (network.into(), Arc::new([name.into()].into())));
-    let view = DnsView::new(vec![zone.into()], [].into()).knowing(known.into());
+    let view = DnsView::new(vec![zone.into()], [].into()).with_names(known.into());
     for name in ["gone.", "Gone.WEB.", "tasks.gone.", "_80._tcp.gone.", "gone.web.vxmesh.internal.", "theirs.other."] {
         let code = answered(&view, &question(name, RecordType::A)).response_code;
         assert_eq!(code, ResponseCode::NXDomain, "{name}");

@@ -16,7 +16,7 @@ fn with_db(network: &str, subnet: u8, role: ZoneRole, alias: &str) -> Arc<DnsZon
 fn view_of(zones: &[Arc<DnsZone>]) -> DnsView {
     let names = Arc::new(BTreeSet::from([Arc::from("db")]));
     let known = ["blue", "vxmesh-ingress"].map(|network| (network.to_owned(), names.clone()));
-    DnsView::new(zones.to_vec(), ["10.0.0.0/16".parse().unwrap()].into()).knowing(known.into())
+    DnsView::new(zones.to_vec(), ["10.0.0.0/16".parse().unwrap()].into()).with_names(known.into())
 }
 
 /// The sorted records, or else the code. Docker's resolver gets what is `Refused`.

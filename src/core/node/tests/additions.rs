@@ -175,7 +175,7 @@ fn other_hosts_and_the_next_daemon_know_allowed_addresses() {
     tell(&host, &mut other);
     let seen = other.tables.get_endpoint(&endpoint.id).unwrap();
     assert_eq!((&seen.allowed, seen.holder), (&endpoint.allowed, EndpointLocation::Vtep(node(1).vtep)));
-    host.follow_all(NOW);
+    host.rebuild_tables(NOW);
     assert_eq!(host.tables.get_endpoint(&endpoint.id), Some(&endpoint));
 }
 
@@ -213,7 +213,7 @@ fn the_ingress_network_is_isolated_after_the_last_upgrade() {
     for (program, is_isolated) in [("0.2.0", false), ("0.3.0", true)] {
         host.machine.describe(NodeBody { program: program.into(), ..node(1) });
         // As at a daemon's start: `describe` alone reports no change.
-        host.follow_all(NOW);
+        host.rebuild_tables(NOW);
         assert_eq!(host.tables.is_isolated(&network), is_isolated, "{program}");
     }
 }

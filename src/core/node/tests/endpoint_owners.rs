@@ -18,7 +18,7 @@ fn entries(host: &NodeState) -> Vec<SignedEntry> {
 }
 
 fn tell(from: &NodeState, to: &mut NodeState) -> DirtyRecords {
-    to.machine.absorb(NOW, from.machine.me(), RpcResponse::Entries(entries(from))).unwrap();
+    to.machine.merge_entries(NOW, from.machine.me(), RpcResponse::Entries(entries(from))).unwrap();
     to.follow(NOW)
 }
 
@@ -61,7 +61,7 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
         let mut restarted = start(3, entries(&third));
         let stored = third.endpoint_owners.duplicates().map(|(id, owners)| (id, owners.to_vec()));
         restarted.endpoint_owners.restore(stored);
-        restarted.follow_all(NOW);
+        restarted.rebuild_tables(NOW);
         assert_eq!(shown(&restarted, &id), of("new", &holder));
 
         records::write_endpoint(&mut holder.machine, NOW, network, id, None);

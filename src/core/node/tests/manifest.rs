@@ -19,7 +19,7 @@ fn with_service(before: NodeState) -> NodeState {
     };
     let mut host = NodeState::new(ClusterState::new(NOW, start, [1; 32], [1; 16]), before.tables, BTreeMap::new());
     host.machine.describe(node);
-    host.follow_all(NOW);
+    host.rebuild_tables(NOW);
     let network = create(&mut host, "old", "10.1.0.0/24");
     let service = ServiceCreate { name: "db".into(), ..ServiceCreate::default() };
     let service = service.record(Id([5; 32]), String::new(), vec![network]);

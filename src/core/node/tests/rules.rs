@@ -20,7 +20,7 @@ const SHOP: Id = Id([200; 32]);
 fn send(hosts: &mut [NodeState; 2], from: usize, is_sent: impl Fn(&SignedEntry) -> bool) {
     let entries = hosts[from].machine.replica().entries().filter(|entry| is_sent(entry)).cloned().collect();
     let sender = hosts[from].machine.me();
-    hosts[1 - from].machine.absorb(NOW, sender, RpcResponse::Entries(entries)).unwrap();
+    hosts[1 - from].machine.merge_entries(NOW, sender, RpcResponse::Entries(entries)).unwrap();
     hosts[1 - from].follow(NOW);
 }
 
@@ -80,7 +80,7 @@ fn team(name: &str) -> Labels {
 
 /// Attaches the endpoint `c{n}` with the TAP `n` to the container `n % 100`.
 fn join(host: &mut NodeState, network: &Id, n: u8, labels: Labels, service: Option<Id>) -> EndpointRecord {
-    let backing = service.map(|service| host.backing(network, &service, None).unwrap());
+    let backing = service.map(|service| host.service_membership(network, &service, None).unwrap());
     let new = NewEndpoint { default_name: Some(format!("c{n}")), backing, ..NewEndpoint::default() };
     let namespace = NamespaceId { dev: 4, ino: (n % 100).into() };
     let attachment = Attachment { namespace, ..attachment(&format!("eth{n}")) };

@@ -18,7 +18,7 @@ fn run_version(host: &mut NodeState, program: &str) {
 fn sync(hosts: &mut [NodeState; 2]) {
     for from in [0, 1, 0, 1, 0, 1] {
         let (me, entries) = (hosts[from].machine.me(), hosts[from].machine.replica().entries().cloned().collect());
-        hosts[1 - from].machine.absorb(NOW, me, RpcResponse::Entries(entries)).unwrap();
+        hosts[1 - from].machine.merge_entries(NOW, me, RpcResponse::Entries(entries)).unwrap();
         hosts[1 - from].follow(NOW);
     }
     assert!(hosts[0].machine.replica().digests().eq(hosts[1].machine.replica().digests()));
@@ -192,7 +192,7 @@ fn long_lists_are_refused_before_anything_else() {
 fn the_backends_of_a_drained_node_get_no_new_flows_on_any_host() {
     let (mut hosts, web) = shop();
     let mut backend = attach(&mut hosts[0], &web, 1);
-    backend.service = Some(hosts[0].backing(&web, &SHOP, None).unwrap());
+    backend.service = Some(hosts[0].service_membership(&web, &SHOP, None).unwrap());
     hosts[0].publish_endpoint(NOW, &backend);
     hosts[0].tables.bind(&backend.id, PortId::FIRST);
     // With a published port, the network is in both hosts' plans.

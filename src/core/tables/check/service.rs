@@ -5,7 +5,7 @@ use crate::core::tables::service::check::strip_tasks;
 use crate::core::tables::{Id, Refusal, ServiceRecord, Tables};
 
 impl Tables {
-    /// Checks a new or changed service, and its names against all others. [`Tables::settle_ports`]
+    /// Checks a new or changed service, and its names against all others. [`Tables::assign_ports`]
     /// checks the ports.
     pub fn check_service(&self, service: &ServiceRecord) -> Result<(), Refusal> {
         service.entry().check()?;

@@ -14,15 +14,15 @@ use crate::core::tables::{AUTO_PORT_RANGE, Id, Protocol, Published, Refusal, Tab
 struct SocketOwners<'a>(BTreeMap<(bool, u16, IpAddr), PortPublisher<'a>>);
 
 impl<'a> SocketOwners<'a> {
-    fn add(&mut self, owner: PortPublisher<'a>, opening: &PublishedPortState) {
-        let bindings = opening.bindings.iter().flatten();
+    fn add(&mut self, owner: PortPublisher<'a>, port_state: &PublishedPortState) {
+        let bindings = port_state.bindings.iter().flatten();
         let keys = bindings.map(|(ListenSocket { at, udp }, _)| (*udp, at.port(), at.ip()));
         self.0.extend(keys.map(|key| (key, owner)));
     }
 
-    /// The owner of a socket that conflicts with those of `opening`.
-    fn rival(&self, opening: &PublishedPortState) -> Option<PortPublisher<'a>> {
-        let mut bindings = opening.bindings.iter().flatten();
+    /// The owner of a socket that conflicts with those of `port_state`.
+    fn conflicting_owner(&self, port_state: &PublishedPortState) -> Option<PortPublisher<'a>> {
+        let mut bindings = port_state.bindings.iter().flatten();
         bindings.find_map(|(binding, _)| self.beside(binding))
     }
 
@@ -37,22 +37,22 @@ impl<'a> SocketOwners<'a> {
     }
 }
 
-/// Closes the ports that lose a conflict on this host. `openings` come with their owners, the oldest first.
+/// Closes the ports that lose a conflict on this host. `port_states` come with their owners, the oldest first.
 ///
 /// Containers on several hosts may publish one port. Each host forwards it to its own container, or else to the
 /// oldest. Both sides of a partition may also have published the same service port. Then the older owner wins.
-pub(super) fn resolve_conflicts(openings: &mut [(PortPublisher<'_>, PublishedPortState)]) {
+pub(super) fn resolve_conflicts(port_states: &mut [(PortPublisher<'_>, PublishedPortState)]) {
     let mut near = SocketOwners::default();
-    openings.iter().filter(|(o, _)| o.is_here()).for_each(|(o, opening)| near.add(*o, opening));
+    port_states.iter().filter(|(o, _)| o.is_here()).for_each(|(o, port_state)| near.add(*o, port_state));
     let mut taken = SocketOwners::default();
-    for (owner, opening) in openings {
-        let near = near.rival(opening).filter(|_| owner.is_elsewhere());
-        if let Some(rival) = near.or_else(|| taken.rival(opening)) {
-            let planned = owner.is_elsewhere() && rival.is_endpoint();
+    for (owner, port_state) in port_states {
+        let near = near.conflicting_owner(port_state).filter(|_| owner.is_elsewhere());
+        if let Some(conflicting_owner) = near.or_else(|| taken.conflicting_owner(port_state)) {
+            let planned = owner.is_elsewhere() && conflicting_owner.is_endpoint();
             let closed = if planned { PortClosedReason::Shared } else { PortClosedReason::Taken };
-            opening.bindings = Err(closed(rival.name()));
+            port_state.bindings = Err(closed(conflicting_owner.name()));
         }
-        taken.add(*owner, opening);
+        taken.add(*owner, port_state);
     }
 }
 
@@ -85,12 +85,12 @@ impl Tables {
     }
 
     /// Chooses missing port numbers of a service, and checks that hosts can open all its ports.
-    pub fn settle_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
+    pub fn assign_ports(&self, service: &Id, ports: &mut [Published]) -> Result<(), Refusal> {
         self.settle(ports, |other| other.id() != service)
     }
 
     /// The same for a new container of this host. Containers of other hosts may have the same ports.
-    pub fn settle_ports_here(&self, ports: &mut [Published]) -> Result<(), Refusal> {
+    pub fn assign_local_ports(&self, ports: &mut [Published]) -> Result<(), Refusal> {
         self.settle_container_ports(None, ports)
     }
 

@@ -36,7 +36,7 @@ impl LocalPorts {
 
 impl Tables {
     /// The published ports of this host.
-    pub fn ports_here(&self) -> LocalPorts {
+    pub fn local_ports(&self) -> LocalPorts {
         let mut here = LocalPorts::default();
         for owner in self.publishers() {
             let name = owner.name();

@@ -86,27 +86,27 @@ fn a_ledger_is_kept_for_as_long_as_its_network() {
     let (mut tables, red) = red();
     let plain = create(&mut tables, 2, named("web", &["10.2.0.0/24"])).unwrap();
     attach(&mut tables, &plain, 11);
-    assert_eq!(tables.ledger(&red.id), Some(EncryptionStats::default()), "before there is a plan");
-    assert_eq!((tables.ledger(&plain.id), tables.ledger(&id(9))), (None, None));
+    assert_eq!(tables.encryption_counters(&red.id), Some(EncryptionStats::default()), "before there is a plan");
+    assert_eq!((tables.encryption_counters(&plain.id), tables.encryption_counters(&id(9))), (None, None));
     let plan = tables.plan();
-    plan.ledger(red.vni).unwrap().count_sealed(ShardId::numbered(3), 3);
-    assert!(plan.ledger(plain.vni).is_none());
+    plan.encryption_counters(red.vni).unwrap().count_sealed(ShardId::numbered(3), 3);
+    assert!(plan.encryption_counters(plain.vni).is_none());
     // The network is built again, updated, and leaves this host for a while.
     attach(&mut tables, &red, 12);
-    tables.plan().ledger(red.vni).unwrap().count_sealed(ShardId::numbered(4), 4);
+    tables.plan().encryption_counters(red.vni).unwrap().count_sealed(ShardId::numbered(4), 4);
     tables.put_network(NetworkRecord { name: "redder".into(), ..red.clone() });
-    tables.plan().ledger(red.vni).unwrap().count_sealed(ShardId::numbered(5), 5);
+    tables.plan().encryption_counters(red.vni).unwrap().count_sealed(ShardId::numbered(5), 5);
     let ports = [10, 12].map(|n| (n, tables.unbind(&id(n)).unwrap()));
-    assert!(tables.plan().ledger(red.vni).is_none());
+    assert!(tables.plan().encryption_counters(red.vni).is_none());
     ports.into_iter().for_each(|(n, port)| tables.bind(&id(n), port));
-    tables.plan().ledger(red.vni).unwrap().count_sealed(ShardId::numbered(6), 6);
-    assert_eq!(tables.ledger(&red.id), Some(EncryptionStats { sealed: 18, ..EncryptionStats::default() }));
+    tables.plan().encryption_counters(red.vni).unwrap().count_sealed(ShardId::numbered(6), 6);
+    assert_eq!(tables.encryption_counters(&red.id), Some(EncryptionStats { sealed: 18, ..EncryptionStats::default() }));
 
     tables.remove_network(&red.id);
-    assert_eq!(tables.ledger(&red.id), None);
+    assert_eq!(tables.encryption_counters(&red.id), None);
     tables.put_network(red.clone());
     tables.plan();
-    assert_eq!(tables.ledger(&red.id), Some(EncryptionStats::default()));
+    assert_eq!(tables.encryption_counters(&red.id), Some(EncryptionStats::default()));
 }
 
 /// The data plane identifies networks by their VNI. A member can give an encrypted network's VNI to
@@ -123,7 +123,7 @@ fn a_plain_network_with_its_vni_does_not_take_its_place() {
         let displaced: Vec<_> = tables.displaced().iter().map(|(a, b)| (&a.id, &b.id)).collect();
         assert_eq!(displaced, [(&web.id, &red.id)]);
         let plan = tables.plan();
-        assert!(plan.ledger(red.vni).is_some(), "still sealed");
+        assert!(plan.encryption_counters(red.vni).is_some(), "still sealed");
         assert!(plan.port(PortId(10)).unwrap().0.encrypted.is_some());
         assert!(plan.port(PortId(11)).is_none(), "its frames go nowhere");
         tables.put_network(web);

@@ -57,9 +57,9 @@ fn answers(tables: &mut Tables) -> Vec<String> {
             let published = [80, 81].map(|port| network.published.contains(ip, 6, port));
             let backends = network.vip(ip).map(|vip| &vip.backends);
             all.push(format!("{ip} {neighbor:?} {published:?} {backends:?} {}", network.is_server(ip)));
-            let callers = [2, 3, 4].map(|host| plan.is_caller(ip, [192, 0, 2, host].into()));
+            let hairpin_clients = [2, 3, 4].map(|host| plan.is_hairpin_client(ip, [192, 0, 2, host].into()));
             let target = network.lookup(Mac([2, 0, 0, 0, 0, last]));
-            all.push(format!("{callers:?} {target:?} {} {:?}", network.is_member(vtep), network.places_of(ip)));
+            all.push(format!("{hairpin_clients:?} {target:?} {} {:?}", network.is_member(vtep), network.places_of(ip)));
             questions.extend([(format!("c{last}"), 1), (format!("{last}.0.{n}.10.in-addr.arpa"), 12)]);
         }
         for (name, kind) in questions {

@@ -16,9 +16,9 @@ fn own() -> Vec<InterfaceAddress> {
 }
 
 /// Each opening as `PLACE>TARGET …`, or as the reason why it is closed.
-fn openings(tables: &mut Tables) -> Vec<String> {
+fn port_states(tables: &mut Tables) -> Vec<String> {
     let shown = |(binding, to): &(ListenSocket, crate::core::plan::IngressTarget)| format!("{}>{}", binding.at, to.to);
-    let openings = tables.openings(&own()).into_iter().map(|opening| match opening.bindings {
+    let openings = tables.published_port_states(&own()).into_iter().map(|opening| match opening.bindings {
         Ok(bindings) => bindings.iter().map(shown).collect::<Vec<_>>().join(" "),
         Err(reason) => reason.to_string(),
     });
@@ -31,7 +31,7 @@ fn ports_are_published_once() {
     publish(&mut tables, &[Published::tcp(80, 8080)]);
     let settle = |ports: &[Published]| {
         let mut ports = ports.to_vec();
-        tables.settle_ports(&id(3), &mut ports).map(|()| ports)
+        tables.assign_ports(&id(3), &mut ports).map(|()| ports)
     };
     refused(settle(&[Published::tcp(80, 1)]), "port 80/tcp is published by service shop");
     refused(settle(&[Published::tcp(1, 2), Published::tcp(1, 3)]), "is published twice");
@@ -40,19 +40,19 @@ fn ports_are_published_once() {
     let chosen = settle(&[Published::tcp(None, 1), Published::tcp(None, 1)]).unwrap();
     assert_eq!(chosen, [Published::tcp(30_000, 1), Published::tcp(30_001, 1)]);
     // A service keeps what it has.
-    tables.settle_ports(&id(2), &mut [Published::tcp(80, 8080)]).unwrap();
+    tables.assign_ports(&id(2), &mut [Published::tcp(80, 8080)]).unwrap();
 }
 
 #[test]
 fn a_port_is_open_everywhere_while_a_container_is_ready() {
     let mut tables = web();
     publish(&mut tables, &[Published::tcp(80, 8080)]);
-    assert_eq!(openings(&mut tables), ["no container is ready"]);
+    assert_eq!(port_states(&mut tables), ["no container is ready"]);
     let there = EndpointRecord { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
-    assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080"]);
+    assert_eq!(port_states(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080"]);
     join(&mut tables, 10, 2);
-    assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>[fd00::100]:8080"]);
+    assert_eq!(port_states(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>[fd00::100]:8080"]);
 }
 
 #[test]
@@ -60,10 +60,10 @@ fn an_unspecified_address_stands_for_all_of_its_family() {
     let mut tables = web();
     let at = |any| Published { bind: Some(Bind::Address(ip(any))), ..Published::tcp(80, 8080) };
     let mut ports = [at("0.0.0.0"), at("::")];
-    tables.settle_ports(&id(2), &mut ports).unwrap();
+    tables.assign_ports(&id(2), &mut ports).unwrap();
     publish(&mut tables, &ports);
     join(&mut tables, 10, 2);
-    assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080", "[::]:80>[fd00::100]:8080"]);
+    assert_eq!(port_states(&mut tables), ["0.0.0.0:80>10.1.0.100:8080", "[::]:80>[fd00::100]:8080"]);
 }
 
 #[test]
@@ -73,9 +73,9 @@ fn a_port_is_closed_while_its_containers_are_out_of_reach() {
     let (service, published) = (Some(of_shop()), vec![Published::tcp(81, 8080)]);
     let there = EndpointRecord { service, published, ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
-    assert!(openings(&mut tables).iter().all(|opening| opening.starts_with("0.0.0.0:8")));
+    assert!(port_states(&mut tables).iter().all(|opening| opening.starts_with("0.0.0.0:8")));
     tables.set_unreachable([(ip("192.0.2.2"), UnreachableReason::PathClosed)].into());
-    assert_eq!(openings(&mut tables), ["no container is ready"; 2]);
+    assert_eq!(port_states(&mut tables), ["no container is ready"; 2]);
 }
 
 fn of_shop() -> ServiceMembership {
@@ -89,12 +89,12 @@ fn a_port_with_mode_host_leads_to_this_hosts_container() {
     publish(&mut tables, &[port]);
     let there = EndpointRecord { service: Some(of_shop()), ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
-    assert_eq!(openings(&mut tables), ["no container on this host is ready"]);
-    assert!(tables.entrances().is_empty());
+    assert_eq!(port_states(&mut tables), ["no container on this host is ready"]);
+    assert!(tables.ingress_networks().is_empty());
     join(&mut tables, 10, 2);
-    assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.10:8080 [::]:80>[fd00::a]:8080"]);
+    assert_eq!(port_states(&mut tables), ["0.0.0.0:80>10.1.0.10:8080 [::]:80>[fd00::a]:8080"]);
     // Containers that call another host are not led to this one.
-    let openings = tables.openings(&own());
+    let openings = tables.published_port_states(&own());
     let called = tables.called(&openings, &own());
     let called: Vec<String> = called.keys().map(|(at, _)| at.to_string()).collect();
     assert_eq!(called, ["127.0.0.1:80", "192.0.2.1:80", "198.51.100.1:80", "[fe80::1]:80"]);
@@ -109,7 +109,7 @@ fn a_port_is_bound_to_an_address_or_an_interface() {
     add(&mut tables, 1, 10, new).unwrap();
     tables.bind(&id(10), PortId(1));
     assert_eq!(
-        openings(&mut tables),
+        port_states(&mut tables),
         [
             "127.0.0.1:80>10.1.0.10:8080",
             "192.0.2.1:80>10.1.0.10:8080",
@@ -124,7 +124,7 @@ fn a_port_is_bound_to_an_address_or_an_interface() {
 fn containers_find_a_service_without_a_ready_container() {
     let mut tables = web();
     publish(&mut tables, &[Published::tcp(80, 8080)]);
-    let openings = tables.openings(&own());
+    let openings = tables.published_port_states(&own());
     assert_eq!(openings[0].bindings, Err(PortClosedReason::Idle));
     let called = tables.called(&openings, &own());
     let called: Vec<String> = called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
@@ -140,7 +140,7 @@ fn the_older_of_two_has_a_port() {
         put(&mut tables, ServiceRecord { published: port.to_vec(), ..service(n, name) }, &[vip]);
         join(&mut tables, n + 10, n);
     }
-    assert_eq!(openings(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]);
+    assert_eq!(port_states(&mut tables), ["0.0.0.0:80>10.1.0.100:8080 [::]:80>10.1.0.100:8080", "service old has it",]);
 }
 
 /// The container `n` of another host, which publishes a port.
@@ -167,14 +167,14 @@ fn each_host_leads_a_port_to_its_own_container() {
         tables.put_endpoint(far(n, &port));
     }
     let oldest = "0.0.0.0:80>10.1.0.2:8080 [::]:80>10.1.0.2:8080";
-    assert_eq!(openings(&mut tables), [oldest.to_owned(), format!("{shared} c2")]);
+    assert_eq!(port_states(&mut tables), [oldest.to_owned(), format!("{shared} c2")]);
     near(&mut tables, 10, &port).unwrap();
     let own = "0.0.0.0:80>10.1.0.10:8080 [::]:80>[fd00::a]:8080";
     let led = [own.to_owned(), format!("{shared} c10"), format!("{shared} c10")];
-    assert_eq!(openings(&mut tables), led);
+    assert_eq!(port_states(&mut tables), led);
     refused(near(&mut tables, 11, &port), "port 80/tcp is published by endpoint c10 already");
     // Containers that call another host get that host's container.
-    let openings_here = tables.openings(&self::own());
+    let openings_here = tables.published_port_states(&self::own());
     let called = tables.called(&openings_here, &self::own());
     let called: Vec<String> = called.iter().map(|((at, _), to)| format!("{at}>{}", to.to)).collect();
     let expected = [
@@ -188,7 +188,7 @@ fn each_host_leads_a_port_to_its_own_container() {
     tables.remove_endpoint(&id(10));
     tables.put_endpoint(EndpointRecord { silent: true, ..far(2, &port) });
     let next = "0.0.0.0:80>10.1.0.3:8080 [::]:80>10.1.0.3:8080";
-    assert_eq!(openings(&mut tables), ["no container is ready", next]);
+    assert_eq!(port_states(&mut tables), ["no container is ready", next]);
 }
 
 #[test]
@@ -200,11 +200,11 @@ fn a_port_of_one_address_and_one_of_all_cannot_be_open_together() {
     near(&mut tables, 10, &bound("192.0.2.1")).unwrap();
     let led =
         ["192.0.2.1:80>10.1.0.10:8080", "on this host, the port leads to endpoint c10", "127.0.0.1:80>10.1.0.3:8080"];
-    assert_eq!(openings(&mut tables), led);
+    assert_eq!(port_states(&mut tables), led);
     let udp = Published { protocol: Protocol::Udp, ..Published::tcp(80, 53) };
     near(&mut tables, 11, &udp).unwrap();
     publish(&mut tables, &[]);
-    let taken = tables.settle_ports(&id(2), &mut [Published::tcp(80, 1)]);
+    let taken = tables.assign_ports(&id(2), &mut [Published::tcp(80, 1)]);
     refused(taken, "port 80/tcp is published by endpoint");
 }
 
@@ -221,5 +221,5 @@ fn containers_that_stop_do_not_move_a_port_to_another_network() {
         let there = remote(network, n, &format!("c{n}"), &[address], "192.0.2.2");
         tables.put_endpoint(EndpointRecord { service: Some(backing.clone()), default_route: true, ..there });
     }
-    assert_eq!(Vec::from_iter(tables.entrances()), [&id(1)]);
+    assert_eq!(Vec::from_iter(tables.ingress_networks()), [&id(1)]);
 }

@@ -42,7 +42,7 @@ impl Balancer {
         if called.service.is_some_and(|(_, vip)| vip.is_down()) {
             return Err(DropReason::NoBackend);
         }
-        if !self.openings.take(port, now, 1) {
+        if !self.new_flow_limiter.take(port, now, 1) {
             return Err(DropReason::FlowRate);
         }
         let opening = &context.opening(port, ports);

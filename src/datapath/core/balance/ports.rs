@@ -56,7 +56,7 @@ impl Balancer {
         let server = SocketAddr::new(opening.called, opening.ports.1);
         let mut flow = ConntrackEntry::new(opening, server, 0, now).of_kind(false, None);
         flow.state.establish();
-        if !self.is_free(&flow, now) || !self.pickups.take(opening.port?, now, 1) {
+        if !self.is_free(&flow, now) || !self.pickup_limiter.take(opening.port?, now, 1) {
             return None;
         }
         self.remove_colliding(&flow);
@@ -97,7 +97,7 @@ impl Balancer {
         let mut flow = flow.of_kind(false, None);
         // UDP has no TIME-WAIT, so a direct flow needs an entry only if it collides with a live one.
         let matters = protocol == protocol::TCP || !self.is_free(&flow, now);
-        if !matters || !self.openings.take(port, now, 1) || !self.allocate_source_port(&mut flow, true, now) {
+        if !matters || !self.new_flow_limiter.take(port, now, 1) || !self.allocate_source_port(&mut flow, true, now) {
             return None;
         }
         let ends = flow.to_backend();

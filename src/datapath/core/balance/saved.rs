@@ -127,11 +127,11 @@ pub fn join_saved(mut parts: Vec<Vec<u8>>) -> Vec<u8> {
 
 /// Splits saved flows by the shards of their clients; the common shard gets the return paths. Also returns whether all
 /// flows could be read.
-pub fn deal_saved(bytes: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> ShardId) -> (PerShard<Vec<u8>>, bool) {
+pub fn split_saved_by_shard(bytes: &[u8], shard_of: &dyn Fn(Vni, IpAddr) -> ShardId) -> (PerShard<Vec<u8>>, bool) {
     let SavedSections { flows, return_paths, is_damaged } = read(bytes);
     let mut dealt: PerShard<Vec<SavedFlowWithPorts>> = Default::default();
     for flow in flows {
-        let shard = flow.client().map_or(ShardId::COMMON, |(vni, client)| group_of(vni, client));
+        let shard = flow.client().map_or(ShardId::COMMON, |(vni, client)| shard_of(vni, client));
         dealt[shard.index()].push(flow);
     }
     let part = |at: usize| {

@@ -27,7 +27,7 @@ struct FlowChunk {
 pub(super) struct FlowSlab {
     chunks: Vec<FlowChunk>,
     /// Chunks with free slots.
-    roomy: BTreeSet<u32>,
+    chunks_with_space: BTreeSet<u32>,
     len: usize,
 }
 
@@ -60,16 +60,16 @@ impl FlowSlab {
 
     /// Inserts a flow into the first chunk with a free slot.
     pub(super) fn insert(&mut self, flow: ConntrackEntry) -> FlowIndex {
-        let first = self.roomy.first().copied().unwrap_or_else(|| {
+        let first = self.chunks_with_space.first().copied().unwrap_or_else(|| {
             let number = self.chunks.len() as u32;
             self.chunks.push(FlowChunk { slots: Vec::with_capacity(FLOWS_PER_CHUNK), free: None, used: 0 });
-            self.roomy.insert(number);
+            self.chunks_with_space.insert(number);
             number
         });
         let chunk = &mut self.chunks[first as usize];
         let at = chunk.insert(flow);
         if chunk.used == FLOWS_PER_CHUNK {
-            self.roomy.remove(&first);
+            self.chunks_with_space.remove(&first);
         }
         self.len += 1;
         first * FLOWS_PER_CHUNK as u32 + at
@@ -79,10 +79,10 @@ impl FlowSlab {
         let number = id / FLOWS_PER_CHUNK as u32;
         let flow = self.chunks.get_mut(number as usize)?.remove(id as usize % FLOWS_PER_CHUNK)?;
         self.len -= 1;
-        self.roomy.insert(number);
+        self.chunks_with_space.insert(number);
         while self.chunks.last().is_some_and(|chunk| chunk.used == 0) {
             self.chunks.pop();
-            self.roomy.remove(&(self.chunks.len() as u32));
+            self.chunks_with_space.remove(&(self.chunks.len() as u32));
         }
         Some(flow)
     }

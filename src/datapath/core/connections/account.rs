@@ -7,7 +7,7 @@ use std::time::Duration;
 use hashbrown::HashTable;
 use ipnet::IpNet;
 
-use super::denial::Denial;
+use super::deny_reason::Denial;
 use super::key::{ConnectionEvent, ConnectionHasher, ConnectionKey, TapDirection};
 use super::links::PendingLinks;
 use super::neighbors::UnresolvedNeighbors;

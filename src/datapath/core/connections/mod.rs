@@ -14,12 +14,13 @@
 //! | account | the records of one container |
 //! | neighbors | ARP and ND requests that get no answer |
 //! | links | a container's traffic by peer and port, within a bound |
-//! | filter | a frame of a container with rules: its connection, fragments, ICMP errors |
-//! | judge, ruling | the verdict about a connection; the question to the rules |
-//! | judgement, guard | the policy state of a record, and of a container |
+//! | firewall | **where a frame is checked**: finds its connection, also for fragments and ICMP errors |
+//! | connection_check | decides about a connection, and remembers the verdict |
+//! | rule_lookup | finds whom a connection really reaches, and the rule that matches |
+//! | connmark, firewall_state | what the firewall keeps for a connection, and for a container |
 //! | opened | the addresses that DNS answers have given to a container |
-//! | denial, rejection | why a connection is refused; the resets and ICMP errors for it |
-//! | enforcement | new plans, reviews of running connections, the resolver, server names |
+//! | deny_reason, reject_packets | why a connection is refused; the resets and ICMP errors for it |
+//! | policy_updates | new plans, reviews of running connections, the resolver, server names |
 //! | saved, saved_names, restart | what the next daemon gets |
 //! | report | what the daemon gets each second |
 //!
@@ -37,21 +38,21 @@
 //! rules, a connection that finds no room is refused.
 
 mod account;
-mod denial;
-mod enforcement;
-mod filter;
-mod guard;
-mod judge;
-mod judgement;
+mod connection_check;
+mod connmark;
+mod deny_reason;
+mod firewall;
+mod firewall_state;
 mod key;
 mod links;
 mod neighbors;
 mod opened;
+mod policy_updates;
 mod record;
-mod rejection;
+mod reject_packets;
 mod report;
 mod restart;
-mod ruling;
+mod rule_lookup;
 mod saved;
 mod saved_names;
 #[cfg(test)]
@@ -69,25 +70,25 @@ use super::stats::traffic::TrafficVolume;
 use crate::wire::frame::{Net, View};
 pub use account::BackendLookup;
 use account::{ContainerAccount, TABLES_PER_ACCOUNT};
-pub(crate) use denial::ResolverOutcome;
-pub use denial::{Denial, DenialCause, DeniedAttempt};
-use filter::{FrameFilter, TableRoom, is_link_control};
-use guard::PolicyState;
-use judge::{ConnectionJudge, MAX_REVIEW_INTERVAL};
-use judgement::NO_RULES_EPOCH;
+use connection_check::{ConnectionCheck, MAX_REVIEW_INTERVAL};
+use connmark::NO_RULES_EPOCH;
+pub(crate) use deny_reason::ResolverOutcome;
+pub use deny_reason::{Denial, DenialCause, DeniedAttempt};
+use firewall::{FrameFirewall, TableRoom, is_link_control};
+use firewall_state::PolicyState;
 use key::{ConnectionEvent, ConnectionHasher};
 pub use key::{ConnectionKey, TapDirection};
 pub use neighbors::NEIGHBOR_PROTOCOL;
 pub(crate) use neighbors::is_neighbor_message;
 use record::ConnectionRecord;
-pub(crate) use rejection::PolicyNotice;
+pub(crate) use reject_packets::PolicyNotice;
 pub use report::{
     ConnectionOutcome, ConnectionReport, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey,
     TrafficLink,
 };
 pub use restart::EstablishedSocket;
-use ruling::ContainerRules;
-pub(crate) use ruling::is_refused_flood;
+use rule_lookup::ContainerRules;
+pub(crate) use rule_lookup::is_refused_flood;
 pub(crate) use saved::SavedContainer;
 
 released_names!(core_connections);
@@ -188,7 +189,7 @@ impl ConnectionTable {
             Net::Arp | Net::Other => None,
         };
         match known {
-            Some(record) if epoch == NO_RULES_EPOCH || record.judgement.covers(epoch, direction, frame) => {
+            Some(record) if epoch == NO_RULES_EPOCH || record.connmark.covers(epoch, direction, frame) => {
                 record.add(direction, volume, now);
                 true
             }
@@ -238,9 +239,9 @@ impl ConnectionTable {
             _ if before < MAX_RECORDS_PER_CONTAINER && all < MAX_RECORDS_PER_HOST => TableRoom::Scarce,
             _ => TableRoom::Full,
         };
-        let (guard, output) = policy.guard_and_output(port);
-        let judge = ConnectionJudge { rules, guard, output, hasher, epoch, now };
-        let verdict = FrameFilter { judge, direction, frame, view, volume, is_of_own_host, room }.filter(account);
+        let (firewall, output) = policy.firewall_and_output(port);
+        let check = ConnectionCheck { rules, firewall, output, hasher, epoch, now };
+        let verdict = FrameFirewall { check, direction, frame, view, volume, is_of_own_host, room }.filter(account);
         if account.len() > before {
             of_host.add(1);
             policy.review.ensure(now + MAX_REVIEW_INTERVAL);
@@ -283,8 +284,8 @@ impl ConnectionTable {
         let mut record = ConnectionRecord::new(key, direction, sign, now);
         record.see(direction, sign, volume, now);
         // The container may get rules while the connection lives.
-        record.judgement.note_passage();
-        record.judgement.set_of_own_host(is_of_own_host);
+        record.connmark.note_passage();
+        record.connmark.set_of_own_host(is_of_own_host);
         if account.insert(hasher, record, now) {
             of_host.fetch_add(1, Relaxed);
         }

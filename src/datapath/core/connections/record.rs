@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use super::judgement::{Judgement, NO_RULES_EPOCH, ServerNameState};
+use super::connmark::{Connmark, NO_RULES_EPOCH, ServerNameState};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::opened::SharedName;
 use super::report::{ConnectionOutcome, ConnectionSnapshot, ConnectionStage, LinkTraffic, LocalEndpointKey};
@@ -60,7 +60,7 @@ pub(super) struct ConnectionRecord {
     fault_at: u32,
     pub(super) state: TcpState,
     marks: u8,
-    pub(super) judgement: Judgement,
+    pub(super) connmark: Connmark,
     /// The server name that the connection has shown, or on other ports the name that has allowed it.
     pub(super) name: Option<SharedName>,
 }
@@ -98,7 +98,7 @@ impl ConnectionRecord {
             fault_at: 0,
             state: if sign == ConnectionEvent::Syn || is_ping { TcpState::SYN_SENT } else { TcpState::ESTABLISHED },
             marks: outgoing,
-            judgement: Judgement::new(direction, sign),
+            connmark: Connmark::new(direction, sign),
             name: None,
         }
     }
@@ -190,7 +190,7 @@ impl ConnectionRecord {
 
     /// `None` while a handshake may still succeed.
     fn outcome(&self, now: Now) -> Option<ConnectionOutcome> {
-        if let Some(denial) = self.judgement.enforced_denial() {
+        if let Some(denial) = self.connmark.enforced_denial() {
             return Some(ConnectionOutcome::Dropped(denial.drop_reason()));
         }
         let is_late = self.is_closed() || now >= self.began.time() + LONG_LIVED_AGE;
@@ -212,7 +212,7 @@ impl ConnectionRecord {
 
     pub(super) fn is_over(&self, now: Now) -> bool {
         let timeout = match self.present_fault() {
-            _ if self.judgement.epoch != NO_RULES_EPOCH => self.timeout_under_rules(),
+            _ if self.connmark.epoch != NO_RULES_EPOCH => self.timeout_under_rules(),
             Some(_) if !self.is_closed() => LONG_LIVED_AGE,
             _ => ConntrackTimeouts::ACCOUNTING.of(self.is_tcp(), self.state),
         };
@@ -221,12 +221,12 @@ impl ConnectionRecord {
 
     /// Under rules, a connection that loses its record may be refused, so a drop must not end it.
     fn timeout_under_rules(&self) -> Duration {
-        let (judgement, is_tcp) = (&self.judgement, self.is_tcp());
+        let (connmark, is_tcp) = (&self.connmark, self.is_tcp());
         let is_stream = self.last.time() >= self.began.time() + LONG_LIVED_AGE;
         let has_failed = self.present_fault().is_some() && !self.is_closed() && !(is_tcp && self.state.is_answered());
-        match judgement.is_refused() {
+        match connmark.is_refused() {
             // The server's next datagram would otherwise begin a connection, which the client could answer.
-            true if !is_tcp && judgement.has_passed() => ConntrackTimeouts::ACCOUNTING.of(false, self.state),
+            true if !is_tcp && connmark.has_passed() => ConntrackTimeouts::ACCOUNTING.of(false, self.state),
             true => LONG_LIVED_AGE,
             false if has_failed && !is_stream => LONG_LIVED_AGE,
             false if is_tcp || is_stream => ConntrackTimeouts::POLICY.of(is_tcp, self.state),
@@ -290,12 +290,8 @@ impl ConnectionRecord {
             backend: (!self.backend.is_unspecified()).then(|| self.backend.to_canonical()),
             outgoing: self.has(MARK_OUTGOING),
             outcome: self.outcome(now).unwrap_or(ConnectionOutcome::Forwarded),
-            denial: self.judgement.denial(),
-            server_name: self
-                .name
-                .as_deref()
-                .filter(|_| self.judgement.server_name != ServerNameState::Unread)
-                .cloned(),
+            denial: self.connmark.denial(),
+            server_name: self.name.as_deref().filter(|_| self.connmark.server_name != ServerNameState::Unread).cloned(),
             stage,
             is_reset: self.has(MARK_RESET),
             traffic,

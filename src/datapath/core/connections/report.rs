@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::denial::Denial;
+use super::deny_reason::Denial;
 use crate::core::Now;
 use crate::core::plan::{Plan, PortId};
 use crate::core::stats::drops::DropReason;

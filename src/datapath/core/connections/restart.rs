@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::judgement::Judgement;
+use super::connmark::Connmark;
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
 use super::saved::{SavedConnection, SavedContainer};
@@ -39,8 +39,8 @@ impl SavedContainer {
                 ConnectionEvent::Segment,
                 Now::ZERO,
             );
-            record.judgement.set_client(Some(client));
-            record.judgement.set_of_own_host(network.is_gateway(peer.ip()));
+            record.connmark.set_client(Some(client));
+            record.connmark.set_of_own_host(network.is_gateway(peer.ip()));
             Some(saved(&record, TAG_UNREAD))
         };
         let connections = sockets.iter().filter_map(connection).collect();
@@ -66,11 +66,12 @@ impl ConnectionTable {
         for port in ports {
             let Some(((_, local), endpoint)) = plan.port(port).zip(plan.port_owner(port)) else { continue };
             // Addresses stay for hours, and must leave room for connections.
-            let opened = self.policy.guard(port).map_or_else(Vec::new, |guard| guard.opened.latest(budget / 2));
+            let opened =
+                self.policy.firewall(port).map_or_else(Vec::new, |firewall| firewall.opened.latest(budget / 2));
             budget -= opened.len();
             let mut tags = NameTags::default();
             let records = account(port).into_iter().flat_map(|account| account.records());
-            let running = records.filter(|record| record.judgement.has_passed() && !record.is_closed());
+            let running = records.filter(|record| record.connmark.has_passed() && !record.is_closed());
             let connections: Vec<_> = running.take(budget).map(|record| saved(record, tags.tag_of(record))).collect();
             let addresses = tags.with_opened(opened, now);
             budget -= connections.len();
@@ -95,10 +96,10 @@ impl ConnectionTable {
         let Some((SavedContainer { addresses, connections, .. }, downtime)) = unadopted.remove(&endpoint) else {
             return;
         };
-        let (guard, output) = policy.guard_and_output(port);
+        let (firewall, output) = policy.firewall_and_output(port);
         // The daemon's clock begins with its start.
         let elapsed = downtime + now;
-        let names = TaggedNames::open(addresses, &mut guard.opened, elapsed, now);
+        let names = TaggedNames::open(addresses, &mut firewall.opened, elapsed, now);
         let before = account.len();
         let records =
             connections.iter().filter_map(|saved| Some(names.give(saved.server_name, restored(saved, elapsed, now)?)));
@@ -106,9 +107,7 @@ impl ConnectionTable {
             match account.find(hasher.of(&record.key), record.key) {
                 None => _ = account.insert(hasher, record, now),
                 // A segment was faster, and has not shown who is the client.
-                Some(known) if known.judgement.client().is_none() => {
-                    known.judgement.set_client(record.judgement.client())
-                }
+                Some(known) if known.connmark.client().is_none() => known.connmark.set_client(record.connmark.client()),
                 Some(_) => {}
             }
         }
@@ -125,14 +124,14 @@ impl ConnectionTable {
 }
 
 fn saved(record: &ConnectionRecord, server_name: u8) -> SavedConnection {
-    let ConnectionRecord { key, judgement, state, .. } = record;
+    let ConnectionRecord { key, connmark, state, .. } = record;
     let (own, peer) = key.ends();
     SavedConnection {
         protocol: key.protocol(),
         own,
         peer,
-        next_hop: judgement.next_hop.0,
-        marks: judgement.saved_marks(),
+        next_hop: connmark.next_hop.0,
+        marks: connmark.saved_marks(),
         server_name,
         phase: state.phase(),
         fins: state.fins(),
@@ -146,14 +145,14 @@ fn restored(saved: &SavedConnection, elapsed: Duration, now: Now) -> Option<Conn
         return None;
     }
     let key = ConnectionKey::between(saved.protocol, saved.own, saved.peer)?;
-    let mut judgement = Judgement::restored(saved.marks);
-    judgement.next_hop = Mac(saved.next_hop);
-    judgement.note_passage();
-    let (direction, event) = match judgement.client() {
+    let mut connmark = Connmark::restored(saved.marks);
+    connmark.next_hop = Mac(saved.next_hop);
+    connmark.note_passage();
+    let (direction, event) = match connmark.client() {
         Some(direction) => (direction, ConnectionEvent::Syn),
         None => (TapDirection::Sent, ConnectionEvent::Segment),
     };
     let mut record = ConnectionRecord::new(key, direction, event, now);
-    (record.judgement, record.state) = (judgement, state);
+    (record.connmark, record.state) = (connmark, state);
     Some(record)
 }

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::judgement::ServerNameState;
+use super::connmark::ServerNameState;
 use super::opened::{OpenedAddresses, OpenedName, SharedName};
 use super::record::ConnectionRecord;
-use super::ruling::has_server_name;
+use super::rule_lookup::has_server_name;
 use super::saved::SavedAddress;
 use crate::core::Now;
 use crate::core::limits::bounds::MAX_NAMES_PER_OPENED_ADDRESS;
@@ -28,7 +28,7 @@ pub(super) struct NameTags<'a>(BTreeMap<IpAddr, BTreeMap<&'a str, (u8, u32)>>);
 impl<'a> NameTags<'a> {
     /// Adds a connection's name, and returns its tag.
     pub(super) fn tag_of(&mut self, record: &'a ConnectionRecord) -> u8 {
-        match (record.judgement.server_name, &record.name) {
+        match (record.connmark.server_name, &record.name) {
             (ServerNameState::Awaited, _) => TAG_AWAITED,
             (ServerNameState::Unresolved, _) | (_, None) => TAG_UNREAD,
             (_, Some(name)) => self.entry(record.key.ends().1.ip(), name).map_or(TAG_UNREAD, |(tag, _)| *tag),
@@ -76,7 +76,7 @@ impl TaggedNames {
     /// Gives a restored connection the name that its tag stands for.
     pub(super) fn give(&self, tag: u8, mut record: ConnectionRecord) -> ConnectionRecord {
         record.name = self.0.get(&(record.key.ends().1.ip(), tag)).cloned();
-        record.judgement.server_name = match tag {
+        record.connmark.server_name = match tag {
             _ if !has_server_name(&record.key) => ServerNameState::Unread,
             _ if record.name.is_some() => ServerNameState::Resolved,
             TAG_AWAITED => ServerNameState::Awaited,

@@ -179,7 +179,7 @@ impl NatTable {
     }
 
     /// Sets the limit of egress flows.
-    pub fn set_most(&mut self, max: usize) {
+    pub fn set_limit(&mut self, max: usize) {
         // `free_number` must find a free id after a few tries.
         self.max_egress_flows = max.min(FIRST_INGRESS_FLOW as usize / 2);
     }
@@ -461,7 +461,7 @@ mod tests {
         }
         let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), NatFlowPhase::Open).is_some());
         assert_eq!(opened.count(), DEFAULT_MAX_EGRESS_FLOWS / 2);
-        flows.set_most(4 * DEFAULT_MAX_EGRESS_FLOWS);
+        flows.set_limit(4 * DEFAULT_MAX_EGRESS_FLOWS);
         assert!(flows.open(ends(1, 9), NatFlowPhase::Open).is_some());
     }
 

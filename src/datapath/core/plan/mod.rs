@@ -68,7 +68,7 @@ pub struct Plan {
     ports: Vec<Option<(Arc<NetworkPlan>, usize)>>,
     /// The endpoints' ids, by the number of the TAP.
     port_owners: Vec<Option<[u8; 32]>>,
-    callers: RankedMap<IpAddr, IpAddr>,
+    hairpin_clients: RankedMap<IpAddr, IpAddr>,
     /// The VTEPs of nodes that take partial TCP checksums.
     partial_checksums: SeededMap<IpAddr, ()>,
     policy: Arc<PlannedPolicy>,
@@ -86,7 +86,7 @@ impl Plan {
             networks: map::map(seed),
             ports: Vec::new(),
             port_owners: Vec::new(),
-            callers: RankedMap::new(seed),
+            hairpin_clients: RankedMap::new(seed),
             partial_checksums: map::map(seed),
             policy: Arc::default(),
             hidden: None,
@@ -108,20 +108,20 @@ impl Plan {
 
     /// Adds the containers that may connect to published ports of any network (hairpin): the address of each, and
     /// the VTEP of its host. If two hosts claim an address, neither may use it.
-    pub fn with_callers(mut self, callers: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
-        callers.into_iter().for_each(|(ip, vtep)| self.callers.claim(ip, 0, vtep));
+    pub fn with_hairpin_clients(mut self, hairpin_clients: impl IntoIterator<Item = (IpAddr, IpAddr)>) -> Plan {
+        hairpin_clients.into_iter().for_each(|(ip, vtep)| self.hairpin_clients.claim(ip, 0, vtep));
         self
     }
 
-    /// As [`Plan::with_callers`], with a table that is shared with other plans.
-    pub fn with_caller_table(self, callers: RankedMap<IpAddr, IpAddr>) -> Plan {
-        Plan { callers, ..self }
+    /// As [`Plan::with_hairpin_clients`], with a table that is shared with other plans.
+    pub fn with_hairpin_table(self, hairpin_clients: RankedMap<IpAddr, IpAddr>) -> Plan {
+        Plan { hairpin_clients, ..self }
     }
 
     /// Whether the host with this VTEP has a container with this address, which may connect to published ports of
     /// any network.
-    pub fn is_caller(&self, ip: IpAddr, vtep: IpAddr) -> bool {
-        self.callers.is_only(&ip, &vtep)
+    pub fn is_hairpin_client(&self, ip: IpAddr, vtep: IpAddr) -> bool {
+        self.hairpin_clients.is_only(&ip, &vtep)
     }
 
     /// Adds the VTEPs of nodes that take TCP segments with partial checksums.
@@ -148,7 +148,7 @@ impl Plan {
     }
 
     /// The counters of an encrypted network. `None` for unencrypted and unknown ones.
-    pub fn ledger(&self, vni: Vni) -> Option<&EncryptionCounters> {
+    pub fn encryption_counters(&self, vni: Vni) -> Option<&EncryptionCounters> {
         if !self.encrypted {
             return None; // saves the lookup if no network is encrypted
         }
@@ -187,7 +187,7 @@ impl Plan {
     }
 
     /// The ingress target of a listener of the edge process.
-    pub fn entrance(&self, listener: u32) -> Option<IngressTarget> {
+    pub fn ingress_target(&self, listener: u32) -> Option<IngressTarget> {
         self.egress.as_ref()?.entrances.get(&listener).copied()
     }
 
@@ -485,7 +485,7 @@ impl NetworkPlan {
 
     /// The shard that receives frames to this MAC, on a host with several workers.
     #[inline]
-    pub fn group_for(&self, mac: Mac) -> ShardId {
+    pub fn shard_for(&self, mac: Mac) -> ShardId {
         if mac.is_multicast() || mac == self.router_mac { ShardId::COMMON } else { ShardId::of(mac) }
     }
 
@@ -600,7 +600,7 @@ impl NetworkPlan {
     }
 
     /// Whether the network has egress, or will have it soon.
-    pub fn leads_out(&self) -> bool {
+    pub fn has_egress(&self) -> bool {
         self.exit.is_some() || self.awaits_exit
     }
 
@@ -620,7 +620,7 @@ impl NetworkPlan {
     }
 
     /// Whether ingress traffic may reach the network through this VTEP.
-    pub fn is_entrance(&self, vtep: IpAddr) -> bool {
+    pub fn is_ingress_vtep(&self, vtep: IpAddr) -> bool {
         let egress = self.exit.as_ref().filter(|_| !self.published.is_empty());
         egress.is_some_and(|egress| egress.hosts.contains(&vtep))
     }

@@ -41,7 +41,7 @@ const COOKIE_PER_ADDRESS_RATE: TokenRate = TokenRate::per_second(5, 10);
 /// The most addresses with a token bucket. Clusters are meant to have half as many nodes.
 const MAX_COOKIE_ADDRESSES: usize = 1_024;
 /// How long a cookie is valid.
-pub(super) const COOKIE_LIFETIME: Now = Duration::from_secs(120);
+pub(super) const COOKIE_LIFETIME: Duration = Duration::from_secs(120);
 
 /// The keys that are derived from one key of the cluster's key ring.
 pub(super) struct RingKey {

@@ -63,15 +63,15 @@ pub struct SealUsage {
 pub(super) struct SessionUsage {
     pub(super) vtep: IpAddr,
     pub(super) index: u32,
-    pub(super) spoken: Option<SealedStats>,
+    pub(super) sealed_stats: Option<SealedStats>,
     pub(super) heard: Option<OpenedStats>,
 }
 
 impl SessionUsage {
     /// Takes what is not reported yet.
     fn take(&mut self) -> Option<SessionUsage> {
-        let (spoken, heard) = (self.spoken.take(), self.heard.take());
-        (spoken.is_some() || heard.is_some()).then_some(SessionUsage { spoken, heard, ..*self })
+        let (sealed_stats, heard) = (self.sealed_stats.take(), self.heard.take());
+        (sealed_stats.is_some() || heard.is_some()).then_some(SessionUsage { sealed_stats, heard, ..*self })
     }
 }
 
@@ -135,9 +135,10 @@ impl ShardSeal {
         let current = self.keyring.peers.get(&vtep).copied().flatten();
         let (index, route) = current.ok_or(DropReason::NoSession)?;
         let ShardSession { lanes, unreported, .. } = self.session(index).ok_or(DropReason::NoSession)?;
-        let worn = lanes.seal(now, (to, route), vni, datagram)?;
-        let so_far = unreported.spoken.get_or_insert(SealedStats { datagrams: 0, last: now, worn });
-        *so_far = SealedStats { datagrams: so_far.datagrams + 1, last: now, worn: so_far.worn || worn };
+        let needs_rekey = lanes.seal(now, (to, route), vni, datagram)?;
+        let so_far = unreported.sealed_stats.get_or_insert(SealedStats { datagrams: 0, last: now, needs_rekey });
+        *so_far =
+            SealedStats { datagrams: so_far.datagrams + 1, last: now, needs_rekey: so_far.needs_rekey || needs_rekey };
         self.due.get_or_insert(now + USAGE_REPORT_DELAY);
         Ok(route)
     }
@@ -197,7 +198,7 @@ impl ShardSeal {
     fn session(&mut self, index: u32) -> Option<&mut ShardSession> {
         if !self.held.contains_key(&index) {
             let (vtep, keys) = self.keyring.sessions.get(&index)?.clone();
-            let unreported = SessionUsage { vtep, index, spoken: None, heard: None };
+            let unreported = SessionUsage { vtep, index, sealed_stats: None, heard: None };
             let lanes = ShardLanes::new(keys, self.shard)?;
             self.held.insert(index, ShardSession { lanes, unreported, confirmed: false });
         }

@@ -89,7 +89,7 @@ impl ShardLanes {
         let is_valid = now < self.keys.end;
         let sender = self.sender(to, route).filter(|_| is_valid).ok_or(DropReason::NoSession)?;
         match sender.seal(vni, datagram) {
-            Ok(()) => Ok(sender.is_worn()),
+            Ok(()) => Ok(sender.needs_rekey()),
             Err(DropReason::SealedExpired) => Err(DropReason::NoSession),
             Err(reason) => Err(reason),
         }
@@ -110,7 +110,7 @@ pub(super) struct SealedStats {
     pub(super) datagrams: u64,
     pub(super) last: Now,
     /// Whether a rekey is due.
-    pub(super) worn: bool,
+    pub(super) needs_rekey: bool,
 }
 
 /// Datagrams that a shard has opened in a session.

@@ -49,7 +49,7 @@ impl LaneSender {
         lane: u8,
         index: u32,
     ) -> Option<LaneSender> {
-        let key = backend.maker(suite)?(&lane_key(secret, lane));
+        let key = backend.aead_constructor(suite)?(&lane_key(secret, lane));
         Some(LaneSender { key, suite, lane, index, counter: 0 })
     }
 
@@ -97,7 +97,7 @@ impl LaneSender {
     }
 
     /// Whether a rekey is due ([`CipherSuite::rekey_after`]).
-    pub fn is_worn(&self) -> bool {
+    pub fn needs_rekey(&self) -> bool {
         self.counter >= self.suite.rekey_after()
     }
 }
@@ -107,7 +107,7 @@ pub struct LaneReceiver {
     /// The first lane.
     first: u8,
     secret: Zeroizing<[u8; 32]>,
-    maker: AeadConstructor,
+    new_key: AeadConstructor,
     suite: CipherSuite,
     lanes: [Option<Box<ReceiveLane>>; LANES_PER_ROW as usize],
     opened: u64,
@@ -122,8 +122,8 @@ struct ReceiveLane {
 impl LaneReceiver {
     /// `secret` is the direction's key. `None` if the library does not have that cipher.
     pub fn new(backend: CipherBackend, suite: CipherSuite, secret: &Zeroizing<[u8; 32]>) -> Option<LaneReceiver> {
-        let maker = backend.maker(suite)?;
-        Some(LaneReceiver { first: 0, secret: secret.clone(), maker, suite, lanes: Default::default(), opened: 0 })
+        let new_key = backend.aead_constructor(suite)?;
+        Some(LaneReceiver { first: 0, secret: secret.clone(), new_key, suite, lanes: Default::default(), opened: 0 })
     }
 
     /// The receiver of another row than the first. `row` is below 16.
@@ -141,7 +141,7 @@ impl LaneReceiver {
     pub fn open(&mut self, header: &Header, datagram: &mut [u8]) -> Result<Option<Vni>, DropReason> {
         let sender = header.lane.wrapping_sub(self.first);
         let lane = self.lanes.get_mut(usize::from(sender)).ok_or(DropReason::SealedLane)?;
-        let lane = lane.get_or_insert_with(|| ReceiveLane::new(self.maker, &self.secret, header.lane));
+        let lane = lane.get_or_insert_with(|| ReceiveLane::new(self.new_key, &self.secret, header.lane));
         let (_, text, tag) = parts(datagram).ok_or(DropReason::SealedMalformed)?;
         if !lane.window.is_fresh(header.counter) {
             return Err(DropReason::SealedReplay);
@@ -166,8 +166,8 @@ impl LaneReceiver {
 
 impl ReceiveLane {
     /// Created lazily with the lane's first datagram, because most sessions use a single lane.
-    fn new(maker: AeadConstructor, secret: &Zeroizing<[u8; 32]>, lane: u8) -> Box<ReceiveLane> {
-        Box::new(ReceiveLane { key: maker(&lane_key(secret, lane)), window: LaneReplayWindow::seen_below(0) })
+    fn new(new_key: AeadConstructor, secret: &Zeroizing<[u8; 32]>, lane: u8) -> Box<ReceiveLane> {
+        Box::new(ReceiveLane { key: new_key(&lane_key(secret, lane)), window: LaneReplayWindow::seen_below(0) })
     }
 }
 

@@ -92,7 +92,7 @@ released_names!(core_seal);
 const MAX_HANDSHAKES_PER_TICK: usize = 4;
 /// When two running hosts come to need a session, the one with the higher public key waits this long
 /// for the other to start the handshake.
-const INITIATOR_HEAD_START: Now = Duration::from_millis(100);
+const INITIATOR_HEAD_START: Duration = Duration::from_millis(100);
 
 /// The ciphers of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,7 +177,7 @@ impl Seal {
         let mut seeds = SeedRatchet::new(seed);
         // Not from the ratchet: the handshakes of a seed are test vectors.
         let traversal = NatTraversal::new(SeedRatchet::new(*derive(&seed, "vxmesh data echo tokens")));
-        offer.suites.retain(|suite| offer.backend.maker(*suite).is_some());
+        offer.suites.retain(|suite| offer.backend.aead_constructor(*suite).is_some());
         Seal {
             kind: LocalSessionParams { backend: offer.backend, grouped },
             offer,
@@ -277,12 +277,12 @@ impl Seal {
     ) -> Result<SealedRoute, DropReason> {
         let at = *self.by_vtep.get(&vtep).ok_or(DropReason::NoSession)?;
         let link = &mut self.links[at];
-        let (route, worn) = link.seal(now, to, vni, datagram)?;
+        let (route, needs_rekey) = link.seal(now, to, vni, datagram)?;
         let frame = Some((now, TimerFrameKey::Sealed { link: at }));
-        if (frame == self.last_frame || link.has_noted_sent(now)) && !worn {
+        if (frame == self.last_frame || link.has_noted_sent(now)) && !needs_rekey {
             link.sealed += 1;
         } else {
-            link.note_sent(now, SealedStats { datagrams: 1, last: now, worn });
+            link.note_sent(now, SealedStats { datagrams: 1, last: now, needs_rekey });
             self.settle(at);
             self.last_frame = frame;
         }
@@ -330,10 +330,10 @@ impl Seal {
 
     /// Accounts for what another shard has sealed, opened and dropped.
     pub fn note(&mut self, now: Now, usage: SealUsage) {
-        for SessionUsage { vtep, index, spoken, heard } in usage.sessions {
+        for SessionUsage { vtep, index, sealed_stats, heard } in usage.sessions {
             let Some(&at) = self.by_vtep.get(&vtep) else { continue };
-            if let Some(spoken) = spoken {
-                self.links[at].note_sent(now, spoken);
+            if let Some(sealed_stats) = sealed_stats {
+                self.links[at].note_sent(now, sealed_stats);
                 self.settle(at);
             }
             if let Some(heard) = heard {

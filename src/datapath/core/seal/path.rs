@@ -14,11 +14,11 @@ use super::punch::{HolePunch, PunchStep, RelayReason};
 use crate::core::Now;
 
 /// Between two checks of a path that carries traffic, or leads to one of this host's relays.
-const BUSY_CHECK_INTERVAL: Now = Duration::from_secs(2);
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Between two checks of other paths. Some routers forget a mapping after 20 s.
-const IDLE_CHECK_INTERVAL: Now = Duration::from_secs(10);
-const ECHO_RETRY: Now = Duration::from_millis(500);
-const SILENT_ECHO_RETRY: Now = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const ECHO_RETRY: Duration = Duration::from_millis(500);
+const SILENT_ECHO_RETRY: Duration = Duration::from_secs(1);
 /// After this many lost echoes, another direct address may replace the path.
 const LOST_ECHOES_TO_DOUBT: u8 = 2;
 /// After this many, a handshake begins: a public host that has restarted cannot call.
@@ -26,11 +26,11 @@ const LOST_ECHOES_TO_HANDSHAKE: u8 = 3;
 /// After this many, the path is given up. That is 5 s after its end at the latest, and TCP retransmits after 6.2 s.
 const LOST_ECHOES_TO_GIVE_UP: u8 = 6;
 /// A reply must show that the peer is on a path now, not that it once was.
-const ECHO_LIFETIME: Now = Duration::from_secs(10);
+const ECHO_LIFETIME: Duration = Duration::from_secs(10);
 /// A round of hole punching sends up to 30.
 const MAX_PENDING_ECHOES: usize = 64;
 /// After a change of this host's address, the relays must find it before an offer can be answered.
-const OFFER_DELAY_AFTER_MOVE: Now = Duration::from_millis(500);
+const OFFER_DELAY_AFTER_MOVE: Duration = Duration::from_millis(500);
 
 /// The way on which a datagram has come, or leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -33,22 +33,22 @@ use crate::wire::sealed::{HEADROOM, Header, TAG};
 use crate::wire::vxlan::Vni;
 
 /// The first retransmission timeout of an initiation. Exponential backoff raises it up to sixteenfold.
-const INITIATION_RETRY: Now = Duration::from_secs(1);
+const INITIATION_RETRY: Duration = Duration::from_secs(1);
 /// The initiator sends a keepalive to confirm a session, and repeats it after this time, with exponential backoff,
 /// until the peer sends a datagram in the session. After [`MIN_INITIATION_INTERVAL`] it starts a new handshake, since
 /// the peer may have restarted right after its response.
-const CONFIRM_KEEPALIVE_RETRY: Now = Duration::from_secs(1);
+const CONFIRM_KEEPALIVE_RETRY: Duration = Duration::from_secs(1);
 /// How long the responder waits for the first datagram in a session before it initiates its own.
-const SESSION_CONFIRM_TIMEOUT: Now = Duration::from_secs(3);
+const SESSION_CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 /// The shortest time between two initiations that datagrams have triggered (WireGuard's REKEY_TIMEOUT).
-const MIN_INITIATION_INTERVAL: Now = Duration::from_secs(5);
+const MIN_INITIATION_INTERVAL: Duration = Duration::from_secs(5);
 /// A host that has received frames and has sent none sends a keepalive after this time (WireGuard's KEEPALIVE_TIMEOUT).
-const PASSIVE_KEEPALIVE_TIMEOUT: Now = Duration::from_secs(10);
+const PASSIVE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A host that has sent frames and has received none starts a new handshake after this time.
-const NO_REPLY_TIMEOUT: Now = Duration::from_secs(15);
+const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval of keepalives that hold a NAT mapping open. Frames do not replace these keepalives, because frames
 /// may leave from other ports.
-const NAT_KEEPALIVE_INTERVAL: Now = Duration::from_secs(25);
+const NAT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Most sessions that only open datagrams. There is usually one. If responses are lost, the peer
 /// repeats its initiation, and each makes a session.
 const MAX_RECEIVE_ONLY_SESSIONS: usize = 4;
@@ -464,8 +464,8 @@ impl PeerSessions {
     ) -> Result<(SealedRoute, bool), DropReason> {
         let route = self.route();
         let session = self.current.as_mut().ok_or(DropReason::NoSession)?;
-        let worn = session.lanes.seal(now, (to, route), vni, datagram)?;
-        Ok((route, worn))
+        let needs_rekey = session.lanes.seal(now, (to, route), vni, datagram)?;
+        Ok((route, needs_rekey))
     }
 
     /// Seals a message in the current session.
@@ -491,8 +491,8 @@ impl PeerSessions {
     }
 
     /// Updates counters and timers for sealed frames.
-    pub(super) fn note_sent(&mut self, now: Now, SealedStats { datagrams, last, worn }: SealedStats) {
-        if worn {
+    pub(super) fn note_sent(&mut self, now: Now, SealedStats { datagrams, last, needs_rekey }: SealedStats) {
+        if needs_rekey {
             self.handshake_soon(now);
         }
         self.sealed += datagrams;

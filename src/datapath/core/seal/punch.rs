@@ -12,13 +12,13 @@ use crate::core::Now;
 /// The TTL of the opening datagram, in turn. It must pass all routers of this host, and nobody knows their number.
 const OPENING_TTLS: [u8; 4] = [2, 3, 4, 5];
 /// By then the peer has had the offer, and has opened its router too.
-const FIRST_TRIAL_DELAY: Now = Duration::from_millis(500);
-const TRIAL_INTERVAL: Now = Duration::from_millis(250);
+const FIRST_TRIAL_DELAY: Duration = Duration::from_millis(500);
+const TRIAL_INTERVAL: Duration = Duration::from_millis(250);
 const TRIALS_PER_ROUND: u8 = 4;
 /// The wait after the first round, and after an offer without an answer.
-const PUNCH_RETRY: Now = Duration::from_secs(10);
+const PUNCH_RETRY: Duration = Duration::from_secs(10);
 /// The wait after later rounds. Linux forgets the entries of a failed round after 30 s.
-const PUNCH_BACKOFF: Now = Duration::from_secs(60);
+const PUNCH_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Why two hidden hosts talk through a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

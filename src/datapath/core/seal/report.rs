@@ -13,7 +13,7 @@ use crate::core::Now;
 use crate::core::node_id::NodeId;
 
 /// How long a failure is reported. Handshakes are repeated more often.
-const FAILURE_REPORT_TIME: Now = Duration::from_secs(40);
+const FAILURE_REPORT_TIME: Duration = Duration::from_secs(40);
 
 /// The status of the session with one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]

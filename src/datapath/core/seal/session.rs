@@ -11,11 +11,11 @@ use crate::core::Now;
 use crate::core::shard::ShardId;
 
 /// The initiator rekeys after this time.
-pub(super) const REKEY_AFTER: Now = Duration::from_secs(120);
+pub(super) const REKEY_AFTER: Duration = Duration::from_secs(120);
 /// The responder rekeys this much later, if the initiator has not.
-const REKEY_GRACE: Now = Duration::from_secs(15);
+const REKEY_GRACE: Duration = Duration::from_secs(15);
 /// Nothing is sealed or opened with a session after this time.
-pub(super) const REJECT_AFTER: Now = Duration::from_secs(180);
+pub(super) const REJECT_AFTER: Duration = Duration::from_secs(180);
 
 /// Keys for both directions, agreed on by two hosts.
 pub(super) struct SealSession {

@@ -21,7 +21,7 @@ const MAX_LOCAL_CANDIDATES: usize = 4;
 /// Gossip datagrams that wait for the daemon, and as many that wait for a link's first handshake.
 const MAX_QUEUED_GOSSIP: usize = 256;
 /// How long gossip may wait for a handshake. A daemon greets its cluster before it has any link.
-const GOSSIP_WAIT_LIMIT: Now = Duration::from_secs(2);
+const GOSSIP_WAIT_LIMIT: Duration = Duration::from_secs(2);
 
 /// Marks the peers that hidden hosts make necessary: every peer of a hidden host, and for a public host also their
 /// relays, through which it calls them after its restart.

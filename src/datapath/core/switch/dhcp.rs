@@ -76,7 +76,7 @@ fn answer(network: &NetworkPlan, port: &LocalPort, message: &[u8]) -> Option<(Fr
         DhcpOption { kind: DHCP_OPT_MTU, data: &mtu },
     ];
     // Without a default route, the client needs one for each other subnet.
-    let routes = if network.leads_out() { Vec::new() } else { subnet_routes(network, gateway) };
+    let routes = if network.has_egress() { Vec::new() } else { subnet_routes(network, gateway) };
     // Clients concatenate the parts of a long option (RFC 3396).
     let parts = routes.chunks(u8::MAX.into());
     options.extend(parts.map(|data| DhcpOption { kind: DHCP_OPT_CLASSLESS_ROUTES, data }));
@@ -89,7 +89,7 @@ fn answer(network: &NetworkPlan, port: &LocalPort, message: &[u8]) -> Option<(Fr
         client_ip: if has_lease { asked.client_ip } else { Ipv4Addr::UNSPECIFIED },
         your_ip: if has_lease { own } else { Ipv4Addr::UNSPECIFIED },
         server_ip: Ipv4Addr::UNSPECIFIED,
-        router: (has_lease && network.leads_out()).then_some(gateway),
+        router: (has_lease && network.has_egress()).then_some(gateway),
         subnet_mask: has_lease.then_some(net.netmask()),
         relay_agent_ip: Ipv4Addr::UNSPECIFIED,
         broadcast: asked.broadcast,

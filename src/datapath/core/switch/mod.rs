@@ -20,9 +20,9 @@
 //! limits of its own containers. Two shards work together as two hosts do:
 //!
 //! * The sender's switch decides where a frame goes. If the receiver belongs to another shard, that shard's switch must
-//!   see the frame too ([`Switch::from_group`]). Any switch can decide about a frame from a VTEP.
+//!   see the frame too ([`Switch::from_shard`]). Any switch can decide about a frame from a VTEP.
 //! * After [`FrameVerdict::Common`], give the same frame to the common shard's switch.
-//! * Give [`Switch::take_lessons`] to all other switches.
+//! * Give [`Switch::take_fdb_updates`] to all other switches.
 //!
 //! # Parts
 //!
@@ -124,7 +124,7 @@ impl Switch {
     }
 
     /// The switch of one among several shards. All of them count their flows in `flows`.
-    pub fn of_group(seed: u64, shard: ShardId, flows: SharedFlowState) -> Switch {
+    pub fn of_shard(seed: u64, shard: ShardId, flows: SharedFlowState) -> Switch {
         // With one seed, all shards would begin with the same backend.
         let mut switch = Switch::new(seed ^ shard.index() as u64);
         switch.inside.shard = shard;
@@ -205,7 +205,7 @@ impl Switch {
     }
 
     /// Handles a frame that another shard's switch has sent to `port`. Returns whether to deliver the frame.
-    pub fn from_group(
+    pub fn from_shard(
         &mut self,
         plan: &Plan,
         now: Now,
@@ -225,7 +225,7 @@ impl Switch {
     }
 
     /// Takes the FDB updates for the other shards since the last call.
-    pub fn take_lessons(&mut self) -> Vec<FdbUpdate> {
+    pub fn take_fdb_updates(&mut self) -> Vec<FdbUpdate> {
         self.inside.fdb.updates.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -249,7 +249,7 @@ impl Switch {
             _ => {}
         }
         let foreign = network.is_foreign(vtep);
-        if !foreign && !network.is_member(vtep) && !network.is_entrance(vtep) {
+        if !foreign && !network.is_member(vtep) && !network.is_ingress_vtep(vtep) {
             return Err(DropReason::Stranger);
         }
         Ok(VtepAdmission { network, vtep, foreign, mtu: network.mtu_to(vtep), encap })
@@ -268,7 +268,7 @@ impl Switch {
         let VtepAdmission { network, vtep, foreign, mtu, .. } = admission;
         let from = ForwardTarget::Vtep(vtep);
         let arrival = FrameContext { plan, network, now, from, view, offload: &Offload::NONE };
-        if self.inside.defers_to_common() && network.group_for(view.dst) == ShardId::COMMON {
+        if self.inside.defers_to_common() && network.shard_for(view.dst) == ShardId::COMMON {
             return FrameVerdict::Common;
         }
         if let Some(verdict) = self.inside.verify(arrival, frame) {

@@ -45,20 +45,20 @@ impl PendingNeighbors {
 
     pub(super) fn keep(&mut self, arrival: FrameContext, port: &LocalPort, message: &NeighborMessage) {
         let FrameContext { network, view, now, .. } = arrival;
-        let questions = self.requests.entry(port.id).or_default();
-        questions.retain(|q| q.message.target != message.target);
-        if questions.len() == MAX_PENDING_NEIGHBORS {
-            questions.pop_front();
+        let requests = self.requests.entry(port.id).or_default();
+        requests.retain(|q| q.message.target != message.target);
+        if requests.len() == MAX_PENDING_NEIGHBORS {
+            requests.pop_front();
         }
-        questions.push_back(NeighborRequest { vni: network.vni, view: *view, message: *message, asked: now });
+        requests.push_back(NeighborRequest { vni: network.vni, view: *view, message: *message, asked: now });
     }
 
     /// Answers the requests that this plan can answer. Forgets those, requests that are too old, and
     /// requests of containers that are gone.
     pub(super) fn answer(&mut self, plan: &Plan, now: Now, heard: &mut AdvertisedMacs) -> Vec<GeneratedFrame> {
         let mut answers = Vec::new();
-        self.requests.retain(|id, questions| {
-            questions.retain(|NeighborRequest { vni, view, message, asked }| {
+        self.requests.retain(|id, requests| {
+            requests.retain(|NeighborRequest { vni, view, message, asked }| {
                 let asker = plan.port(*id).filter(|(n, port)| n.vni == *vni && port.mac == view.src);
                 let Some((network, _)) = asker.filter(|_| now.saturating_sub(*asked) < PENDING_NEIGHBOR_TIMEOUT) else {
                     return false;
@@ -70,7 +70,7 @@ impl PendingNeighbors {
                 answers.push(GeneratedFrame { vni: *vni, target: ForwardTarget::Port(*id), frame });
                 false
             });
-            !questions.is_empty()
+            !requests.is_empty()
         });
         answers
     }

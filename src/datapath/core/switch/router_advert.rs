@@ -43,7 +43,7 @@ pub(super) fn write(out: &mut Vec<u8>, network: &NetworkPlan, view: &View) {
     let from = (network.router_mac, router);
     let envelope = FrameEnvelope { from, to: (view.src, to), hop_limit: 255 };
     // A lifetime of 0 says that this is no default router.
-    let [high, low] = if network.leads_out() { RA_ROUTER_LIFETIME.to_be_bytes() } else { [0; 2] };
+    let [high, low] = if network.has_egress() { RA_ROUTER_LIFETIME.to_be_bytes() } else { [0; 2] };
     let rest = [64, RA_MANAGED_AND_OTHER, high, low];
     icmp::write(out, &envelope, (v6::ROUTER_ADVERTISEMENT, 0), rest, &options(network));
 }

@@ -81,7 +81,7 @@ impl ShardForwarder {
             HandoffAction::ToPort(to, mut offload) | HandoffAction::FromOwnHost(to, mut offload) => {
                 let port = to.check(plan).ok_or(DropReason::TapRefused)?;
                 let view = View::parse(frame).map_err(|_| DropReason::Malformed)?;
-                if self.switch.from_group(plan, now, port, frame, &view, &offload) {
+                if self.switch.from_shard(plan, now, port, frame, &view, &offload) {
                     self.ports.handoff.is_of_own_host = matches!(label, HandoffAction::FromOwnHost(..));
                     self.ports.deliver(now, port, frame, &view, &mut offload);
                     self.ports.handoff.is_of_own_host = false;

@@ -235,7 +235,7 @@ impl ShardForwarder {
 fn admit(plan: &Plan, TunnelKey { vtep, vni, encap, shard }: TunnelKey) -> Result<VtepAdmission<'_>, DropReason> {
     Switch::admit(plan, vtep, vni, encap).inspect_err(|reason| {
         if *reason == DropReason::ClearOnEncrypted {
-            plan.ledger(vni).inspect(|counters| counters.count_clear_refused(shard, 1));
+            plan.encryption_counters(vni).inspect(|counters| counters.count_clear_refused(shard, 1));
         }
     })
 }

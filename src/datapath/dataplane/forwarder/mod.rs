@@ -72,7 +72,7 @@ pub(super) struct WorkerBuffers {
     read: Vec<u8>,
     encapsulated: Vec<u8>,
     ahead: ReadAhead,
-    drafts: Box<HandoffBuffers>,
+    handoff_buffers: Box<HandoffBuffers>,
     /// Belongs to the worker, because it reads its thread's CPU time.
     watch: TapWriteTimer,
 }
@@ -150,7 +150,7 @@ impl ShardForwarder {
         mem::swap(&mut self.inbox.memory, &mut buffers.received);
         mem::swap(&mut self.outbox.memory, &mut buffers.read);
         mem::swap(&mut self.outbox.datagrams.memory, &mut buffers.encapsulated);
-        mem::swap(&mut self.ports.handoff.buffers, &mut buffers.drafts);
+        mem::swap(&mut self.ports.handoff.buffers, &mut buffers.handoff_buffers);
         mem::swap(&mut self.ahead, &mut buffers.ahead);
         mem::swap(&mut self.ports.write_timer, &mut buffers.watch);
     }
@@ -328,7 +328,7 @@ impl ShardForwarder {
                 self.ports.write_complete(now, refused.port, self.switch.reply());
             }
         }
-        for update in self.switch.take_lessons() {
+        for update in self.switch.take_fdb_updates() {
             for other in self.shared.shards().filter(|other| *other != self.shard) {
                 self.ports.handoff.put(other, HandoffAction::FdbUpdate(update), &[]);
             }

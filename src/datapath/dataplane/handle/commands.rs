@@ -92,7 +92,7 @@ impl Dataplane {
 
     /// Returns a new channel for DNS queries to a gateway, each with its port, which replaces the previous one. Queries
     /// that do not fit are lost.
-    pub fn questions(&self) -> mpsc::Receiver<(PortId, Vec<u8>)> {
+    pub fn dns_queries(&self) -> mpsc::Receiver<(PortId, Vec<u8>)> {
         let (tell, told) = mpsc::channel(DNS_QUERY_QUEUE_LEN);
         self.command(ShardCommand::DnsQueries(tell));
         told

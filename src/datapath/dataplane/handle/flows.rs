@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use super::Dataplane;
-use crate::core::balance::{SaveScope, deal_saved, join_saved};
+use crate::core::balance::{SaveScope, join_saved, split_saved_by_shard};
 use crate::core::shard::ShardId;
 use crate::core::switch::FlowTally;
 use crate::dataplane::command::{FlowsAndTaps, ShardCommand};
@@ -42,9 +42,9 @@ impl Dataplane {
         self.shards.iter().fold(FlowTally::default(), |sum, handle| handle.counters.add_flow_tally(sum))
     }
 
-    /// Restores the flows that the previous daemon has saved. Call this before the first TAP is added. `group_of` finds
+    /// Restores the flows that the previous daemon has saved. Call this before the first TAP is added. `shard_of` finds
     /// a client's shard. Returns the number of flows, and whether all could be read.
-    pub fn restore_flows(&self, saved: &[u8], group_of: &dyn Fn(Vni, IpAddr) -> ShardId) -> (usize, bool) {
+    pub fn restore_flows(&self, saved: &[u8], shard_of: &dyn Fn(Vni, IpAddr) -> ShardId) -> (usize, bool) {
         let Some((saved, elapsed)) = undated(saved, SystemTime::now()) else {
             return (0, saved.is_empty());
         };
@@ -52,7 +52,7 @@ impl Dataplane {
         if !self.shared.is_sharded() {
             return restore((ShardId::COMMON, saved.to_vec())).wait();
         }
-        let (parts, whole) = deal_saved(saved, group_of);
+        let (parts, whole) = split_saved_by_shard(saved, shard_of);
         let answers: Vec<_> = ShardId::all().zip(parts).map(restore).collect();
         let answers = answers.into_iter().map(|answer| answer.wait());
         answers.fold((0, whole), |sum, part| (sum.0 + part.0, sum.1 && part.1))

@@ -166,7 +166,7 @@ impl Dataplane {
             _ => ShardSessions::OfShard(ShardSeal::new(shard, seed)),
         };
         let outbox = Outbox::new(sender, EncapBuffer::new(sessions), grouped.then_some(shard), seed);
-        let switch = if grouped { Switch::of_group(seed, shard, flows.clone()) } else { Switch::new(seed) };
+        let switch = if grouped { Switch::of_shard(seed, shard, flows.clone()) } else { Switch::new(seed) };
         let forwarder = ShardForwarder::new(shard, self.shared.clone(), switch, outbox, counters.clone(), seed);
         let (commands, orders) = channel::unbounded();
         self.shards.push(ShardHandle {

@@ -87,7 +87,7 @@ impl Layout {
             mtu: 1500,
             program: env!("CARGO_PKG_VERSION").to_owned(),
             floor: EntryVersion::default(),
-            exchange: identity.exchange_public(),
+            exchange: identity.x25519_public(),
             start: u64::MAX - host as u64,
             leaving: false,
             settled: 0,

@@ -133,7 +133,7 @@ fn whole_host(layout: &Layout, dice: &mut Dice) -> Result<(NodeState, usize), St
     let attachments = own.iter().map(|id| (*id, attachment(dice.bytes()))).collect();
     let mut node = NodeState::new(machine, Tables::new(1, underlay), attachments);
     node.machine.take_changes();
-    node.follow_all(START);
+    node.rebuild_tables(START);
     own.iter().for_each(|id| node.tables.bind(id, node.tables.free_port()));
     let (_plan, zones) = (node.tables.plan(), node.tables.zones());
     let memory = resident_bytes()?.saturating_sub(before);

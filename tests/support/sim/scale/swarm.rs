@@ -94,7 +94,7 @@ impl Swarm {
     }
 
     fn add(&mut self, state: ClusterState) {
-        let exchange = state.replica().identity().exchange_public();
+        let exchange = state.replica().identity().x25519_public();
         self.hosts.push(SwarmHost { state, exchange, wake: None, connection_bytes: 0 });
         self.dispatch(self.hosts.len() - 1);
     }
@@ -189,7 +189,7 @@ impl Swarm {
         let response = match request {
             RpcRequest::Join { .. } => Some(state.admit(self.now, sender, request)),
             // Hosts close the connections of strangers.
-            _ => state.peer_by_exchange(&exchange).map(|peer| state.request(self.now, peer, request)),
+            _ => state.peer_by_x25519_key(&exchange).map(|peer| state.request(self.now, peer, request)),
         };
         self.count_message(host, from, response.as_ref().map_or(0, encoded_len));
         let delay = self.network.delay(&mut self.dice);

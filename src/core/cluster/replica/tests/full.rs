@@ -187,7 +187,7 @@ fn a_captured_member_costs_a_bounded_number_of_bytes() {
         leave_room(&mut replica, 20 * budget::cost(&entry(1)));
         replica.accept(id(2), (1..40).map(entry).collect());
         assert_eq!(replica.entries().count(), before + 20);
-        let encoded: usize = replica.entries().map(crate::core::cluster::replica::rumours::encoded_len).sum();
+        let encoded: usize = replica.entries().map(crate::core::cluster::replica::gossip_queue::encoded_len).sum();
         let counted = used(&replica) + replica.budget.used(BudgetAccount::Tombstones).total;
         assert!(2 * encoded <= counted + 2000, "{encoded} bytes on the disk");
     }

@@ -84,7 +84,7 @@ fn rumours_fit_their_datagram_and_end() {
     let mut told: BTreeMap<EntryKey, usize> = BTreeMap::new();
     let (mut rounds, mut pushed) = (0, Vec::new());
     loop {
-        let (packets, long) = replica.rumours(1200, 100, 3);
+        let (packets, long) = replica.take_gossip(1200, 100, 3);
         if packets.is_empty() {
             break;
         }

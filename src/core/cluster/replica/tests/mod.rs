@@ -47,7 +47,7 @@ fn node(name: &str) -> EntryBody {
 }
 
 fn admitted(n: u8) -> EntryBody {
-    EntryBody::Member(MemberBody { exchange: identity(n).exchange_public() })
+    EntryBody::Member(MemberBody { exchange: identity(n).x25519_public() })
 }
 
 fn network(n: u8, name: &str) -> EntryBody {
@@ -274,7 +274,7 @@ proptest! {
                     write(&mut replicas[who], who as u8 + 1, what, value);
                 }
                 Step::Tell { from, to, lost, twice } => {
-                    let mut told = replicas[from].rumours(1200, 2, 1).0.concat();
+                    let mut told = replicas[from].take_gossip(1200, 2, 1).0.concat();
                     if lost || from == to {
                         continue;
                     }
@@ -515,7 +515,7 @@ fn what_was_deleted_long_ago_does_not_come_back() {
         }
         write_endpoint(&mut replicas[0], n, false);
         loop {
-            let told = replicas[0].rumours(1200, 2, 1).0.concat();
+            let told = replicas[0].take_gossip(1200, 2, 1).0.concat();
             if told.is_empty() {
                 break;
             }
@@ -589,8 +589,8 @@ fn nobody_can_give_a_member_another_key() {
         identity(1).sign_entry(EntryKey::Member(id(3)), EntryVersion(3), Some(admitted(3))),
         second.sign_entry(EntryKey::Node(id(2)), EntryVersion(4), Some(EntryBody::Node(own))),
     ]);
-    let posing = EntryBody::Member(MemberBody { exchange: third.exchange_public() });
+    let posing = EntryBody::Member(MemberBody { exchange: third.x25519_public() });
     replica.accept(id(3), vec![third.sign_entry(EntryKey::Member(id(2)), EntryVersion(9), Some(posing))]);
-    let key = replica.exchange_of(&id(2));
+    let key = replica.x25519_key_of(&id(2));
     assert_eq!(key, Some([2; 32]));
 }

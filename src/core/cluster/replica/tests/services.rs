@@ -143,5 +143,5 @@ fn deletion_beats_a_later_change_in_whatever_order() {
         assert_eq!([a.entry(&KEY), b.entry(&KEY)], [Some(&deleted); 2]);
     }
     let again = identity(2).sign_entry(KEY, EntryVersion(60), None);
-    assert!(again.beats(&deleted) && !deleted.beats(&again), "of two deletions the later one");
+    assert!(again.supersedes(&deleted) && !deleted.supersedes(&again), "of two deletions the later one");
 }

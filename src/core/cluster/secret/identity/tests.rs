@@ -63,7 +63,7 @@ fn entries() -> Vec<SignedEntry> {
         published: Vec::new(),
         created: "2024-05-01T00:00:00Z".into(),
     };
-    let admitted = MemberBody { exchange: me.exchange_public() };
+    let admitted = MemberBody { exchange: me.x25519_public() };
     vec![
         (EntryKey::Member(id), Some(EntryBody::Member(admitted))),
         (EntryKey::Decision(1), Some(EntryBody::Decision(QuorumDecision { ballot, change, votes }))),
@@ -113,10 +113,10 @@ fn an_author_of_small_order_signs_nothing() {
 #[test]
 fn a_seed_makes_one_identity_and_its_keys_differ() {
     assert_eq!(identity(1).id(), identity(1).id());
-    assert_eq!(identity(1).exchange_public(), identity(1).exchange_public());
+    assert_eq!(identity(1).x25519_public(), identity(1).x25519_public());
     assert_ne!(identity(1).id(), identity(2).id());
-    assert_ne!(identity(1).exchange_public(), identity(2).exchange_public());
-    assert_ne!(identity(1).id().0, identity(1).exchange_public());
+    assert_ne!(identity(1).x25519_public(), identity(2).x25519_public());
+    assert_ne!(identity(1).id().0, identity(1).x25519_public());
 }
 
 #[test]

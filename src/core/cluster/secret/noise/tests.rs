@@ -8,8 +8,8 @@ use super::{HandshakeKind, NoiseError, RpcHandshake, opening};
 fn both_ends_learn_who_the_other_is() {
     for pair in [members(), joining()] {
         let (mut a, mut b) = shake(pair).unwrap();
-        assert_eq!(a.peer_static(), identity(2).exchange_public());
-        assert_eq!(b.peer_static(), identity(1).exchange_public());
+        assert_eq!(a.peer_static(), identity(2).x25519_public());
+        assert_eq!(b.peer_static(), identity(1).x25519_public());
         for text in [b"question", b"response"] {
             let sent = a.seal(text).unwrap();
             assert!(!sent.windows(text.len()).any(|w| w == text));
@@ -24,7 +24,7 @@ fn a_member_is_known_before_it_is_answered() {
     let (mut a, mut b) = members();
     assert_eq!(b.peer_static(), None);
     b.read(&a.write().unwrap()).unwrap();
-    assert_eq!(b.peer_static(), Some(identity(1).exchange_public()));
+    assert_eq!(b.peer_static(), Some(identity(1).x25519_public()));
 }
 
 #[test]
@@ -32,14 +32,14 @@ fn lengths_are_as_announced() {
     for (pair, lengths) in [(members(), &[96, 48][..]), (joining(), &[48, 96, 64])] {
         let (mut from, mut to) = pair;
         for length in lengths {
-            assert_eq!((from.awaits(), to.awaits()), (0, *length));
+            assert_eq!((from.expected_len(), to.expected_len()), (0, *length));
             let message = from.write().unwrap();
             assert_eq!(message.len(), *length);
             to.read(&message).unwrap();
             (from, to) = (to, from);
         }
         assert!(from.is_finished() && to.is_finished());
-        assert_eq!((from.awaits(), to.awaits()), (0, 0));
+        assert_eq!((from.expected_len(), to.expected_len()), (0, 0));
         assert_eq!(from.write(), Err(NoiseError::Protocol));
         assert_eq!(to.read(&[0; 48]), Err(NoiseError::Protocol));
         assert_eq!(to.read(&[]), Err(NoiseError::Protocol));
@@ -61,9 +61,9 @@ fn a_stranger_gets_no_answer() {
     let elsewhere = JoinToken::new([7; 32], ClusterTag(*b"mesh2"));
     assert_silent(RpcHandshake::initiate_join(&identity(1), &elsewhere, &[11; 32]), joining().1);
     // The initiator takes the responder for another member.
-    let third = identity(3).exchange_public();
+    let third = identity(3).x25519_public();
     assert_silent(RpcHandshake::initiate_member(&identity(1), &third, TAG, &[11; 32]), members().1);
-    let peer = identity(2).exchange_public();
+    let peer = identity(2).x25519_public();
     let elsewhere = RpcHandshake::initiate_member(&identity(1), &peer, ClusterTag(*b"mesh2"), &[11; 32]);
     assert_silent(elsewhere, members().1);
 }
@@ -73,7 +73,7 @@ fn an_impostor_cannot_answer() {
     // The impostor has no private key for the public key that `a` has written to.
     let (mut a, _) = members();
     a.write().unwrap();
-    let peer = identity(3).exchange_public();
+    let peer = identity(3).x25519_public();
     let mut to_impostor = RpcHandshake::initiate_member(&identity(1), &peer, TAG, &[13; 32]);
     let mut impostor = RpcHandshake::respond_member(&identity(3), TAG, &[14; 32]);
     impostor.read(&to_impostor.write().unwrap()).unwrap();
@@ -108,7 +108,7 @@ fn messages_out_of_order_are_refused() {
 
 #[test]
 fn other_seeds_other_bytes() {
-    let peer = identity(2).exchange_public();
+    let peer = identity(2).x25519_public();
     let first = |seed| RpcHandshake::initiate_member(&identity(1), &peer, TAG, &[seed; 32]).write().unwrap();
     assert_eq!(first(1), first(1));
     assert_ne!(first(1)[..32], first(2)[..32]);
@@ -157,7 +157,7 @@ proptest! {
     #[test]
     fn strangers_bytes(join: bool, bytes in prop::collection::vec(any::<u8>(), 96)) {
         let (_, mut b) = if join { joining() } else { members() };
-        let length = b.awaits();
+        let length = b.expected_len();
         prop_assert_eq!(b.read(&bytes[..length]), Err(NoiseError::Forged));
     }
 

@@ -20,23 +20,23 @@ fn a_member_cannot_take_anothers_address() {
         claim(&mut mesh, victim);
         for _ in 0..200 {
             mesh.run(100);
-            assert!(mesh.hosts[witness].has_its_address(&id(victim)), "host {victim}");
-            assert!(mesh.hosts[victim].has_its_address(&id(victim)));
+            assert!(mesh.hosts[witness].holds_its_vtep(&id(victim)), "host {victim}");
+            assert!(mesh.hosts[victim].holds_its_vtep(&id(victim)));
             assert_eq!(mesh.paths[&path], Some(1500));
         }
-        assert!(!mesh.hosts[witness].has_its_address(&id(1)));
+        assert!(!mesh.hosts[witness].holds_its_vtep(&id(1)));
         let claims: Vec<_> = mesh.hosts[witness].false_claims().collect();
         assert_eq!(claims, [(id(1), id(victim))]);
         // After a restart, the witness knows only the entries. The answer to a probe decides.
         mesh.restart(witness);
         mesh.run(5000);
-        assert!(mesh.hosts[witness].has_its_address(&id(victim)), "host {victim}");
+        assert!(mesh.hosts[witness].holds_its_vtep(&id(victim)), "host {victim}");
         // The attacker gives up.
         let now = mesh.now;
         mesh.hosts[1].describe(node(1));
         mesh.hosts[1].tick(now);
         mesh.run(2000);
-        assert!((0..4).all(|n| mesh.hosts[witness].has_its_address(&id(n))));
+        assert!((0..4).all(|n| mesh.hosts[witness].holds_its_vtep(&id(n))));
     }
 }
 
@@ -50,8 +50,8 @@ fn a_host_can_have_the_address_of_one_that_is_down() {
     mesh.hosts[3].tick(now);
     mesh.run(1000);
     for n in [0, 1] {
-        assert!(mesh.hosts[n].has_its_address(&id(3)));
-        assert!(!mesh.hosts[n].has_its_address(&id(2)));
+        assert!(mesh.hosts[n].holds_its_vtep(&id(3)));
+        assert!(!mesh.hosts[n].holds_its_vtep(&id(2)));
         assert_eq!(mesh.hosts[n].false_claims().count(), 0, "that is nobody's fault");
     }
 }
@@ -81,9 +81,9 @@ fn the_first_holder_of_a_hidden_name_keeps_it_while_it_is_down() {
     let mut claimant = ClusterState::new(mesh.now, start, [9; 32], [9; 16]);
     claimant.describe(body(2).hidden(&twin, family));
     let claim = claimant.replica().entry(&EntryKey::Node(twin)).cloned();
-    mesh.hosts[0].absorb(mesh.now, twin, RpcResponse::Entries(claim.into_iter().collect())).unwrap();
+    mesh.hosts[0].merge_entries(mesh.now, twin, RpcResponse::Entries(claim.into_iter().collect())).unwrap();
     for _ in 0..20 {
         mesh.run(1000);
-        assert_eq!([holder, twin].map(|id| mesh.hosts[0].has_its_address(&id)), [true, false]);
+        assert_eq!([holder, twin].map(|id| mesh.hosts[0].holds_its_vtep(&id)), [true, false]);
     }
 }

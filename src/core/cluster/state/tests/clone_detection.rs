@@ -34,7 +34,7 @@ impl Mesh {
     }
 
     fn sole(&self, n: usize) -> bool {
-        self.hosts[n].check_sole().is_ok()
+        self.hosts[n].check_not_cloned().is_ok()
     }
 }
 
@@ -42,7 +42,7 @@ impl Mesh {
 fn a_copy_of_a_running_member_becomes_a_new_node() {
     let mut mesh = Mesh::new(3);
     mesh.copy(1, 3, SAME);
-    assert!(mesh.hosts[3].is_deciding() && !mesh.sole(3));
+    assert!(mesh.hosts[3].is_detecting_clones() && !mesh.sole(3));
     mesh.run(5000);
     assert_eq!((mesh.ids().len(), &mesh.renamed), (4, &vec![3]));
     assert_eq!(mesh.copied, [(1, control(3))]);
@@ -61,7 +61,7 @@ fn of_copies_that_start_at_once_one_goes_on() {
     mesh.run(10_000);
     mesh.hosts.remove(2);
     assert_eq!((mesh.ids().len(), mesh.renamed.len()), (7, 4));
-    assert!(mesh.hosts.iter().all(|host| host.check_sole().is_ok()));
+    assert!(mesh.hosts.iter().all(|host| host.check_not_cloned().is_ok()));
 }
 
 #[test]
@@ -84,8 +84,8 @@ fn alone_only_the_same_machine_goes_on() {
     assert!(mesh.sole(1));
     mesh.copy(1, 1, OTHER);
     mesh.run(10_000);
-    assert!(!mesh.sole(1) && !mesh.hosts[1].is_deciding());
-    let why = mesh.hosts[1].check_sole().unwrap_err();
+    assert!(!mesh.sole(1) && !mesh.hosts[1].is_detecting_clones());
+    let why = mesh.hosts[1].check_not_cloned().unwrap_err();
     assert!(why.contains("machine-id"), "{why}");
     mesh.cut.clear();
     mesh.run(10_000);
@@ -116,7 +116,7 @@ fn after_a_partition_neither_allocates_until_one_starts_again() {
     mesh.apart.clear();
     mesh.run(10_000);
     for (n, other) in [(1, control(4)), (4, control(1))] {
-        let why = mesh.hosts[n].check_sole().unwrap_err();
+        let why = mesh.hosts[n].check_not_cloned().unwrap_err();
         assert!(why.contains(&other.ip().to_string()), "{why}");
         let now = mesh.now;
         let want = RangeRequest::Within(NumberRange { first: 0, last: u128::from(u32::MAX) }, 8);

@@ -128,7 +128,7 @@ fn an_extension_is_written_by_its_owner_only_and_has_a_bound() {
 #[test]
 fn a_host_of_an_earlier_release_hears_why_it_cannot_join() {
     let mut mesh = upgraded(2);
-    let (exchange, now) = (identity(7).exchange_public(), mesh.now);
+    let (exchange, now) = (identity(7).x25519_public(), mesh.now);
     for (program, admitted) in [("0.1.0", false), ("0.2.1", true)] {
         let said = NodeBody { program: program.into(), exchange, ..node(7) };
         let own = identity(7).sign_entry(EntryKey::Node(id(7)), EntryVersion(1), Some(EntryBody::Node(said)));

@@ -70,7 +70,7 @@ fn come_and_go(mesh: &mut Mesh, count: usize) {
 
 fn give(mesh: &mut Mesh, from: usize, to: usize, range: NumberRange) {
     let answer = mesh.hosts[from].request(mesh.now, id(to), share(POOL, RangeRequest::Exactly(range)));
-    mesh.hosts[to].absorb(mesh.now, id(from), answer).unwrap();
+    mesh.hosts[to].merge_entries(mesh.now, id(from), answer).unwrap();
     mesh.run(2000);
 }
 
@@ -164,7 +164,7 @@ fn a_voter_that_leaves_beside_a_dead_one_does_not_end_the_quorum() {
     (0..2).for_each(|_| _ = add_host(&mut mesh));
     mesh.cut.insert(2);
     mesh.run(10_000);
-    let farewell = mesh.hosts[1].farewell(mesh.now).unwrap();
+    let farewell = mesh.hosts[1].leave_request(mesh.now).unwrap();
     assert_eq!(mesh.hosts[0].request(mesh.now, id(1), farewell), RpcResponse::Done);
     mesh.run(10_000);
     assert_eq!(mesh.hosts[0].voters(), [id(0), id(3), id(4)].into());

@@ -80,7 +80,7 @@ impl Mesh {
         if n > 0 {
             let alone = self.machine(n, 1, Vec::new());
             let own = alone.replica().entry(&EntryKey::Node(id(n))).cloned();
-            let exchange = identity(n).exchange_public();
+            let exchange = identity(n).x25519_public();
             let request = RpcRequest::Join { exchange, entries: own.into_iter().collect() };
             let RpcResponse::Entries(answer) = self.hosts[by].admit(self.now, id(n), request) else {
                 panic!("not admitted");
@@ -143,7 +143,7 @@ impl Mesh {
             ClusterOutput::Pong(nonce) => self.pongs.push(nonce),
             ClusterOutput::Forgotten => self.forgotten.push(from),
             ClusterOutput::Call { id: call, exchange, at, request, .. } => {
-                let key = |n: &usize| self.hosts[*n].replica().identity().exchange_public();
+                let key = |n: &usize| self.hosts[*n].replica().identity().x25519_public();
                 let to = self.at(from, at).filter(|to| key(to) == exchange);
                 let response = to.and_then(|to| self.ask(from, to, request));
                 self.hosts[from].answered(self.now, call, response);
@@ -162,13 +162,13 @@ impl Mesh {
 
     /// Sends a request over a connection. Receivers hang up on unknown senders.
     pub(super) fn ask(&mut self, from: usize, to: usize, request: RpcRequest) -> Option<RpcResponse> {
-        let exchange = self.hosts[from].replica().identity().exchange_public();
+        let exchange = self.hosts[from].replica().identity().x25519_public();
         let peer = self.hosts[from].me();
         let joins = |entries: &[SignedEntry]| entries.first().is_some_and(|e| e.author == peer);
         if matches!(&request, RpcRequest::Join { entries, .. } if joins(entries)) {
             return Some(self.hosts[to].admit(self.now, peer, request));
         }
-        self.hosts[to].peer_by_exchange(&exchange)?;
+        self.hosts[to].peer_by_x25519_key(&exchange)?;
         let mut response = self.hosts[to].request(self.now, peer, request);
         if let RpcResponse::Vote(signature) = &mut response
             && self.liars.contains(&to)

@@ -311,7 +311,7 @@ fn a_mute_host_tells_nothing_new() {
     let join = RpcRequest::Join { exchange: [0; 32], entries: vec![own] };
     assert!(matches!(mesh.hosts[0].admit(now, id(7), join), RpcResponse::Refused(_)));
     assert!(mesh.hosts[0].remove(now, vec![id(1)]).is_err());
-    assert!(mesh.hosts[0].farewell(now).is_err());
+    assert!(mesh.hosts[0].leave_request(now).is_err());
     mesh.hosts[0].set_store_failed(false);
     mesh.run(6000);
     assert_eq!(mesh.hosts[1].networks().count(), 1);
@@ -421,7 +421,7 @@ proptest! {
             let now = mesh.now;
             let answer = mesh.hosts[giver].request(now, id(taker), share(POOL, want));
             if !lost {
-                let _ = mesh.hosts[taker].absorb(now, id(giver), answer);
+                let _ = mesh.hosts[taker].merge_entries(now, id(giver), answer);
             }
             mesh.run(100);
             mesh.check(POOL);

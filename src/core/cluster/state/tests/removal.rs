@@ -36,7 +36,7 @@ fn a_removed_hosts_ranges_have_a_successor_and_it_is_shut_out() {
     let want = RangeRequest::Exactly(addresses(32, 63));
     let now = mesh.now;
     let transfer = mesh.hosts[2].request(now, id(1), share(POOL, want));
-    mesh.hosts[1].absorb(now, id(2), transfer).unwrap();
+    mesh.hosts[1].merge_entries(now, id(2), transfer).unwrap();
     mesh.cut.insert(2);
     mesh.run(20_000);
     assert!(!mesh.hosts[0].is_up(&id(2)));
@@ -444,7 +444,7 @@ fn two_hosts_become_one_when_one_leaves() {
     let mut mesh = Mesh::new(2);
     let now = mesh.now;
     mesh.hosts[1].publish_network(now, &network(1));
-    let farewell = mesh.hosts[1].farewell(now).unwrap();
+    let farewell = mesh.hosts[1].leave_request(now).unwrap();
     assert_eq!(mesh.hosts[0].request(now, id(1), farewell), RpcResponse::Done);
     mesh.run(1000);
     assert_eq!(mesh.removals, [Ok(())]);
@@ -501,10 +501,10 @@ fn a_removed_host_that_comes_back_is_told_and_falls_silent() {
 fn hosts_are_known_by_their_keys_also_when_removed() {
     let mesh = removed_by_a_newcomer();
     for n in 0..4 {
-        let key = identity(n).exchange_public();
-        assert_eq!(mesh.hosts[0].peer_by_exchange(&key), Some(id(n)), "{n}");
+        let key = identity(n).x25519_public();
+        assert_eq!(mesh.hosts[0].peer_by_x25519_key(&key), Some(id(n)), "{n}");
     }
-    assert_eq!(mesh.hosts[0].peer_by_exchange(&identity(9).exchange_public()), None);
+    assert_eq!(mesh.hosts[0].peer_by_x25519_key(&identity(9).x25519_public()), None);
 }
 
 /// Hosts 0 to 2, of which host 2 has a network. Host 2 is then cut off, admits host 3 and gives it addresses.
@@ -519,7 +519,7 @@ fn with_a_secret_member() -> Mesh {
     let want = RangeRequest::Exactly(addresses(32, 63));
     let now = mesh.now;
     let transfer = mesh.hosts[2].request(now, id(3), share(POOL, want));
-    mesh.hosts[3].absorb(now, id(2), transfer).unwrap();
+    mesh.hosts[3].merge_entries(now, id(2), transfer).unwrap();
     assert_eq!(mesh.owned(3, 3, POOL).unwrap().ranges.count(), 32);
     mesh.run(20_000);
     assert!(!mesh.hosts[0].is_up(&id(2)));

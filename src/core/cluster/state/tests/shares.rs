@@ -11,16 +11,16 @@ fn another_share_is_given_before_gossip_tells_that_the_first_was_taken() {
     let mut owned = Vec::new();
     for _ in 0..3 {
         let want = RangeRequest::Within(addresses(0, 255), 0);
-        let query = mesh.hosts[1].ask_for_share(POOL, want).unwrap();
+        let query = mesh.hosts[1].request_range(POOL, want).unwrap();
         let answer = mesh.hosts[0].request(mesh.now, id(1), query);
-        mesh.hosts[1].absorb(mesh.now, id(0), answer).unwrap();
+        mesh.hosts[1].merge_entries(mesh.now, id(0), answer).unwrap();
         owned.push(mesh.owned(1, 1, POOL).unwrap().ranges.count());
     }
     assert!(owned.is_sorted_by(|a, b| a < b), "{owned:?}");
     assert_eq!(mesh.check(POOL), 256);
     // Host 1's own ranges may not be on its disk.
     mesh.hosts[1].set_store_failed(true);
-    mesh.hosts[1].ask_for_share(POOL, RangeRequest::Within(addresses(0, 255), 0)).unwrap_err();
+    mesh.hosts[1].request_range(POOL, RangeRequest::Within(addresses(0, 255), 0)).unwrap_err();
 }
 
 #[test]
@@ -36,10 +36,10 @@ fn a_share_is_given_once_and_not_lost_with_its_answer() {
     };
     let answer = ask(&mut mesh, 1);
     let now = mesh.now;
-    mesh.hosts[1].absorb(now, id(0), answer.clone()).unwrap();
+    mesh.hosts[1].merge_entries(now, id(0), answer.clone()).unwrap();
     let first = mesh.owned(1, 1, POOL).unwrap().ranges.clone();
     assert!(first.count() >= 16, "{first:?}");
-    mesh.hosts[1].absorb(now, id(0), answer).unwrap();
+    mesh.hosts[1].merge_entries(now, id(0), answer).unwrap();
     assert_eq!(mesh.owned(1, 1, POOL).unwrap().ranges, first, "an answer that comes twice");
 
     // Both answers get lost.
@@ -53,7 +53,7 @@ fn a_share_is_given_once_and_not_lost_with_its_answer() {
     for _ in 0..64 {
         if let RpcResponse::Entries(entries) = ask(&mut mesh, 1) {
             let now = mesh.now;
-            mesh.hosts[1].absorb(now, id(0), RpcResponse::Entries(entries)).unwrap();
+            mesh.hosts[1].merge_entries(now, id(0), RpcResponse::Entries(entries)).unwrap();
             mesh.run(500);
         }
     }

@@ -109,7 +109,7 @@ pub type AeadConstructor = fn(&Zeroizing<[u8; 32]>) -> Box<dyn Aead>;
 
 impl CipherBackend {
     /// The function that makes keys of a cipher. `None` if the library does not have the cipher.
-    pub fn maker(self, suite: CipherSuite) -> Option<AeadConstructor> {
+    pub fn aead_constructor(self, suite: CipherSuite) -> Option<AeadConstructor> {
         match (self, suite) {
             (CipherBackend::Portable, CipherSuite::ChaCha20Poly1305) => Some(portable::chacha20_poly1305),
             (CipherBackend::Portable, CipherSuite::Aes256Gcm | CipherSuite::Aegis256X2) => None,

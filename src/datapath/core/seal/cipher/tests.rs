@@ -9,11 +9,11 @@ use crate::wire::sealed::TAG;
 pub(in crate::core::seal) fn every() -> impl Iterator<Item = (CipherBackend, CipherSuite)> {
     let backends = [CipherBackend::Portable, CipherBackend::Ring].into_iter();
     let pairs = backends.flat_map(|backend| CipherSuite::ALL.iter().map(move |suite| (backend, *suite)));
-    pairs.filter(|(backend, suite)| backend.maker(*suite).is_some())
+    pairs.filter(|(backend, suite)| backend.aead_constructor(*suite).is_some())
 }
 
 fn key(backend: CipherBackend, suite: CipherSuite, key: &[u8; 32]) -> Box<dyn Aead> {
-    backend.maker(suite).unwrap()(&Zeroizing::new(*key))
+    backend.aead_constructor(suite).unwrap()(&Zeroizing::new(*key))
 }
 
 pub(in crate::core::seal) fn unhex(digits: &str) -> Vec<u8> {
@@ -169,7 +169,7 @@ proptest! {
 fn only_the_right_cipher_passes_a_self_test() {
     for (backend, suite) in every() {
         for tested in CipherSuite::ALL {
-            let passes = tested.passes_self_test(backend.maker(suite).unwrap());
+            let passes = tested.passes_self_test(backend.aead_constructor(suite).unwrap());
             assert_eq!(passes, *tested == suite, "{backend:?}: {suite:?} as {tested:?}");
         }
     }

@@ -80,14 +80,14 @@ fn a_worn_key_is_replaced() {
     for backend in BACKENDS {
         let mut world = SealTestWorld::pair(backend);
         world.run(seconds(10));
-        for (worn, other) in [(1, 2), (2, 1)] {
+        for (needs_rekey, other) in [(1, 2), (2, 1)] {
             let before = world.current(1, 2);
-            let link = &mut world.host(worn).seal.links[0];
+            let link = &mut world.host(needs_rekey).seal.links[0];
             let session = link.current.as_mut().unwrap();
             let limit = session.suite.rekey_after();
             session.lanes.sender(ShardId::COMMON, DIRECT).unwrap().skip_to(limit - 2);
             for _ in 0..5 {
-                world.send(worn, other, b"much").unwrap();
+                world.send(needs_rekey, other, b"much").unwrap();
             }
             world.run(seconds(1));
             assert_ne!(world.current(1, 2), before);

@@ -76,7 +76,7 @@ impl Nat<'_> {
         if self.inside.defers_to_common() {
             return FrameVerdict::Common;
         }
-        if segment.is_some_and(|segment| self.outside.handshakes.is_strange(&flow_key, &segment)) {
+        if segment.is_some_and(|segment| self.outside.handshakes.is_of_older_connection(&flow_key, &segment)) {
             self.retry_from_another_port(packet, frame);
             return self.flood_reply(arrival, egress);
         }

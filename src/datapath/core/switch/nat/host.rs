@@ -47,18 +47,18 @@ impl Nat<'_> {
         let program = SocketAddr::new(view.source, ports.0);
         let shown = SocketAddr::new(subnet.gateway, ports.0);
         let flow_key = FlowKey { outside: shown, ..inbound_key(network.vni, view, ports) };
-        let NatState { host_processes: programs, remote_clients: visitors, .. } = self.outside;
+        let NatState { host_processes, remote_clients, .. } = self.outside;
         if !flow_key.is_connection() {
-            visitors.forget(&flow_key);
+            remote_clients.forget(&flow_key);
         }
         // The kernel's RST in answer to `probe_host_process` must not hide the connection of another host's process.
-        if segment.is_some_and(|tcp| tcp.flags == RST) && !programs.is_known(&flow_key, program) {
+        if segment.is_some_and(|tcp| tcp.flags == RST) && !host_processes.is_known(&flow_key, program) {
             return FrameVerdict::Consumed;
         }
         // Processes of other hosts appear as the gateway too. If pings share an identifier, the latest gets the
         // replies.
-        let is_taken = |flow_key: &FlowKey| flow_key.is_connection() && visitors.has_client(flow_key, now);
-        let Some(port) = programs.enter(flow_key, program, segment.as_ref(), now, is_taken) else {
+        let is_taken = |flow_key: &FlowKey| flow_key.is_connection() && remote_clients.has_client(flow_key, now);
+        let Some(port) = host_processes.enter(flow_key, program, segment.as_ref(), now, is_taken) else {
             return FrameVerdict::Drop(DropReason::FlowClash);
         };
         let shown = SocketAddr::new(shown.ip(), port);

@@ -27,16 +27,16 @@ impl Nat<'_> {
         let Some((ports, segment)) = headed else { return refused };
         let program = network.is_gateway(view.source);
         let published = network.published.contains(view.destination, view.protocol, ports.1);
-        let outside = !egress.rules.is_inside(view.source) || plan.is_caller(view.source, vtep);
+        let outside = !egress.rules.is_inside(view.source) || plan.is_hairpin_client(view.source, vtep);
         if !(program || published && outside) {
             return refused;
         }
         let flow_key = inbound_key(network.vni, view, ports);
         let own = ports.0;
         let balancer = &self.inside.balancer;
-        let NatState { flows, remote_clients: visitors, host_processes: programs, handshakes, .. } = self.outside;
+        let NatState { flows, remote_clients, host_processes, handshakes, .. } = self.outside;
         if !flow_key.is_connection() {
-            programs.forget(&flow_key);
+            host_processes.forget(&flow_key);
         }
         // Whether the container's replies would go to another client that entered at this host.
         let is_taken = |flow_key: &FlowKey| {
@@ -46,12 +46,12 @@ impl Nat<'_> {
             flows.is_live(flow_key)
                 // This host's client may not have a container yet.
                 || flows.has_client(flow_key)
-                || programs.has_client(flow_key, now)
+                || host_processes.has_client(flow_key, now)
                 || handshakes.is_taken(flow_key)
                 || balancer.is_taken(flow_key.vni, flow_key.protocol, (flow_key.inside, flow_key.outside), now)
         };
         let by = (vtep, own);
-        if view.is_later_fragment(frame) && !visitors.is_known(&flow_key, by) {
+        if view.is_later_fragment(frame) && !remote_clients.is_known(&flow_key, by) {
             return refused;
         }
         let syn = segment.filter(TcpSegment::opens);
@@ -59,10 +59,10 @@ impl Nat<'_> {
         // For UDP and host processes, the port is translated here.
         let port = match segment.filter(|_| !program) {
             Some(segment) => {
-                let free = syn.is_none() || visitors.is_known(&flow_key, by) || !is_taken(&flow_key);
-                (free && visitors.note(flow_key, by, Some(&segment), now)).then_some(own)
+                let free = syn.is_none() || remote_clients.is_known(&flow_key, by) || !is_taken(&flow_key);
+                (free && remote_clients.note(flow_key, by, Some(&segment), now)).then_some(own)
             }
-            None => visitors.enter(flow_key, by, segment.as_ref(), now, is_taken),
+            None => remote_clients.enter(flow_key, by, segment.as_ref(), now, is_taken),
         };
         let Some(port) = port else {
             return match syn.filter(|_| !program) {

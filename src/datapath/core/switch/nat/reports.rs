@@ -52,7 +52,7 @@ impl Nat<'_> {
                 self.outside.complete = true;
                 self.inside.balancer.all_adopted();
             }
-            EdgeReport::Room { flows } => self.outside.flows.set_most(flows as usize),
+            EdgeReport::Room { flows } => self.outside.flows.set_limit(flows as usize),
             EdgeReport::Full(full) => self.outside.full.push(full),
             EdgeReport::PortRoom(_) | EdgeReport::UdpDrops { .. } => {}
             EdgeReport::Program { version } => {
@@ -68,7 +68,7 @@ impl Nat<'_> {
 
     /// Creates the ingress flow of an external client that has connected to a published port.
     fn admit_client(&mut self, flow: EdgeFlowId, listener: u32, client: SocketAddr) {
-        let ingress = self.plan.entrance(listener);
+        let ingress = self.plan.ingress_target(listener);
         let place = ingress.and_then(|to| Some((to, self.plan.network(to.vni)?)));
         let Some((IngressTarget { vni, to, udp }, network)) = place else {
             return self.outside.orders.push(EdgeOrder::End { flow });
@@ -81,9 +81,9 @@ impl Nat<'_> {
         };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let outside = SocketAddr::new(shown, client.port());
-        let NatState { flows, remote_clients: visitors, .. } = self.outside;
+        let NatState { flows, remote_clients, .. } = self.outside;
         let flow_key = FlowKey { vni, protocol, inside: to, outside };
-        if !flows.call(flow, flow_key, |flow_key| visitors.has_client(flow_key, self.now)) {
+        if !flows.call(flow, flow_key, |flow_key| remote_clients.has_client(flow_key, self.now)) {
             self.outside.orders.push(EdgeOrder::End { flow });
         }
     }

@@ -33,13 +33,13 @@ enum SavedReturnPath {
 impl NatState {
     /// Serializes at most `limit` paths of each table.
     pub(crate) fn save_return_paths(&self, limit: usize, now: Now) -> Vec<u8> {
-        let programs = self.host_processes.save(now).take(limit).map(SavedReturnPath::Program);
+        let host_processes = self.host_processes.save(now).take(limit).map(SavedReturnPath::Program);
         let clients = self.remote_clients.save(now).take(limit).map(SavedReturnPath::RemoteClient);
         // Writing numbers and addresses to memory cannot fail.
         let append = |out, record: SavedReturnPath| postcard::to_extend(&record, out).unwrap_or_default();
         let mut clients = clients.peekable();
         let nodes = clients.peek().map(|_| SavedReturnPath::Nodes(self.nodes.clone()));
-        programs.chain(clients).chain(nodes).fold(Vec::new(), append)
+        host_processes.chain(clients).chain(nodes).fold(Vec::new(), append)
     }
 
     /// Restores paths, `elapsed` after they were saved. Returns their number, and whether all could be
@@ -78,8 +78,8 @@ impl Nat<'_> {
         }
         let (ports, _) = self.outside.ports(arrival, frame, EchoKind::Reply)?;
         let flow_key = outbound_key(network.vni, view, ports);
-        let NatState { host_processes: programs, remote_clients: visitors, .. } = self.outside;
-        let is_answer = programs.has_client(&flow_key, now) || visitors.has_client(&flow_key, now);
+        let NatState { host_processes, remote_clients, .. } = self.outside;
+        let is_answer = host_processes.has_client(&flow_key, now) || remote_clients.has_client(&flow_key, now);
         is_answer.then_some(FrameVerdict::Drop(DropReason::NoEdge))
     }
 

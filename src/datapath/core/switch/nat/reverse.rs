@@ -33,7 +33,7 @@ impl Nat<'_> {
         if answer.is_some() {
             return answer;
         }
-        if segment.is_some_and(|segment| self.outside.handshakes.is_strange(&flow_key, &segment)) {
+        if segment.is_some_and(|segment| self.outside.handshakes.is_of_older_connection(&flow_key, &segment)) {
             self.retry_from_another_port(packet, frame);
             return None;
         }
@@ -66,7 +66,7 @@ impl Nat<'_> {
         if let Some(flow) = self.ingress_flow_of_reply(packet, frame) {
             return Some(self.forward_to_edge(packet, frame, flow));
         }
-        let answer = self.answer_caller(packet.arrival, frame);
+        let answer = self.reply_to_hairpin_client(packet.arrival, frame);
         answer.or_else(|| self.reply_via_ingress_host(packet, frame))
     }
 
@@ -95,10 +95,10 @@ impl Nat<'_> {
         let OutboundPacket { arrival, egress, ref flow_key, .. } = *packet;
         let flow = self.outside.handshakes.give_up(flow_key);
         self.inside.balancer.make_room(flow_key.vni, flow_key.protocol, (flow_key.inside, flow_key.outside));
-        let NatState { flows, remote_clients: visitors, .. } = self.outside;
-        visitors.forget(flow_key);
+        let NatState { flows, remote_clients, .. } = self.outside;
+        remote_clients.forget(flow_key);
         let Some(flow) = flow else { return };
-        if !flows.rename(flow, |flow_key| visitors.has_client(flow_key, arrival.now)) {
+        if !flows.rename(flow, |flow_key| remote_clients.has_client(flow_key, arrival.now)) {
             return self.outside.orders.push(EdgeOrder::End { flow });
         }
         let mut frame = completed(frame, arrival.view, arrival.offload);
@@ -140,7 +140,7 @@ impl Nat<'_> {
     }
 
     /// Forwards a reply to a local container of another network, which is the client of a published port.
-    fn answer_caller(&mut self, arrival: FrameContext, frame: &mut [u8]) -> Option<FrameVerdict> {
+    fn reply_to_hairpin_client(&mut self, arrival: FrameContext, frame: &mut [u8]) -> Option<FrameVerdict> {
         let FrameContext { plan, view, .. } = arrival;
         let home = plan.network_at(view.destination)?;
         let caller = home.neighbor(view.destination)?;

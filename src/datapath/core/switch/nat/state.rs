@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::udp_sources::move_to_published;
 use crate::core::Now;
@@ -19,7 +20,7 @@ use crate::wire::frame::View;
 use crate::wire::vxlan::Vni;
 
 /// After its start, a daemon resets no unknown connections for this long.
-pub(super) const NAT_STARTUP_GRACE: Now = Now::from_secs(60);
+pub(super) const NAT_STARTUP_GRACE: Duration = Duration::from_secs(60);
 
 /// The switch's NAT state: for the edge process, for remote clients and for host processes.
 pub struct NatState {
@@ -52,7 +53,7 @@ pub struct NatState {
     pub(super) port: Option<PortId>,
     /// The TAP of `vxmesh0`.
     pub(super) host: Option<PortId>,
-    /// The node id of each host, with the VTEP by which `visitors` knows it.
+    /// The node id of each host, with the VTEP by which `remote_clients` knows it.
     pub(super) nodes: Vec<([u8; 32], IpAddr)>,
     /// As in the last plan that had egress.
     udp_sources: Arc<UdpSourcePorts>,

@@ -195,7 +195,7 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
     assert_eq!(lab.port(A, &mut later), FrameVerdict::To(ForwardTarget::Port(B)));
 
     // With several workers, only the common group knows the flow.
-    lab.switch = Switch::of_group(3, ShardId::of(a().mac), SharedFlowState::default());
+    lab.switch = Switch::of_shard(3, ShardId::of(a().mac), SharedFlowState::default());
     let mut frame = lab.sent(false, data, Sum::Complete);
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Common);
 }
@@ -203,7 +203,7 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
 #[test]
 fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_a_published_port() {
     let shared = SharedFlowState::default();
-    let shard = |shard_id| Lab { switch: Switch::of_group(3, shard_id, shared.clone()), ..lab() };
+    let shard = |shard_id| Lab { switch: Switch::of_shard(3, shard_id, shared.clone()), ..lab() };
     let (mut common, mut own) = (shard(ShardId::COMMON), shard(ShardId::of(a().mac)));
     let send = |lab: &mut Lab, port| {
         let mut frame = lab.sent(false, Packet { ports: (port, 53), ..Packet::udp(b"query") }, Sum::Complete);
@@ -242,7 +242,7 @@ fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_
     // The next daemon knows the flow only from the edge process.
     let shared = SharedFlowState::default();
     let restarted =
-        |shard_id| Lab { switch: Switch::of_group(4, shard_id, shared.clone()), plan: published(), ..lab() };
+        |shard_id| Lab { switch: Switch::of_shard(4, shard_id, shared.clone()), plan: published(), ..lab() };
     let (mut common, mut own) = (restarted(ShardId::COMMON), restarted(ShardId::of(a().mac)));
     common.hear(EdgeReport::Known { flow, origin: EdgeFlowOrigin::Container { from, to, udp: true } });
     assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);

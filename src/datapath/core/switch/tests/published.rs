@@ -379,7 +379,7 @@ fn a_container_of_another_network_keeps_its_address_too() {
 #[test]
 fn hosts_lead_their_own_containers_only_to_other_networks() {
     let at_home = |mut lab: Lab, homes: &[(IpAddr, IpAddr)]| {
-        lab.plan = lab.plan.with_callers(homes.iter().copied());
+        lab.plan = lab.plan.with_hairpin_clients(homes.iter().copied());
         lab
     };
     let own = SocketAddr::new(caller().v4, 6000);

@@ -161,13 +161,13 @@ fn a_lane_takes_memory_when_it_is_used() {
 fn sealing_ends_at_the_limit() {
     for mut ends in every_ends() {
         let suite = ends.sender.suite;
-        for (counter, worn) in [(0, false), (suite.rekey_after() - 2, false)] {
+        for (counter, needs_rekey) in [(0, false), (suite.rekey_after() - 2, false)] {
             ends.sender.counter = counter;
             ends.seal(b"frame");
-            assert_eq!(ends.sender.is_worn(), worn, "{}", ends.what);
+            assert_eq!(ends.sender.needs_rekey(), needs_rekey, "{}", ends.what);
         }
         ends.seal(b"frame");
-        assert!(ends.sender.is_worn(), "{}", ends.what);
+        assert!(ends.sender.needs_rekey(), "{}", ends.what);
 
         let limit = suite.reject_after();
         ends.sender.counter = limit - 1;

@@ -1,13 +1,13 @@
 //! Containers speak first after a restart, to clients that only listen.
 
 use super::*;
-use crate::core::balance::{SaveScope, deal_saved, join_saved};
+use crate::core::balance::{SaveScope, join_saved, split_saved_by_shard};
 use crate::core::shard::ShardId;
 
 /// Replaces the switch as a restart does, by way of a daemon with several workers.
 fn restart(lab: &mut Lab, elapsed: Duration) -> (usize, bool) {
     let saved = join_saved(vec![lab.switch.save_flows(lab.now), vec![1]]);
-    let (parts, _) = deal_saved(&saved, &|_, _| ShardId::COMMON);
+    let (parts, _) = split_saved_by_shard(&saved, &|_, _| ShardId::COMMON);
     (lab.switch, lab.now) = (Switch::new(7), Now::ZERO);
     let restored = lab.switch.restore_flows(&parts[ShardId::COMMON.index()], elapsed, lab.now);
     lab.switch.replan(&lab.plan, lab.now);

@@ -241,7 +241,7 @@ fn least_conn_counts_the_flows_of_all_groups() {
     let mut chosen = Vec::new();
     // Each group has one flow, so its own table says nothing about the backends.
     for shard in (1..=12).map(crate::core::shard::ShardId::numbered) {
-        let mut lab = Lab { switch: Switch::of_group(3, shard, shared.clone()), ..service.lab() };
+        let mut lab = Lab { switch: Switch::of_shard(3, shard, shared.clone()), ..service.lab() };
         let (_, frame) = send(&mut lab, Family::V4, 1000, SYN);
         chosen.push(addressed(&frame).1.1);
     }

@@ -1,6 +1,6 @@
 //! The part of a connection's record that policy needs: who began the connection, and the last verdict about it.
 
-use super::denial::{Denial, DenialCause};
+use super::deny_reason::{Denial, DenialCause};
 use super::key::{ConnectionEvent, TapDirection};
 use crate::core::policy::{Direction, RefusalCause, RuleId};
 use crate::wire::mac::Mac;
@@ -49,7 +49,7 @@ enum PackedCause {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Judgement {
+pub(super) struct Connmark {
     /// The peer's MAC, or the router's. The switch forwards by it, so the verdict holds for frames to no other.
     pub(super) next_hop: Mac,
     /// The verdict holds while the container has this epoch.
@@ -59,21 +59,21 @@ pub(super) struct Judgement {
     marks: u8,
 }
 
-impl Judgement {
+impl Connmark {
     /// The state at a connection's first packet that the table sees.
-    pub(super) fn new(direction: TapDirection, event: ConnectionEvent) -> Judgement {
+    pub(super) fn new(direction: TapDirection, event: ConnectionEvent) -> Connmark {
         let client = match event {
             ConnectionEvent::Syn | ConnectionEvent::Datagram => client_mark(direction),
             _ => BEGUN_BY_CONTAINER | BEGUN_BY_PEER,
         };
-        Judgement::restored(client)
+        Connmark::restored(client)
     }
 
     /// The inverse of [`Judgement::saved_marks`]. Whatever the bytes are, some direction is judged.
-    pub(super) fn restored(marks: u8) -> Judgement {
+    pub(super) fn restored(marks: u8) -> Connmark {
         let both = BEGUN_BY_CONTAINER | BEGUN_BY_PEER;
         let marks = marks & SAVED_MARKS | if marks & both == 0 { both } else { 0 };
-        Judgement {
+        Connmark {
             next_hop: Mac([0; 6]),
             epoch: NO_RULES_EPOCH,
             server_name: ServerNameState::Unread,

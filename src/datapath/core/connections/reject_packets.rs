@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 
 use super::key::{ConnectionKey, TapDirection};
-use super::ruling::ContainerRules;
+use super::rule_lookup::ContainerRules;
 use crate::core::balance::reset::{self, SeqAckFlags};
 use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::core::plan::PortId;

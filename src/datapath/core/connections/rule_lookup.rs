@@ -3,8 +3,8 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::denial::{Denial, DenialCause};
-use super::judgement::ServerNameState;
+use super::connmark::ServerNameState;
+use super::deny_reason::{Denial, DenialCause};
 use super::key::{ConnectionKey, TapDirection};
 use super::opened::{OpenedAddresses, SharedName};
 use super::record::ConnectionRecord;
@@ -16,7 +16,7 @@ use crate::wire::mac::Mac;
 
 /// What the rules say about a connection.
 #[derive(Debug, Default)]
-pub(super) struct Ruling {
+pub(super) struct RuleMatch {
     pub(super) denial: Option<Denial>,
     /// The name that allows more than the peer's address does.
     pub(super) name: Option<SharedName>,
@@ -37,46 +37,46 @@ impl<'a> ContainerRules<'a> {
     }
 
     /// Judges a connection in each direction in which it may have begun.
-    pub(super) fn rule(&self, record: &ConnectionRecord, opened: &OpenedAddresses, now: Now) -> Ruling {
-        let ConnectionRecord { key, judgement, .. } = record;
+    pub(super) fn rule(&self, record: &ConnectionRecord, opened: &OpenedAddresses, now: Now) -> RuleMatch {
+        let ConnectionRecord { key, connmark, .. } = record;
         let ((own, peer), protocol) = (key.ends(), key.protocol());
-        let mut ruling = Ruling::default();
-        if judgement.may_be_client(TapDirection::Sent) {
-            ruling = self.egress_by_names(record, opened, now);
+        let mut matched = RuleMatch::default();
+        if connmark.may_be_client(TapDirection::Sent) {
+            matched = self.egress_by_names(record, opened, now);
         }
-        if judgement.may_be_client(TapDirection::Received) && !judgement.is_of_own_host() {
-            let denial = self.ingress(protocol, SocketAddr::new(peer.ip(), own.port()), judgement.next_hop);
-            ruling.denial = std::cmp::max_by_key(denial, ruling.denial, |denial| severity(*denial));
+        if connmark.may_be_client(TapDirection::Received) && !connmark.is_of_own_host() {
+            let denial = self.ingress(protocol, SocketAddr::new(peer.ip(), own.port()), connmark.next_hop);
+            matched.denial = std::cmp::max_by_key(denial, matched.denial, |denial| severity(*denial));
         }
-        ruling
+        matched
     }
 
     /// Judges a container's call by its address, and then by each name that it may be for.
-    fn egress_by_names(&self, record: &ConnectionRecord, opened: &OpenedAddresses, now: Now) -> Ruling {
-        let ConnectionRecord { key, judgement, name, .. } = record;
+    fn egress_by_names(&self, record: &ConnectionRecord, opened: &OpenedAddresses, now: Now) -> RuleMatch {
+        let ConnectionRecord { key, connmark, name, .. } = record;
         let server = key.ends().1;
-        let judge = |names: &[Arc<str>]| self.egress(key.protocol(), server, judgement.next_hop, names);
-        let mut ruling = Ruling { denial: judge(&[]), name: None };
-        if ruling.denial.is_none() {
-            return ruling;
+        let check = |names: &[Arc<str>]| self.egress(key.protocol(), server, connmark.next_hop, names);
+        let mut matched = RuleMatch { denial: check(&[]), name: None };
+        if matched.denial.is_none() {
+            return matched;
         }
-        let own = name.iter().filter(|_| judgement.server_name != ServerNameState::Unresolved);
-        let is_any_name = !has_server_name(key) || judgement.server_name == ServerNameState::Awaited;
-        let can_expire = !judgement.has_passed() && !is_https(key);
+        let own = name.iter().filter(|_| connmark.server_name != ServerNameState::Unresolved);
+        let is_any_name = !has_server_name(key) || connmark.server_name == ServerNameState::Awaited;
+        let can_expire = !connmark.has_passed() && !is_https(key);
         let others = opened.names(server.ip()).take_while(|_| is_any_name);
         let others = others.map(|other| (&other.name, can_expire && other.until <= now));
         for (name, has_expired) in own.map(|name| (name, false)).chain(others) {
-            let denial = judge(std::slice::from_ref(&**name));
-            match ruling.denial.as_mut().filter(|known| severity(denial) < severity(Some(**known))) {
+            let denial = check(std::slice::from_ref(&**name));
+            match matched.denial.as_mut().filter(|known| severity(denial) < severity(Some(**known))) {
                 Some(known) if has_expired => known.cause = DenialCause::AnswerExpired,
-                Some(_) => ruling = Ruling { denial, name: Some(name.clone()) },
+                Some(_) => matched = RuleMatch { denial, name: Some(name.clone()) },
                 None => {}
             }
-            if ruling.denial.is_none() {
+            if matched.denial.is_none() {
                 break;
             }
         }
-        ruling
+        matched
     }
 
     /// Judges what the container sends to a server, in frames to the MAC `next_hop`.
@@ -114,16 +114,16 @@ impl<'a> ContainerRules<'a> {
 
     /// Judges a client that is not this host. `call` has its address, and the container's port.
     pub(super) fn ingress(&self, protocol: u8, call: SocketAddr, source: Mac) -> Option<Denial> {
-        let judge = |mac| {
+        let check = |mac| {
             let attempt = attempt(Direction::Ingress, protocol, call, mac);
             denial(self.plan.judge_stranger(self.port, &attempt), Direction::Ingress)
         };
         if source != self.network.router_mac {
-            return judge(Some(source));
+            return check(Some(source));
         }
         // Routing has removed the sender's MAC, and every endpoint that may have the address can send from it.
         let senders = self.network.candidates_for(call.ip()).map(Some).chain([None]);
-        senders.filter_map(judge).min_by_key(|denial| denial.dry_run)
+        senders.filter_map(check).min_by_key(|denial| denial.dry_run)
     }
 
     /// The denial of a frame that rules cannot judge, if this direction has any.

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::denial::{Denial, DenialCause, DeniedAttempt};
-use super::guard::{AllowedCall, ContainerGuard, PolicyOutput};
-use super::judgement::{Judgement, NO_RULES_EPOCH, ServerNameState, UNCACHED_EPOCH};
+use super::connmark::{Connmark, NO_RULES_EPOCH, ServerNameState, UNCACHED_EPOCH};
+use super::deny_reason::{Denial, DenialCause, DeniedAttempt};
+use super::firewall_state::{AllowedCall, FirewallState, PolicyOutput};
 use super::key::{ConnectionHasher, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
-use super::rejection::TapEnds;
-use super::ruling::{ContainerRules, has_server_name, rule_port};
+use super::reject_packets::TapEnds;
+use super::rule_lookup::{ContainerRules, has_server_name, rule_port};
 use crate::core::Now;
 use crate::core::policy::{Direction, RefusalCause};
 use crate::core::stats::traffic::TrafficVolume;
@@ -24,72 +24,72 @@ use crate::wire::mac::Mac;
 pub(super) const MAX_REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One container's rules and policy state, at one moment.
-pub(super) struct ConnectionJudge<'a> {
+pub(super) struct ConnectionCheck<'a> {
     pub(super) rules: ContainerRules<'a>,
-    pub(super) guard: &'a mut ContainerGuard,
+    pub(super) firewall: &'a mut FirewallState,
     pub(super) output: &'a mut PolicyOutput,
     pub(super) hasher: &'a ConnectionHasher,
     pub(super) epoch: u8,
     pub(super) now: Now,
 }
 
-impl ConnectionJudge<'_> {
+impl ConnectionCheck<'_> {
     /// Asks the rules, and stores their verdict.
     pub(super) fn decide(&mut self, record: &mut ConnectionRecord) {
-        let (network, key, judgement) = (self.rules.network, &record.key, &mut record.judgement);
+        let (network, key, connmark) = (self.rules.network, &record.key, &mut record.connmark);
         // The router is a safe way to every peer. A frame to another MAC is checked when it comes.
-        if judgement.next_hop == Mac([0; 6]) {
-            judgement.next_hop = network.router_mac;
+        if connmark.next_hop == Mac([0; 6]) {
+            connmark.next_hop = network.router_mac;
         }
-        if self.was_allowed(key, judgement) {
-            return judgement.set_verdict(None, self.epoch);
+        if self.was_allowed(key, connmark) {
+            return connmark.set_verdict(None, self.epoch);
         }
-        let call = self.call_of(key, judgement);
+        let call = self.call_of(key, connmark);
         let peer = key.ends().1.ip();
-        if !judgement.may_be_client(TapDirection::Sent) && !self.rules.leads_to(judgement.next_hop, peer) {
-            judgement.next_hop = network.router_mac;
+        if !connmark.may_be_client(TapDirection::Sent) && !self.rules.leads_to(connmark.next_hop, peer) {
+            connmark.next_hop = network.router_mac;
         }
-        let ruling = self.rules.rule(record, &self.guard.opened, self.now);
-        let judgement = &mut record.judgement;
+        let matched = self.rules.rule(record, &self.firewall.opened, self.now);
+        let connmark = &mut record.connmark;
         // Who is behind these addresses changes without a new plan.
         let is_ambiguous =
             network.is_shared(peer) || network.is_gateway(peer) && self.rules.governs(Direction::Ingress);
-        judgement.set_verdict(ruling.denial, if is_ambiguous { UNCACHED_EPOCH } else { self.epoch });
-        if let Some(name) = ruling.name.as_ref().filter(|_| !judgement.is_refused()) {
-            self.guard.opened.keep(peer, name, self.now);
+        connmark.set_verdict(matched.denial, if is_ambiguous { UNCACHED_EPOCH } else { self.epoch });
+        if let Some(name) = matched.name.as_ref().filter(|_| !connmark.is_refused()) {
+            self.firewall.opened.keep(peer, name, self.now);
             if !has_server_name(key) {
                 record.name = Some(name.clone());
             }
         }
-        let is_lasting = ruling.denial.is_none() && ruling.name.is_none() && !is_ambiguous;
-        if let Some((slot, call)) = call.filter(|(_, call)| is_lasting && judgement.next_hop == call.next_hop) {
-            self.guard.allowed[slot] = Some(call);
+        let is_lasting = matched.denial.is_none() && matched.name.is_none() && !is_ambiguous;
+        if let Some((slot, call)) = call.filter(|(_, call)| is_lasting && connmark.next_hop == call.next_hop) {
+            self.firewall.allowed[slot] = Some(call);
         }
     }
 
     /// Whether the rules of this plan have lately allowed a connection that differs in the client's port only.
     #[inline(always)]
-    pub(super) fn was_allowed(&self, key: &ConnectionKey, judgement: &Judgement) -> bool {
-        let Some((slot, call)) = self.call_of(key, judgement) else { return false };
+    pub(super) fn was_allowed(&self, key: &ConnectionKey, connmark: &Connmark) -> bool {
+        let Some((slot, call)) = self.call_of(key, connmark) else { return false };
         let is_same = |known: &AllowedCall| {
             known.key.is(&call.key) && known.direction == call.direction && known.next_hop == call.next_hop
         };
-        self.guard.allowed[slot].as_ref().is_some_and(is_same)
+        self.firewall.allowed[slot].as_ref().is_some_and(is_same)
     }
 
     /// A connection's entry among the allowed calls, and its slot. `None` if either side may be the client.
     #[inline(always)]
-    fn call_of(&self, key: &ConnectionKey, judgement: &Judgement) -> Option<(usize, AllowedCall)> {
-        let is_outgoing = judgement.is_client(TapDirection::Sent);
+    fn call_of(&self, key: &ConnectionKey, connmark: &Connmark) -> Option<(usize, AllowedCall)> {
+        let is_outgoing = connmark.is_client(TapDirection::Sent);
         let direction = if is_outgoing { TapDirection::Sent } else { TapDirection::Received };
-        let (key, next_hop) = (key.with_ports(!is_outgoing, is_outgoing), judgement.next_hop);
-        let slot = self.hasher.of(&key) as usize % self.guard.allowed.len();
-        judgement.is_client(direction).then_some((slot, AllowedCall { key, direction, next_hop }))
+        let (key, next_hop) = (key.with_ports(!is_outgoing, is_outgoing), connmark.next_hop);
+        let slot = self.hasher.of(&key) as usize % self.firewall.allowed.len();
+        connmark.is_client(direction).then_some((slot, AllowedCall { key, direction, next_hop }))
     }
 
     /// Judges a known connection again, and ends it if it is no longer allowed.
     pub(super) fn review(&mut self, record: &mut ConnectionRecord) {
-        let before = record.judgement;
+        let before = record.connmark;
         // Both ends may have got their reset, so this is final.
         if record.key.protocol() == protocol::TCP && before.is_refused() && before.has_passed() {
             return;
@@ -98,42 +98,42 @@ impl ConnectionJudge<'_> {
         let is_tcp = record.key.protocol() == protocol::TCP;
         let is_sure = before.is_client(TapDirection::Sent) || is_tcp && before.is_client(TapDirection::Received);
         if before.epoch == NO_RULES_EPOCH && !is_sure && self.rules.is_egress_flow(&record.key) {
-            record.judgement.set_client(is_tcp.then_some(TapDirection::Sent));
+            record.connmark.set_client(is_tcp.then_some(TapDirection::Sent));
         }
         self.decide(record);
         if before.denial().is_some_and(|denial| denial.cause == DenialCause::ServerName) {
-            blame_server_name(&mut record.judgement);
+            blame_server_name(&mut record.connmark);
         }
         self.follow_verdict(record, before);
     }
 
     /// Judges a connection by the name in its TLS ClientHello or HTTP request. Returns whether it may go on.
     pub(super) fn check_server_name(&mut self, record: &mut ConnectionRecord, name: Option<&str>) -> bool {
-        let before = record.judgement;
+        let before = record.connmark;
         if before.is_refused() {
             return false;
         }
         let own = record.name.iter().filter(|_| before.server_name == ServerNameState::Resolved);
-        let mut known = own.chain(self.guard.opened.names(record.key.ends().1.ip()).map(|opened| &opened.name));
+        let mut known = own.chain(self.firewall.opened.names(record.key.ends().1.ip()).map(|opened| &opened.name));
         let resolved = known.find(|known| name.is_some_and(|name| known.eq_ignore_ascii_case(name))).cloned();
         drop(known);
-        record.judgement.server_name =
+        record.connmark.server_name =
             if resolved.is_some() { ServerNameState::Resolved } else { ServerNameState::Unresolved };
         record.name = resolved;
         self.decide(record);
         // In a dry run, the address may have been refused already.
-        if record.judgement.denial() != before.denial() && blame_server_name(&mut record.judgement) {
+        if record.connmark.denial() != before.denial() && blame_server_name(&mut record.connmark) {
             record.name = record.name.take().or_else(|| name.map(|name| Arc::new(name.into())));
         }
         self.follow_verdict(record, before);
         self.output.has_unsaved = true;
-        record.judgement.enforced_denial().is_none()
+        record.connmark.enforced_denial().is_none()
     }
 
     /// Acts on a verdict that differs from the one `before`.
-    fn follow_verdict(&mut self, record: &mut ConnectionRecord, before: Judgement) {
-        let Some(denial) = record.judgement.denial().filter(|denial| Some(*denial) != before.denial()) else { return };
-        let ends_now = record.judgement.is_refused() && before.has_passed() && !before.is_refused();
+    fn follow_verdict(&mut self, record: &mut ConnectionRecord, before: Connmark) {
+        let Some(denial) = record.connmark.denial().filter(|denial| Some(*denial) != before.denial()) else { return };
+        let ends_now = record.connmark.is_refused() && before.has_passed() && !before.is_refused();
         let name = record.name.as_deref().cloned();
         self.announce(&record.key, denial, name, ends_now && denial.cause != DenialCause::ServerName);
         if !ends_now {
@@ -151,7 +151,7 @@ impl ConnectionJudge<'_> {
 
     /// Makes an event, unless the container has just had one for this reason.
     pub(super) fn announce(&mut self, key: &ConnectionKey, denial: Denial, name: Option<Arc<str>>, was_open: bool) {
-        if !self.guard.may_announce(denial, false, self.now) {
+        if !self.firewall.may_announce(denial, false, self.now) {
             return;
         }
         let ((own, peer), protocol) = (key.ends(), key.protocol());
@@ -159,14 +159,14 @@ impl ConnectionJudge<'_> {
         let connection = Some((protocol, SocketAddr::new(peer.ip(), rule_port(protocol, server.port()))));
         let is_named = denial.direction == Direction::Egress && denial.cause != DenialCause::ServerName;
         let name =
-            name.or_else(|| self.guard.opened.names(peer.ip()).find(|_| is_named).map(|it| Arc::clone(&*it.name)));
+            name.or_else(|| self.firewall.opened.names(peer.ip()).find(|_| is_named).map(|it| Arc::clone(&*it.name)));
         self.output.events.push(DeniedAttempt { port: self.rules.port, denial, connection, name, was_open });
     }
 }
 
 /// If no rule allows a connection, says that its server name is why. Returns whether that is so.
-fn blame_server_name(judgement: &mut Judgement) -> bool {
-    let denial = judgement.denial().filter(|denial| denial.cause == DenialCause::Rule(RefusalCause::NotAllowed));
+fn blame_server_name(connmark: &mut Connmark) -> bool {
+    let denial = connmark.denial().filter(|denial| denial.cause == DenialCause::Rule(RefusalCause::NotAllowed));
     let blamed = denial.map(|denial| Denial { cause: DenialCause::ServerName, ..denial });
-    blamed.inspect(|denial| judgement.set_verdict(Some(*denial), judgement.epoch)).is_some()
+    blamed.inspect(|denial| connmark.set_verdict(Some(*denial), connmark.epoch)).is_some()
 }

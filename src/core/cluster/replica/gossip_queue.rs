@@ -19,14 +19,14 @@ const MAX_RUMOURS: usize = 8192;
 /// Entries that are still to be gossiped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct GossipQueue {
-    told: BTreeMap<EntryKey, Rumour>,
+    pending: BTreeMap<EntryKey, PendingGossip>,
     /// The same keys, the least gossiped first. Among equals, admissions come before the other entries of their nodes.
     order: BTreeSet<(usize, EntryKey)>,
 }
 
 /// The state of an entry that is being gossiped.
 #[derive(Clone, Copy, Debug)]
-struct Rumour {
+struct PendingGossip {
     times: usize,
     /// Bytes on the wire. Measuring many entries each time would take longer than all the rest.
     len: usize,
@@ -35,30 +35,30 @@ struct Rumour {
 impl GossipQueue {
     /// Starts to gossip an entry, or starts anew.
     pub(super) fn add(&mut self, entry: &SignedEntry) {
-        self.put(entry.key, Rumour { times: 0, len: encoded_len(entry) });
+        self.put(entry.key, PendingGossip { times: 0, len: encoded_len(entry) });
         if self.order.len() > MAX_RUMOURS
             && let Some((_, key)) = self.order.pop_last()
         {
-            self.told.remove(&key);
+            self.pending.remove(&key);
         }
     }
 
-    fn put(&mut self, key: EntryKey, rumour: Rumour) {
+    fn put(&mut self, key: EntryKey, rumour: PendingGossip) {
         self.remove(&key);
-        self.told.insert(key, rumour);
+        self.pending.insert(key, rumour);
         self.order.insert((rumour.times, key));
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.told.is_empty()
+        self.pending.is_empty()
     }
 
-    pub(super) fn is_untold(&self, key: &EntryKey) -> bool {
-        self.told.get(key).is_some_and(|rumour| rumour.times == 0)
+    pub(super) fn awaits_gossip(&self, key: &EntryKey) -> bool {
+        self.pending.get(key).is_some_and(|rumour| rumour.times == 0)
     }
 
     pub(super) fn remove(&mut self, key: &EntryKey) {
-        if let Some(rumour) = self.told.remove(key) {
+        if let Some(rumour) = self.pending.remove(key) {
             self.order.remove(&(rumour.times, *key));
         }
     }
@@ -80,7 +80,7 @@ impl GossipQueue {
         let (mut packed, mut long, mut left) = (Vec::<Vec<SignedEntry>>::new(), Vec::new(), 0);
         for (_, key) in &self.order {
             let Some(entry) = entries.get(key).filter(|entry| tellable(entry)) else { continue };
-            let len = self.told.get(key).map_or(0, |rumour| rumour.len);
+            let len = self.pending.get(key).map_or(0, |rumour| rumour.len);
             if len > budget {
                 if long.len() == MAX_REGOSSIPED_ENTRIES {
                     break;
@@ -100,9 +100,9 @@ impl GossipQueue {
         }
         long.iter().for_each(|entry| self.remove(&entry.key));
         for SignedEntry { key, .. } in packed.iter().flatten() {
-            match self.told.get(key).copied() {
-                Some(Rumour { times, len }) if times + targets < limit => {
-                    self.put(*key, Rumour { times: times + targets, len });
+            match self.pending.get(key).copied() {
+                Some(PendingGossip { times, len }) if times + targets < limit => {
+                    self.put(*key, PendingGossip { times: times + targets, len });
                 }
                 _ => self.remove(key),
             }

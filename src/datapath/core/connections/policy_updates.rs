@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::account::TABLES_PER_ACCOUNT;
-use super::denial::{Denial, DenialCause, DeniedAttempt, ResolverOutcome};
-use super::judge::{ConnectionJudge, MAX_REVIEW_INTERVAL};
-use super::judgement::{NO_RULES_EPOCH, ServerNameState};
+use super::connection_check::{ConnectionCheck, MAX_REVIEW_INTERVAL};
+use super::connmark::{NO_RULES_EPOCH, ServerNameState};
+use super::deny_reason::{Denial, DenialCause, DeniedAttempt, ResolverOutcome};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
-use super::rejection::PolicyNotice;
-use super::ruling::ContainerRules;
+use super::reject_packets::PolicyNotice;
+use super::rule_lookup::ContainerRules;
 use super::{ConnectionTable, RECORDS_PER_STEP};
 use crate::core::Now;
 use crate::core::plan::{Plan, PortId};
@@ -35,11 +35,11 @@ impl ConnectionTable {
                 account.epoch = policy.epoch;
             } else if std::mem::replace(&mut account.epoch, NO_RULES_EPOCH) != NO_RULES_EPOCH {
                 let open = account.records_mut(0..TABLES_PER_ACCOUNT).filter(|record| !record.is_closed());
-                for ConnectionRecord { judgement, .. } in open {
-                    judgement.set_verdict(None, NO_RULES_EPOCH);
+                for ConnectionRecord { connmark, .. } in open {
+                    connmark.set_verdict(None, NO_RULES_EPOCH);
                     // Without rules, any name is released.
-                    if judgement.server_name == ServerNameState::Awaited {
-                        judgement.server_name = ServerNameState::Unread;
+                    if connmark.server_name == ServerNameState::Awaited {
+                        connmark.server_name = ServerNameState::Unread;
                     }
                 }
                 policy.forget(port);
@@ -78,13 +78,13 @@ impl ConnectionTable {
                 at += TABLES_PER_ACCOUNT - table;
                 continue;
             };
-            let (guard, output) = policy.guard_and_output(port);
-            let mut judge = ConnectionJudge { rules, guard, output, hasher, epoch, now };
+            let (firewall, output) = policy.firewall_and_output(port);
+            let mut check = ConnectionCheck { rules, firewall, output, hasher, epoch, now };
             for record in account.records_mut(table..table + 1) {
                 seen += 1;
                 // What is over keeps its outcome in the reports. If another packet comes, that is judged.
-                if record.judgement.has_passed() && !record.is_closed() {
-                    judge.review(record);
+                if record.connmark.has_passed() && !record.is_closed() {
+                    check.review(record);
                 }
             }
             at += 1;
@@ -99,16 +99,16 @@ impl ConnectionTable {
     /// Notes what the resolver has done with a container's query for a name. Returns how many opened addresses had to
     /// go while they were in use.
     pub(crate) fn note_query(&mut self, now: Now, port: PortId, name: Arc<str>, outcome: ResolverOutcome) -> usize {
-        let (guard, output) = self.policy.guard_and_output(port);
+        let (firewall, output) = self.policy.firewall_and_output(port);
         match outcome {
             ResolverOutcome::Answered { addresses, ttl } => {
                 output.has_unsaved = true;
                 let name = Arc::new(name);
-                addresses.into_iter().map(|ip| guard.opened.open(&name, ip, ttl, now)).sum()
+                addresses.into_iter().map(|ip| firewall.opened.open(&name, ip, ttl, now)).sum()
             }
             ResolverOutcome::Refused { cause, dry_run } => {
                 let denial = Denial { cause: DenialCause::Rule(cause), direction: Direction::Egress, dry_run };
-                if guard.may_announce(denial, true, now) {
+                if firewall.may_announce(denial, true, now) {
                     let name = Some(name);
                     output.events.push(DeniedAttempt { port, denial, connection: None, name, was_open: false });
                 }
@@ -139,13 +139,13 @@ impl ConnectionTable {
             return true;
         }
         let epoch = policy.epoch;
-        let (guard, output) = policy.guard_and_output(port);
-        let mut judge = ConnectionJudge { rules, guard, output, hasher, epoch, now };
+        let (firewall, output) = policy.firewall_and_output(port);
+        let mut check = ConnectionCheck { rules, firewall, output, hasher, epoch, now };
         let account = accounts.get_mut(port.0 as usize).and_then(Option::as_mut);
         // The edge process outlives a daemon that is killed, and the record may not.
         let mut unknown = ConnectionRecord::new(key, TapDirection::Sent, ConnectionEvent::Syn, now);
         let record = account.and_then(|account| account.find(hasher.of(&key), key));
-        judge.check_server_name(record.unwrap_or(&mut unknown), name)
+        check.check_server_name(record.unwrap_or(&mut unknown), name)
     }
 
     /// Whether [`ConnectionTable::take_notices`] has any.

@@ -3,13 +3,13 @@
 use std::net::SocketAddr;
 
 use super::account::ContainerAccount;
-use super::denial::{Denial, DenialCause};
-use super::judge::ConnectionJudge;
-use super::judgement::{Judgement, ServerNameState, UNCACHED_EPOCH};
+use super::connection_check::ConnectionCheck;
+use super::connmark::{Connmark, ServerNameState, UNCACHED_EPOCH};
+use super::deny_reason::{Denial, DenialCause};
 use super::key::{ConnectionEvent, ConnectionKey, TapDirection};
 use super::record::ConnectionRecord;
-use super::rejection::TapEnds;
-use super::ruling::{has_server_name, is_dhcp_request};
+use super::reject_packets::TapEnds;
+use super::rule_lookup::{has_server_name, is_dhcp_request};
 use crate::core::conntrack::TcpSegment;
 use crate::core::policy::Direction;
 use crate::core::stats::drops::DropReason;
@@ -37,8 +37,8 @@ pub(super) fn is_link_control(direction: TapDirection, frame: &[u8], view: &View
 }
 
 /// One frame of a container with rules.
-pub(super) struct FrameFilter<'a> {
-    pub(super) judge: ConnectionJudge<'a>,
+pub(super) struct FrameFirewall<'a> {
+    pub(super) check: ConnectionCheck<'a>,
     pub(super) direction: TapDirection,
     pub(super) frame: &'a [u8],
     pub(super) view: &'a View,
@@ -48,18 +48,18 @@ pub(super) struct FrameFilter<'a> {
     pub(super) room: TableRoom,
 }
 
-impl FrameFilter<'_> {
+impl FrameFirewall<'_> {
     /// Counts the frame. Fails if it must be dropped.
     pub(super) fn filter(&mut self, account: &mut ContainerAccount) -> Result<(), DropReason> {
-        let FrameFilter { direction, frame, view, .. } = *self;
+        let FrameFirewall { direction, frame, view, .. } = *self;
         if view.net == Net::Other {
-            return dropped(self.judge.rules.opaque(rule_direction(direction)));
+            return dropped(self.check.rules.opaque(rule_direction(direction)));
         }
         let portless = || ConnectionKey::without_ports(direction, frame, view);
         let piece = view.piece(frame);
         if let Some(piece) = piece.filter(|piece| !piece.is_first()) {
-            let key = self.judge.guard.key_of_fragment(direction, piece.id, portless(), self.judge.now);
-            let record = key.and_then(|key| account.find(self.judge.hasher.of(&key), key));
+            let key = self.check.firewall.key_of_fragment(direction, piece.id, portless(), self.check.now);
+            let record = key.and_then(|key| account.find(self.check.hasher.of(&key), key));
             return match record {
                 Some(record) => self.follow(record, ConnectionEvent::Segment),
                 None => self.judge_alone(&portless()),
@@ -79,34 +79,34 @@ impl FrameFilter<'_> {
             },
         };
         if let Some(piece) = piece {
-            self.judge.guard.note_first_fragment(direction, piece.id, key, self.judge.now);
+            self.check.firewall.note_first_fragment(direction, piece.id, key, self.check.now);
         }
-        let replaced = match account.find(self.judge.hasher.of(&key), key) {
-            Some(record) if !self.begins_anew(record, event) => return self.follow(record, event),
-            record => record.map(|record| !record.is_closed() && !record.judgement.is_refused()),
+        let replaced = match account.find(self.check.hasher.of(&key), key) {
+            Some(record) if !self.begins_new_connection(record, event) => return self.follow(record, event),
+            record => record.map(|record| !record.is_closed() && !record.connmark.is_refused()),
         };
-        let mut record = ConnectionRecord::new(key, direction, event, self.judge.now);
-        self.prepare(&key, event, &mut record.judgement);
+        let mut record = ConnectionRecord::new(key, direction, event, self.check.now);
+        self.prepare(&key, event, &mut record.connmark);
         let is_recorded = self.room != TableRoom::Full && event.can_begin(self.volume);
-        if !is_recorded || !self.judge.was_allowed(&key, &record.judgement) {
+        if !is_recorded || !self.check.was_allowed(&key, &record.connmark) {
             return self.begin(account, record, event, replaced);
         }
-        record.judgement.set_verdict(None, self.judge.epoch);
-        record.judgement.note_passage();
-        record.see(direction, event, self.volume, self.judge.now);
-        self.judge.output.has_unsaved = true;
-        account.insert(self.judge.hasher, record, self.judge.now);
+        record.connmark.set_verdict(None, self.check.epoch);
+        record.connmark.note_passage();
+        record.see(direction, event, self.volume, self.check.now);
+        self.check.output.has_unsaved = true;
+        account.insert(self.check.hasher, record, self.check.now);
         Ok(())
     }
 
     /// Whether the packet begins another connection than that of its record.
-    fn begins_anew(&self, record: &ConnectionRecord, event: ConnectionEvent) -> bool {
-        let judgement = &record.judgement;
+    fn begins_new_connection(&self, record: &ConnectionRecord, event: ConnectionEvent) -> bool {
+        let connmark = &record.connmark;
         match event {
             // Otherwise a client could lend its ports to the server, for a connection in the other direction.
-            ConnectionEvent::Syn => record.is_closed() || !judgement.is_client(self.direction),
+            ConnectionEvent::Syn => record.is_closed() || !connmark.is_client(self.direction),
             // The other side has never seen the refused datagram, so this is no answer.
-            ConnectionEvent::Datagram => !judgement.has_passed() && record.way_of_client() != self.direction,
+            ConnectionEvent::Datagram => !connmark.has_passed() && record.way_of_client() != self.direction,
             _ => false,
         }
     }
@@ -120,29 +120,29 @@ impl FrameFilter<'_> {
         event: ConnectionEvent,
         replaced: Option<bool>,
     ) -> Result<(), DropReason> {
-        let FrameFilter { direction, volume, .. } = *self;
-        let (key, now, rules) = (record.key, self.judge.now, self.judge.rules);
-        self.judge.decide(&mut record);
+        let FrameFirewall { direction, volume, .. } = *self;
+        let (key, now, rules) = (record.key, self.check.now, self.check.rules);
+        self.check.decide(&mut record);
         // A connection that its address allows need not show a name.
-        if record.judgement.denial().is_some() && event == ConnectionEvent::Syn && has_server_name(&key) {
-            record.judgement.server_name = ServerNameState::Awaited;
-            self.judge.decide(&mut record);
+        if record.connmark.denial().is_some() && event == ConnectionEvent::Syn && has_server_name(&key) {
+            record.connmark.server_name = ServerNameState::Awaited;
+            self.check.decide(&mut record);
         }
         let is_recorded = event.can_begin(volume);
         let room = if replaced.is_some() { TableRoom::Plenty } else { self.room };
         let needs_room =
-            is_recorded && !record.judgement.is_of_own_host() && record.judgement.enforced_denial().is_none();
+            is_recorded && !record.connmark.is_of_own_host() && record.connmark.enforced_denial().is_none();
         if room == TableRoom::Full && needs_room && rules.are_enforced() {
             let full = Denial { cause: DenialCause::TableFull, direction: rule_direction(direction), dry_run: false };
-            record.judgement.set_verdict(Some(full), UNCACHED_EPOCH);
+            record.connmark.set_verdict(Some(full), UNCACHED_EPOCH);
         }
-        let (denial, refusal) = (record.judgement.denial(), record.judgement.enforced_denial());
+        let (denial, refusal) = (record.connmark.denial(), record.connmark.enforced_denial());
         if let Some(denial) = denial.filter(|_| is_recorded) {
-            self.judge.announce(&key, denial, None, false);
+            self.check.announce(&key, denial, None, false);
         }
         match refusal {
-            Some(_) => self.reject(&key, &mut record.judgement),
-            None => record.judgement.note_passage(),
+            Some(_) => self.reject(&key, &mut record.connmark),
+            None => record.connmark.note_passage(),
         }
         if !is_recorded {
             // A late segment of a connection that has ended, which is not worth a report.
@@ -160,80 +160,79 @@ impl FrameFilter<'_> {
             }
             None => record.see(direction, event, volume, now),
         }
-        self.judge.output.has_unsaved |= refusal.is_none();
-        account.insert(self.judge.hasher, record, now);
+        self.check.output.has_unsaved |= refusal.is_none();
+        account.insert(self.check.hasher, record, now);
         dropped(refusal)
     }
 
     /// Says in a new judgement what the first packet shows.
     #[inline(always)]
-    fn prepare(&self, key: &ConnectionKey, event: ConnectionEvent, judgement: &mut Judgement) {
-        let (rules, is_sent) = (self.judge.rules, self.direction == TapDirection::Sent);
+    fn prepare(&self, key: &ConnectionKey, event: ConnectionEvent, connmark: &mut Connmark) {
+        let (rules, is_sent) = (self.check.rules, self.direction == TapDirection::Sent);
         let is_routed = self.peer_mac() == rules.network.router_mac;
-        judgement.next_hop = self.peer_mac();
+        connmark.next_hop = self.peer_mac();
         if is_routed && (is_sent || self.is_of_own_host) {
-            judgement.set_of_own_host(rules.network.is_gateway(key.ends().1.ip()));
+            connmark.set_of_own_host(rules.network.is_gateway(key.ends().1.ip()));
         }
         match event {
             ConnectionEvent::Syn => {}
             ConnectionEvent::Datagram if is_sent => {}
             _ if !is_routed || !rules.is_egress_flow(key) => {}
             // The NAT remembers a flow for longer than this table. A server must not keep it open against the rules.
-            ConnectionEvent::Datagram => judgement.set_client(None),
-            _ => judgement.set_client(Some(TapDirection::Sent)),
+            ConnectionEvent::Datagram => connmark.set_client(None),
+            _ => connmark.set_client(Some(TapDirection::Sent)),
         }
     }
 
     /// Handles a further packet of a connection.
     fn follow(&mut self, record: &mut ConnectionRecord, event: ConnectionEvent) -> Result<(), DropReason> {
-        let FrameFilter { direction, volume, .. } = *self;
-        let (key, rules, now) = (record.key, self.judge.rules, self.judge.now);
-        let (is_sent, judgement) = (direction == TapDirection::Sent, &mut record.judgement);
-        let is_own_call = judgement.may_be_client(TapDirection::Sent);
-        if is_sent && is_own_call && judgement.next_hop != self.peer_mac() {
-            (judgement.next_hop, judgement.epoch) = (self.peer_mac(), UNCACHED_EPOCH);
+        let FrameFirewall { direction, volume, .. } = *self;
+        let (key, rules, now) = (record.key, self.check.rules, self.check.now);
+        let (is_sent, connmark) = (direction == TapDirection::Sent, &mut record.connmark);
+        let is_own_call = connmark.may_be_client(TapDirection::Sent);
+        if is_sent && is_own_call && connmark.next_hop != self.peer_mac() {
+            (connmark.next_hop, connmark.epoch) = (self.peer_mac(), UNCACHED_EPOCH);
         }
-        if !is_sent && judgement.is_of_own_host() != self.is_of_own_host && rules.network.is_gateway(key.ends().1.ip())
-        {
+        if !is_sent && connmark.is_of_own_host() != self.is_of_own_host && rules.network.is_gateway(key.ends().1.ip()) {
             // Another host, or a client outside, must not slip into a connection of this host.
             if !self.is_of_own_host {
-                judgement.set_client(Some(TapDirection::Received));
+                connmark.set_client(Some(TapDirection::Received));
             }
-            judgement.set_of_own_host(self.is_of_own_host);
-            judgement.epoch = UNCACHED_EPOCH;
+            connmark.set_of_own_host(self.is_of_own_host);
+            connmark.epoch = UNCACHED_EPOCH;
         }
-        if judgement.epoch != self.judge.epoch {
+        if connmark.epoch != self.check.epoch {
             if !is_sent && !is_own_call {
-                judgement.next_hop = self.peer_mac();
+                connmark.next_hop = self.peer_mac();
             }
-            self.judge.review(record);
+            self.check.review(record);
         }
-        if let Some(denial) = record.judgement.enforced_denial() {
+        if let Some(denial) = record.connmark.enforced_denial() {
             // A server that goes on sending does not keep the refusal alive.
-            if record.judgement.may_be_client(direction) {
+            if record.connmark.may_be_client(direction) {
                 record.add(direction, self.refused_volume(), now);
             }
-            if key.protocol() != protocol::TCP || !record.judgement.has_passed() {
-                self.judge.announce(&key, denial, None, false);
+            if key.protocol() != protocol::TCP || !record.connmark.has_passed() {
+                self.check.announce(&key, denial, None, false);
             }
-            self.reject(&key, &mut record.judgement);
+            self.reject(&key, &mut record.connmark);
             return Err(denial.drop_reason());
         }
-        if is_sent && record.judgement.next_hop != self.peer_mac() {
+        if is_sent && record.connmark.next_hop != self.peer_mac() {
             match rules.leads_to(self.peer_mac(), key.ends().1.ip()) {
-                true => record.judgement.next_hop = self.peer_mac(),
+                true => record.connmark.next_hop = self.peer_mac(),
                 false => self.refuse_opaque(&key)?,
             }
         }
-        record.judgement.note_passage();
+        record.connmark.note_passage();
         record.see(direction, event, volume, now);
         Ok(())
     }
 
     /// An ICMP error passes if it is about a connection that does, and stays between that connection's ends.
     fn filter_error(&mut self, account: &mut ContainerAccount, quoted: ConnectionKey) -> Result<(), DropReason> {
-        let FrameFilter { direction, frame, view, volume, .. } = *self;
-        let (rules, outer) = (self.judge.rules, ConnectionKey::without_ports(direction, frame, view));
+        let FrameFirewall { direction, frame, view, volume, .. } = *self;
+        let (rules, outer) = (self.check.rules, ConnectionKey::without_ports(direction, frame, view));
         let other = outer.ends().1.ip();
         let is_plausible = match direction {
             TapDirection::Sent => other == quoted.ends().1.ip() && rules.leads_to(self.peer_mac(), other),
@@ -243,12 +242,12 @@ impl FrameFilter<'_> {
                 other == quoted.ends().1.ip() || is_router && self.peer_mac() == rules.network.router_mac
             }
         };
-        let record = account.find(self.judge.hasher.of(&quoted), quoted).filter(|_| is_plausible);
-        let Some(record) = record.filter(|record| record.judgement.enforced_denial().is_none()) else {
+        let record = account.find(self.check.hasher.of(&quoted), quoted).filter(|_| is_plausible);
+        let Some(record) = record.filter(|record| record.connmark.enforced_denial().is_none()) else {
             return self.judge_alone(&outer);
         };
         if let Some((_, event)) = ConnectionKey::read(direction, frame, view) {
-            record.see(direction, event, volume, self.judge.now);
+            record.see(direction, event, volume, self.check.now);
         }
         Ok(())
     }
@@ -260,7 +259,7 @@ impl FrameFilter<'_> {
     }
 
     fn filter_membership_report(&mut self, key: &ConnectionKey) -> Result<(), DropReason> {
-        let network = self.judge.rules.network;
+        let network = self.check.rules.network;
         match self.direction == TapDirection::Sent && !network.multicast && network.foreign.is_empty() {
             true => Ok(()), // the switch floods nothing
             false => self.judge_alone(key).map_err(|_| DropReason::Multicast),
@@ -269,7 +268,7 @@ impl FrameFilter<'_> {
 
     /// Judges a packet that belongs to no connection and begins none. Only rules for all ports can allow it.
     fn judge_alone(&self, key: &ConnectionKey) -> Result<(), DropReason> {
-        let (rules, peer) = (self.judge.rules, SocketAddr::new(key.ends().1.ip(), 0));
+        let (rules, peer) = (self.check.rules, SocketAddr::new(key.ends().1.ip(), 0));
         dropped(match self.direction {
             TapDirection::Sent => rules.egress(key.protocol(), peer, self.peer_mac(), &[]),
             TapDirection::Received if self.is_of_own_host && rules.network.is_gateway(peer.ip()) => None,
@@ -278,35 +277,35 @@ impl FrameFilter<'_> {
     }
 
     fn refuse_opaque(&mut self, key: &ConnectionKey) -> Result<(), DropReason> {
-        let denial = self.judge.rules.opaque(rule_direction(self.direction));
-        denial.inspect(|denial| self.judge.announce(key, *denial, None, false));
+        let denial = self.check.rules.opaque(rule_direction(self.direction));
+        denial.inspect(|denial| self.check.announce(key, *denial, None, false));
         dropped(denial)
     }
 
     /// Answers a refused packet with a reset or an ICMP error, where the RFCs and the rate limit allow it.
-    fn reject(&mut self, key: &ConnectionKey, judgement: &mut Judgement) {
-        let FrameFilter { direction, frame, view, .. } = *self;
-        let (rules, (own, peer)) = (self.judge.rules, key.ends());
+    fn reject(&mut self, key: &ConnectionKey, connmark: &mut Connmark) {
+        let FrameFirewall { direction, frame, view, .. } = *self;
+        let (rules, (own, peer)) = (self.check.rules, key.ends());
         let is_group = view.dst.is_multicast() || rules.is_group(own.ip()) || rules.is_group(peer.ip());
-        if !judgement.is_refused() || is_group || view.is_later_fragment(frame) {
+        if !connmark.is_refused() || is_group || view.is_later_fragment(frame) {
             return;
         }
         let ends = TapEnds::new(rules, key, self.peer_mac());
-        let ConnectionJudge { guard, output, now, .. } = &mut self.judge;
+        let ConnectionCheck { firewall, output, now, .. } = &mut self.check;
         if view.protocol != protocol::TCP {
             return output
                 .notices
-                .extend(guard.may_reject(direction, *now).then(|| ends.error(direction, frame, view)));
+                .extend(firewall.may_reject(direction, *now).then(|| ends.error(direction, frame, view)));
         }
         let segment = frame.get(view.l4..).and_then(|header| TcpSegment::read(header, view.end - view.payload));
         let Some(segment) = segment else { return };
         // Only once: the sender chooses the number, and could pass data in it.
-        let is_first = judgement.take_reset(direction);
+        let is_first = connmark.take_reset(direction);
         if is_first {
             let ends = TapEnds::new(rules, key, rules.network.router_mac);
             output.notices.push(ends.segment(direction, (segment.sequence, 0, tcp::RST)));
         }
-        if !segment.rst() && (is_first || guard.may_reject(direction, *now)) {
+        if !segment.rst() && (is_first || firewall.may_reject(direction, *now)) {
             output.notices.push(ends.segment(direction.back(), segment.refusal()));
         }
     }

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::denial::{Denial, DeniedAttempt};
-use super::judgement::{NO_RULES_EPOCH, UNCACHED_EPOCH};
+use super::connmark::{NO_RULES_EPOCH, UNCACHED_EPOCH};
+use super::deny_reason::{Denial, DeniedAttempt};
 use super::key::{ConnectionKey, TapDirection};
 use super::opened::OpenedAddresses;
-use super::rejection::PolicyNotice;
+use super::reject_packets::PolicyNotice;
 use crate::core::Now;
 use crate::core::limits::token_bucket::TokenRate;
 use crate::core::plan::PortId;
@@ -40,7 +40,7 @@ struct FirstFragment {
 }
 
 /// The policy state of one container.
-pub(super) struct ContainerGuard {
+pub(super) struct FirewallState {
     pub(super) opened: OpenedAddresses,
     /// Most new connections go where the last ones went, and need not ask the rules again. Emptied with each plan.
     pub(super) allowed: [Option<AllowedCall>; ALLOWED_CALL_SLOTS],
@@ -52,7 +52,7 @@ pub(super) struct ContainerGuard {
     announced: Vec<(Denial, bool, Now)>,
 }
 
-impl ContainerGuard {
+impl FirewallState {
     pub(super) fn note_first_fragment(&mut self, direction: TapDirection, id: u32, key: ConnectionKey, now: Now) {
         let fragments = &mut self.fragments[direction as usize];
         if fragments.len() == MAX_FRAGMENTED_PACKETS {
@@ -127,7 +127,7 @@ impl PolicyReview {
 /// The policy state of a shard.
 pub(super) struct PolicyState {
     /// Indexed by `PortId`.
-    guards: Vec<Option<Box<ContainerGuard>>>,
+    firewalls: Vec<Option<Box<FirewallState>>>,
     seed: u64,
     /// Changes with each plan, and so makes all verdicts stale. It repeats after 254 plans, but a review comes sooner.
     pub(super) epoch: u8,
@@ -140,27 +140,27 @@ pub(super) struct PolicyState {
 impl PolicyState {
     pub(super) fn new(seed: u64) -> PolicyState {
         let (review, output) = Default::default();
-        PolicyState { guards: Vec::new(), seed, epoch: NO_RULES_EPOCH + 1, version: 0, review, output }
+        PolicyState { firewalls: Vec::new(), seed, epoch: NO_RULES_EPOCH + 1, version: 0, review, output }
     }
 
     pub(super) fn next_epoch(&mut self) {
         self.epoch = self.epoch % (UNCACHED_EPOCH - 1) + 1;
-        self.guards.iter_mut().flatten().for_each(|guard| guard.allowed.fill(None));
+        self.firewalls.iter_mut().flatten().for_each(|firewall| firewall.allowed.fill(None));
     }
 
-    pub(super) fn guard(&self, port: PortId) -> Option<&ContainerGuard> {
-        self.guards.get(port.0 as usize)?.as_deref()
+    pub(super) fn firewall(&self, port: PortId) -> Option<&FirewallState> {
+        self.firewalls.get(port.0 as usize)?.as_deref()
     }
 
-    /// Finds or creates a container's guard.
+    /// Finds or creates a container's state.
     #[inline]
-    pub(super) fn guard_and_output(&mut self, port: PortId) -> (&mut ContainerGuard, &mut PolicyOutput) {
+    pub(super) fn firewall_and_output(&mut self, port: PortId) -> (&mut FirewallState, &mut PolicyOutput) {
         let at = port.0 as usize;
-        if self.guards.len() <= at {
-            self.guards.resize_with(at + 1, || None);
+        if self.firewalls.len() <= at {
+            self.firewalls.resize_with(at + 1, || None);
         }
-        let guard = self.guards[at].get_or_insert_with(|| {
-            Box::new(ContainerGuard {
+        let firewall = self.firewalls[at].get_or_insert_with(|| {
+            Box::new(FirewallState {
                 opened: OpenedAddresses::new(self.seed),
                 allowed: [None; ALLOWED_CALL_SLOTS],
                 fragments: Default::default(),
@@ -168,11 +168,11 @@ impl PolicyState {
                 announced: Vec::new(),
             })
         });
-        (guard, &mut self.output)
+        (firewall, &mut self.output)
     }
 
     pub(super) fn forget(&mut self, port: PortId) {
-        self.output.has_unsaved |= self.guards.get_mut(port.0 as usize).and_then(Option::take).is_some();
+        self.output.has_unsaved |= self.firewalls.get_mut(port.0 as usize).and_then(Option::take).is_some();
         self.output.notices.retain(|notice| notice.port != port);
     }
 }
