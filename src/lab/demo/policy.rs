@@ -54,10 +54,15 @@ fn by_domain(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
         report.remark("domains are left out: all hosts share one namespace, so there is no external host");
         return Ok(());
     };
-    let _server = DemoServer::start(&outside.namespace, outside.vtep, |_| "hello".into())?;
+    let _server = DemoServer::start_http(&outside.namespace, outside.vtep)?;
     let sandbox = world.sandbox(&WEB_2)?;
-    let reached = sockets::resolve(sandbox, ALLOWED_DOMAIN).map_err(Into::into).and_then(|ip| connects(world, ip));
-    report.featured().check(format_args!("web-2 connects to {ALLOWED_DOMAIN}"), reached);
+    let fetch = || {
+        let (start, ip) = (Instant::now(), sockets::resolve(sandbox, ALLOWED_DOMAIN)?);
+        let answer = sockets::http_get(sandbox, ip, ALLOWED_DOMAIN).context("no answer")?;
+        ensure!(answer.starts_with("HTTP/1.1 204"), "the answer is {answer:?}");
+        Ok(time(start.elapsed()))
+    };
+    report.featured().check(format_args!("web-2 connects to {ALLOWED_DOMAIN}"), fetch());
     let refused = match sockets::resolve(sandbox, OTHER_DOMAIN) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok("no address"),
         Err(e) => Err(e.into()),

@@ -1,7 +1,7 @@
 //! Minimal TCP servers and clients, and a DNS client, for the demo.
 
 use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,6 +31,24 @@ impl DemoServer {
         ip: IpAddr,
         word: impl Fn(IpAddr) -> String + Send + 'static,
     ) -> io::Result<DemoServer> {
+        DemoServer::serve(sandbox, ip, move |mut stream| stream.write_all(word(stream.peer_addr()?.ip()).as_bytes()))
+    }
+
+    /// A rule by domain lets only HTTP pass on port 80.
+    pub(super) fn start_http(sandbox: &Namespace, ip: IpAddr) -> io::Result<DemoServer> {
+        DemoServer::serve(sandbox, ip, |mut stream| {
+            stream.set_read_timeout(Some(DEMO_REQUEST_TIMEOUT))?;
+            // Closing with an unread request would reset the connection.
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            stream.write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
+        })
+    }
+
+    fn serve(
+        sandbox: &Namespace,
+        ip: IpAddr,
+        answer: impl Fn(TcpStream) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<DemoServer> {
         let at = SocketAddr::new(ip, DEMO_SERVER_PORT);
         let listener = sandbox.run_io(|| TcpListener::bind(at))?;
         let (end, sandbox) = (Arc::new(AtomicBool::new(false)), sandbox.try_clone()?);
@@ -40,10 +58,8 @@ impl DemoServer {
                 if ended.load(Ordering::Relaxed) {
                     break;
                 }
-                let mut stream = stream?;
-                let Ok(caller) = stream.peer_addr() else { continue };
                 // If the client is gone, nobody needs the answer.
-                let _ = stream.write_all(word(caller.ip()).as_bytes());
+                let _ = answer(stream?);
             }
             Ok(())
         });
@@ -80,6 +96,16 @@ pub(super) fn connect_while(
             *answers.entry(answer).or_default() += 1;
         }
         Ok(answers)
+    })
+}
+
+/// Requests a site's front page from a container, and returns the whole answer.
+pub(super) fn http_get(sandbox: &Namespace, to: IpAddr, site: &str) -> io::Result<String> {
+    sandbox.run_io(|| {
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::new(to, DEMO_SERVER_PORT), DEMO_REQUEST_TIMEOUT)?;
+        stream.set_read_timeout(Some(DEMO_REQUEST_TIMEOUT))?;
+        stream.write_all(format!("GET / HTTP/1.1\r\nHost: {site}\r\n\r\n").as_bytes())?;
+        io::read_to_string(stream)
     })
 }
 
