@@ -159,7 +159,7 @@ fn rm_prints_what_it_removed_and_goes_on_past_a_failure() {
     assert_eq!(output.status.code(), Some(1));
     assert_eq!(output.stdout, b"shop\n");
     let lines: Vec<String> = daemon.requests().into_iter().map(|r| r.line).collect();
-    assert_eq!(lines, ["DELETE /v1/services/a", "DELETE /v1/services/shop"]);
+    assert_eq!(lines, ["DELETE /v1/services/a?notes=true", "DELETE /v1/services/shop?notes=true"]);
     let daemon = FakeDaemon::start([(409, json!({"message": "no"}))]);
     assert_eq!(err(&run_at(&daemon, &["service", "rm", "a"]), 1), "vxmesh: no\n");
 }

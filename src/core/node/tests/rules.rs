@@ -417,7 +417,7 @@ fn what_two_manifests_close_is_closed_throughout_the_change() {
     let open = |host: &mut NodeState, own: &EndpointRecord| -> BTreeSet<u16> {
         (1..=4).filter(|port| reaches(host, own, [203, 0, 113, 7].into(), *port)).collect()
     };
-    for seed in 0..std::env::var("SEEDS").map_or(12, |s| s.parse().unwrap()) {
+    for seed in 0..12 {
         let (mut hosts, network) = cluster();
         let job = join(&mut hosts[1], &network, 2, team("video"), Some(SHOP));
         let twin = join(&mut hosts[0], &network, 3, team("video"), Some(SHOP));
