@@ -25,7 +25,7 @@ const RPC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const RPC_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new host begins further attempts at a member that is too busy.
 const JOIN_RETRY_TIME: Duration = Duration::from_secs(10);
-/// How long an answer may take if other members must agree or answer first.
+/// How long an answer may take if it waits for other hosts.
 pub(crate) const RPC_QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a caller authenticates itself, and the host that it calls.
@@ -91,6 +91,8 @@ impl RpcClientConnection {
     pub(crate) async fn ask(mut self, request: &RpcRequest) -> io::Result<RpcResponse> {
         let time_limit = match request {
             RpcRequest::Leave(_) | RpcRequest::Question(_) => RPC_QUORUM_TIMEOUT,
+            // While a fleet joins, the member also syncs with all that it has admitted. Asking again would add to that.
+            RpcRequest::Join { .. } => RPC_QUORUM_TIMEOUT,
             _ => RPC_REQUEST_TIMEOUT,
         };
         timeout(time_limit, async {
@@ -330,6 +332,23 @@ mod tests {
         });
         let answer = join(&identity(3), &JoinToken::new([7; 32], TAG), at, &RpcRequest::Ping).await;
         assert_eq!(answer.unwrap(), RpcResponse::Done);
+    }
+
+    #[tokio::test]
+    #[ignore = "takes eleven seconds"]
+    async fn a_join_waits_for_a_member_that_is_slow_to_answer() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        let token = || JoinToken::new([7; 32], TAG);
+        tokio::spawn(async move {
+            let (stream, _) = listener.accept().await?;
+            let mut caller = RpcServerConnection::accept(stream, &identity(2), TAG, &token(), |_| false).await?;
+            caller.request().await?;
+            tokio::time::sleep(RPC_REQUEST_TIMEOUT + Duration::from_secs(1)).await;
+            caller.respond(&RpcResponse::Done).await
+        });
+        let request = RpcRequest::Join { exchange: identity(3).x25519_public(), entries: Vec::new() };
+        assert_eq!(join(&identity(3), &token(), at, &request).await.unwrap(), RpcResponse::Done);
     }
 
     #[tokio::test]
