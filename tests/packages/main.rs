@@ -19,7 +19,8 @@ const REFUSALS: &str = include_str!("refusals.sh");
 fn machine() -> Option<Machine> {
     let tools = ["dpkg-deb", "systemctl", "unshare", "findmnt", "curl", "python3"];
     let able = support::root().and_then(|()| tools.into_iter().try_for_each(support::tool));
-    match able.and_then(|()| Machine::boot()) {
+    // A machine runs for a limited time, which must not pass while the packages are made.
+    match able.inspect(|()| _ = packages()).and_then(|()| Machine::boot()) {
         Ok(mut machine) => {
             machine.run(LAB);
             Some(machine)
@@ -101,11 +102,13 @@ fn the_package_of_0_3_is_upgraded_under_connections() {
 }
 
 fn upgrade_released(version: &str) {
-    let Some(mut machine) = machine() else { return };
+    need!(support::root());
+    need!(support::tool("dpkg-deb"));
     let released = match released(version) {
         Ok(package) => package,
         Err(why) => return support::skip(&why),
     };
+    let Some(mut machine) = machine() else { return };
     upgrade(&mut machine, &install(&released), &install(&format!("{}/vxmesh_*.deb", packages())));
     let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
     assert_eq!(version.matches(env!("CARGO_PKG_VERSION")).count(), 2, "{version}");
