@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 
 use super::super::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use super::Replica;
+use crate::core::collections::work;
 use crate::core::tables::Id;
 
 impl Replica {
@@ -34,9 +35,11 @@ impl Replica {
 
     /// The network and the service of each virtual IP that this node has given.
     pub(in crate::core::cluster) fn own_vip_places(&self) -> impl Iterator<Item = (Id, Id)> {
-        self.contents::<BTreeSet<IpAddr>>(vips_of(self.me())).filter_map(|(key, _)| match key {
-            EntryKey::Vips(_, network, service) => Some((network, service)),
-            _ => None,
+        self.contents::<BTreeSet<IpAddr>>(vips_of(self.me())).inspect(|_| work::count(1)).filter_map(|(key, _)| {
+            match key {
+                EntryKey::Vips(_, network, service) => Some((network, service)),
+                _ => None,
+            }
         })
     }
 

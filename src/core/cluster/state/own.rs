@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::ClusterState;
+use super::upkeep::is_either_deleted;
 use crate::core::Now;
 use crate::core::cluster::allocate::{self, IpamView, RangeOwner};
 use crate::core::cluster::entry::{DefaultPools, EntryBody, EntryKey, IpamResource, MemberBody, NodeBody};
@@ -147,6 +148,10 @@ impl ClusterState {
 
     /// Replaces the virtual IPs that this node has given to a service on a network.
     pub fn publish_vips(&mut self, now: Now, network: &Id, service: &Id, vips: BTreeSet<IpAddr>) {
+        // An engine repeats its services, and each write would be deleted at once.
+        if is_either_deleted(&self.local.replica, *network, *service) {
+            return;
+        }
         let body = Some(vips).filter(|vips| !vips.is_empty()).map(EntryBody::Vips);
         self.write(now, EntryKey::Vips(self.me(), *network, *service), body);
     }

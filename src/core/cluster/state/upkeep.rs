@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
 use crate::core::cluster::owned::OwnedRanges;
 use crate::core::cluster::replica::Replica;
+use crate::core::collections::work;
 use crate::core::tables::{AddressAllocator, Id, NetworkBody, ServiceBody};
 
 /// Updates this node's ranges after entries have changed: takes transfers to this node, forgets transfers
@@ -20,11 +21,16 @@ pub(super) fn reconcile_ranges(replica: &mut Replica, changed: &BTreeSet<EntryKe
             }
             EntryKey::Network(id) if replica.get(key).is_none() => {
                 release_pool_ranges(replica, *id);
-                free_vips(replica);
+                let on_network = replica.own_vip_places().filter(|(network, _)| network == id).collect();
+                free_vips(replica, on_network);
             }
-            EntryKey::Service(_) => free_vips(replica),
+            EntryKey::Service(id) => free_vips(replica, places_to_review(replica, *id)),
             EntryKey::Vips(node, network, service) if *node != replica.me() => {
                 follow_engine(replica, *node, *network, *service);
+            }
+            // After a restore from a backup, other nodes can send it back later than the deletion.
+            EntryKey::Vips(_, network, service) if is_either_deleted(replica, *network, *service) => {
+                free_vips(replica, vec![(*network, *service)]);
             }
             _ => {}
         }
@@ -61,17 +67,31 @@ fn release_pool_ranges(replica: &mut Replica, network: Id) {
     keys.into_iter().for_each(|key| replica.write(key, None));
 }
 
-/// Deletes this node's virtual IPs of deleted services, and on deleted networks. On a container engine's
+/// The networks on which a change of a service may free its virtual IPs, each with the service.
+fn places_to_review(replica: &Replica, service: Id) -> Vec<(Id, Id)> {
+    let is_deleted = replica.is_deleted(&EntryKey::Service(service));
+    let networks = replica.contents::<NetworkBody>(EntryKey::Network(Id::FIRST)..=EntryKey::Network(Id::LAST));
+    let networks = networks.filter(|(_, network)| is_deleted || network.allocator == AddressAllocator::Engine);
+    networks.map(|(_, network)| (network.id, service)).collect()
+}
+
+/// Deletes this node's virtual IPs at those `(network, service)` of which one is deleted. On a container engine's
 /// network, the engine may use the address again as soon as the service has left.
-fn free_vips(replica: &mut Replica) {
-    let me = replica.me();
-    let free = replica.own_vip_places().filter(|(network, service)| {
-        replica.is_deleted(&EntryKey::Network(*network))
-            || replica.is_deleted(&EntryKey::Service(*service))
-            || (is_engines(replica, *network) && has_left(replica, *service, *network))
-    });
-    let free: Vec<EntryKey> = free.map(|(n, s)| EntryKey::Vips(me, n, s)).collect();
-    free.into_iter().for_each(|key| replica.write(key, None));
+fn free_vips(replica: &mut Replica, places: Vec<(Id, Id)>) {
+    for (network, service) in places {
+        work::count(1);
+        let key = EntryKey::Vips(replica.me(), network, service);
+        if replica.get(&key).is_some()
+            && (is_either_deleted(replica, network, service)
+                || is_engines(replica, network) && has_left(replica, service, network))
+        {
+            replica.write(key, None);
+        }
+    }
+}
+
+pub(super) fn is_either_deleted(replica: &Replica, network: Id, service: Id) -> bool {
+    replica.is_deleted(&EntryKey::Network(network)) || replica.is_deleted(&EntryKey::Service(service))
 }
 
 /// Deletes this node's virtual IPs on a container engine's network if another node has written newer

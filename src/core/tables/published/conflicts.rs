@@ -120,13 +120,16 @@ impl Tables {
     }
 
     fn settle(&self, ports: &mut [Published], is_rival: impl Fn(&PortPublisher<'_>) -> bool) -> Result<(), Refusal> {
+        if ports.is_empty() {
+            return Ok(());
+        }
         Published::check_count(ports.len())?;
         ports.iter().try_for_each(Published::check)?;
         self.choose_ports(ports)?;
         let numbers: BTreeSet<Option<u16>> = ports.iter().map(|port| port.published).into_set();
         let has_any =
             |other: &PortPublisher<'_>| other.published().iter().any(|port| numbers.contains(&port.published));
-        let rivals = self.publishers().take_while(|_| !numbers.is_empty()).filter(has_any).filter(is_rival);
+        let rivals = self.publishers().filter(has_any).filter(is_rival);
         let mut taken = by_number(rivals);
         for port in ports.iter() {
             let same = taken.entry((port.protocol, port.published)).or_default();

@@ -1,6 +1,7 @@
 //! Virtual IPs, and the nodes to which they belong.
 
 use super::*;
+use crate::core::collections::work;
 use crate::core::tables::ServiceBody;
 
 const SECOND: IpamResource = IpamResource::Pool(Id([2; 32]), 0);
@@ -211,4 +212,30 @@ fn a_new_leader_of_an_engine_replaces_what_the_last_one_wrote() {
     write_service(&mut mesh.hosts[2], now, service(&[2]));
     mesh.run(2000);
     assert_eq!([0, 1, 2].map(|host| shown(&mesh, host, 1).len()), [0; 3]);
+}
+
+#[test]
+fn a_service_changes_at_the_same_cost_among_many() {
+    let mut mesh = mesh();
+    let (now, host) = (mesh.now, &mut mesh.hosts[0]);
+    for n in 10..110 {
+        write_service(host, now, ServiceBody { id: Id([n; 32]), ..service(&[2]) });
+        host.publish_vips(now, &network(2).id, &Id([n; 32]), [address(2, n)].into());
+    }
+    let cost = work::of(|| {
+        write_service(host, now, ServiceBody { drain: 20, ..service(&[1]) });
+        host.write(now, EntryKey::Service(Id([10; 32])), None);
+    });
+    assert!(cost < 20, "{cost}");
+    assert_eq!(used(&mesh, 0), 99);
+}
+
+#[test]
+fn an_own_address_that_comes_after_its_services_deletion_is_freed() {
+    let mut mesh = mesh();
+    let now = mesh.now;
+    mesh.hosts[0].write(now, EntryKey::Service(service(&[]).id), None);
+    let key = EntryKey::Vips(mesh.hosts[0].me(), network(2).id, service(&[]).id);
+    mesh.hosts[0].write(now, key, Some(EntryBody::Vips([address(2, 2)].into())));
+    assert_eq!(shown(&mesh, 0, 2), [].into());
 }
