@@ -69,7 +69,7 @@ impl Connmark {
         Connmark::restored(client)
     }
 
-    /// The inverse of [`Judgement::saved_marks`]. Whatever the bytes are, some direction is judged.
+    /// The inverse of [`Connmark::saved_marks`]. Whatever the bytes are, some direction is judged.
     pub(super) fn restored(marks: u8) -> Connmark {
         let both = BEGUN_BY_CONTAINER | BEGUN_BY_PEER;
         let marks = marks & SAVED_MARKS | if marks & both == 0 { both } else { 0 };
