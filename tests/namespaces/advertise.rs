@@ -37,9 +37,14 @@ fn the_daemon_follows_the_default_route_to_another_interface() {
     let (first, ns) = (fabric.host(1), fabric.plug(2));
     ns.ip(DEFAULT_ROUTE);
     let laptop = Host::start(ns, AUTOMATIC, &[]);
+    laptop.join(&first);
+    wait_members(&[&first, &laptop]);
+    fabric.narrow(1300);
     let [here, there] = connect(&first, &laptop);
+    wait_until("the low path MTU is known", || laptop.nodes().iter().any(|n| n.path_mtu.is_some_and(|m| m <= 1300)));
     // The cable's static address stays.
     laptop.ns.ip(&format!("link set {UNDERLAY} down"));
+    fabric.heal();
     wait_named(&laptop, "is down or has no carrier");
     fabric.cable(&laptop.ns, "wl0", 1400);
     laptop.ns.address("10.99.0.32/24", "wl0");

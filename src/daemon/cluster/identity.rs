@@ -43,6 +43,8 @@ impl Control {
         let waiting = state.host.machine.is_waiting();
         state.replace_cluster(ClusterRuntime::start(stored_identity, origin, entries, node, self.now())?);
         state.host.machine.set_waiting(waiting);
+        // These path MTUs were measured from the old address, and the containers would be resized to them.
+        state.host.tables.forget_paths();
         Ok(())
     }
 
