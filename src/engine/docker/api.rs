@@ -56,12 +56,18 @@ pub struct DockerApi {
     socket: PathBuf,
     /// The minor API version of requests; 0 until it has been negotiated.
     version: Arc<AtomicU32>,
+    timeout: Duration,
 }
 
 impl DockerApi {
     /// Does not connect yet.
     pub fn new(socket: &Path) -> DockerApi {
-        DockerApi { socket: socket.to_owned(), version: Arc::default() }
+        DockerApi { socket: socket.to_owned(), version: Arc::default(), timeout: DOCKER_API_TIMEOUT }
+    }
+
+    /// For requests that take dockerd longer than usual.
+    pub(super) fn with_timeout(&self, timeout: Duration) -> DockerApi {
+        DockerApi { timeout, ..self.clone() }
     }
 
     pub fn socket(&self) -> &Path {
@@ -96,10 +102,10 @@ impl DockerApi {
         &self,
         response: impl Future<Output = Result<Response<Incoming>, DockerApiError>>,
     ) -> Result<Bytes, DockerApiError> {
-        let response = timeout(DOCKER_API_TIMEOUT, response).await;
-        let response = response.map_err(|_| self.away("no answer within 30 s"))??;
+        let response = timeout(self.timeout, response).await;
+        let response = response.map_err(|_| self.away(format!("no answer within {} s", self.timeout.as_secs())))??;
         let body = Limited::new(response.into_body(), MAX_DOCKER_RESPONSE_SIZE).collect();
-        let body = timeout(DOCKER_API_TIMEOUT, body).await.map_err(|_| self.away("it stopped answering"))?;
+        let body = timeout(self.timeout, body).await.map_err(|_| self.away("it stopped answering"))?;
         Ok(body.map_err(|e| self.away(e))?.to_bytes())
     }
 

@@ -1,6 +1,7 @@
 //! A blocking client of the Docker Engine API, for the command line.
 
 use std::path::Path;
+use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::Method;
@@ -10,6 +11,9 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::client::encode;
 use crate::engine::docker::api::{DockerApi, DockerApiError};
+
+/// dockerd unpacks and compresses a new plug-in before it answers, which takes a slow or busy host more than 30 s.
+const DOCKER_CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct BlockingDockerApi {
     api: DockerApi,
@@ -34,8 +38,8 @@ impl BlockingDockerApi {
     }
 
     pub(super) fn tell(&self, method: Method, path: &str, kind: &str, body: Vec<u8>) -> Result<(), DockerApiError> {
-        let answer = self.api.ask(method, path, kind, Bytes::from(body));
-        self.runtime.block_on(answer).map(drop)
+        let api = self.api.with_timeout(DOCKER_CHANGE_TIMEOUT);
+        self.runtime.block_on(api.ask(method, path, kind, Bytes::from(body))).map(drop)
     }
 
     /// The names of the networks of a driver.
