@@ -42,6 +42,8 @@ fn full_tables_refuse_networks_and_keep_containers() {
 }
 
 mod long {
+    use std::time::{Duration, Instant};
+
     use super::*;
     use crate::stored_entries::stop_and_write_endpoints;
     use support::http;
@@ -75,6 +77,24 @@ mod long {
         let mut ids = Vec::from_iter(endpoints.iter().map(|endpoint| endpoint["id"].as_str().unwrap().to_owned()));
         ids.sort_unstable();
         Some(ids)
+    }
+
+    /// Waits as long as the host learns of more endpoints: how long that takes depends on the machine. It is asked
+    /// rarely, because each answer costs it the CPU time in which it would catch up.
+    fn await_endpoints(host: &Host, expected: &[&str]) {
+        let (began, mut known, mut changed) = (Instant::now(), Vec::new(), Instant::now());
+        loop {
+            if let Some(ids) = endpoint_ids(host).filter(|ids| *ids != known) {
+                println!("{} has {} endpoints after {:.0?}", host.ns.name(), ids.len(), began.elapsed());
+                (known, changed) = (ids, Instant::now());
+            }
+            if known == expected {
+                return;
+            }
+            let has_stalled = changed.elapsed() > 10 * CONVERGENCE_WAIT;
+            assert!(!has_stalled, "{} stays at {} of {}", host.ns.name(), known.len(), expected.len());
+            std::thread::sleep(Duration::from_secs(2));
+        }
     }
 
     /// Attaching and detaching takes each host half a minute of CPU time. So only the first five do it, or
@@ -115,10 +135,7 @@ mod long {
         hosts[1..].iter_mut().for_each(Host::start_again);
         let mut expected: Vec<&str> = running.iter().map(|c| c.endpoint.id.as_str()).collect();
         expected.sort_unstable();
-        for host in &hosts {
-            let has_all = holds_within(10 * CONVERGENCE_WAIT, || endpoint_ids(host).is_some_and(|ids| ids == expected));
-            assert!(has_all, "{} has {:?} of {count}", host.ns.name(), endpoint_ids(host).map(|ids| ids.len()));
-        }
+        hosts.iter().for_each(|host| await_endpoints(host, &expected));
         wait_members(&Vec::from_iter(&hosts));
         for host in &hosts {
             let status = host.status();
