@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Control;
 use super::cluster::driver::{self, ControlSockets};
+use super::problem::{ActiveProblem, ProblemSource, codes};
 use super::state::{DaemonState, StoredIdentity};
 use crate::core::cluster::entry::NodeId;
 use crate::core::hidden::is_hidden;
@@ -39,7 +40,7 @@ pub(super) fn initial_underlay(
     own: &Namespace,
     options: &DaemonOptions,
     store: &Store,
-) -> Result<(HostUnderlay, Option<String>), Error> {
+) -> Result<(HostUnderlay, Option<ActiveProblem>), Error> {
     let identity: Option<(String, StoredIdentity)> = store.all(store::NODE)?.pop();
     let me = identity.map(|(_, stored)| stored.identity().id());
     let (mine, others): (Vec<_>, Vec<_>) = store.nodes()?.into_iter().partition(|(id, _)| Some(*id) == me);
@@ -60,14 +61,11 @@ pub(super) fn initial_underlay(
                 Some((public, listen)) => HostUnderlay::awaited_behind(public, listen, last.as_ref())?,
                 None => HostUnderlay::awaited(advertise, last.as_ref())?,
             };
-            Ok((awaited, Some(unreachable(&e))))
+            let problem = codes::address_missing(awaited.vtep, e);
+            Ok((awaited, Some(problem)))
         }
         found => Ok((found?, None)),
     }
-}
-
-fn unreachable(why: &Error) -> String {
-    format!("other hosts cannot reach this one: {why}")
 }
 
 /// Runs the gossip driver, and restarts it on new sockets whenever the underlay address changes.
@@ -130,7 +128,7 @@ impl DaemonState {
     fn may_have_lost_address(&self) -> bool {
         let machine = &self.host.machine;
         let is_alone = machine.replica().members().count() > 1 && machine.up().is_empty();
-        is_alone || self.problems.address.is_some()
+        is_alone || self.address_problem().is_some()
     }
 
     fn set_underlay(&mut self, underlay: HostUnderlay) {
@@ -161,11 +159,11 @@ impl Control {
         let found = self.own.run(|| underlay::select(&Netlink::open()?, &selection));
         let moved = found.and_then(|found| self.adopt_underlay(&before, found));
         let problem = match &moved {
-            Err(e) => Some(unreachable(e)),
+            Err(e) => Some(codes::address_missing(before.vtep, e)),
             Ok(None) if suspicious => self.detect_duplicate_address(&before),
             Ok(_) => None,
         };
-        self.lock().problems.address = problem;
+        self.report_problems(ProblemSource::Address, Vec::from_iter(problem));
         if self.options.behind_nat {
             let first = self.lock().underlay.vtep;
             // After an error, the next change of an address tries again.
@@ -177,15 +175,11 @@ impl Control {
     }
 
     /// Duplicate address detection by ARP (RFC 5227). Returns a problem if another host has this host's address.
-    fn detect_duplicate_address(&self, underlay: &HostUnderlay) -> Option<String> {
+    fn detect_duplicate_address(&self, underlay: &HostUnderlay) -> Option<ActiveProblem> {
         let IpAddr::V4(ip) = underlay.vtep else { return None }; // The kernel checks IPv6.
         // Without CAP_NET_RAW, skip the detection.
         let asked = self.own.run(|| Ok(arp::find_address_conflict(&underlay.interface, ip).ok().flatten()));
-        let mac = asked.ok().flatten()?;
-        Some(format!(
-            "the machine with MAC {mac} has this host's address {ip} too, and gets its packets: \
-             give one of the two another address"
-        ))
+        Some(codes::address_taken(ip, asked.ok().flatten()?))
     }
 
     /// Applies a changed underlay. Returns new control sockets if the address has changed.

@@ -16,6 +16,7 @@ use nix::net::if_::if_nametoindex;
 
 pub use self::gateway::HostPortRequest;
 use super::Control;
+use super::problem::{ProblemSource, codes};
 use super::state::DaemonState;
 use crate::api;
 use crate::core::balance::BackendHealth;
@@ -106,7 +107,7 @@ impl Control {
 
     /// Sets the problems between the engine and this daemon, a sentence each.
     pub fn set_engine_problems(&self, problems: Vec<String>) {
-        self.lock().problems.engine = problems;
+        self.report_problems(ProblemSource::Embedder, problems.iter().map(codes::engine_reported).collect());
     }
 
     /// A network with exactly this id.

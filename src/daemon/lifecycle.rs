@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use super::cluster::driver::ControlSockets;
 use super::cluster::{bootstrap, diagnose, parking};
 use super::health::HealthChecker;
+use super::problem::{ProblemSource, codes};
 use super::reload::{self, LoadOptions};
 use super::server::ApiSocket;
 use super::state::{self, DaemonShared};
@@ -208,7 +209,7 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     dataplane.set_relay_limit(options.relay_limit);
     let held = fd_store::take(&options.data_dir);
     let shared = DaemonShared::open(options, own, underlay, store, (dataplane, plan), tables)?;
-    shared.lock().problems.address = no_address;
+    shared.report_problems(ProblemSource::Address, Vec::from_iter(no_address));
     let control = Control::new(Arc::new(shared), cipher_ranking)?;
     restore_flows(&control);
     let saved = connections::restore(&control.dataplane, &control.options.data_dir);
@@ -279,10 +280,9 @@ async fn checkpoint_loop(control: Arc<Control>, mut stopped: tokio::sync::onesho
             keeper.1.checkpoint(&control.dataplane, &control.options.data_dir);
             control.save_netns_paths();
             let dir = &control.options.data_dir;
-            let (is_full, exposure) = (store::is_full(dir), store::exposure(dir));
-            let mut state = control.lock();
-            (state.problems.is_disk_full, state.problems.exposure) = (is_full, exposure);
-            drop(state);
+            let full = store::is_full(dir).then(|| codes::disk_full(dir.display()));
+            let exposed = store::exposure(dir).map(|command| codes::directory_exposed(dir.display(), command));
+            control.report_problems(ProblemSource::DataDirectory, full.into_iter().chain(exposed).collect());
             keeper
         };
         match tokio::task::spawn_blocking(keep).await {

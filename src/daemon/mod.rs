@@ -5,6 +5,7 @@
 //! | `DaemonShared` | what it does |
 //! | --- | --- |
 //! | `state` | the state and its lock, the store, the data plane's handle |
+//! | `problem` | the table of problems, and the registry of those that exist |
 //! | `change` | transactions: apply, commit, roll back, publish |
 //! | `rpc`, `peer_query`, `fan_out` | RPCs and JSON queries to other nodes, and to many at once |
 //! | `reachability` | keeps new flows away from nodes that are up but unreachable |
@@ -34,7 +35,7 @@
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
 //! | `traffic`, `explain`, `capture`, `verify` | `top` and `flows`, path tracing, packet capture, encryption tests |
 //! | [`server`], `extract` | the HTTP API on its Unix socket |
-//! | `status`, `problems`, `duplicate_ids`, `view` | the state as the API shows it |
+//! | `status`, `problem_scan`, `duplicate_ids`, `view` | the state as the API shows it |
 //! | `watchdog`, `losses` | stalled workers; limits that cause drops |
 //! | [`events`], `metrics` | the event log; Prometheus metrics |
 //!
@@ -86,7 +87,8 @@ mod other_interfaces;
 mod peer_query;
 mod policy;
 mod policy_events;
-mod problems;
+pub(crate) mod problem;
+mod problem_scan;
 mod reachability;
 mod reattach;
 pub mod reload;

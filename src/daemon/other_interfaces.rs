@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::state::{ActiveProblem, DaemonShared, locked};
+use super::problem::{ActiveProblem, ProblemSource, codes};
+use super::state::{DaemonShared, locked};
 use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, NodeState, Sandbox};
 use crate::core::tables::EndpointRecord;
@@ -57,12 +58,8 @@ impl OtherInterfaces {
             });
             found.insert(id, (Instant::now(), names));
         }
-        let problems = limited.iter().filter_map(|(id, sandbox)| {
-            let what = sentence(sandbox, found.get(id).and_then(|(_, names)| names.first()))?;
-            Some(ActiveProblem::of("policy", &sandbox.name, what))
-        });
-        let problems = ActiveProblem::few("policy", problems, "containers have an interface that rules cannot cover");
-        self.shared.lock().problems.other_interfaces = problems;
+        let problem = |(id, sandbox)| bypass(sandbox, found.get(id).and_then(|(_, names)| names.first()));
+        self.shared.report_problems(ProblemSource::OtherInterfaces, limited.iter().filter_map(problem).collect());
     }
 
     fn limited(&self) -> BTreeMap<NamespaceId, LimitedSandbox> {
@@ -113,19 +110,15 @@ fn foreign_interfaces(sandbox: &LimitedSandbox) -> Result<Vec<String>, Error> {
     })
 }
 
-fn sentence(sandbox: &LimitedSandbox, foreign: Option<&String>) -> Option<String> {
+fn bypass(sandbox: &LimitedSandbox, foreign: Option<&String>) -> Option<ActiveProblem> {
     let LimitedSandbox { name, attachment, .. } = sandbox;
     let Some(ifname) = foreign else {
-        let (closed, open) = sandbox.open_way_out.as_ref()?;
-        return Some(format!(
-            "container {name} can get around the rules that it has on network {closed}, by network {open}: give it \
-             rules of its own with `vxmesh policy allow {name} TARGET` (`any`, if that is meant), or take it off {open}"
-        ));
+        return sandbox.open_way_out.as_ref().map(|(closed, open)| codes::bypass_by_network(name, closed, open));
     };
-    let what = if sandbox.has_rules { "rules" } else { "rate" };
+    let limit = if sandbox.has_rules { "rules" } else { "rate" };
     let remedy = match attachment.engine_bridge {
         true => "restart the container, which then gets no interface on Docker's bridge",
         false => "take the container off that network, or remove the interface",
     };
-    Some(format!("container {name} has another interface, {ifname:?}, which its {what} cannot cover: {remedy}"))
+    Some(codes::bypass_by_interface(name, format!("{ifname:?}"), limit, remedy))
 }

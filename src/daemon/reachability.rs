@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::state::{ActiveProblem, DaemonShared, DaemonState};
+use super::problem::{ActiveProblem, codes};
+use super::state::{DaemonShared, DaemonState};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::compact::CollectBTree;
@@ -31,13 +32,5 @@ pub(super) fn problems(state: &DaemonState, now: Now) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
     let suspects = machine.suspect_paths();
     let failed = state.host.failed_handshakes(now).filter(|node| !suspects.contains(node));
-    let faults = failed.map(|node| {
-        let name = machine.name_of(&node);
-        let what = format!(
-            "there is no encrypted session with node {name}, so its containers on encrypted networks are out of \
-             reach: `vxmesh node inspect {name}` says why"
-        );
-        ActiveProblem::of("node", &name, what)
-    });
-    ActiveProblem::few("node", faults, "nodes have no encrypted session with this host")
+    failed.map(|node| codes::no_session(machine.name_of(&node))).collect()
 }

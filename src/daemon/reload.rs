@@ -7,6 +7,7 @@ use serde_json::Value;
 use tokio::signal::unix::Signal;
 
 use super::Control;
+use super::problem::{ProblemSource, codes};
 use crate::host::config::DaemonOptions;
 use crate::host::error::Error;
 
@@ -43,18 +44,15 @@ fn reload(control: &Control, load: &LoadOptions) {
         Ok(new) => new,
         Err(e) => {
             tracing::error!("SIGHUP: the old settings stay: {e}");
-            control.lock().problems.config = Some(format!(
-                "the daemon runs with its old settings, and would not start with the new ones: {e}; \
-                 then send SIGHUP again"
-            ));
-            return;
+            return control.report_problems(ProblemSource::Config, vec![codes::config_refused(e)]);
         }
     };
     let fixed = control.options.keys_needing_restart(&new);
     control.dns.set_resolvers(&new.dns);
     {
         let mut state = control.lock();
-        (state.allow_egress, state.problems.config) = (new.allow_egress, None);
+        state.problems.report(ProblemSource::Config, Vec::new());
+        state.allow_egress = new.allow_egress;
         state.allow_privileged_ports = new.allow_privileged_ports;
         state.log_level = new.log_level;
     }

@@ -8,7 +8,8 @@ use std::thread;
 
 use super::Control;
 use super::attach::bind;
-use super::state::{ActiveProblem, DaemonState};
+use super::problem::{ActiveProblem, codes};
+use super::state::DaemonState;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id};
@@ -169,12 +170,7 @@ pub(super) fn in_threads<T: Sync>(ids: &[T], work: impl Fn(&T) + Sync) {
 }
 
 /// Problems for the endpoints whose interfaces cannot be opened.
-pub(super) fn unopened(state: &DaemonState) -> Vec<ActiveProblem> {
-    let failed = state.unopened.iter().filter_map(|(id, why)| Some((id, why.as_ref()?)));
-    let sentence = |(id, why): (&Id, &String)| {
-        let name = state.host.tables.get_endpoint(id).map(|e| e.name.as_str()).unwrap_or_default();
-        let what = format!("endpoint {name} has no network until its interface can be opened: {why}");
-        ActiveProblem::of("endpoint", name, what)
-    };
-    ActiveProblem::few("endpoint", failed.map(sentence), "endpoints have no network either")
+pub(super) fn unopened(state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
+    let name = |id| state.host.tables.get_endpoint(id).map_or("", |endpoint| &endpoint.name);
+    state.unopened.iter().filter_map(move |(id, why)| Some(codes::interface_unopened(name(id), why.as_ref()?)))
 }

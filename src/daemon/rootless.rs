@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::state::{ActiveProblem, DaemonShared, DaemonState};
+use super::problem::{ActiveProblem, codes};
+use super::state::{DaemonShared, DaemonState};
 use crate::api;
 use crate::core::compact::CollectBTree;
 use crate::core::policy::Direction;
@@ -102,12 +103,7 @@ pub(super) fn problems(shared: &DaemonShared, state: &DaemonState) -> Vec<Active
             _ if !has_open_network(endpoint) => "although its network is internal",
             _ => return None,
         };
-        let what = format!(
-            "Podman without root opens port {port} of container {} on this host {although}: run it without -p, or \
-             publish the port at 127.0.0.1",
-            endpoint.name
-        );
-        Some(ActiveProblem::of("policy", &endpoint.name, what))
+        Some(codes::bypass_by_port(&endpoint.name, port, although))
     });
-    ActiveProblem::few("policy", found, "containers have a port that rules cannot cover")
+    found.collect()
 }

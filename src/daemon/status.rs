@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::state::DaemonState;
-use super::{Control, cluster, problems, seal};
+use super::{Control, cluster, problem_scan, seal};
 use crate::api;
 use crate::core::compact::CollectBTree;
 use crate::core::node::TapKind;
@@ -56,7 +56,7 @@ impl Control {
                     explanation: reason.explain().trim().to_owned(),
                 })
                 .collect(),
-            problems: problems::present(self, state),
+            problems: problem_scan::present(self, state),
         }
     }
 }

@@ -12,7 +12,8 @@ use std::sync::{Arc, Mutex};
 
 use ipnet::{IpNet, Ipv6Net};
 
-use super::state::{ActiveProblem, DaemonShared, locked};
+use super::problem::{ProblemSource, codes};
+use super::state::{DaemonShared, locked};
 use crate::core::compact::CollectBTree;
 use crate::core::node::Sandbox;
 use crate::core::tables::Id;
@@ -70,18 +71,10 @@ impl SubnetRoutes {
                 Ok(false) => {}
                 // The first attempt can come before an engine has given the interface its addresses.
                 Err(_) if added.insert(id, None) != Some(None) => {}
-                Err(e) => {
-                    let name = &endpoint.name;
-                    let what = format!(
-                        "endpoint {name} may not reach the other subnets of its network: {e}; see whether its \
-                         interface is up and has its addresses"
-                    );
-                    faults.push(ActiveProblem::of("endpoint", name, what));
-                }
+                Err(e) => faults.push(codes::subnet_routes_missing(&endpoint.name, e)),
             }
         }
-        self.shared.lock().problems.subnet_routes =
-            ActiveProblem::few("endpoint", faults.into_iter(), "endpoints lack routes too");
+        self.shared.report_problems(ProblemSource::SubnetRoutes, faults);
     }
 
     /// The routes of the containers that need some. A VM gets them by DHCP and router advertisements.

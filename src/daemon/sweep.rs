@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::Control;
-use super::state::ActiveProblem;
+use super::problem::{ProblemSource, codes};
 use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{EndpointRecord, Id};
@@ -97,12 +97,9 @@ impl Control {
     /// Reports endpoints whose TAPs are open, but whose namespace paths the daemon cannot see.
     fn report_unseen(&self, unseen: Vec<(Id, String)>) {
         let mut state = self.lock();
-        let faults = unseen.into_iter().filter_map(|(id, why)| {
-            let name = &state.host.tables.get_endpoint(&id)?.name;
-            Some(ActiveProblem::of("endpoint", name, format!("endpoint {name} is kept, but {why}")))
-        });
-        let faults = ActiveProblem::few("endpoint", faults, "endpoints are kept for the same reason");
-        state.problems.unseen = faults;
+        let problem = |(id, why)| Some(codes::namespace_unseen(&state.host.tables.get_endpoint(&id)?.name, why));
+        let problems = unseen.into_iter().filter_map(problem).collect();
+        state.problems.report(ProblemSource::VanishedSandboxes, problems);
     }
 
     /// Local endpoints whose network was removed by a node that did not know of them.

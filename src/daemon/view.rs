@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::state::{ActiveProblem, DaemonState};
+use super::problem::{ActiveProblem, codes};
+use super::state::DaemonState;
 use super::{Control, service};
 use crate::api;
 use crate::core::node::{EngineLabels, TapKind};
-use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord, Tables};
+use crate::core::tables::{EndpointLocation, EndpointRecord, NetworkRecord};
 
 /// A network in the shape of `docker network inspect`.
 pub(super) fn network(control: &Control, state: &DaemonState, network: &NetworkRecord) -> api::Network {
@@ -80,74 +81,33 @@ fn kind(kind: TapKind) -> &'static str {
 
 /// MTUs that are too large, VNI collisions, and DNS name collisions.
 pub(super) fn network_problems(state: &DaemonState) -> Vec<ActiveProblem> {
-    let displaced = state.host.tables.displaced().into_iter().map(|(one, other)| {
-        let what = format!(
-            "networks {} and {} have the same VNI, {}, so that nothing of {} is carried: remove one of them",
-            one.name, other.name, one.vni, one.name
-        );
-        ActiveProblem::of("network", &one.name, what)
-    });
-    too_large(&state.host.tables).chain(displaced).chain(name_conflicts(state)).collect()
-}
-
-/// Networks and endpoints whose names differ only in case.
-fn name_conflicts(state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
-    let tables = &state.host.tables;
-    let networks = tables.network_name_conflicts().into_iter().map(|(one, other)| {
-        let what = format!(
-            "networks {one} and {other} have the same name in DNS, which ignores case: \
-             create one of them again with another name"
-        );
-        ActiveProblem::of("network", other, what)
-    });
-    let endpoints = tables.endpoint_name_conflicts().into_iter().map(|(network, one, other)| {
-        let network = tables.get_network(&network).map_or("", |network| &network.name);
-        let what = format!(
-            "endpoints {one} and {other} of network {network} have the same name in DNS, which ignores case, so that \
-             clients of one reach the other: attach one of them again with another name"
-        );
-        ActiveProblem::of("endpoint", other, what)
-    });
-    networks.chain(endpoints).take(ActiveProblem::MAX_LISTED_OBJECTS)
-}
-
-/// Networks whose MTU no longer fits the underlay's.
-fn too_large(tables: &Tables) -> impl Iterator<Item = ActiveProblem> {
-    tables.networks().filter_map(|network| {
-        let (name, mtu) = (&network.name, tables.mtu(network));
+    let (tables, mut problems) = (&state.host.tables, Vec::new());
+    for network in tables.networks() {
         let largest = tables.underlay().largest_mtu(network.encrypted(), network.has_ipv6());
-        (mtu > largest).then(|| {
-            let what = format!(
-                "network {name} has an MTU of {mtu}, but the underlay takes {largest} only: \
-                 raise the underlay's, or create the network anew"
-            );
-            ActiveProblem::of("network", name, what)
-        })
-    })
+        let mtu = tables.mtu(network);
+        problems.extend((mtu > largest).then(|| codes::network_mtu_too_large(&network.name, mtu, largest)));
+    }
+    for (one, other) in tables.displaced() {
+        problems.push(codes::network_vni_taken(&one.name, &other.name, one.vni));
+    }
+    for (one, other) in tables.network_name_conflicts() {
+        problems.push(codes::network_namesakes(other, one));
+    }
+    for (network, one, other) in tables.endpoint_name_conflicts() {
+        problems.push(codes::endpoint_namesakes(other, one, tables.get_network(&network).map_or("", |n| &n.name)));
+    }
+    problems
 }
 
 /// Endpoints whose engine has not told the plug-in their labels. An old Podman never does, which is no problem for
 /// those who use no rules.
-pub(super) fn without_labels(state: &DaemonState) -> Vec<ActiveProblem> {
-    if state.host.tables.rule_sets().next().is_none() {
-        return Vec::new();
-    }
-    let unread = state.host.attachments.iter().filter(|(_, a)| a.labels == EngineLabels::Unreadable);
-    let problems =
-        unread.filter_map(|(id, _)| state.host.tables.get_endpoint(id)).map(|EndpointRecord { name, .. }| {
-            let what = format!(
-                "container {name} runs without its labels, and any rules among them: see why `podman generate spec \
-             {name}` fails, and restart the container"
-            );
-            ActiveProblem::of("engine", name, what)
-        });
-    ActiveProblem::few("engine", problems, "containers run without their labels")
+pub(super) fn without_labels(state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
+    let has_rules = state.host.tables.rule_sets().next().is_some();
+    let unread = state.host.attachments.iter().filter(move |(_, a)| has_rules && a.labels == EngineLabels::Unreadable);
+    unread.filter_map(|(id, _)| Some(codes::labels_unread(&state.host.tables.get_endpoint(id)?.name)))
 }
 
 /// Endpoints without DNS.
 pub(super) fn without_names(control: &Control, state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
-    state.endpoints_here().filter_map(|e| {
-        let why = unserved(control, state, e)?;
-        Some(ActiveProblem::of("endpoint", &e.name, format!("endpoint {}: {why}", e.name)))
-    })
+    state.endpoints_here().filter_map(|e| Some(codes::dns_missing(&e.name, unserved(control, state, e)?)))
 }

@@ -162,37 +162,11 @@ fn first_column(page: &str, heading: &str) -> BTreeSet<String> {
     cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).map(str::to_owned).collect()
 }
 
-fn sources_in(directory: &Path) -> String {
-    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
-    let read = |path: &Path| match path.is_dir() {
-        true => sources_in(path),
-        false => fs::read_to_string(path).unwrap(),
-    };
-    paths.map(|path| read(&path)).collect()
-}
-
-/// Kinds are string literals. Most stand in a constructor of `ActiveProblem`, or before a loss's threshold.
 #[test]
 fn the_kinds_of_problems_are_those_of_the_daemon() {
-    let documented = first_column("docs/reference/problems.md", "Kinds of problems");
-    // rustfmt may put each argument on its own line.
-    let source: String = sources_in(&Path::new(ROOT).join("src/daemon")).split_whitespace().collect();
-    let constructors = ["ActiveProblem::of(\"", "ActiveProblem::about(\"", "ActiveProblem::few(\""].into_iter();
-    let after = constructors.flat_map(|start| source.split(start).skip(1));
-    let mut used: Vec<&str> = after.filter_map(|rest| rest.split('"').next()).collect();
-    for threshold in ["\",Once,", "\",Repeated,"] {
-        let before = source.match_indices(threshold).map(|(at, _)| &source[..at]);
-        // The edge's table has counters in this place.
-        let words = before.filter_map(|text| text.rsplit('"').next());
-        used.extend(words.filter(|word| !word.contains('_')));
-    }
-    assert!(used.len() > 30, "the source is not understood: {used:?}");
-    for kind in used {
-        assert!(documented.contains(kind), "docs/reference/problems.md lacks the kind {kind}");
-    }
-    for kind in documented {
-        assert!(source.contains(&format!("\"{kind}\"")), "the daemon has no kind {kind}");
-    }
+    let generated = read("docs/reference/problem-codes.md");
+    let kinds = generated.lines().filter_map(|line| line.strip_prefix("## ")).map(str::to_owned);
+    assert_eq!(first_column("docs/reference/problems.md", "Kinds of problems"), kinds.collect());
 }
 
 #[test]

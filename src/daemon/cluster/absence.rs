@@ -10,6 +10,7 @@ use crate::core::node::{Attachment, NamespaceId};
 use crate::core::policy::{Labels, Rule};
 use crate::core::tables::{EndpointRecord, NewEndpoint, ServiceMembership};
 use crate::daemon::Control;
+use crate::daemon::problem::codes;
 use crate::daemon::state::{CutOffContainer, DaemonState, StoredIdentity};
 use crate::host::error::{Error, blocking};
 use crate::host::interface::delete_interface;
@@ -139,13 +140,9 @@ impl Control {
     }
 
     fn cut_off(&self, endpoint: &EndpointRecord, attachment: &Attachment, why: &Error) {
-        let sentence = format!(
-            "endpoint {} has lost its network while this host was away ({why}): attach the container again",
-            endpoint.name
-        );
+        let problem = codes::endpoint_cut_off(&endpoint.name, why);
         delete_interface(attachment, endpoint, None);
         self.forget(endpoint);
-        tracing::warn!("{sentence}");
-        self.lock().cut_off.push(CutOffContainer { attachment: attachment.clone(), sentence });
+        self.lock().cut_off.push(CutOffContainer { attachment: attachment.clone(), problem });
     }
 }

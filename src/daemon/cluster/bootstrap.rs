@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::sync::Semaphore;
@@ -20,15 +19,14 @@ use crate::core::cluster::entry::ClusterSecret;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::daemon::Control;
-use crate::daemon::state::{BootstrapWait, DaemonState, random};
+use crate::daemon::problem::{ActiveProblem, codes};
+use crate::daemon::state::{DaemonState, random};
 use crate::host::config::AutoJoinConfig;
 use crate::host::error::{Error, blocking, failed};
 use crate::host::{peer_rpc, text};
 
 /// The limit of concurrent DNS lookups. Each blocks a thread while the resolver does not answer.
 const MAX_BOOTSTRAP_LOOKUPS: usize = 8;
-/// Longer waits are logged.
-const BOOTSTRAP_WARNING_DELAY: Duration = Duration::from_secs(3);
 /// How many unreachable hosts a message lists.
 const MAX_LISTED_SILENT_HOSTS: usize = 5;
 /// The most that is read of a token file, in bytes: more than a token has.
@@ -55,11 +53,7 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
         return Ok(());
     }
     drop(state);
-    control.change_nowait(|state| {
-        let why = "this host looks for its cluster".to_owned();
-        state.wait = Some(BootstrapWait { since: Instant::now(), why, logged: false });
-        control.begin_to_wait(state)
-    })?;
+    control.change_nowait(|state| control.begin_to_wait(state))?;
     tokio::spawn(run(control.clone(), fleet));
     Ok(())
 }
@@ -71,7 +65,7 @@ async fn run(control: Arc<Control>, fleet: AutoJoinConfig) {
             return;
         }
         if let Err(why) = attempt {
-            control.still_waits(why.to_string());
+            control.lock().bootstrap_failure = Some(why.to_string());
         }
         let [chance] = random().unwrap_or_default();
         tokio::time::sleep(pause(round, chance)).await;
@@ -179,10 +173,9 @@ fn warn_if_exposed(path: &Path) {
 }
 
 /// The wait as `status` shows it.
-pub(in crate::daemon) fn problem(state: &DaemonState) -> Option<api::Problem> {
-    let wait = state.wait.as_ref().filter(|_| state.host.machine.is_waiting())?;
-    let (what, seconds) = (wait.why.clone(), wait.since.elapsed().as_secs());
-    Some(api::Problem { what, seconds, kind: "cluster".to_owned(), object: None })
+pub(in crate::daemon) fn problem(state: &DaemonState) -> Option<ActiveProblem> {
+    let problem = || state.bootstrap_failure.as_ref().map_or_else(codes::cluster_sought, codes::cluster_awaited);
+    state.host.machine.is_waiting().then(problem)
 }
 
 /// Refuses the first network of a host that waits: the network would keep the host from joining.
@@ -194,16 +187,6 @@ pub(in crate::daemon) fn check_settled(state: &DaemonState) -> Result<(), Error>
 }
 
 impl Control {
-    fn still_waits(&self, why: String) {
-        let mut state = self.lock();
-        let Some(wait) = &mut state.wait else { return };
-        if !wait.logged && wait.since.elapsed() >= BOOTSTRAP_WARNING_DELAY {
-            wait.logged = true;
-            tracing::warn!("{why}");
-        }
-        wait.why = why;
-    }
-
     /// Answers hosts that have this token from now on.
     fn expect_token(&self, token: &JoinToken) {
         self.change_nowait(|state| {

@@ -5,11 +5,8 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 use crate::core::cluster::entry::{NodeBody, NodeId};
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::{DaemonState, UnreachableCause};
-
-/// The [`ActiveProblem::kind`](crate::daemon::state::ActiveProblem::kind) of hosts that run, but whose addresses or
-/// ports do not fit.
-pub(super) const UNDERLAY_PROBLEM_KIND: &str = "underlay";
 
 /// What is known to be wrong with a member. [`UnreachableCause::None`] also while the tests have not ended.
 pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
@@ -19,7 +16,7 @@ pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
     let is_untested = |down| latest.is_none_or(|diagnosis| diagnosis.at < down);
     match cause {
         // The others may be well, and this host cut off.
-        _ if state.problems.address.is_some() => UnreachableCause::None,
+        _ if state.address_problem().is_some() => UnreachableCause::None,
         // These are about members that are down.
         UnreachableCause::OtherInterface(_)
         | UnreachableCause::CallsFrom(_)
@@ -36,69 +33,30 @@ pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
     }
 }
 
-/// The message for a cause. `None` if no cause is known.
-pub(super) fn sentence(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody, data_port: u16) -> Option<String> {
+/// The problem for a cause. `None` if no cause is known.
+pub(super) fn problem(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody, port: u16) -> Option<ActiveProblem> {
+    use UnreachableCause as Cause;
     let (me, name) = (&own.name, &peer.name);
     Some(match cause {
-        UnreachableCause::None | UnreachableCause::NoAnswer => return None,
-        UnreachableCause::OtherInterface(interface) => format!(
-            "node {name} does not answer, and the route to it leaves by {interface}, while this host advertises {}: \
-             start this daemon with --advertise {interface}, and the others likewise",
-            own.vtep
-        ),
-        UnreachableCause::OtherFamily => format!(
-            "node {name} advertises {} and this host {}, but the hosts of a cluster need addresses of one family: \
-             start one of the two daemons with another --advertise",
-            peer.vtep, own.vtep
-        ),
-        UnreachableCause::CallsFrom(source) => format!(
-            "node {name} runs, but does not answer at its advertised address {}: {}",
-            peer.vtep,
-            remedy(peer, *source)
-        ),
-        UnreachableCause::NoCallBack(source) => format!(
-            "node {name} cannot reach this host at its advertised address {}: {}",
-            own.vtep,
-            remedy(own, *source)
-        ),
-        UnreachableCause::Translated { local, seen } => format!("node {name} {}", translated(own, *local, *seen)),
-        UnreachableCause::MaybeTranslated => format!(
-            "node {name} answers by TCP but not by UDP, and has a public address while this host advertises the \
-             private {}: if this host is behind NAT, {} (--behind-nat needs 0.3 on all members); otherwise open UDP \
-             {} in both directions",
-            own.vtep,
-            nat_remedy("this", "PUBLIC-ADDRESS", own.vtep),
-            own.control.port()
-        ),
-        UnreachableCause::GossipBlocked => {
-            let (a, b) = (own.control.port(), peer.control.port());
-            let ports = if a == b { a.to_string() } else { format!("{a} or {b}") };
-            format!(
-                "UDP {ports} between {me} and {name} does not arrive, although TCP does, so the two cannot gossip: \
-                 open the port in both directions, in firewalls and security groups"
-            )
+        Cause::None | Cause::NoAnswer => return None,
+        Cause::OtherInterface(interface) => codes::unreached_other_interface(name, interface, own.vtep),
+        Cause::OtherFamily => codes::unreached_other_family(name, peer.vtep, own.vtep),
+        Cause::CallsFrom(source) => codes::unreached_at_its_address(name, peer.vtep, remedy(peer, *source)),
+        Cause::NoCallBack(source) => codes::unreached_at_own_address(name, own.vtep, remedy(own, *source)),
+        Cause::Translated { local, seen } => codes::unreached_translated(name, translated(own, *local, *seen)),
+        Cause::MaybeTranslated => {
+            let remedy = nat_remedy("this", "PUBLIC-ADDRESS", own.vtep);
+            codes::unreached_maybe_translated(name, own.vtep, remedy, own.control.port())
         }
-        UnreachableCause::LinkBlocked => format!(
-            "UDP {data_port} between {me} and {name} does not pass, although TCP does, and frames of a host behind NAT \
-             need it: let UDP out at its router, and open UDP {data_port} at the public members"
-        ),
-        UnreachableCause::NotParked => format!(
-            "node {name} runs behind NAT, but keeps no connection to a relay, so it takes no requests: see \
-             `vxmesh status` there"
-        ),
-        UnreachableCause::OtherDataPort(port) => format!(
-            "node {name} has the data port {port} and this host {data_port}, so their containers cannot reach each \
-             other: start all daemons with the same --data-port"
-        ),
-        UnreachableCause::Refuses => format!(
-            "node {name} runs, but takes no part in the cluster, and its containers are out of reach: see \
-             `vxmesh status` there"
-        ),
-        // The decision has no quorum that could be verified, and a compromised member could say the same.
-        UnreachableCause::Disowns => format!(
-            "node {name} says that this host was removed, as by `vxmesh cluster recover`: if `vxmesh node ls` there \
-             agrees, run `vxmesh cluster leave` here, and join again"
-        ),
+        Cause::GossipBlocked => {
+            let (a, b) = (own.control.port(), peer.control.port());
+            codes::unreached_gossip_blocked(name, if a == b { a.to_string() } else { format!("{a} or {b}") }, me)
+        }
+        Cause::LinkBlocked => codes::unreached_link_blocked(name, port, me),
+        Cause::NotParked => codes::unreached_not_parked(name),
+        Cause::OtherDataPort(other) => codes::unreached_other_data_port(name, other, port),
+        Cause::Refuses => codes::unreached_refuses(name),
+        Cause::Disowns => codes::unreached_disowns(name),
     })
 }
 

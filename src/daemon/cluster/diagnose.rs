@@ -138,7 +138,7 @@ impl Control {
         self.runtime.block_on(self.diagnose(id));
         let state = self.lock();
         let (machine, cause) = (&state.host.machine, causes::of(&state, &id));
-        let sentence = |peer| causes::sentence(&cause, machine.own(), peer, self.options.data_port);
+        let sentence = |peer| Some(causes::problem(&cause, machine.own(), peer, self.options.data_port)?.what);
         warnings.extend(machine.replica().node(&id).and_then(sentence));
         Ok(api::Joined { cluster, warnings })
     }

@@ -93,7 +93,7 @@ impl Control {
     ) -> Result<Vec<SignedEntry>, Error> {
         let (vtep, no_address) = {
             let state = self.lock();
-            (state.vtep(), state.problems.address.clone())
+            (state.vtep(), state.address_problem().map(|problem| problem.what.clone()))
         };
         if let Some(why) = no_address {
             return Err(Error::conflict(format!("no cluster was joined, because {why}")));

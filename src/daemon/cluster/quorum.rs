@@ -6,6 +6,7 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::state::ClusterState;
 use crate::core::cluster::voting::is_majority;
 use crate::core::tables::listed;
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::{DaemonState, UnreachableCause};
 
 /// The command that removes a node that does not answer. Without a quorum, `node rm` is refused.
@@ -16,9 +17,9 @@ pub(super) fn removal_command(machine: &ClusterState, now: Now, node: &str) -> S
     }
 }
 
-/// A sentence if the loss of one more voter would end the quorum. One or two hosts never have a voter to spare, so
+/// A problem if the loss of one more voter would end the quorum. One or two hosts never have a voter to spare, so
 /// that is no problem.
-pub(super) fn warning(state: &DaemonState, now: Now) -> Option<String> {
+pub(super) fn warning(state: &DaemonState, now: Now) -> Option<ActiveProblem> {
     let machine = &state.host.machine;
     let voters = machine.voters();
     let (here, away): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|id| machine.is_visible(now, id));
@@ -26,20 +27,10 @@ pub(super) fn warning(state: &DaemonState, now: Now) -> Option<String> {
         return None;
     }
     let names = |ids: &[NodeId]| listed(ids.iter().map(|id| machine.name_of(id)));
-    let risk = format!("if one of the voters {} is lost, only `vxmesh cluster recover` can remove hosts", names(&here));
     // A voter that runs behind a closed port has a problem of its own, with another remedy.
     if away.iter().any(|id| causes::of(state, id) == UnreachableCause::NoAnswer) {
-        return Some(format!(
-            "{risk}: bring back {}, or have another host in the cluster to vote instead",
-            names(&away)
-        ));
+        return Some(codes::voters_away(names(&here), names(&away)));
     }
     let waiting = machine.on_probation(now);
-    (away.is_empty() && !waiting.is_empty()).then(|| {
-        format!(
-            "{risk}, because new hosts ({}) vote only after a day: until then, take a voter out by `vxmesh cluster \
-             leave` only",
-            names(&waiting)
-        )
-    })
+    (away.is_empty() && !waiting.is_empty()).then(|| codes::voters_new(names(&here), names(&waiting)))
 }

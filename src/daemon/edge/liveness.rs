@@ -13,6 +13,7 @@ use socket2::Socket;
 use super::orders::try_order;
 use super::termination::is_hung_up;
 use crate::core::edge::message::EdgeOrder;
+use crate::daemon::problem::{ActiveProblem, codes};
 
 /// A little less than the daemon's sweep. Commands check too, and a burst of them must not use up the checks.
 const MIN_EDGE_CHECK_INTERVAL: Duration = Duration::from_millis(900);
@@ -54,12 +55,8 @@ impl EdgeLiveness {
     }
 }
 
-pub(super) fn hang_problem(pid: Option<i32>) -> String {
-    let command = pid.map_or("killing vxmesh-edge".to_owned(), |pid| format!("\"kill -9 {pid}\""));
-    format!(
-        "connections between containers and the outside stand still, because the edge process does not respond: see \
-         whether it is frozen or lacks CPU time; {command} resets them, and the daemon starts a new process"
-    )
+pub(super) fn hang_problem(pid: Option<i32>) -> ActiveProblem {
+    codes::edge_hangs(pid.map_or("killing vxmesh-edge".to_owned(), |pid| format!("\"kill -9 {pid}\"")))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use self::host_tap::HostTap;
 use self::liveness::{EdgeLiveness, hang_problem};
 use self::ports::{ClosedPorts, RunningEdge};
 use self::process::{EdgeBinary, EdgeProcess};
+use super::problem::{ActiveProblem, ProblemSource, codes};
 use super::state::{DaemonShared, locked};
 use crate::api;
 use crate::core::compact::CollectBTree;
@@ -38,7 +39,6 @@ mod port_room;
 mod port_state;
 mod ports;
 mod process;
-mod quota_problems;
 mod shadowed;
 mod termination;
 mod udp_ports;
@@ -62,9 +62,7 @@ struct EdgeSupervisorState {
     /// `vxmesh0`, or the error of the last attempt to create it. `None` before the first.
     host: Option<Result<HostTap, String>>,
     /// Why there is no process, although a network needs it.
-    problem: Option<String>,
-    /// Limits that were reached, as sentences, each with the last time.
-    full: BTreeMap<String, Instant>,
+    problem: Option<ActiveProblem>,
     /// Published ports that this host cannot open, and why.
     failed: BTreeMap<ListenSocket, String>,
 }
@@ -72,7 +70,6 @@ struct EdgeSupervisorState {
 /// What the last [`EdgeSupervisor::reconcile`] has found.
 #[derive(Debug, Default)]
 struct EdgeStatus {
-    problems: Vec<String>,
     closed: ClosedPorts,
     /// The edge process's binary, if it is not the daemon's own.
     old: Option<EdgeBinary>,
@@ -109,38 +106,33 @@ impl EdgeSupervisor {
             (port_states, suspended)
         };
         ports::vacate_source_ports(&self.shared, &port_states);
-        let EdgeSupervisorState { running, host, problem, full, failed } = &mut *edge;
-        let mut error = None;
+        let EdgeSupervisorState { running, host, problem, failed } = &mut *edge;
+        let mut problems = Vec::from_iter(problem.clone());
         match running {
             Some(running) if addresses.is_ok() => {
                 let port = self.reconcile_host_tap(host);
                 running.reconcile_ports(&self.shared, port, (&port_states, own), suspended, failed);
             }
             Some(_) => {
-                let closed = |e| format!("containers cannot reach the outside for now: {e}");
-                error = addresses.as_ref().err().map(closed);
+                problems.extend(addresses.as_ref().err().map(codes::egress_closed));
                 egress::close(&self.shared);
             }
             None => failed.clear(),
         }
-        let stopped = running.as_mut().and_then(|RunningEdge { socket: control, liveness, program, .. }| {
-            let hangs = liveness.check(control, Instant::now());
-            termination::stopped_problem(program.pid).or_else(|| hangs.then(|| hang_problem(program.pid)))
-        });
-        let host = host.iter().filter(|_| running.is_some()).flat_map(host_problems);
-        let failures = ports::problems(failed);
-        let conflicts = ports::conflicts(&port_states);
-        let problems = problem.iter().cloned().chain(stopped).chain(quota_problems::recent(full));
-        let problems = problems.chain(failures).chain(error);
-        let problems = problems.chain(conflicts).chain(host);
-        let problems = problems.collect();
+        if let Some(RunningEdge { socket, liveness, program, .. }) = running {
+            problems.extend(termination::stopped_problem(program.pid));
+            problems.extend(liveness.check(socket, Instant::now()).then(|| hang_problem(program.pid)));
+            problems.extend(host.iter().flat_map(host_problems));
+        }
+        problems.extend(ports::problems(failed).into_iter().chain(ports::conflicts(&port_states)));
+        self.shared.report_problems(ProblemSource::Edge, problems);
         let lingering = running.iter().flat_map(|running| running.lingering.keys());
         let lingering = lingering.map(|binding| binding.at.port()).into_set();
-        let closed = ports::closed(&port_states, failed, &lingering, problem.as_deref());
+        let closed = ports::closed(&port_states, failed, &lingering, problem.as_ref().map(|problem| &*problem.what));
         let program = running.as_ref().map(|running| running.program.clone());
         let old = program.filter(|program| !program.is_own);
         let namespace = running.as_ref().map(|running| running.namespace.clone());
-        *locked(&self.findings) = EdgeStatus { problems, closed, old, namespace };
+        *locked(&self.findings) = EdgeStatus { closed, old, namespace };
     }
 
     /// Takes containers' egress off UDP ports that are about to be published. They are free a moment later.
@@ -158,11 +150,6 @@ impl EdgeSupervisor {
         namespace.map_or(Ok(None), |namespace| namespace.run(|| tx_stats::of_interface(EDGE_TAP_NAME)))
     }
 
-    /// Problems between containers and the outside, a sentence each.
-    pub(super) fn problems(&self) -> Vec<String> {
-        locked(&self.findings).problems.clone()
-    }
-
     /// The sockets of this host's published ports, each with its port in the containers.
     pub(super) fn published_sockets(&self) -> Result<BTreeSet<(ListenSocket, u16)>, Error> {
         let own = ports::own_addresses(&self.shared)?;
@@ -177,21 +164,15 @@ impl EdgeSupervisor {
     }
 
     /// The problem that the edge process is of another version, with what a restart of it would cost.
-    pub(super) fn old_process(&self) -> Option<api::Problem> {
+    pub(super) fn old_process(&self) -> Option<ActiveProblem> {
         let program = locked(&self.findings).old.clone()?;
-        let open = self.open_connections();
-        let pid = program.pid.unwrap_or_default();
         let no_gso = self.shared.dataplane.why_no_udp_gso().filter(|_| !program.knows_udp_gso());
         let harm = no_gso.map(|why| format!(", which may still use UDP_SEGMENT ({why})"));
         let mut harm = harm.unwrap_or_default();
         if let Some(ports) = program.unread_ports().filter(|_| self.shared.plan.load().has_policy()) {
             harm += &format!(", so rules by name open no connection to {ports}");
         }
-        let what = format!(
-            "the edge process still runs vxmesh {program}{harm}: it is renewed when its {open} connections between \
-             containers and the outside have ended; \"kill {pid}\" ends them and renews it at once"
-        );
-        Some(api::Problem { what, kind: "outside".to_owned(), ..api::Problem::default() })
+        Some(codes::edge_outdated(&program, harm, self.open_connections(), program.pid.unwrap_or_default()))
     }
 
     fn open_connections(&self) -> u64 {
@@ -221,11 +202,7 @@ impl EdgeSupervisor {
                 tracing::info!("containers can reach the outside");
             }
             Err(e) => {
-                let problem = format!("containers cannot reach the outside: {e}");
-                if edge.problem.as_ref() != Some(&problem) {
-                    tracing::warn!("{problem}");
-                }
-                edge.problem = Some(problem);
+                edge.problem = Some(codes::edge_missing(e));
                 egress::close(&self.shared);
             }
         }
@@ -255,7 +232,7 @@ impl EdgeSupervisor {
                            --allow-address";
                 return tracing::info!(endpoint = endpoint.name, %address, "{why}");
             }
-            DropReason::EdgeFull => return self.note_full(quota_problems::of_container(&endpoint.name)),
+            DropReason::EdgeFull => return self.shared.note_incident(codes::egress_quota(&endpoint.name)),
             _ => "a container was refused a destination outside: see daemon --allow-egress",
         };
         tracing::info!(endpoint = endpoint.name, destination = %address, "{why}");
@@ -263,11 +240,8 @@ impl EdgeSupervisor {
 
     /// Makes a problem of a quota of the edge process that was reached.
     pub(super) fn limit_reached(&self, full: &EdgeQuotaReached) {
-        self.note_full(quota_problems::of_process(&self.name_of(full.by), full));
-    }
-
-    fn note_full(&self, sentence: String) {
-        locked(&self.state).full.insert(sentence, Instant::now());
+        let problem = if full.udp { codes::edge_udp_quota } else { codes::edge_tcp_quota };
+        self.shared.note_incident(problem(self.name_of(full.by), full.most));
     }
 
     fn name_of(&self, sharer: EdgeQuotaOwner) -> String {
@@ -357,15 +331,13 @@ impl EdgeSupervisor {
     }
 }
 
-fn host_problems(host: &Result<HostTap, String>) -> Vec<String> {
-    let unreachable = "programs of this host cannot reach";
+fn host_problems(host: &Result<HostTap, String>) -> Vec<ActiveProblem> {
     match host {
         Ok(HostTap { left_out, failure }) => {
-            let left_out = left_out.iter().map(|(net, why)| format!("containers in {net}: {why}"));
-            let failed = failure.iter().map(|e| format!("all containers: {e}"));
-            left_out.chain(failed).map(|what| format!("{unreachable} {what}")).collect()
+            let left_out = left_out.iter().map(|(net, why)| codes::host_route_left_out(net, why));
+            left_out.chain(failure.iter().map(codes::host_routes_failed)).collect()
         }
-        Err(e) => vec![format!("{unreachable} containers: {e}")],
+        Err(e) => vec![codes::host_interface_missing(e)],
     }
 }
 

@@ -17,6 +17,7 @@ use crate::core::plan::{IngressTarget, PortId, UdpSourcePorts};
 use crate::core::tables::{
     Id, InterfaceAddress, ListenSocket, PortClosedReason, PortRange, Protocol, Published, PublishedPortState,
 };
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::DaemonShared;
 use crate::dataplane::edge::{EdgeLink, ReportedPortRoom};
 use crate::host::bindings;
@@ -158,7 +159,7 @@ impl RunningEdge {
         vacated: Instant,
         failed: &mut BTreeMap<ListenSocket, String>,
     ) -> Vec<BoundPublishedPort> {
-        let (mut opened, mut fresh) = (Vec::new(), BTreeMap::new());
+        let mut opened = Vec::new();
         for binding in new {
             let names_holder = failed.range(..*binding).nth(MAX_PORT_HOLDER_LOOKUPS - 1).is_none();
             let local = local_socket(shared, *binding);
@@ -172,15 +173,9 @@ impl RunningEdge {
                     opened.push((*binding, self.next, socket));
                     self.next += 1;
                 }
-                Err(reason) => {
-                    if failed.get(binding) != Some(&reason) {
-                        fresh.insert(*binding, reason.clone());
-                    }
-                    failed.insert(*binding, reason);
-                }
+                Err(reason) => drop(failed.insert(*binding, reason)),
             }
         }
-        problems(&fresh).iter().for_each(|problem| tracing::warn!("{problem}"));
         self.bindings.extend(opened.iter().map(|(binding, listener, _)| (*binding, *listener)));
         opened
     }
@@ -238,8 +233,8 @@ pub(super) fn own_addresses(shared: &DaemonShared) -> Result<(Vec<InterfaceAddre
     })
 }
 
-/// Sentences about ports that this host cannot open, and why. Consecutive ports share one.
-pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<String> {
+/// The ports that this host cannot open. Consecutive ports are one problem.
+pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<ActiveProblem> {
     let ports = failed.iter().map(|(binding, reason)| (binding.udp, reason, binding.at.port()));
     // A port can fail at several addresses.
     let ports: BTreeSet<(bool, &String, u16)> = ports.into_set();
@@ -252,19 +247,18 @@ pub(super) fn problems(failed: &BTreeMap<ListenSocket, String>) -> Vec<String> {
             _ => ranges.push((udp, reason, port, port)),
         }
     }
-    let sentence = |(udp, reason, first, last): (bool, &String, u16, u16)| {
+    let problem = |(udp, reason, first, last): (bool, &String, u16, u16)| {
         let protocol = if udp { "udp" } else { "tcp" };
-        let closed = match first == last {
-            true => format!("published port {first}/{protocol} is"),
-            false => format!("published ports {first}-{last}/{protocol} are"),
-        };
-        format!("{closed} closed on this host: {reason}")
+        match first == last {
+            true => codes::port_closed(format!("{first}/{protocol}"), reason),
+            false => codes::ports_closed(format!("{first}-{last}/{protocol}"), reason),
+        }
     };
-    ranges.into_iter().map(sentence).collect()
+    ranges.into_iter().map(problem).collect()
 }
 
-/// Sentences about ports that both sides of a network partition have published.
-pub(super) fn conflicts(port_states: &[PublishedPortState]) -> Vec<String> {
+/// The ports that both sides of a network partition have published.
+pub(super) fn conflicts(port_states: &[PublishedPortState]) -> Vec<ActiveProblem> {
     let mut taken: BTreeMap<String, Vec<Published>> = BTreeMap::new();
     for port_state in port_states {
         if let Err(reason @ PortClosedReason::Taken(_)) = &port_state.bindings {
@@ -274,7 +268,7 @@ pub(super) fn conflicts(port_states: &[PublishedPortState]) -> Vec<String> {
     let ranges = taken
         .into_iter()
         .flat_map(|(reason, ports)| PortRange::join(ports).into_iter().map(move |range| (reason.clone(), range)));
-    ranges.map(|(reason, range)| format!("published port {range} is closed: {reason}")).collect()
+    ranges.map(|(reason, range)| codes::port_published_twice(range, reason)).collect()
 }
 
 /// The ports that are closed here, and why. `failed`: those that could not be opened. `lingering`: the UDP ports that

@@ -14,6 +14,7 @@ use socket2::Socket;
 
 use super::orders::order;
 use crate::core::edge::message::EdgeOrder;
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::host::error::Error;
 use crate::host::netns::{self, Namespace};
 use crate::host::socket_file;
@@ -97,10 +98,6 @@ fn is_stopped(pid: Pid) -> bool {
 }
 
 /// The problem that the process is stopped by a signal such as SIGSTOP.
-pub(super) fn stopped_problem(pid: Option<i32>) -> Option<String> {
-    let pid = pid.filter(|pid| is_stopped(Pid::from_raw(*pid)))?;
-    Some(format!(
-        "connections between containers and the outside stand still, because the edge process is stopped: \"kill \
-         -CONT {pid}\" lets it go on"
-    ))
+pub(super) fn stopped_problem(pid: Option<i32>) -> Option<ActiveProblem> {
+    pid.filter(|pid| is_stopped(Pid::from_raw(*pid))).map(codes::edge_stopped)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::daemon::state::ActiveProblem;
+use crate::daemon::problem::ActiveProblem;
 
 pub(super) const LOSS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A problem is over after this many samples without a loss. TCP waits up to 4 s before its first retransmissions.
@@ -55,11 +55,12 @@ impl LossHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::daemon::problem::codes;
 
     /// `x` is a sample with a loss, `!` one after which there is a problem.
     fn problems(threshold: LossThreshold, samples: &str) -> String {
         let mut history = LossHistory::default();
-        let loss = || TrafficLoss { fault: ActiveProblem::of("limit", "web", "lost".to_owned()), threshold };
+        let loss = || TrafficLoss { fault: codes::flow_rate("web"), threshold };
         let add = |sample: char| history.add((sample == 'x').then(loss).into_iter().collect());
         samples.chars().map(add).map(|found| if found.is_empty() { '.' } else { '!' }).collect()
     }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use self::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
 use super::control::Control;
+use super::problem::ProblemSource;
 use super::state::DaemonShared;
 use super::watchdog::every;
 use crate::core::cluster::replica::EntryRefusal;
@@ -36,7 +37,7 @@ pub(super) async fn run(control: Arc<Control>) {
             Some(tables.get_endpoint(owner)?.name.clone())
         };
         let losses = sample.losses(container);
-        state.problems.losses = history.add(losses);
+        state.problems.report(ProblemSource::Counters, history.add(losses));
         before = now;
     }
 }

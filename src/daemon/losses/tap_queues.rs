@@ -11,6 +11,7 @@ use super::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::daemon::control::Control;
+use crate::daemon::problem::ProblemSource;
 use crate::daemon::watchdog::every;
 use crate::host::error::blocking;
 use crate::host::tx_stats::{self, TxStats};
@@ -45,7 +46,7 @@ pub(super) async fn run(control: Arc<Control>) {
                 of_tap_queue(&owner, lost, now.packets.saturating_sub(before.packets))
             }));
         }
-        control.lock().problems.tap_queue_losses = history.add(losses);
+        control.report_problems(ProblemSource::TapQueues, history.add(losses));
     }
 }
 

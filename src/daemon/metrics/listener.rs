@@ -1,7 +1,6 @@
 //! Serves `/metrics` over TCP, for Prometheus. The port has no authentication, so the page is cached and rendered at
 //! most once a second.
 
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use crate::daemon::Control;
+use crate::daemon::problem::{ProblemSource, codes};
 use crate::host::error::blocking_reserved;
 use crate::host::http::{self, HttpResponse};
 
@@ -38,9 +38,8 @@ async fn listen(control: &Control) -> Option<TcpListener> {
     let at = control.options.metrics?;
     loop {
         let listener = TcpListener::bind(at).await;
-        control.lock().problems.metrics = listener.as_ref().err().map(|e: &io::Error| {
-            format!("Prometheus cannot read metrics at {at}: {e}; free the port, or give another --metrics")
-        });
+        let problem = listener.as_ref().err().map(|e| codes::metrics_port_closed(at, e));
+        control.report_problems(ProblemSource::Metrics, Vec::from_iter(problem));
         match listener {
             Ok(listener) => return Some(listener),
             Err(_) => sleep(METRICS_BIND_RETRY).await,

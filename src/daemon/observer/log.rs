@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::parties::NamedFlow;
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::locked;
 use crate::host::error::{Error, failed};
 
@@ -75,20 +76,11 @@ impl FlowLog {
     }
 
     /// Why lines are missing at present.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problems(&self) -> impl Iterator<Item = ActiveProblem> {
         let path = self.path.display();
-        let failure = locked(&self.state.failure).clone();
-        let behind = *locked(&self.state.behind);
-        let failed = failure
-            .map(|why| format!("connections cannot be written to {path}: {why}; fix that, or give another --flow-log"));
-        failed.or_else(|| {
-            behind.filter(|at| at.elapsed() < FLOW_LOG_RETRY).map(|_| {
-                format!(
-                    "{path} lacks connections, which end faster than they can be written: \
-                     `vxmesh top` shows whose they are"
-                )
-            })
-        })
+        let failure = locked(&self.state.failure).as_ref().map(|why| codes::flow_log_unwritable(&path, why));
+        let is_behind = locked(&self.state.behind).is_some_and(|at| at.elapsed() < FLOW_LOG_RETRY);
+        failure.into_iter().chain(is_behind.then(|| codes::flow_log_behind(&path)))
     }
 }
 

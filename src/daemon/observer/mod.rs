@@ -55,12 +55,11 @@ pub(super) use self::refusals::{join_refused_flows, join_refused_links};
 use self::search::FlowSearch;
 pub(super) use self::search::{HostList, explain_unknown};
 use super::policy_events::rule_text;
-use super::state::{ActiveProblem, DaemonShared, generation, locked};
+use super::problem::{ActiveProblem, codes};
+use super::state::{DaemonShared, generation, locked};
 use crate::api;
 use crate::api::conditions::FlowConditions;
-use crate::core::connections::{
-    ConnectionReport, ConnectionStage, Denial, DenialCause, MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST,
-};
+use crate::core::connections::{ConnectionReport, ConnectionStage, Denial, DenialCause};
 use crate::core::dns::DnsSummary;
 use crate::core::plan::Plan;
 use crate::core::policy::Direction;
@@ -349,16 +348,9 @@ impl TrafficObserver {
     }
 
     /// Why connections are missing in `flows` or in the log.
-    pub(super) fn problems(&self) -> impl Iterator<Item = ActiveProblem> {
+    pub(super) fn problems(&self) -> Vec<ActiveProblem> {
         let names = locked(&self.crowded).clone();
-        let crowded = (!names.is_empty()).then(|| {
-            let what = format!(
-                "`vxmesh flows` lacks connections of {}, because a container has {MAX_RECORDS_PER_CONTAINER} at \
-                 most there, and a host {MAX_RECORDS_PER_HOST}; they work, and `vxmesh top` shows who has so many",
-                listed(&names)
-            );
-            ActiveProblem::of("traffic", &names.join(","), what)
-        });
-        crowded.into_iter().chain(ActiveProblem::about("traffic", self.log.as_ref().and_then(FlowLog::problem)))
+        let crowded = (!names.is_empty()).then(|| codes::flows_incomplete(names.join(","), listed(&names)));
+        crowded.into_iter().chain(self.log.iter().flat_map(FlowLog::problems)).collect()
     }
 }

@@ -16,6 +16,7 @@ pub(super) mod view;
 use std::collections::BTreeMap;
 
 use super::Control;
+use super::problem::ProblemSource;
 use super::state::DaemonState;
 use crate::api;
 use crate::core::compact::{CollectBTree, OrderBy};
@@ -59,8 +60,8 @@ impl Control {
 
     /// Where rules do not hold as they seem to.
     fn policy_warnings(&self, state: &DaemonState) -> Vec<String> {
-        let problems = view::problems(&state.host).into_iter().chain(state.problems.other_interfaces.iter().cloned());
-        problems.map(|problem| problem.what).collect()
+        let bypasses = state.problems.of(ProblemSource::OtherInterfaces).iter().cloned();
+        view::problems(&state.host).into_iter().chain(bypasses).map(|problem| problem.what).collect()
     }
 
     /// The labels of all endpoints that have any, by the endpoint's id.

@@ -4,7 +4,7 @@ use crate::api;
 use crate::core::node::NodeState;
 use crate::core::policy::{Rule, RuleId};
 use crate::core::tables::{Tables, listed};
-use crate::daemon::state::ActiveProblem;
+use crate::daemon::problem::{ActiveProblem, codes};
 
 pub(super) fn rule(subject: &str, id: RuleId, rule: &Rule) -> api::PolicyRule {
     let Rule { action, direction, dry_run, .. } = *rule;
@@ -32,19 +32,9 @@ pub(in crate::daemon) fn log_changes(host: &mut NodeState) {
 
 pub(in crate::daemon) fn problems(host: &NodeState) -> Vec<ActiveProblem> {
     let tables = &host.tables;
-    let pending = tables.rule_sets().filter(|(_, set)| set.is_pending()).map(|(subject, _)| {
-        let name = tables.subject_name(subject);
-        let what = format!(
-            "rules of {name} have not reached this host, or need a later vxmesh, so its containers here can begin and \
-             accept nothing: see `vxmesh node ls` for hosts that are down or newer"
-        );
-        ActiveProblem::of("policy", &name, what)
-    });
-    let mut problems = ActiveProblem::few("policy", pending, "subjects lack their rules too");
+    let pending = tables.rule_sets().filter(|(_, set)| set.is_pending());
+    let pending = pending.map(|(subject, _)| codes::rules_missing(tables.subject_name(subject)));
     let old = host.members_without_rules();
-    if !old.is_empty() && tables.rule_sets().next().is_some() {
-        let what = format!("containers on {} obey no rules, because vxmesh is too old there: upgrade it", listed(old));
-        problems.extend(ActiveProblem::about("policy", Some(what)));
-    }
-    problems
+    let is_unknown = !old.is_empty() && tables.rule_sets().next().is_some();
+    pending.chain(is_unknown.then(|| codes::rules_unknown(listed(old)))).collect()
 }

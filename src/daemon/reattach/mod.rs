@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use self::record::ReattachRecord;
-use super::state::{ActiveProblem, DaemonShared, DaemonState, locked};
+use super::problem::{ActiveProblem, codes};
+use super::state::{DaemonShared, DaemonState, locked};
 use crate::api;
 use crate::core::Now;
 use crate::core::compact::CollectBTree;
@@ -140,11 +141,10 @@ impl Reattacher {
         let refused = all.values().filter_map(|followed| {
             let name = followed.request.name.as_deref().unwrap_or_default();
             let why = followed.refused.as_ref()?;
-            let what = match followed.copied_from {
-                Some(_) => format!("endpoint {name} lacks the rules that it had before version 0.2 ran here: {why}"),
-                None => format!("endpoint {name} cannot come back to its container: {why}"),
-            };
-            Some(ActiveProblem::of("endpoint", name, what))
+            Some(match followed.copied_from {
+                Some(_) => codes::reattach_without_rules(name, why),
+                None => codes::reattach_refused(name, why),
+            })
         });
         refused.collect()
     }

@@ -7,7 +7,8 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::seal::{PeerPath, SessionReport};
 use crate::core::tables::{EndpointLocation, Id, NetworkRecord, Tables};
-use crate::daemon::state::{ActiveProblem, DaemonState};
+use crate::daemon::problem::{ActiveProblem, codes};
+use crate::daemon::state::DaemonState;
 use crate::host::ciphers::CipherRanking;
 
 /// The sessions with other hosts, and their paths if NAT is involved.
@@ -149,14 +150,7 @@ pub(in crate::daemon) fn warnings(tables: &Tables) -> impl Iterator<Item = Activ
     let leaky = |network: &NetworkRecord| {
         let read = tables.encryption_counters(&network.id)?;
         let (sent, accepted) = (read.clear_sent, read.clear_accepted);
-        (sent + accepted > 0).then(|| {
-            let what = format!(
-                "network {} is encrypted, and {sent} datagrams of it were about to leave as plaintext and {accepted} \
-                 frames to arrive so; they were dropped, but this is a fault of vxmesh: please report it",
-                network.name
-            );
-            ActiveProblem::of("network", &network.name, what)
-        })
+        (sent + accepted > 0).then(|| codes::plaintext_caught(&network.name, sent, accepted))
     };
     tables.networks().filter_map(leaky)
 }

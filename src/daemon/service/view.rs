@@ -12,7 +12,8 @@ use crate::core::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceRecord, UnreachableReason, listed,
 };
 use crate::daemon::Control;
-use crate::daemon::state::{ActiveProblem, DaemonState};
+use crate::daemon::problem::{ActiveProblem, codes};
+use crate::daemon::state::DaemonState;
 
 /// Node, network id, endpoint id and entry of an endpoint whose node is down.
 type HiddenBackend<'a> = (NodeId, Id, Id, &'a EndpointBody);
@@ -155,22 +156,17 @@ impl<'a> ServiceIndex<'a> {
             }
             format!("service {name} has no endpoint within reach: attach some with --service {name}")
         });
-        idle.into_iter().chain(self.conflicts(service)).collect()
+        idle.into_iter().chain(self.conflicts(service).into_iter().map(|conflict| conflict.what)).collect()
     }
 
     /// Duplicate names and virtual IPs, which only a fault or a network partition can cause.
-    fn conflicts(&self, service: &ServiceRecord) -> Vec<String> {
+    fn conflicts(&self, service: &ServiceRecord) -> Vec<ActiveProblem> {
         let tables = &self.state.host.tables;
         let other = |s: &&&ServiceRecord| s.id != service.id;
         let namesakes = self.names.get(&service.name.to_ascii_lowercase());
-        let namesake = namesakes.into_iter().flatten().find(other).map(|other| {
-            format!(
-                "services {} and {} are both called {}: remove one of them by its id",
-                service.id.short(),
-                other.id.short(),
-                service.name
-            )
-        });
+        let namesake = namesakes.into_iter().flatten().find(other);
+        let namesake =
+            namesake.map(|other| codes::service_namesakes(&service.name, service.id.short(), other.id.short()));
         let mut conflicts = Vec::from_iter(namesake);
         for id in service.networks.iter().filter(|_| service.mode == Mode::Vip) {
             let Some(network) = tables.get_network(id) else { continue };
@@ -187,10 +183,7 @@ impl<'a> ServiceIndex<'a> {
                     }
                     (None, None) => continue,
                 };
-                conflicts.push(format!(
-                    "virtual IP {ip} of service {} on network {} is {what}: remove one of the two",
-                    service.name, network.name
-                ));
+                conflicts.push(codes::vip_taken(&service.name, ip, &network.name, what));
             }
         }
         conflicts
@@ -248,18 +241,9 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &DaemonState) ->
     let idle = state.host.tables.shown_services().filter(|s| is_idle(state, s));
     let idle: Vec<&str> = idle.map(|s| s.name.as_str()).collect();
     let services = if idle.len() == 1 { "service" } else { "services" };
-    let idle = (!idle.is_empty()).then(|| {
-        let object = idle.join(",");
-        let what =
-            format!("no endpoint of {services} {} takes traffic: `vxmesh service inspect` says why", listed(idle));
-        ActiveProblem::of("service", &object, what)
-    });
-    let conflicts = state
-        .host
-        .tables
-        .services()
-        .flat_map(|s| survey.conflicts(s).into_iter().map(|what| ActiveProblem::of("service", &s.name, what)));
-    idle.into_iter().chain(conflicts).collect()
+    let idle =
+        (!idle.is_empty()).then(|| codes::services_idle(idle.join(","), format!("{services} {}", listed(&idle))));
+    idle.into_iter().chain(state.host.tables.services().flat_map(|service| survey.conflicts(service))).collect()
 }
 
 /// The services that have, or ever had, an endpoint on any node, even one that is down.
@@ -267,7 +251,7 @@ pub(in crate::daemon) fn served(state: &DaemonState, now: Now) -> BTreeSet<Id> {
     let (tables, away) = (&state.host.tables, state.host.machine.endpoints_away(now));
     let mut served: BTreeSet<Id> = away.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).into_set();
     served.extend(tables.services().map(|s| s.id).filter(|id| tables.backends_of(id).any(|e| tables.is_made(e))));
-    served.extend(&state.problems.served);
+    served.extend(&state.served);
     served.retain(|id| state.host.tables.get_service(id).is_some());
     served
 }
@@ -282,7 +266,7 @@ fn is_idle(state: &DaemonState, service: &ServiceRecord) -> bool {
     !service.engine.is_dormant
         && !is_usable(state, service)
         && match backends.peek() {
-            None => state.problems.served.contains(&service.id),
+            None => state.served.contains(&service.id),
             Some(_) => !backends.all(starting),
         }
 }

@@ -21,6 +21,7 @@ use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use crate::core::hidden::is_hidden;
 use crate::core::node::Attachment;
 use crate::core::stats::traffic::TrafficTotals;
+use crate::daemon::problem::ActiveProblem;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
@@ -260,15 +261,7 @@ pub(in crate::daemon) fn describe(options: &DaemonOptions, underlay: &HostUnderl
 #[derive(Clone, Debug)]
 pub(in crate::daemon) struct CutOffContainer {
     pub(in crate::daemon) attachment: Attachment,
-    pub(in crate::daemon) sentence: String,
-}
-
-/// Why this host belongs to no cluster yet.
-#[derive(Debug)]
-pub(in crate::daemon) struct BootstrapWait {
-    pub(in crate::daemon) since: Instant,
-    pub(in crate::daemon) why: String,
-    pub(in crate::daemon) logged: bool,
+    pub(in crate::daemon) problem: ActiveProblem,
 }
 
 /// A number that rises from start to start: microseconds since 1970. If the clock was set back,

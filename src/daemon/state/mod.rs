@@ -7,7 +7,7 @@
 //! | `diagnoses` | why this host and other members do not reach each other |
 //! | `parked` | the connections that hidden hosts keep at this relay |
 //! | `journal` | changes that wait for the disk, and their rollback |
-//! | `cluster_log`, `problems`, `sessions` | what the log and `status` have named |
+//! | `cluster_log`, `sessions` | what the log has named |
 //!
 //! All that changes the state goes through `DaemonShared::change`.
 
@@ -16,10 +16,9 @@ mod cluster_log;
 mod diagnoses;
 mod journal;
 mod parked;
-mod problems;
 mod sessions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,13 +29,13 @@ use ipnet::IpNet;
 use tokio::sync::Notify;
 
 pub(super) use self::cluster::{
-    BootstrapWait, ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, random,
+    ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, random,
 };
 pub(super) use self::diagnoses::{ParkingFailure, PeerDiagnosis, UnreachableCause};
 pub(super) use self::journal::{Journal, JournalBatch, JournalProgress, JournalUndo, JournalWriter};
 pub(super) use self::parked::{PARKED_PER_START, ParkedConnections};
-pub(super) use self::problems::{ActiveProblem, ProblemTracker};
 pub(super) use self::sessions::LastPeerConfig;
+use super::problem::{ActiveProblem, ProblemRegistry, ProblemSource};
 use crate::core::Now;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::secret::token::JoinToken;
@@ -105,10 +104,11 @@ pub(super) struct DaemonState {
     pub(super) logged_sessions: sessions::LoggedSessions,
     /// The daemon's start as Unix time, recomputed from the current wall clock. It moves when the clock is stepped.
     pub(super) started_at: Option<Duration>,
-    /// The reason why this host has not joined its configured cluster.
-    pub(super) wait: Option<BootstrapWait>,
-    /// The problems that tasks have found, and those that `status` and the log have named.
-    pub(super) problems: ProblemTracker,
+    /// Why the last attempt to join the configured cluster has failed.
+    pub(super) bootstrap_failure: Option<String>,
+    pub(super) problems: ProblemRegistry,
+    /// Services that have had an endpoint since this daemon's start. A new service waits for its first one.
+    pub(super) served: BTreeSet<Id>,
     /// Containers that lost their endpoints while this host was away.
     pub(super) cut_off: Vec<CutOffContainer>,
     /// Endpoints whose interfaces are still to be opened, and why the last attempt has failed.
@@ -146,6 +146,11 @@ impl DaemonState {
             self.host.tables.set_underlay(LocalUnderlay { vtep, ..known });
             self.host.stale = true;
         }
+    }
+
+    /// Why other hosts cannot reach this one, if its address is to blame.
+    pub(super) fn address_problem(&self) -> Option<&ActiveProblem> {
+        self.problems.of(ProblemSource::Address).first()
     }
 
     /// The token that a joining host must have.
@@ -211,8 +216,9 @@ impl DaemonShared {
             last_peer_config: LastPeerConfig::default(),
             logged_sessions: sessions::LoggedSessions::default(),
             started_at: None,
-            wait: None,
-            problems: ProblemTracker::default(),
+            bootstrap_failure: None,
+            problems: ProblemRegistry::default(),
+            served: BTreeSet::new(),
             unopened: BTreeMap::new(),
             released: 0,
             allow_egress: options.allow_egress.clone(),
@@ -247,6 +253,18 @@ impl DaemonShared {
     /// in a namespace, nor over an answer of the data plane.
     pub(super) fn lock(&self) -> DaemonStateGuard<'_> {
         DaemonStateGuard { state: locked(&self.state), _rule: NoWaiting::begin() }
+    }
+
+    /// Replaces the problems that a task has reported.
+    pub(crate) fn report_problems(&self, source: ProblemSource, problems: Vec<ActiveProblem>) {
+        self.lock().problems.report(source, problems);
+    }
+
+    /// Logs something that has happened, and lets `status` show it for some seconds.
+    pub(super) fn note_incident(&self, problem: ActiveProblem) {
+        if self.lock().problems.note_incident(problem.clone(), Instant::now()) {
+            tracing::warn!("{}", problem.what);
+        }
     }
 
     /// The state machine's clock: monotonic time since the daemon's start.

@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::core::cluster::entry::NodeId;
+use crate::daemon::problem::{ActiveProblem, codes};
 
 /// How many connections a hidden host keeps at each of its relays. A further one replaces the oldest.
 pub(in crate::daemon) const PARKED_PER_START: usize = 4;
@@ -153,15 +154,10 @@ impl ParkedConnections {
         load.passages.retain(|_, counter| Arc::strong_count(counter) > 1);
     }
 
-    /// A sentence for `status` while a limit refuses connections.
-    pub(in crate::daemon) fn problem(&self) -> Option<String> {
+    /// The problem while a limit refuses connections.
+    pub(in crate::daemon) fn problem(&self) -> Option<ActiveProblem> {
         let (limit, at) = self.load().full.clone()?;
-        (at.elapsed() < LIMIT_PROBLEM_LIFETIME).then(|| {
-            format!(
-                "this host relays for hosts behind NAT, and refuses more than {limit}: add a public member, or raise \
-                 LimitNOFILE of the daemon's unit if that is low"
-            )
-        })
+        (at.elapsed() < LIMIT_PROBLEM_LIFETIME).then(|| codes::relay_full(limit))
     }
 }
 
@@ -226,7 +222,7 @@ mod tests {
         let _end = park(&relay, 1, 1, HOME).await;
         assert_eq!((relay.check_room(&node(1)), relay.problem()), (Ok(()), None));
         assert!(relay.check_room(&node(2)).unwrap_err().contains("4 parked connections"));
-        assert!(relay.problem().unwrap().contains("4 parked connections"));
+        assert!(relay.problem().unwrap().what.contains("4 parked connections"));
     }
 
     #[test]

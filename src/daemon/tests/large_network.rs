@@ -14,7 +14,7 @@ use crate::core::collections::work;
 use crate::core::plan::{BackendHealth, PortId};
 use crate::core::tables::{Id, NetworkRecord, NewEndpoint, NewNetwork, ServiceCreate, ServiceMembership};
 use crate::daemon::state::{ClusterRuntime, StoredIdentity};
-use crate::daemon::{Control, lifecycle, problems, service};
+use crate::daemon::{Control, lifecycle, problem_scan, service};
 use crate::host::store::Store;
 use crate::wire::mac::Mac;
 
@@ -99,7 +99,7 @@ impl Watcher {
         control.follow_reachability();
         let state = control.lock();
         service::view::served(&state, control.now());
-        problems::present(control, &state);
+        problem_scan::present(control, &state);
     }
 
     /// The work for twenty attaches and detaches, from endpoint `first` on.

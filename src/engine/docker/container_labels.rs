@@ -11,12 +11,10 @@ use super::state::DockerDriver;
 use crate::core::compact::CollectBTree;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::Id;
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::engine::labels;
 use crate::engine::settings::{EngineSettings, SettingSource, first_setting, pairs};
 use crate::host::error::blocking;
-
-/// How many containers `status` names.
-const MAX_LABEL_PROBLEMS: usize = 5;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -29,17 +27,17 @@ impl DockerDriver {
     pub(super) async fn apply_labels(&self, container: &ContainerInspect, network: Id, endpoint: Id) {
         let name = container.name.trim_start_matches('/');
         let problem = match self.try_labels(container, network, endpoint).await {
-            Ok(note) => note.map(|note| format!("container {name} {note}")),
+            Ok(note) => note,
             Err(why) => {
                 let control = self.control.clone();
                 if let Err(e) = blocking(move || control.pause_for_labels(&endpoint)).await {
                     tracing::warn!("cannot pause container {name}: {e}");
                 }
-                Some(format!("container {name} has no network, because its labels cannot be applied: {why}"))
+                Some(codes::labels_refused(name, abridge(&why)))
             }
         };
         match problem {
-            Some(problem) => self.known().label_problems.insert(endpoint, (container.id.clone(), abridge(&problem))),
+            Some(problem) => self.known().label_problems.insert(endpoint, (container.id.clone(), problem)),
             None => self.known().label_problems.remove(&endpoint),
         };
     }
@@ -50,22 +48,20 @@ impl DockerDriver {
         container: &ContainerInspect,
         network: Id,
         endpoint: Id,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<ActiveProblem>, String> {
+        let name = container.name.trim_start_matches('/');
         let (mut all, mut note) = (container.config.labels.clone(), None);
         if all.keys().any(|key| labels::is_allow(key)) && self.control.network_has_rules(&network) {
             let image = self.image_labels(&container.image).await.map_err(|e| e.to_string())?;
             for key in labels::allowed_by_image(&container.config.labels, &image) {
                 all.remove(key);
-                note = Some(format!(
-                    "has the label {key} from its image, which cannot widen the network's rules: give the container \
-                     a label of its own, or take this one out of the image"
-                ));
+                note = Some(codes::label_of_image(name, abridge(key)));
             }
         }
         let EngineSettings { rules, rate } = EngineSettings::read(SettingSource::Label, pairs(&all))?;
         let (labels, left_out) = labels::of_endpoint(&all);
         if let Some(key) = left_out.first().filter(|_| self.control.has_label_rules()) {
-            note = Some(format!("has too many labels, so rules do not see {key:?}: give it fewer"));
+            note = Some(codes::labels_too_many(name, abridge(&format!("{key:?}"))));
         }
         let control = self.control.clone();
         blocking(move || control.apply_labels(&endpoint, labels, &rules, rate)).await.map_err(|e| e.to_string())?;
@@ -78,10 +74,7 @@ impl DockerDriver {
             && !container.network_settings.networks.contains_key("none")
             && container.networks().all(|id| self.find_network(id).is_none());
         let problem = first_setting(container.config.labels.keys()).filter(|_| is_elsewhere).map(|key| {
-            let name = container.name.trim_start_matches('/');
-            abridge(&format!(
-                "container {name} is on no network of vxmesh, so its label {key:?} does nothing: run it with --network"
-            ))
+            codes::label_without_network(container.name.trim_start_matches('/'), abridge(&format!("{key:?}")))
         });
         match problem {
             Some(problem) => self.known().unreached_labels.insert(container.id.clone(), problem),
@@ -101,15 +94,5 @@ impl DockerDriver {
         known.label_problems.retain(|id, _| local.contains(id));
         let of_endpoints = known.label_problems.values().map(|(container, _)| container);
         of_endpoints.chain(known.unreached_labels.keys()).cloned().into_set()
-    }
-
-    pub(super) fn label_problems(&self) -> Vec<String> {
-        let known = self.known();
-        // A container on two networks has the same problem twice.
-        let of_endpoints = known.label_problems.values().map(|(_, problem)| problem);
-        let sentences: BTreeSet<&String> = of_endpoints.chain(known.unreached_labels.values()).into_set();
-        let more = sentences.len().saturating_sub(MAX_LABEL_PROBLEMS);
-        let more = (more > 0).then(|| format!("{more} more containers have problems with their labels"));
-        sentences.into_iter().take(MAX_LABEL_PROBLEMS).cloned().chain(more).collect()
     }
 }

@@ -15,6 +15,7 @@ use super::inspect::ContainerListItem;
 use super::state::DockerDriver;
 use super::{ids, paths};
 use crate::daemon::engine::ContainerDescription;
+use crate::daemon::problem::codes;
 use crate::host::error::blocking;
 
 const EVENTS_RECONNECT_DELAY: Duration = Duration::from_secs(1);
@@ -133,7 +134,7 @@ impl DockerDriver {
                 Ok(()) => self.apply_labels(&container, network, endpoint).await,
                 Err(e) => {
                     tracing::warn!("cannot update the DNS names and rules of container {name}: {e}");
-                    let problem = format!("container {name} lacks its names, labels and rules: {e}");
+                    let problem = codes::container_undescribed(name, e);
                     self.known().label_problems.insert(endpoint, (container.id.clone(), problem));
                 }
             }

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::paths;
 use super::state::DockerDriver;
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::host::listener_store::{self, ListenerStoreClient};
 use crate::host::{mounts, socket_file};
 
@@ -89,16 +90,13 @@ pub(crate) fn hold() -> io::Result<()> {
 }
 
 /// A problem for each container whose mount of the socket is dead.
-pub(super) fn dead_mounts(docker: &DockerDriver) -> Vec<String> {
+pub(super) fn dead_mounts(docker: &DockerDriver) -> Vec<ActiveProblem> {
     let path = paths::proxy(docker.control.api_socket(), docker.api.socket());
     let containers = docker.known().socket_mounters.clone();
     let mut problems = Vec::new();
     for (pid, name) in containers {
         match mounts::has_deleted(pid, &path) {
-            Ok(true) => problems.push(format!(
-                "container {name} has mounted an earlier socket of Docker's context vxmesh, which no longer answers: \
-                 run `docker restart {name}`"
-            )),
+            Ok(true) => problems.push(codes::context_mount_dead(name)),
             Ok(false) => {}
             Err(_) => drop(docker.known().socket_mounters.remove(&pid)),
         }

@@ -10,6 +10,7 @@ use super::ids::SWARM_DRIVER;
 use super::state::{DockerDriver, provide_network};
 use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Id, NewNetwork};
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::host::Error;
 use crate::host::error::blocking;
 
@@ -67,8 +68,8 @@ impl DockerDriver {
             let (id, name) = (network.id.clone(), network.name.clone());
             if let Err(why) = self.sync_network(network).await {
                 untaken.push(match self.find_network(&id) {
-                    Some(_) => format!("network {name} of Docker has another name here: {why}"),
-                    None => format!("network {name} of Docker carries no containers: {why}"),
+                    Some(_) => codes::swarm_network_misnamed(name, why),
+                    None => codes::swarm_network_refused(name, why),
                 });
             }
             untaken.extend(self.drop_if_freed(&id).await);
@@ -79,17 +80,17 @@ impl DockerDriver {
 
     /// Swarm may have removed a network after its list was read. The network's subnet must be free at once: Swarm gives
     /// it to the next network, and retries a refused one only much later.
-    async fn drop_if_freed(&self, id: &str) -> Option<String> {
+    async fn drop_if_freed(&self, id: &str) -> Option<ActiveProblem> {
         let is_freed = self.known().freed.contains(id);
         let network = self.find_network(id).filter(|_| is_freed)?;
         self.drop_networks([network].into()).await
     }
 
     /// Returns the problem, if a network stays.
-    async fn drop_networks(&self, gone: BTreeSet<Id>) -> Option<String> {
+    async fn drop_networks(&self, gone: BTreeSet<Id>) -> Option<ActiveProblem> {
         let control = self.control.clone();
         let dropped = blocking(move || gone.iter().try_for_each(|id| control.drop_network(id)));
-        dropped.await.err().map(|e| format!("a network that Docker has removed keeps its subnet: {e}"))
+        dropped.await.err().map(codes::swarm_network_stays)
     }
 
     /// Copies a network's name, labels and `internal` flag from Docker's list: plug-in calls do not carry the name.

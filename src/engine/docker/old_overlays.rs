@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::api::{DockerApi, DockerApiError};
 use super::proxy::stacks::CONTEXT_LABEL;
 use crate::core::compact::CollectBTree;
+use crate::daemon::problem::{ActiveProblem, codes};
 
 /// Networks of Docker's own driver: `{"driver":["overlay"]}`.
 const OVERLAY_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlay%22%5D%7D";
@@ -22,8 +23,8 @@ struct OverlayNetwork {
     ingress: bool,
 }
 
-/// A sentence for each such network. Only a manager can ask.
-pub(super) async fn problems(api: &DockerApi) -> Result<Vec<String>, DockerApiError> {
+/// A problem for each such network. Only a manager can ask.
+pub(super) async fn problems(api: &DockerApi) -> Result<Vec<ActiveProblem>, DockerApiError> {
     let mut networks: Vec<OverlayNetwork> = api.get(OVERLAY_NETWORKS_PATH).await?;
     networks.retain(|network| !network.ingress);
     if networks.is_empty() {
@@ -37,11 +38,5 @@ pub(super) async fn problems(api: &DockerApi) -> Result<Vec<String>, DockerApiEr
         lists.filter_map(Value::as_array).flatten().filter_map(|to| to["Target"].as_str()).into_set();
     let names: BTreeSet<String> =
         networks.into_iter().filter(|n| used.contains(n.id.as_str())).map(|n| n.name).into_set();
-    let sentence = |name| {
-        format!(
-            "network {name} still has Docker's own overlay driver, though its stack was deployed in the context \
-             vxmesh: give the network another `name:` in the stack's file, and deploy it again"
-        )
-    };
-    Ok(names.into_iter().map(sentence).collect())
+    Ok(names.into_iter().map(codes::overlay_left_behind).collect())
 }

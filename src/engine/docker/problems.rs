@@ -11,15 +11,14 @@ use super::api::DockerApiError;
 use super::ids::SWARM_DRIVER;
 use super::state::DockerDriver;
 use super::{context_socket, old_overlays, sockets, user_chain};
-use crate::core::tables::{AddressAllocator, Id};
+use crate::core::tables::{AddressAllocator, Id, listed};
+use crate::daemon::problem::{ActiveProblem, ProblemSource, codes};
 use crate::engine::settings;
 use crate::host::Error;
 use crate::host::error::blocking;
 
 /// At boot, this is also dockerd's grace period to start after the daemon.
 const DOCKER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How many Swarm nodes one problem names.
-const MAX_NAMES_PER_PROBLEM: usize = 5;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -65,59 +64,54 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
     let mut paused = BTreeMap::new();
     loop {
         sleep(DOCKER_CHECK_INTERVAL).await;
-        let mut problems = docker.problems().await.unwrap_or_else(|e| unanswered(&e));
-        problems.extend(docker.swarm_problems());
+        let mut problems = docker.problems().await.unwrap_or_else(|e| Vec::from_iter(unanswered(&e)));
         problems.extend(docker.retry_labels(&mut paused).await);
-        problems.extend(docker.known().stopped_containers.values().take(MAX_NAMES_PER_PROBLEM).cloned());
+        problems.extend(docker.noted_problems());
         problems.extend(sockets::problems(&docker));
         let driver = docker.clone();
-        problems.extend(blocking(move || driver.host_problems()).await.unwrap_or_else(|e| vec![e.to_string()]));
-        docker.control.set_engine_problems(problems);
+        let of_host = blocking(move || driver.host_problems()).await;
+        problems.extend(of_host.unwrap_or_else(|e| vec![codes::engine_reported(e)]));
+        docker.control.report_problems(ProblemSource::Docker, problems);
     }
 }
 
-/// The problems to report for a failed request to dockerd.
-fn unanswered(failure: &DockerApiError) -> Vec<String> {
+/// The problem to report for a failed request to dockerd.
+fn unanswered(failure: &DockerApiError) -> Option<ActiveProblem> {
     match failure {
-        DockerApiError::Away(..) => {
-            vec![format!("{failure}: containers cannot start until it does; start dockerd")]
-        }
-        // For example, the swarm has no leader.
-        DockerApiError::Refused(..) => vec![failure.to_string()],
+        DockerApiError::Away(..) => Some(codes::docker_away(failure)),
+        DockerApiError::Refused(..) => Some(codes::docker_refuses(failure)),
         // dockerd runs, and no container suffers.
         DockerApiError::Unread(..) => {
             tracing::debug!("{failure}");
-            Vec::new()
+            None
         }
     }
 }
 
 impl DockerDriver {
-    async fn problems(&self) -> Result<Vec<String>, DockerApiError> {
+    async fn problems(&self) -> Result<Vec<ActiveProblem>, DockerApiError> {
         let swarm = self.swarm().await?;
         if swarm.local_node_state != "active" {
-            return Ok(self.known().conflicting_names.iter().map(|name| cut_off(name)).collect());
+            return Ok(self.known().conflicting_names.iter().map(codes::network_created_twice).collect());
         }
         let mut problems = Vec::new();
         let plugin: Option<PluginInspect> = self.api.find(&format!("/plugins/{SWARM_DRIVER}/json")).await?;
         if !plugin.is_some_and(|plugin| plugin.enabled) {
-            problems.push(format!(
-                "Docker's Swarm has no plug-in {SWARM_DRIVER} on this host: run `vxmesh install docker`"
-            ));
+            problems.push(codes::plugin_missing(SWARM_DRIVER));
         }
         if swarm.control_available && self.has_swarm_networks() {
             let strangers = non_members(self.api.get("/nodes").await?, &self.control.member_names());
-            problems.extend(sentence(&strangers));
+            problems.extend((!strangers.is_empty()).then(|| codes::swarm_strangers(listed(strangers))));
         }
         if swarm.control_available {
-            problems.extend(old_overlays::problems(&self.api).await?.into_iter().take(MAX_NAMES_PER_PROBLEM));
+            problems.extend(old_overlays::problems(&self.api).await?);
         }
         Ok(problems)
     }
 
     /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns
     /// the problems that remain.
-    async fn retry_labels(&self, paused: &mut BTreeMap<Id, String>) -> Vec<String> {
+    async fn retry_labels(&self, paused: &mut BTreeMap<Id, String>) -> Vec<ActiveProblem> {
         for container in self.containers_with_label_problems() {
             self.sync_container(&container).await;
         }
@@ -132,23 +126,26 @@ impl DockerDriver {
             tracing::debug!("{e}");
         }
         let before = std::mem::replace(paused, undescribed());
-        let late = paused.iter().filter(|(id, _)| before.contains_key(id)).map(|(_, name)| {
-            format!(
-                "endpoint {name} has no network until dockerd tells its container's labels, which may have rules: see \
-                 whether `docker ps` answers"
-            )
-        });
+        let late = paused.iter().filter(|(id, _)| before.contains_key(id)).map(|(_, name)| codes::labels_awaited(name));
         let networks = self.control.all_networks().into_iter().filter_map(|network| {
             let why = settings::check_network_labels(network.labels.keys()).err()?;
-            Some(format!("network {}: {why}", network.name))
+            Some(codes::network_label_wrong(network.name, why))
         });
-        late.chain(networks).take(MAX_NAMES_PER_PROBLEM).chain(self.label_problems()).collect()
+        late.chain(networks).collect()
+    }
+
+    /// The problems that the other tasks have met.
+    fn noted_problems(&self) -> Vec<ActiveProblem> {
+        let known = self.known();
+        let of_swarm = known.swarm_failure.iter().chain(&known.network_problems).chain(&known.service_problems);
+        let of_labels =
+            known.label_problems.values().map(|(_, problem)| problem).chain(known.unreached_labels.values());
+        of_swarm.chain(of_labels).chain(known.stopped_containers.values()).cloned().collect()
     }
 
     /// Problems that dockerd's API does not show. Blocks.
-    fn host_problems(&self) -> Result<Vec<String>, Error> {
+    fn host_problems(&self) -> Result<Vec<ActiveProblem>, Error> {
         let mut problems = context_socket::dead_mounts(self);
-        problems.truncate(MAX_NAMES_PER_PROBLEM);
         let tables = user_chain::tables();
         if !tables.is_empty() {
             problems.extend(user_chain::problems(&tables, &self.control.published_sockets()?));
@@ -161,13 +158,6 @@ impl DockerDriver {
     }
 }
 
-fn cut_off(network: &str) -> String {
-    format!(
-        "network {network} of this host's Docker is not the network {network} of other hosts, which was created at \
-         the same moment: remove its containers here, and start them again"
-    )
-}
-
 /// The Swarm nodes that are ready, but no members of the vxmesh cluster.
 fn non_members(swarm: Vec<SwarmNode>, members: &BTreeSet<String>) -> Vec<String> {
     swarm
@@ -177,19 +167,6 @@ fn non_members(swarm: Vec<SwarmNode>, members: &BTreeSet<String>) -> Vec<String>
         .filter(|node| !members.contains(&node.status.addr))
         .map(SwarmNode::name)
         .collect()
-}
-
-fn sentence(strangers: &[String]) -> Option<String> {
-    let named = strangers.iter().take(MAX_NAMES_PER_PROBLEM).cloned().collect::<Vec<_>>().join(", ");
-    let more = match strangers.len() {
-        0 => return None,
-        count if count > MAX_NAMES_PER_PROBLEM => format!(" and {} more", count - MAX_NAMES_PER_PROBLEM),
-        _ => String::new(),
-    };
-    Some(format!(
-        "hosts of Docker's swarm are not in this cluster, so their containers are on no network of vxmesh: \
-         {named}{more}; run there what `vxmesh install docker` prints here"
-    ))
 }
 
 #[cfg(test)]
@@ -229,16 +206,9 @@ mod tests {
     #[test]
     fn only_a_silent_dockerd_stops_containers() {
         let away = unanswered(&DockerApiError::Away("/run/docker.sock".into(), "refused".into()));
-        assert!(away[0].ends_with("start dockerd"), "{away:?}");
+        assert!(away.unwrap().what.ends_with("start dockerd"));
         let refused = unanswered(&DockerApiError::Refused(503, "The swarm does not have a leader".into()));
-        assert_eq!(refused, ["Docker says: The swarm does not have a leader"]);
-        assert!(unanswered(&DockerApiError::Unread("/nodes".into(), "no JSON".into())).is_empty());
-    }
-
-    #[test]
-    fn a_sentence_names_a_few_hosts() {
-        assert_eq!(sentence(&[]), None);
-        let many: Vec<String> = (0..7).map(|n| format!("h{n}")).collect();
-        assert!(sentence(&many).unwrap().contains("h0, h1, h2, h3, h4 and 2 more;"));
+        assert_eq!(refused.unwrap().what, "Docker says: The swarm does not have a leader");
+        assert_eq!(unanswered(&DockerApiError::Unread("/nodes".into(), "no JSON".into())), None);
     }
 }

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use super::api::DockerApiError;
 use super::inspect::ContainerListItem;
 use super::state::DockerDriver;
+use crate::daemon::problem::{ActiveProblem, codes};
 
 /// All stopped containers: `{"status":["exited"]}`.
 const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
@@ -43,7 +44,7 @@ impl DockerDriver {
     }
 
     /// Starts a container if dockerd has given it up. Fails, with the problem, if it cannot get its network.
-    async fn start_given_up(&self, id: &str) -> Result<(), String> {
+    async fn start_given_up(&self, id: &str) -> Result<(), ActiveProblem> {
         // Others may remove or start a container meanwhile.
         let Ok(container) = self.container(id).await else { return Ok(()) };
         let ours = container.networks().any(|id| self.find_network(id).is_some());
@@ -57,12 +58,7 @@ impl DockerDriver {
             Err(DockerApiError::Refused(_, why)) if !why.contains("network") => {
                 tracing::warn!("container {name} stays stopped; start it by hand: Docker says: {why}");
             }
-            Err(e) => {
-                return Err(format!(
-                    "container {name} is stopped, and vxmesh keeps trying to start it ({e}): mend the cause, or run \
-                     `docker update --restart no {name}`"
-                ));
-            }
+            Err(e) => return Err(codes::container_stopped(name, e)),
         }
         Ok(())
     }

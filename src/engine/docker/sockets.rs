@@ -17,6 +17,7 @@ use super::context_socket::ContextSocket;
 use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
 use super::state::{DockerDriver, DockerSocketRole};
 use super::{paths, plugin, proxy};
+use crate::daemon::problem::{ActiveProblem, ProblemSource, codes};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http;
 
@@ -40,7 +41,7 @@ pub(super) fn serve(docker: &Arc<DockerDriver>) {
         let listener = caller.listen(docker);
         tokio::spawn(caller.serve(docker.clone(), listener));
     }
-    docker.control.set_engine_problems(problems(docker));
+    docker.control.report_problems(ProblemSource::Docker, problems(docker));
 }
 
 impl DockerSocketRole {
@@ -64,10 +65,6 @@ impl DockerSocketRole {
             DockerSocketRole::Clients => ContextSocket::open(docker.control.data_dir(), &path)
                 .map(|(listener, socket)| DockerListener::Proxy(listener, socket)),
         };
-        let without = match self {
-            DockerSocketRole::Dockerd(_) => "Docker has no networks of vxmesh",
-            DockerSocketRole::Clients => "Docker's context vxmesh does not work",
-        };
         let problem = listener.as_ref().err().map(|why| {
             let path = path.display();
             let remedy = match why.kind() {
@@ -75,7 +72,10 @@ impl DockerSocketRole {
                 io::ErrorKind::AlreadyExists => "move the file away",
                 _ => "let it write there",
             };
-            format!("{without}: the daemon cannot listen at {path}: {why}; {remedy}")
+            match self {
+                DockerSocketRole::Dockerd(_) => codes::plugin_socket_missing(path, why, remedy),
+                DockerSocketRole::Clients => codes::context_socket_missing(path, why, remedy),
+            }
         });
         let mut known = docker.known();
         known.socket_problems.remove(&self);
@@ -107,19 +107,14 @@ impl DockerSocketRole {
     }
 }
 
-/// Problems with the sockets, a sentence each. Call this periodically: dockerd may create its own socket later, and
+/// Problems with the sockets. Call this periodically: dockerd may create its own socket later, and
 /// [`share`] copies its permissions.
-pub(super) fn problems(docker: &DockerDriver) -> Vec<String> {
-    let mut problems: Vec<String> = docker.known().socket_problems.values().cloned().collect();
+pub(super) fn problems(docker: &DockerDriver) -> Vec<ActiveProblem> {
+    let mut problems: Vec<ActiveProblem> = docker.known().socket_problems.values().cloned().collect();
     let (path, dockerd) = (DockerSocketRole::Clients.path(docker), docker.api.socket());
     let is_ours = !docker.known().socket_problems.contains_key(&DockerSocketRole::Clients);
     if is_ours && let Err(why) = share(&path, dockerd) {
-        problems.push(format!(
-            "only root can use Docker's context vxmesh: {} cannot have the group of {}: {why}; \
-             the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives it",
-            path.display(),
-            dockerd.display()
-        ));
+        problems.push(codes::context_for_root_only(path.display(), dockerd.display(), why));
     }
     problems
 }

@@ -14,6 +14,7 @@ use super::{ids, options};
 use crate::core::compact::CollectBTree;
 use crate::core::tables::{Id, NetworkRecord, NewNetwork};
 use crate::daemon::Control;
+use crate::daemon::problem::ActiveProblem;
 use crate::host::Error;
 
 /// The plug-in's shared state.
@@ -43,11 +44,11 @@ pub(super) struct DockerDriverState {
     /// Why the cluster has refused networks that containers here need, by Docker's ids.
     pub(super) refused: BTreeMap<String, String>,
     /// On the Swarm leader: a problem for each network that the cluster has refused.
-    pub(super) network_problems: Vec<String>,
+    pub(super) network_problems: Vec<ActiveProblem>,
     /// The same for services.
-    pub(super) service_problems: Vec<String>,
+    pub(super) service_problems: Vec<ActiveProblem>,
     /// Why Swarm's networks, services or tasks cannot be listed.
-    pub(super) swarm_failure: Option<String>,
+    pub(super) swarm_failure: Option<ActiveProblem>,
     /// Names that mean different networks here and on other hosts.
     pub(super) conflicting_names: BTreeSet<String>,
     /// The cluster's network that is being created in dockerd.
@@ -56,14 +57,14 @@ pub(super) struct DockerDriverState {
     pub(super) socket_mounters: BTreeMap<u32, String>,
     /// The containers with settings among their labels, by id, each with its networks once they are known.
     pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
-    /// Endpoints whose labels do not hold as they are written, each with its container's id and a sentence.
-    pub(super) label_problems: BTreeMap<Id, (String, String)>,
-    /// Running containers with settings among their labels, but on no network of ours: a sentence by their ids.
-    pub(super) unreached_labels: BTreeMap<String, String>,
-    /// Containers that are to run, and cannot get their networks: a sentence by their ids.
-    pub(super) stopped_containers: BTreeMap<String, String>,
-    /// Why sockets are missing, a sentence each.
-    pub(super) socket_problems: BTreeMap<DockerSocketRole, String>,
+    /// Endpoints whose labels do not hold as they are written, each with its container's id.
+    pub(super) label_problems: BTreeMap<Id, (String, ActiveProblem)>,
+    /// Running containers with settings among their labels, but on no network of ours, by their ids.
+    pub(super) unreached_labels: BTreeMap<String, ActiveProblem>,
+    /// Containers that are to run, and cannot get their networks, by their ids.
+    pub(super) stopped_containers: BTreeMap<String, ActiveProblem>,
+    /// Why sockets are missing.
+    pub(super) socket_problems: BTreeMap<DockerSocketRole, ActiveProblem>,
 }
 
 /// Who connects to a socket.

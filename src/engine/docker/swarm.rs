@@ -21,6 +21,7 @@ use super::state::DockerDriver;
 use crate::core::compact::CollectBTree;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::{EngineServiceState, Id, MAX_NETWORK_ALIASES, Mode, ServiceCreate, ServiceRecord};
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::engine::settings;
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -40,8 +41,6 @@ const STOPPING_TASKS_PATH: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%2
 const MAX_DRAINING_IN_ENTRY: usize = 64;
 /// The most further endpoints that drain. They take three quarters of their extension, and aliases the rest.
 const MAX_DRAINING_IN_EXTENSION: usize = 1500;
-/// How many problems of services `status` names.
-const MAX_SERVICE_PROBLEMS: usize = 5;
 
 /// Virtual IPs by network.
 type ServiceVips = BTreeMap<Id, BTreeSet<IpAddr>>;
@@ -63,9 +62,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
         let failure = followed.err().inspect(|e| tracing::debug!("{e}"));
         failing_since = failure.as_ref().map(|_| failing_since.unwrap_or_else(Instant::now));
         let lasts = failing_since.is_some_and(|since| since.elapsed() >= SWARM_FAILURE_GRACE);
-        docker.known().swarm_failure = failure
-            .filter(|_| lasts)
-            .map(|e| format!("changes of Swarm's networks and services do not reach vxmesh: {e}; see dockerd's log"));
+        docker.known().swarm_failure = failure.filter(|_| lasts).map(codes::swarm_unfollowed);
     }
 }
 
@@ -76,15 +73,6 @@ enum SwarmActivity {
 }
 
 impl DockerDriver {
-    /// What the leader has failed to mirror, a sentence each.
-    pub(super) fn swarm_problems(&self) -> Vec<String> {
-        let known = self.known();
-        let services = known.service_problems.iter().take(MAX_SERVICE_PROBLEMS);
-        let more = known.service_problems.len().checked_sub(MAX_SERVICE_PROBLEMS).filter(|more| *more > 0);
-        let more = more.map(|more| format!("Docker's services have {more} more problems: see the log"));
-        known.swarm_failure.iter().chain(&known.network_problems).chain(services).cloned().chain(more).collect()
-    }
-
     async fn follow_swarm(&self) -> Result<SwarmActivity, DockerApiError> {
         let is_leader = match self.is_leader().await {
             // `problems` reports a dockerd that is away.
@@ -119,19 +107,15 @@ impl DockerDriver {
             let labels = json["Spec"]["Labels"].as_object().into_iter().flat_map(|labels| labels.keys());
             let faults: Vec<String> = faults.into_iter().chain(settings::check_service_labels(labels).err()).collect();
             let name = json["Spec"]["Name"].as_str().unwrap_or_default();
-            problems.extend(faults.iter().map(|fault| format!("service {name} of Docker {fault}")));
+            problems.extend(faults.iter().map(|fault| codes::swarm_service_fault(name, fault)));
         }
         problems.extend(self.remove_services_except(listed).await);
-        let mut known = self.known();
-        // `status` logs the first ones itself.
-        let unlisted = problems.iter().skip(MAX_SERVICE_PROBLEMS);
-        unlisted.filter(|new| !known.service_problems.contains(new)).for_each(|new| tracing::warn!("{new}"));
-        known.service_problems = problems;
+        self.known().service_problems = problems;
         Ok(progress)
     }
 
     /// Removes the services that Swarm no longer has. Returns the problems.
-    async fn remove_services_except(&self, listed: BTreeSet<Id>) -> Vec<String> {
+    async fn remove_services_except(&self, listed: BTreeSet<Id>) -> Vec<ActiveProblem> {
         let mut problems = Vec::new();
         for (id, name) in self.control.service_names() {
             let control = self.control.clone();
@@ -139,7 +123,7 @@ impl DockerDriver {
                 && !listed.contains(&id)
                 && let Err(e) = blocking(move || control.remove_service(&id.to_string())).await
             {
-                problems.push(format!("service {name}, which Docker has removed, keeps its ports and addresses: {e}"));
+                problems.push(codes::swarm_service_stays(name, e));
             }
         }
         problems

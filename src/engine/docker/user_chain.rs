@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use crate::core::tables::ListenSocket;
+use crate::daemon::problem::{ActiveProblem, codes};
 use crate::host::iptables;
 
 const DOCKER_USER_CHAIN: &str = "DOCKER-USER";
@@ -78,9 +79,9 @@ pub(crate) fn notes() -> Vec<String> {
     notes
 }
 
-/// For `status`: a sentence for each of these sockets that DOCKER-USER would close, and INPUT leaves open. Each comes
+/// For `status`: a problem for each of these sockets that DOCKER-USER would close, and INPUT leaves open. Each comes
 /// with its port in the container.
-pub(super) fn problems(tables: &[FilterTable], open: &BTreeSet<(ListenSocket, u16)>) -> Vec<String> {
+pub(super) fn problems(tables: &[FilterTable], open: &BTreeSet<(ListenSocket, u16)>) -> Vec<ActiveProblem> {
     let problem = |(socket, target): &(ListenSocket, u16)| {
         let program = if socket.at.is_ipv4() { "iptables" } else { "ip6tables" };
         let protocol = if socket.udp { "udp" } else { "tcp" };
@@ -88,9 +89,7 @@ pub(super) fn problems(tables: &[FilterTable], open: &BTreeSet<(ListenSocket, u1
         tables.iter().find(|table| table.program == program)?.problem(port)
     };
     let reachable = open.iter().filter(|(socket, _)| !socket.at.ip().is_loopback());
-    let mut problems: Vec<String> = reachable.filter_map(problem).take(MAX_FIREWALL_FINDINGS).collect();
-    problems.dedup();
-    problems
+    reachable.filter_map(problem).take(MAX_FIREWALL_FINDINGS).collect()
 }
 
 impl FilterTable {
@@ -119,7 +118,7 @@ impl FilterTable {
         rules
     }
 
-    fn problem(&self, port: OpenPort) -> Option<String> {
+    fn problem(&self, port: OpenPort) -> Option<ActiveProblem> {
         let OpenPort { protocol, published, target } = port;
         let input = self.reachable("INPUT", |rule| rule.concerns(protocol, published, published));
         let naming = || input.iter().filter(|rule| rule.has(&PORT_MATCHES));
@@ -135,12 +134,8 @@ impl FilterTable {
             |rule: &FilterRule| !rule.has(&FORWARD_MATCHES) && rule.concerns(protocol, published, published);
         let closing = self.closing_rules(|rule| rule.concerns(protocol, published, target));
         let missed = closing.into_iter().find(|rule| !(jumps && is_portable(rule)))?;
-        Some(format!(
-            "port {published}/{protocol} is open despite the rule `{}`, because Docker's chain {DOCKER_USER_CHAIN} \
-             does not apply to ports that vxmesh opens: run `{}`",
-            missed.text(),
-            missed.for_input(self.program, protocol, &published.to_string(), is_portable(missed))
-        ))
+        let command = missed.for_input(self.program, protocol, &published.to_string(), is_portable(missed));
+        Some(codes::docker_user_missed(format!("{published}/{protocol}"), missed.text(), command))
     }
 }
 
@@ -251,7 +246,7 @@ mod tests {
     fn advice(rules: &[&str]) -> Option<String> {
         let table = FilterTable::parse("iptables", &rules.join("\n"));
         let problem = table.problem(OpenPort { protocol: "tcp", published: 8080, target: 80 })?;
-        Some(problem.rsplit('`').nth(1)?.replace("iptables -I INPUT -p tcp --dport 8080 ", ""))
+        Some(problem.what.rsplit('`').nth(1)?.replace("iptables -I INPUT -p tcp --dport 8080 ", ""))
     }
 
     const STRANGERS: &str = "-A DOCKER-USER ! -s 192.0.2.0/24 -i eth0 -j DROP";

@@ -1,0 +1,435 @@
+//! The table of problems. `docs/reference/problem-codes.md` is generated from it.
+//!
+//! Rows are grouped by their `kind`, which is released: a row never moves to another. A row is
+//! `code[object](arguments) after N s unless causes => "sentence: remedy"`; [`ProblemCode`] explains the parts.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use crate::core::connections::{MAX_RECORDS_PER_CONTAINER, MAX_RECORDS_PER_HOST};
+use crate::core::dns::forward::{MAX_PENDING_QUERIES, MAX_PENDING_QUERIES_PER_CLIENT};
+use crate::core::limits::bounds::{
+    CONGESTION_PERCENT, CONTAINER_BROADCAST_RATE, GATEWAY_QUERY_RATE, MAX_FDB_ENTRIES, MAX_FLOWS,
+    MAX_NAMES_PER_OPENED_ADDRESS, MAX_OPENED_ADDRESSES, MAX_RETURN_PATHS, MAX_SHARED_ADDRESSES, NETWORK_BROADCAST_RATE,
+    NEW_FLOW_RATE,
+};
+
+/// A row of the table.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ProblemCode {
+    pub(crate) name: &'static str,
+    /// [`Problem::kind`](crate::api::Problem::kind).
+    pub(crate) kind: &'static str,
+    /// What the object is, such as `node`. Empty if there is none.
+    pub(super) object: &'static str,
+    /// How long the problem must last before anybody is told.
+    pub(super) delay: Duration,
+    /// The problems that explain this one, and are shown in its place. A name stands for all codes that begin with it.
+    /// If both problems are about a node, say, it must be the same one.
+    pub(super) causes: &'static [&'static str],
+    /// `status` shows it, and the log does not: it is a stage of ordinary operation.
+    pub(super) is_quiet: bool,
+}
+
+/// A problem of this moment. Its identity is its code and its object, so the other arguments may change while it lasts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ActiveProblem {
+    pub(crate) code: &'static ProblemCode,
+    pub(crate) object: Option<String>,
+    /// The code's sentence, with the arguments.
+    pub(crate) what: String,
+}
+
+macro_rules! problems {
+    ($($kind:literal { $(
+        $(#[doc = $note:literal])*
+        $code:ident $([$object:ident])? ($($argument:ident),*) $(after $delay:literal s)? $(unless $($cause:ident)|+)?
+        $(, $quiet:ident)? => $sentence:literal;
+    )* })*) => {
+        $($($(#[doc = $note])*
+        pub(crate) fn $code($($object: impl Display,)? $($argument: impl Display),*) -> ActiveProblem {
+            const CODE: ProblemCode = ProblemCode {
+                name: stringify!($code),
+                kind: $kind,
+                object: stringify!($($object)?),
+                delay: Duration::from_secs(0 $(+ $delay)?),
+                causes: &[$($(stringify!($cause)),+)?],
+                is_quiet: !stringify!($($quiet)?).is_empty(),
+            };
+            ActiveProblem { code: &CODE, object: None$(.or(Some($object.to_string())))?, what: format!($sentence) }
+        })*)*
+
+        /// Each problem with the names of its arguments for values, and its note.
+        #[cfg(test)]
+        pub(super) fn all() -> Vec<(ActiveProblem, &'static str)> {
+            let value = |name: &str| format!("<{name}>");
+            vec![$($((
+                $code($(value(stringify!($object)),)? $(value(stringify!($argument))),*),
+                concat!($($note),*),
+            ),)*)*]
+        }
+    };
+}
+
+problems! {
+    "address" {
+        address_missing[address](why) => "other hosts cannot reach this one: {why}";
+        address_taken[address](mac) => "the machine with MAC {mac} has this host's address {address} too, and gets its \
+            packets: give one of the two another address";
+        address_shared[node](address) => "node {node} has this host's address {address} too, so frames for one of the \
+            two reach the other: give one of them another address, or start their daemons with an --advertise that \
+            differs";
+        name_shared[id](name) => "node {id} is named {name} as this one is: start one of the two daemons with another \
+            --name";
+        /// Another host has a copy of the data directory, or may have one. This host gives out no addresses meanwhile.
+        identity_shared(notice) => "{notice}";
+    }
+    "cluster" {
+        cluster_sought(), quiet => "this host looks for its cluster";
+        /// The hosts of `join` do not answer or have another token, or the token's file cannot be read.
+        cluster_awaited(why) => "{why}";
+        /// Another host has removed this one. `vxmesh cluster leave` starts afresh.
+        host_removed(notice) => "{notice}";
+        // The decision has no quorum that could be verified, and a compromised member could say the same.
+        unreached_disowns[node]() => "node {node} says that this host was removed, as by `vxmesh cluster recover`: if \
+            `vxmesh node ls` there agrees, run `vxmesh cluster leave` here, and join again";
+        history_missed() => "this host has missed removals that the cluster has forgotten since, and cannot catch up: \
+            run `vxmesh cluster leave --force` here, and join again";
+        records_left_out(count, kind, refusal) => "this version left out {count} stored records, one of them among the \
+            {kind} ({refusal}): create them again with shorter names and labels, or report this";
+        no_public_member() => "all members are behind NAT, so none reaches another: start one that the others can \
+            reach without --behind-nat, and run `vxmesh cluster join` with its address on the others";
+        voters_away(voters, away) => "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove \
+            hosts: bring back {away}, or have another host in the cluster to vote instead";
+        voters_new(voters, new) => "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove \
+            hosts, because new hosts ({new}) vote only after a day: until then, take a voter out by `vxmesh cluster \
+            leave` only";
+        ranges_unsettled(nodes, command) => "address ranges of removed nodes cannot be used again before these nodes \
+            answer: {nodes}; start their daemons, or remove them too with {command}";
+        clone_found[address]() => "the host at {address} has a copy of this host's data directory: a host that starts \
+            with a copy becomes a node of its own";
+        clone_renamed[address](count) => "this host has a copy of the data directory of the host at {address}: it is a \
+            new node now, and {count} of its endpoints are to be attached again";
+    }
+    "config" {
+        config_refused(why) => "the daemon runs with its old settings, and would not start with the new ones: {why}; \
+            then send SIGHUP again";
+    }
+    "disk" {
+        disk_full[directory]() => "the disk of {directory} is full, so changes are refused, and other hosts hear \
+            nothing new of this one: make room there";
+        disk_unwritable[directory]() unless disk_full => "changes cannot be written to {directory}, so other hosts \
+            hear nothing new of this one: see whether the disk is read-only or broken";
+        directory_exposed[directory](command) => "other users of this host can write to {directory}, which has the \
+            keys of this host and the cluster: run `{command}`";
+        commit_lost[directory]() => "the last change before this start was damaged in {directory}, and is lost unless \
+            another host has it: check the disk and your latest changes, such as `vxmesh policy ls`, and restart the \
+            daemon to end this notice";
+    }
+    "dns" {
+        gateway_query_rate[container]() => "DNS queries of {container} to its gateway are dropped above \
+            {GATEWAY_QUERY_RATE} a second: let it cache the answers";
+        queries_over_limit() => "DNS queries for outside names fail, because {MAX_PENDING_QUERIES_PER_CLIENT} of one \
+            container or {MAX_PENDING_QUERIES} of all already wait for an answer: give the daemon a faster resolver \
+            with --dns";
+        query_queue_overflow() => "DNS queries to gateways are dropped, because the daemon does not keep up: let the \
+            clients cache the answers";
+        resolvers_silent() unless address_missing => "containers cannot resolve outside names, because no upstream \
+            resolver answers: check this host's /etc/resolv.conf, or give the daemon --dns";
+    }
+    "encryption" {
+        frames_without_session() unless address | silent | unreached | data_port | no_session => "frames of encrypted \
+            networks, or of hosts behind NAT, are dropped, because there is no session with another host: `vxmesh \
+            status --all` names the host and the reason";
+    }
+    "endpoint" {
+        interface_unopened[endpoint](why) => "endpoint {endpoint} has no network until its interface can be opened: \
+            {why}";
+        interface_refuses[container]() => "frames for {container} are dropped, because its interface takes \
+            none: set the interface up, or detach the container; for a VM, see whether it is paused or lacks CPU time";
+        namespace_unseen[endpoint](why) => "endpoint {endpoint} is kept, but {why}";
+        subnet_routes_missing[endpoint](why) => "endpoint {endpoint} may not reach the other subnets of its network: \
+            {why}; see whether its interface is up and has its addresses";
+        /// DNS cannot be set up in the container.
+        dns_missing[endpoint](why) => "endpoint {endpoint}: {why}";
+        packets_without_rules[container]() unless rules_missing => "packets of {container} are dropped, \
+            because its rules have not reached this host: see whether `vxmesh node ls` shows all hosts as up";
+        endpoint_orphaned[endpoint](network) => "endpoint {endpoint} has no network, since this host's state is older: \
+            attach its container to {network} again, or remove it with `vxmesh detach {endpoint}`";
+        endpoint_cut_off[endpoint](why) => "endpoint {endpoint} has lost its network while this host was away ({why}): \
+            attach the container again";
+        endpoint_id_taken[endpoint](node, id, holder) => "endpoint {endpoint} on node {node} has the id {id} of an \
+            endpoint on node {holder}, and is out of reach: attach its container anew, or cut the node off and remove \
+            it with `vxmesh node rm {node}` if somebody has broken into it";
+        endpoint_namesakes[endpoint](other, network) => "endpoints {other} and {endpoint} of network {network} have \
+            the same name in DNS, which ignores case, so that clients of one reach the other: attach one of them again \
+            with another name";
+        reattach_refused[endpoint](why) => "endpoint {endpoint} cannot come back to its container: {why}";
+        reattach_without_rules[endpoint](why) => "endpoint {endpoint} lacks the rules that it had before version 0.2 \
+            ran here: {why}";
+    }
+    "engine" {
+        docker_away(failure) => "{failure}: containers cannot start until it does; start dockerd";
+        /// dockerd answers with an error, for example because the swarm has no leader.
+        docker_refuses(failure) => "{failure}";
+        plugin_missing(plugin) => "Docker's Swarm has no plug-in {plugin} on this host: run `vxmesh install docker`";
+        plugin_socket_missing[path](why, remedy) => "Docker has no networks of vxmesh: the daemon cannot listen at \
+            {path}: {why}; {remedy}";
+        context_socket_missing[path](why, remedy) => "Docker's context vxmesh does not work: the daemon cannot listen \
+            at {path}: {why}; {remedy}";
+        context_for_root_only[path](dockerd, why) => "only root can use Docker's context vxmesh: {path} cannot have \
+            the group of {dockerd}: {why}; the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives \
+            it";
+        context_mount_dead[container]() => "container {container} has mounted an earlier socket of Docker's context \
+            vxmesh, which no longer answers: run `docker restart {container}`";
+        swarm_unfollowed(why) unless docker_away | docker_refuses => "changes of Swarm's networks and services do not \
+            reach vxmesh: {why}; see dockerd's log";
+        swarm_strangers(hosts) => "hosts of Docker's swarm are not in this cluster, so their containers are on no \
+            network of vxmesh: {hosts}; run there what `vxmesh install docker` prints here";
+        swarm_network_refused[network](why) => "network {network} of Docker carries no containers: {why}";
+        swarm_network_misnamed[network](why) => "network {network} of Docker has another name here: {why}";
+        swarm_network_stays(why) => "a network that Docker has removed keeps its subnet: {why}";
+        /// The service is not balanced, has ports that stay closed, or has a wrong label.
+        swarm_service_fault[service](fault) => "service {service} of Docker {fault}";
+        swarm_service_stays[service](why) => "service {service}, which Docker has removed, keeps its ports and \
+            addresses: {why}";
+        overlay_left_behind[network]() => "network {network} still has Docker's own overlay driver, though its stack \
+            was deployed in the context vxmesh: give the network another `name:` in the stack's file, and deploy it \
+            again";
+        network_created_twice[network]() => "network {network} of this host's Docker is not the network {network} of \
+            other hosts, which was created at the same moment: remove its containers here, and start them again";
+        network_label_wrong[network](why) => "network {network}: {why}";
+        docker_user_missed[port](rule, command) => "port {port} is open despite the rule `{rule}`, because Docker's \
+            chain DOCKER-USER does not apply to ports that vxmesh opens: run `{command}`";
+        container_stopped[container](why) => "container {container} is stopped, and vxmesh keeps trying to start it \
+            ({why}): mend the cause, or run `docker update --restart no {container}`";
+        container_undescribed[container](why) => "container {container} lacks its names, labels and rules: {why}";
+        labels_awaited[endpoint]() => "endpoint {endpoint} has no network until dockerd tells its container's labels, \
+            which may have rules: see whether `docker ps` answers";
+        labels_refused[container](why) => "container {container} has no network, because its labels cannot be \
+            applied: {why}";
+        labels_unread[container]() => "container {container} runs without its labels, and any rules among them: see \
+            why `podman generate spec {container}` fails, and restart the container";
+        labels_too_many[container](key) => "container {container} has too many labels, so rules do not see {key}: give \
+            it fewer";
+        label_of_image[container](key) => "container {container} has the label {key} from its image, which cannot \
+            widen the network's rules: give the container a label of its own, or take this one out of the image";
+        label_without_network[container](key) => "container {container} is on no network of vxmesh, so its label {key} \
+            does nothing: run it with --network";
+        /// A program that embeds the daemon has reported it.
+        engine_reported(sentence) => "{sentence}";
+    }
+    "limit" {
+        /// The cluster's tables are nearly full.
+        tables_nearly_full(warning) => "{warning}";
+        entries_without_room() => "some networks, services or containers of other hosts are unknown here, because the \
+            cluster's tables are full: remove unused ones; `vxmesh status --all` shows whose are refused";
+        broadcast_rate[container]() => "broadcast and multicast of {container} are dropped above \
+            {CONTAINER_BROADCAST_RATE} frames a second, or {NETWORK_BROADCAST_RATE} for its whole network: send fewer, \
+            or use unicast";
+        flow_rate[container]() => "new connections of {container} to services are dropped above \
+            {NEW_FLOW_RATE} a second: let it reuse its connections";
+        flow_table_full[container]() => "new connections of {container} to services are dropped, because \
+            this host tracks {MAX_FLOWS} at most: `vxmesh top` shows who has so many";
+        flows_evicted() => "old connections to services are forgotten, because this host tracks {MAX_FLOWS} at most: \
+            `vxmesh top` shows who has so many";
+        flow_without_port[container]() => "new connections of {container} are dropped, because no source \
+            port is free for their backend: reuse connections, or add backends";
+        return_paths_full() => "new connections from this host's programs, or through other hosts' published ports, \
+            are refused, because {MAX_RETURN_PATHS} are open or have ended within a minute: reuse connections, or \
+            publish with mode=host";
+        policy_table_full[container]() => "new connections of {container} are refused, because its policy \
+            needs a record of each, and there are {MAX_RECORDS_PER_CONTAINER} of one container or \
+            {MAX_RECORDS_PER_HOST} of this host at most: `vxmesh top` shows who has so many";
+        opened_addresses_evicted() => "some addresses of allowed names are closed before their time, because \
+            {MAX_OPENED_ADDRESSES} are kept for one container at most, with {MAX_NAMES_PER_OPENED_ADDRESS} names each: \
+            allow their subnets by address";
+        fragments_lost[container]() => "IP fragments of {container} to a service or the outside are dropped, \
+            because their first fragment is missing or long gone: send datagrams that fit the MTU";
+        fdb_full() => "some hosts behind a foreign VTEP are out of reach, because {MAX_FDB_ENTRIES} MACs or addresses \
+            of one VTEP are learned at most: split its network";
+        shared_addresses_full() => "some addresses of --allow-address are out of reach from other subnets and the \
+            outside, because the holders of {MAX_SHARED_ADDRESSES} of them are known at most in one network: let fewer \
+            addresses move between containers, or split the network";
+        relay_rate() => "frames that this host relays between hosts behind NAT are dropped above its --relay-limit: \
+            raise the limit, or see `vxmesh node ls` on those hosts for why they have no direct path";
+        relay_full(limit) => "this host relays for hosts behind NAT, and refuses more than {limit}: add a public \
+            member, or raise LimitNOFILE of the daemon's unit if that is low";
+    }
+    "metrics" {
+        metrics_port_closed(address, why) => "Prometheus cannot read metrics at {address}: {why}; free the port, or \
+            give another --metrics";
+    }
+    "network" {
+        network_mtu_too_large[network](mtu, largest) => "network {network} has an MTU of {mtu}, but the underlay takes \
+            {largest} only: raise the underlay's, or create the network anew";
+        network_vni_taken[network](other, vni) => "networks {network} and {other} have the same VNI, {vni}, so that \
+            nothing of {network} is carried: remove one of them";
+        network_namesakes[network](other) => "networks {other} and {network} have the same name in DNS, which ignores \
+            case: create one of them again with another name";
+        plaintext_caught[network](sent, accepted) => "network {network} is encrypted, and {sent} datagrams of it were \
+            about to leave as plaintext and {accepted} frames to arrive so; they were dropped, but this is a fault of \
+            vxmesh: please report it";
+    }
+    "node" {
+        /// The tests that find the cause have not ended.
+        silent_untested[node]() unless address_missing | address_taken => "node {node} does not answer, and its \
+            containers are out of reach";
+        silent_public[node](if_moved, port, command) => "node {node} does not answer, and its containers are out of \
+            reach: start its daemon{if_moved}, and open TCP and UDP {port}; only if the host is lost for good, remove \
+            it with {command}";
+        silent_hidden[node](command) => "node {node} does not answer, and its containers are out of reach: start its \
+            daemon, and see that it reaches the public members; only if the host is lost for good, remove it with \
+            {command}";
+        // Its silence says nothing about the host, so no removal is advised.
+        silent_without_relay[node]() => "node {node} does not answer, and its containers are out of reach: it is \
+            behind NAT, and no public member answers that could relay";
+        silent_at_same_address[node](other) => "node {node} does not answer, and its containers are out of reach: it \
+            advertises the address of {other}, so if both hosts run, start their daemons with an --advertise that \
+            differs";
+        silent_replaced[node](id, if_attached, command) => "node {node} ({id}) has lost its state, and is a new node \
+            at the same address: {if_attached}remove the old one with {command}";
+        unreached_refuses[node]() => "node {node} runs, but takes no part in the cluster, and its containers are out \
+            of reach: see `vxmesh status` there";
+        data_port_closed_to[node](port, host, if_silent, if_old) => "UDP {port} from {host} to {node} does not arrive, \
+            and their containers cannot reach each other: {if_silent}open the port in firewalls and security \
+            groups{if_old}";
+        data_port_closed_from[node](port, host, if_silent, if_old) => "UDP {port} from {node} to {host} does not \
+            arrive, and their containers cannot reach each other: {if_silent}open the port in firewalls and security \
+            groups{if_old}";
+        path_narrow[node]() => "large packets do not arrive at {node}, and containers use smaller ones: `vxmesh ping \
+            {node}` shows the size that passes, and what to repair";
+        no_session[node]() => "there is no encrypted session with node {node}, so its containers on encrypted networks \
+            are out of reach: `vxmesh node inspect {node}` says why";
+        // A relay that restarts, or has not heard of a new member yet, is no problem.
+        relay_keeps_no_connection[node](why, port) after 5 s => "node {node} keeps no connection of this host, so it \
+            cannot relay requests to it ({why}): see that TCP {port} of {node} is open, and `vxmesh status` there";
+        node_claims_address[node](address, holder) => "node {node} says that it has the address {address}, which is \
+            node {holder}'s, so containers on {node} are out of reach: give {node} an address of its own and name it \
+            with --advertise, or cut it off and remove it with `vxmesh node rm {node}` if somebody has broken into it";
+        node_namesakes[node](other) => "nodes {other} and {node} have names that differ only in case: start the daemon \
+            of one of them with another --name";
+        node_too_old[node](release, level) => "node {node} runs vxmesh {release}, which cannot read the cluster's \
+            tables any more: install vxmesh {level} or later there";
+    }
+    "outside" {
+        edge_missing(why) => "containers cannot reach the outside: {why}";
+        edge_starting() unless edge_missing | egress_closed => "packets to the outside are dropped, because the edge \
+            process has not started yet: see the log";
+        edge_stopped(pid) => "connections between containers and the outside stand still, because the edge process is \
+            stopped: \"kill -CONT {pid}\" lets it go on";
+        edge_hangs(command) unless edge_stopped => "connections between containers and the outside stand still, \
+            because the edge process does not respond: see whether it is frozen or lacks CPU time; {command} resets \
+            them, and the daemon starts a new process";
+        edge_behind() unless edge_stopped | edge_hangs => "new connections to the outside are dropped, because the \
+            edge process does not keep up: see whether vxmesh-edge lacks CPU time, and `vxmesh top` for who opens so \
+            many";
+        edge_outdated(version, harm, count, pid), quiet => "the edge process still runs vxmesh {version}{harm}: it is \
+            renewed when its {count} connections between containers and the outside have ended; \"kill {pid}\" ends \
+            them and renews it at once";
+        egress_closed(why) => "containers cannot reach the outside for now: {why}";
+        egress_quota[container]() => "container {container} has too many connections with the outside, so its new ones \
+            are dropped: see what it connects to";
+        edge_tcp_quota[user](limit) => "{user} has most of the {limit} connections with the outside that this host \
+            allows, so new ones are refused: more memory or open files (LimitNOFILE) allow more";
+        edge_udp_quota[user](limit) => "{user} has most of the {limit} UDP flows with the outside that this host's \
+            memory allows, so the longest silent ones end early";
+        port_closed[port](why) => "published port {port} is closed on this host: {why}";
+        ports_closed[ports](why) => "published ports {ports} are closed on this host: {why}";
+        port_published_twice[port](why) => "published port {port} is closed: {why}";
+        host_interface_missing(why) => "programs of this host cannot reach containers: {why}";
+        host_routes_failed(why) => "programs of this host cannot reach all containers: {why}";
+        host_route_left_out[subnet](why) => "programs of this host cannot reach containers in {subnet}: {why}";
+        ingress_short_of_ports() => "clients of published ports are refused, because no source port is free for their \
+            address: let them reuse connections";
+        egress_short_of_ports() => "new connections to the outside fail, because this host has no free source port or \
+            address: widen net.ipv4.ip_local_port_range, or reuse connections";
+        egress_short_of_privileged_ports() => "new connections to the servers of --allow-privileged-ports fail, \
+            because this host has no free source port below 1024: see `vxmesh flows` for who opens so many";
+        edge_short_of_files() => "new connections with the outside fail, because the edge process cannot open more \
+            files: raise LimitNOFILE of the unit, or fs.file-max";
+        edge_short_of_memory() => "new connections with the outside fail, because the kernel has no memory for their \
+            sockets: free memory, or raise net.ipv4.tcp_mem and fs.epoll.max_user_watches";
+        edge_receive_buffer_full() => "UDP to or from the outside is dropped, because the edge process's receive \
+            buffer overflows: see whether vxmesh-edge lacks CPU time, or raise net.core.rmem_max for bursts";
+        edge_send_buffer_full() => "UDP to the outside is dropped, because this host's link does not take it fast \
+            enough: `vxmesh top` shows who sends most; raise net.core.wmem_max for bursts";
+        egress_firewalled() => "UDP to the outside is dropped by this host's firewall: check its output rules, and \
+            whether net.netfilter.nf_conntrack_max is reached";
+        edge_without_icmp() => "pings to the outside are dropped, because the edge process has no ICMP socket: give \
+            the daemon CAP_NET_RAW, or set the sysctl net.ipv4.ping_group_range to \"0 2147483647\"";
+    }
+    "overload" {
+        underlay_full() => "over {CONGESTION_PERCENT} % of the frames to other hosts are dropped, because the \
+            underlay's link is full: `vxmesh top` shows who sends most";
+        // Only root's sockets may exceed that sysctl.
+        overload_by_hosts() unless worker_stalled => "over {CONGESTION_PERCENT} % of the frames from other hosts are \
+            dropped, because this host cannot keep up: give the daemon more CPU time or --workers; `vxmesh top` shows \
+            who sends most; without root, raise net.core.rmem_max and restart the daemon";
+        overload_by_endpoint[endpoint](sort) unless worker_stalled => "over {CONGESTION_PERCENT} % of the frames that \
+            {sort} {endpoint} sends are dropped, because this host cannot keep up: give the daemon more CPU time or \
+            --workers; `vxmesh top` shows who sends most";
+        overload_within(which) unless worker_stalled => "over {CONGESTION_PERCENT} % of the frames {which} are \
+            dropped, because this host cannot keep up: give the daemon more CPU time or --workers; `vxmesh top` shows \
+            who sends most";
+    }
+    "policy" {
+        rules_missing[subject]() => "rules of {subject} have not reached this host, or need a later vxmesh, so its \
+            containers here can begin and accept nothing: see `vxmesh node ls` for hosts that are down or newer";
+        rules_unknown(nodes) => "containers on {nodes} obey no rules, because vxmesh is too old there: upgrade it";
+        bypass_by_network[container](ruled, open) => "container {container} can get around the rules that it has on \
+            network {ruled}, by network {open}: give it rules of its own with `vxmesh policy allow {container} TARGET` \
+            (`any`, if that is meant), or take it off {open}";
+        bypass_by_interface[container](interface, limit, remedy) => "container {container} has another interface, \
+            {interface}, which its {limit} cannot cover: {remedy}";
+        bypass_by_port[container](port, although) => "Podman without root opens port {port} of container {container} \
+            on this host {although}: run it without -p, or publish the port at 127.0.0.1";
+    }
+    "service" {
+        services_idle[services](names) => "no endpoint of {names} takes traffic: `vxmesh service inspect` says why";
+        service_namesakes[service](id, other) => "services {id} and {other} are both called {service}: remove one of \
+            them by its id";
+        vip_taken[service](address, network, holder) => "virtual IP {address} of service {service} on network \
+            {network} is {holder}: remove one of the two";
+    }
+    "traffic" {
+        flows_incomplete[containers](names) => "`vxmesh flows` lacks connections of {names}, because a container has \
+            {MAX_RECORDS_PER_CONTAINER} at most there, and a host {MAX_RECORDS_PER_HOST}; they work, and `vxmesh top` \
+            shows who has so many";
+        flow_log_unwritable(path, why) => "connections cannot be written to {path}: {why}; fix that, or give another \
+            --flow-log";
+        flow_log_behind(path) unless flow_log_unwritable => "{path} lacks connections, which end faster than they can \
+            be written: `vxmesh top` shows whose they are";
+    }
+    "underlay" {
+        send_refused() unless address_missing => "the kernel refuses to send datagrams to another host: check this \
+            host's link, routes and outgoing firewall; `vxmesh ping HOST` tests a path";
+        unreached_other_interface[node](interface, address) => "node {node} does not answer, and the route to it \
+            leaves by {interface}, while this host advertises {address}: start this daemon with --advertise \
+            {interface}, and the others likewise";
+        unreached_other_family[node](address, own) => "node {node} advertises {address} and this host {own}, but the \
+            hosts of a cluster need addresses of one family: start one of the two daemons with another --advertise";
+        unreached_at_its_address[node](address, remedy) => "node {node} runs, but does not answer at its advertised \
+            address {address}: {remedy}";
+        unreached_at_own_address[node](address, remedy) => "node {node} cannot reach this host at its advertised \
+            address {address}: {remedy}";
+        /// The node sees this host at another address than the advertised one.
+        unreached_translated[node](finding) => "node {node} {finding}";
+        unreached_maybe_translated[node](address, remedy, port) => "node {node} answers by TCP but not by UDP, and has \
+            a public address while this host advertises the private {address}: if this host is behind NAT, {remedy} \
+            (--behind-nat needs 0.3 on all members); otherwise open UDP {port} in both directions";
+        unreached_gossip_blocked[node](port, host) => "UDP {port} between {host} and {node} does not arrive, although \
+            TCP does, so the two cannot gossip: open the port in both directions, in firewalls and security groups";
+        unreached_link_blocked[node](port, host) => "UDP {port} between {host} and {node} does not pass, although TCP \
+            does, and frames of a host behind NAT need it: let UDP out at its router, and open UDP {port} at the \
+            public members";
+        unreached_not_parked[node]() => "node {node} runs behind NAT, but keeps no connection to a relay, so it takes \
+            no requests: see `vxmesh status` there";
+        unreached_other_data_port[node](port, own) => "node {node} has the data port {port} and this host {own}, so \
+            their containers cannot reach each other: start all daemons with the same --data-port";
+    }
+    "worker" {
+        worker_stalled[worker](harm) => "worker {worker} stands still, so {harm}: restart the daemon unless systemd's \
+            watchdog does, and see `dmesg` if it happens again";
+    }
+}

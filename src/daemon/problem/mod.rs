@@ -1,0 +1,18 @@
+//! What `status`, the log and the metrics call a problem.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | [`codes`] | the table of all problems, with a function for each that makes an [`ActiveProblem`] |
+//! | `registry` | keeps what tasks have reported, knows each problem's age, and chooses those to show |
+//!
+//! A problem that follows from the daemon's state is found anew in each scan (`daemon::problem_scan`). One that only a
+//! task can see is reported to the registry.
+
+pub(crate) mod codes;
+mod registry;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use self::codes::ActiveProblem;
+pub(super) use self::registry::ProblemRegistry;
+pub(crate) use self::registry::ProblemSource;

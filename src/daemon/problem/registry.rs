@@ -1,0 +1,165 @@
+//! The problems that tasks have reported, the age of all problems, and which of them `status` and the log name.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use super::codes::ActiveProblem;
+use crate::api;
+
+/// How long a problem lasts before it is logged. Shorter problems heal by themselves, such as a
+/// service whose only endpoint is replaced.
+const PROBLEM_LOG_DELAY: Duration = Duration::from_millis(1500);
+/// Further problems are logged by the next scans.
+const MAX_LOGGED_PER_SCAN: usize = 100;
+/// How many problems of one code `status` names.
+const MAX_LISTED_PER_CODE: usize = 10;
+/// How long `status` names an incident.
+const INCIDENT_LIFETIME: Duration = Duration::from_secs(10);
+const MAX_INCIDENTS: usize = 256;
+
+/// A task that reports problems.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ProblemSource {
+    Address,
+    Config,
+    DataDirectory,
+    VanishedSandboxes,
+    SubnetRoutes,
+    OtherInterfaces,
+    Edge,
+    Docker,
+    /// A program that uses vxmesh as a library.
+    Embedder,
+    Metrics,
+    Counters,
+    TapQueues,
+}
+
+/// The code, the object, and a number that tells problems with the same two apart.
+type ProblemKey = (&'static str, Option<String>, usize);
+
+#[derive(Debug)]
+struct KnownProblem {
+    since: Instant,
+    /// The latest sentence, once the log has named the problem.
+    logged: Option<String>,
+}
+
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct ProblemRegistry {
+    reported: BTreeMap<ProblemSource, Vec<ActiveProblem>>,
+    /// Each incident, and when it has happened last.
+    incidents: BTreeMap<ProblemKey, (ActiveProblem, Instant)>,
+    /// What the last scan has found.
+    known: BTreeMap<ProblemKey, KnownProblem>,
+}
+
+/// The sentences of problems that have begun or ended, for the log.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(in crate::daemon) struct ProblemChanges {
+    pub(in crate::daemon) begun: Vec<String>,
+    pub(in crate::daemon) ended: Vec<String>,
+}
+
+impl ProblemRegistry {
+    /// Replaces the problems of a source.
+    pub(in crate::daemon) fn report(&mut self, source: ProblemSource, problems: Vec<ActiveProblem>) {
+        self.reported.insert(source, problems);
+    }
+
+    pub(in crate::daemon) fn of(&self, source: ProblemSource) -> &[ActiveProblem] {
+        self.reported.get(&source).map_or(&[], Vec::as_slice)
+    }
+
+    /// Notes something that has happened, and whose end nobody will report. Returns whether to log it.
+    pub(in crate::daemon) fn note_incident(&mut self, problem: ActiveProblem, now: Instant) -> bool {
+        let key = (problem.code.name, problem.object.clone(), 0);
+        if self.incidents.len() >= MAX_INCIDENTS && !self.incidents.contains_key(&key) {
+            return false;
+        }
+        let known = self.known.entry(key.clone()).or_insert(KnownProblem { since: now, logged: None });
+        let is_new = known.logged.replace(problem.what.clone()).is_none();
+        self.incidents.insert(key, (problem, now));
+        is_new
+    }
+
+    /// Takes the result of a scan of the state.
+    pub(in crate::daemon) fn follow(&mut self, found: Vec<ActiveProblem>, now: Instant) -> ProblemChanges {
+        self.incidents.retain(|_, (_, at)| now < *at + INCIDENT_LIFETIME);
+        let all = self.with_reported(found);
+        let (mut before, mut changes) = (std::mem::take(&mut self.known), ProblemChanges::default());
+        for (key, _) in &all {
+            let known = before.remove(key).unwrap_or(KnownProblem { since: now, logged: None });
+            self.known.insert(key.clone(), known);
+        }
+        // A problem that its cause hides is not over.
+        changes.ended = before.into_values().filter_map(|known| known.logged).collect();
+        for (key, problem, age) in self.visible(all, now) {
+            let Some(KnownProblem { logged, .. }) = self.known.get_mut(&key) else { continue };
+            let is_due = age >= PROBLEM_LOG_DELAY && !problem.code.is_quiet && logged.is_none();
+            if is_due && changes.begun.len() < MAX_LOGGED_PER_SCAN {
+                changes.begun.push(problem.what.clone());
+                *logged = Some(problem.what);
+            } else if logged.is_some() {
+                *logged = Some(problem.what);
+            }
+        }
+        changes
+    }
+
+    /// The problems for `status`. `found` are those that follow from the state.
+    pub(in crate::daemon) fn list(&self, found: Vec<ActiveProblem>, now: Instant) -> Vec<api::Problem> {
+        let visible = self.visible(self.with_reported(found), now);
+        let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+        visible.iter().for_each(|(_, problem, _)| counts.entry(problem.code.name).or_default().1 += 1);
+        let mut listed = Vec::new();
+        for (_, ActiveProblem { code, object, what }, age) in visible {
+            let (seen, all) = counts.entry(code.name).or_default();
+            *seen += 1;
+            let more = all.saturating_sub(MAX_LISTED_PER_CODE);
+            let (what, object) = match seen.saturating_sub(MAX_LISTED_PER_CODE) {
+                0 => (what, object),
+                1 if more == 1 => (what, object),
+                1 => (format!("{more} more problems like the last one: the daemon's log names them"), None),
+                _ => continue,
+            };
+            listed.push(api::Problem { what, seconds: age.as_secs(), kind: code.kind.to_owned(), object });
+        }
+        listed
+    }
+
+    /// Adds what tasks have reported, and gives each problem its key. Repetitions are left out.
+    fn with_reported(&self, mut all: Vec<ActiveProblem>) -> Vec<(ProblemKey, ActiveProblem)> {
+        all.extend(self.incidents.values().map(|(problem, _)| problem).cloned());
+        all.extend(self.reported.values().flatten().cloned());
+        let mut sentences: BTreeMap<(&str, Option<String>), BTreeSet<String>> = BTreeMap::new();
+        let keyed = |problem: ActiveProblem| {
+            let alike = sentences.entry((problem.code.name, problem.object.clone())).or_default();
+            let key = (problem.code.name, problem.object.clone(), alike.len());
+            alike.insert(problem.what.clone()).then_some((key, problem))
+        };
+        all.into_iter().filter_map(keyed).collect()
+    }
+
+    /// The problems that have outlasted their delay, and that no other one explains, each with its age.
+    fn visible(
+        &self,
+        all: Vec<(ProblemKey, ActiveProblem)>,
+        now: Instant,
+    ) -> Vec<(ProblemKey, ActiveProblem, Duration)> {
+        let age = |key| self.known.get(&key).map_or(Duration::ZERO, |known| now.saturating_duration_since(known.since));
+        let aged = all.into_iter().map(|(key, problem)| (key.clone(), problem, age(key)));
+        let mut lasting: Vec<_> = aged.filter(|(_, problem, age)| *age >= problem.code.delay).collect();
+        let mut causes: BTreeMap<(&str, &str), BTreeSet<Option<String>>> = BTreeMap::new();
+        for (_, ActiveProblem { code, object, .. }, _) in &lasting {
+            causes.entry((code.name, code.object)).or_default().insert(object.clone());
+        }
+        lasting.retain(|(_, ActiveProblem { code, object, .. }, _)| {
+            !causes.iter().any(|((name, about), objects)| {
+                let is_cause = code.causes.iter().any(|cause| name.starts_with(cause));
+                is_cause && (*about != code.object || objects.contains(object))
+            })
+        });
+        lasting
+    }
+}

@@ -1,0 +1,57 @@
+//! Finds the problems that follow from the daemon's state, for `status` and the log.
+
+use std::time::Instant;
+
+use super::problem::{ActiveProblem, codes};
+use super::state::DaemonState;
+use super::{Control, cluster, restore, seal, service, view};
+use crate::api;
+
+impl Control {
+    /// Logs the problems that have begun or ended.
+    pub(super) fn follow_problems(&self) {
+        let changes = {
+            let mut state = self.lock();
+            state.served = service::view::served(&state, self.now());
+            let found = find(self, &state);
+            state.problems.follow(found, Instant::now())
+        };
+        changes.begun.iter().for_each(|problem| tracing::warn!("{problem}"));
+        changes.ended.iter().for_each(|problem| tracing::info!("over: {problem}"));
+    }
+}
+
+/// The current problems.
+pub(super) fn present(control: &Control, state: &DaemonState) -> Vec<api::Problem> {
+    state.problems.list(find(control, state), Instant::now())
+}
+
+fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
+    let mut found: Vec<ActiveProblem> = stalled_workers(control).collect();
+    found.extend(cluster::bootstrap::problem(state));
+    found.extend(cluster::problems::find(control, state));
+    let directory = control.options.data_dir.display();
+    found.extend(state.host.machine.store_failed().then(|| codes::disk_unwritable(&directory)));
+    found.extend(control.store.has_lost_commit().then(|| codes::commit_lost(&directory)));
+    found.extend(restore::unopened(state));
+    found.extend(super::duplicate_ids::problems(state));
+    found.extend(super::reachability::problems(state, control.now()));
+    found.extend(super::rootless::problems(control, state));
+    found.extend(view::network_problems(state));
+    found.extend(seal::view::warnings(&state.host.tables));
+    found.extend(control.edge.old_process());
+    found.extend(control.observer.problems());
+    found.extend(super::policy::view::problems(&state.host));
+    found.extend(control.reattacher.problems());
+    found.extend(service::view::all_warnings(control, state));
+    found.extend(view::without_labels(state));
+    found.extend(view::without_names(control, state));
+    found
+}
+
+fn stalled_workers(control: &Control) -> impl Iterator<Item = ActiveProblem> {
+    control.dataplane.stalled_workers().into_iter().map(|number| match number {
+        Some(number) => codes::worker_stalled(number, "its containers have no network"),
+        None => codes::worker_stalled("common", "egress, published ports and gateways do not work"),
+    })
+}
