@@ -13,17 +13,18 @@ use futures_util::{Stream, StreamExt};
 use rtnetlink::MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route, Link};
 use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, NewRoute};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::Control;
 use super::cluster::driver::{self, ControlSockets};
 use super::problem::{ActiveProblem, ProblemSource, codes};
 use super::state::{DaemonState, StoredIdentity};
+use super::supervisor::Job;
 use crate::core::cluster::entry::NodeId;
 use crate::core::hidden::is_hidden;
 use crate::core::tables;
 use crate::host::config::DaemonOptions;
-use crate::host::error::{Error, failed};
+use crate::host::error::{Error, TRAFFIC_THREADS, blocking_reserved, failed};
 use crate::host::netlink::Netlink;
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
@@ -32,8 +33,6 @@ use crate::host::{arp, interface};
 
 /// Debounces netlink notifications, because an address changes in several steps.
 const NETLINK_DEBOUNCE: Duration = Duration::from_millis(100);
-/// The polling interval while the address is in doubt, or netlink notifications are unavailable.
-const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Selects the initial underlay. Also returns a problem for `status` if the address is not there yet. Blocks.
 pub(super) fn initial_underlay(
@@ -71,7 +70,8 @@ pub(super) fn initial_underlay(
 /// Runs the gossip driver, and restarts it on new sockets whenever the underlay address changes.
 pub(super) async fn run(control: Arc<Control>, sockets: ControlSockets) {
     let mut driving = tokio::spawn(driver::run(control.clone(), sockets));
-    let mut messages = None;
+    let mut job = control.supervisor.runner(Job::ADDRESS);
+    let (mut messages, mut is_stale, mut known_peers) = (None, true, Vec::new());
     loop {
         let shards = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route];
         if messages.is_none()
@@ -80,31 +80,34 @@ pub(super) async fn run(control: Arc<Control>, sockets: ControlSockets) {
             tokio::spawn(connection);
             messages = Some(heard);
         }
-        let (peers, was_lost) = {
+        let (peers, is_in_doubt) = {
             let state = control.lock();
             (state.peer_vteps(), state.may_have_lost_address())
         };
-        let looking = control.clone();
-        match tokio::task::spawn_blocking(move || looking.refresh_underlay()).await {
-            Ok(Some(sockets)) => {
-                driving.abort();
-                driving = tokio::spawn(driver::run(control.clone(), sockets));
+        // The routes to the peers determine the MTU, and BGP or a VPN may have only just added them.
+        let is_due = is_stale || is_in_doubt || messages.is_none() || peers != known_peers;
+        (is_stale, known_peers) = (is_in_doubt, peers);
+        job.run(async {
+            if is_due {
+                let looking = control.clone();
+                if let Some(sockets) = blocking_reserved(&TRAFFIC_THREADS, move || looking.refresh_underlay()).await? {
+                    driving.abort();
+                    driving = tokio::spawn(driver::run(control.clone(), sockets));
+                }
+                // The egress deny list must cover the host's new addresses too.
+                control.supervisor.wake(Job::EDGE);
             }
-            Ok(None) => {}
-            Err(_) => return, // the daemon ends
-        }
-        // The egress deny list must cover the host's new addresses too.
-        control.edge_changed.notify_one();
-        while timeout(ADDRESS_POLL_INTERVAL, changed(&mut messages)).await.is_err() {
-            let state = control.lock();
-            // The routes to the peers determine the MTU, and BGP or a VPN may have only just added them.
-            let is_stale = was_lost || state.peer_vteps() != peers;
-            if messages.is_none() || is_stale || state.may_have_lost_address() {
-                break;
+            Ok::<(), Error>(())
+        })
+        .await;
+        tokio::select! {
+            () = job.pause() => {}
+            () = changed(&mut messages) => {
+                sleep(NETLINK_DEBOUNCE).await;
+                while messages.as_mut().is_some_and(|messages| messages.try_recv().is_ok()) {}
+                is_stale = true;
             }
         }
-        sleep(NETLINK_DEBOUNCE).await;
-        while messages.as_mut().is_some_and(|messages| messages.try_recv().is_ok()) {}
     }
 }
 

@@ -74,8 +74,7 @@ impl Control {
             self.detach_local(&endpoint.id)?;
             return Err(e);
         }
-        self.subnet_routes.sync();
-        self.reply_routes.sync();
+        self.sandboxes.sync();
         self.container_dns.serve();
         self.edge.reconcile();
         self.await_port_release(&request);
@@ -293,7 +292,9 @@ impl Control {
 
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(super) fn forget(&self, endpoint: &EndpointRecord) {
-        self.reattacher.keep_policy(&endpoint.id);
+        if let Err(e) = self.reattacher.keep_policy(&endpoint.id) {
+            tracing::warn!(endpoint = endpoint.name, "cannot store the rules for the container's return: {e}");
+        }
         let is_followed = self.reattacher.follows(&endpoint.id);
         let detach = |state: &mut DaemonState| {
             if is_followed || state.endpoint_here(&endpoint.id).is_some_and(|known| known.container.is_some()) {

@@ -12,32 +12,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::timeout;
 
 use super::state::{DaemonShared, DaemonState, Journal, JournalBatch, JournalProgress, JournalUndo, locked, random};
+use super::supervisor::Job;
 use crate::core::cluster::entry::EntryKey;
 use crate::host::error::Error;
 
-/// How often entries received from peers are flushed to disk.
-const STATE_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an outgoing message waits for the disk. Equal to the time that peers wait for a response.
 const STATE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Flushes the changes that no caller waits for.
-pub(super) async fn run(shared: Arc<DaemonShared>) {
-    let mut tick = tokio::time::interval(STATE_FLUSH_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = tick.tick() => {}
-            () = shared.writer.changed.notified() => {}
-        }
-        let shared = shared.clone();
-        if tokio::task::spawn_blocking(move || shared.group_commit(|_| true)).await.is_err() {
-            return; // the daemon ends
-        }
-    }
-}
 
 impl DaemonShared {
     /// Applies a change, and blocks until it is on disk. If `work` or the write fails, the change is rolled back.
@@ -134,7 +117,7 @@ impl DaemonShared {
         }
         state.journal.count(changes, own);
         if own {
-            self.writer.changed.notify_one();
+            self.supervisor.wake(Job::STATE);
         }
     }
 
@@ -143,7 +126,7 @@ impl DaemonShared {
         self.sync_peer_config(state);
         self.publish_plan(state);
         self.backends_changed.notify_one();
-        self.edge_changed.notify_one();
+        self.supervisor.wake(Job::EDGE);
         self.engine_changed.notify_one();
     }
 
@@ -164,8 +147,8 @@ impl DaemonShared {
         }
     }
 
-    /// The final flush at shutdown. Blocks.
-    pub(super) fn final_flush(&self) {
+    /// Writes the changes that no caller waits for, such as entries from peers. Blocks.
+    pub(super) fn flush(&self) {
         self.group_commit(|_| true);
     }
 

@@ -7,11 +7,9 @@ use super::dns::ContainerDns;
 use super::drain::Drains;
 use super::edge::EdgeSupervisor;
 use super::observer::TrafficObserver;
-use super::other_interfaces::OtherInterfaces;
 use super::reattach::Reattacher;
-use super::reply_routes::ReplyRoutes;
+use super::sandboxes::SandboxVisitor;
 use super::state::DaemonShared;
-use super::subnet_routes::SubnetRoutes;
 use crate::host::ciphers::CipherRanking;
 use crate::host::error::Error;
 use crate::host::netns_paths::NetnsPaths;
@@ -22,9 +20,7 @@ pub struct Control {
     pub(super) shared: Arc<DaemonShared>,
     pub(super) edge: EdgeSupervisor,
     pub(super) container_dns: ContainerDns,
-    pub(super) subnet_routes: SubnetRoutes,
-    pub(super) reply_routes: ReplyRoutes,
-    pub(super) other_interfaces: OtherInterfaces,
+    pub(super) sandboxes: SandboxVisitor,
     pub(super) reattacher: Reattacher,
     pub(super) drains: Drains,
     pub(super) observer: Arc<TrafficObserver>,
@@ -43,9 +39,7 @@ impl Control {
         let control = Control {
             edge: EdgeSupervisor::new(shared.clone()),
             container_dns: ContainerDns::new(shared.clone()),
-            subnet_routes: SubnetRoutes::new(shared.clone()),
-            reply_routes: ReplyRoutes::new(shared.clone()),
-            other_interfaces: OtherInterfaces::new(shared.clone()),
+            sandboxes: SandboxVisitor::new(shared.clone()),
             reattacher: Reattacher::open(shared.clone())?,
             drains: Drains::new(shared.clone()),
             observer: Arc::new(TrafficObserver::new(shared.clone())?),

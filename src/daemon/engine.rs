@@ -343,7 +343,7 @@ impl Control {
                 serve_dns();
             }
             let configured = namespace.run(|| configured(&attachment, &endpoint, leads_out));
-            self.subnet_routes.sync();
+            self.sandboxes.sync();
             configured
         });
         match configured? {

@@ -21,7 +21,7 @@ use crate::core::balance::BackendHealth;
 use crate::core::node::Sandbox;
 use crate::core::node::health::{HealthCheckAttempt, HealthScheduler};
 use crate::core::tables::{self, EndpointRecord, Id, Probe, ServiceMembership};
-use crate::host::error::blocking;
+use crate::host::error::{TRAFFIC_THREADS, blocking_reserved};
 use crate::host::sockets;
 
 /// The sleep while no probe is scheduled.
@@ -149,7 +149,8 @@ async fn probe_backend(shared: &DaemonShared, attempt: &HealthCheckAttempt<Id>) 
     let Some(&ip) = endpoint.addresses.first() else { return false };
     let (Probe::Tcp(port) | Probe::Http { port, .. }) = &attempt.probe;
     let at = SocketAddr::new(ip, *port);
-    let Ok(socket) = blocking(move || sockets::tcp_in(&place, ip)).await else { return false };
+    let socket = blocking_reserved(&TRAFFIC_THREADS, move || sockets::tcp_in(&place, ip)).await;
+    let Ok(Ok(socket)) = socket else { return false };
     let is_good = |status: StatusCode| status.is_success() || status.is_redirection();
     let tried = async {
         let Ok(stream) = socket.connect(at).await else { return false };

@@ -9,37 +9,33 @@ use nix::sys::prctl;
 use nix::sys::utsname::uname;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::Receiver;
-use tokio::time::MissedTickBehavior;
 use zeroize::Zeroizing;
 
 use super::cluster::driver::ControlSockets;
 use super::cluster::{bootstrap, diagnose, parking};
 use super::health::HealthChecker;
-use super::problem::{ProblemSource, codes};
+use super::problem::ProblemSource;
 use super::reload::{self, LoadOptions};
 use super::server::ApiSocket;
 use super::state::{self, DaemonShared};
 use super::systemd::{self, notify};
-use super::{Control, address, change, dns, metrics, policy_events, restore};
+use super::{Control, address, dns, jobs, metrics, restore};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Id, Tables};
 use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
 use crate::host::big_tcp;
 use crate::host::ciphers::CipherRanking;
 use crate::host::config::{DaemonOptions, OffloadMode};
-use crate::host::connections::{self, ConnectionCheckpointer};
 use crate::host::descriptors;
 use crate::host::error::{Error, failed};
 use crate::host::fd_store;
-use crate::host::flows::{self, FlowCheckpointer, Fsync};
+use crate::host::flows;
 use crate::host::netns::Namespace;
 use crate::host::sockets;
 use crate::host::store::{self, Store};
 
 /// The limit for each step of the shutdown, such as finishing pending requests.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often [`Control::sweep`] runs.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the daemon until SIGTERM or SIGINT. Endpoints and their interfaces stay, and the next start
 /// restores them. `engines` starts the services for container engines.
@@ -65,9 +61,9 @@ pub fn run_reloadable(
         .enable_all()
         // Each change that waits for a slow disk occupies a thread, and other requests need some too.
         .max_blocking_threads(64)
-        // Shorter than the sweep interval. Otherwise the sweep, by using the threads in turn, would keep alive all that
-        // a burst of requests has started.
-        .thread_keep_alive(SWEEP_INTERVAL / 2)
+        // Shorter than the jobs' intervals. Otherwise a job that uses the threads in turn would keep alive all that a
+        // burst of requests has started.
+        .thread_keep_alive(Duration::from_millis(500))
         .thread_name("control")
         .build()
         .map_err(failed("cannot start the runtime"))?;
@@ -116,18 +112,11 @@ async fn run_until_signal(
     tokio::spawn(address::run(control.clone(), sockets));
     tokio::spawn(parking::run(control.clone()));
     tokio::spawn(diagnose::run(control.clone()));
-    tokio::spawn(change::run(control.shared.clone()));
-    tokio::spawn(event_loop(control.clone(), events));
+    jobs::start(&control, events)?;
     tokio::spawn(HealthChecker::new(control.shared.clone()).run());
-    tokio::spawn(reconcile_edge(control.clone()));
     tokio::spawn(reload::run(control.clone(), hangup, load));
-    let (stop_checkpoints, checkpoints_stopped) = tokio::sync::oneshot::channel::<()>();
-    let checkpoints = tokio::spawn(checkpoint_loop(control.clone(), checkpoints_stopped));
-    tokio::spawn(super::watchdog::run(control.clone()));
-    tokio::spawn(super::losses::run(control.clone()));
     tokio::spawn(metrics::listener::run(control.clone()));
     tokio::spawn(control.observer.clone().follow_names());
-    tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
     let queries = control.dataplane.dns_queries();
     tokio::spawn(dns::gateway::run(control.shared.clone(), queries));
 
@@ -138,7 +127,10 @@ async fn run_until_signal(
         // A dropped sender ends the server as well.
         let _ = end.await;
     }));
-    engines(&control)?;
+    if let Err(e) = engines(&control) {
+        let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, control.supervisor.stop()).await;
+        return Err(e);
+    }
     ready(&control);
     // From here on, this thread must not block: it serves gossip, DNS and the API.
     let rule = NoWaiting::begin();
@@ -148,7 +140,7 @@ async fn run_until_signal(
     }
     drop(rule);
     notify("STOPPING=1");
-    drop((ended, stop_checkpoints));
+    drop(ended);
     // Log only after the server was told to stop. This event wakes the long-polling `events` requests, and their
     // clients cannot send new ones.
     tracing::info!("ending; endpoints stay for the next start");
@@ -157,12 +149,13 @@ async fn run_until_signal(
         // The daemon does not wait for a client that stays connected.
         Err(_) => Ok(()),
     };
-    // Wait for the checkpoint task: a checkpoint taken after the workers have stopped is empty, and must not overwrite
-    // the final one.
-    let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, checkpoints).await;
-    control.keep_followed_policies();
-    control.final_flush();
-    control.save_netns_paths();
+    // A checkpoint that is taken after the workers have stopped is empty, and must not overwrite the final one.
+    let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, control.supervisor.stop()).await;
+    let kept = control.keep_followed_policies();
+    control.flush();
+    if let Err(e) = kept.and(control.save_netns_paths()) {
+        tracing::warn!("{e}");
+    }
     control.observer.finish(SHUTDOWN_STEP_TIMEOUT);
     let handover = control.start_fd_store();
     // From here on, no frames are forwarded until the next start.
@@ -171,10 +164,7 @@ async fn run_until_signal(
     if let Some(handover) = handover {
         control.store_taps(handover, taps);
     }
-    let left = flows::save(&control.options.data_dir, &flows, Fsync::Yes);
-    let judged = connections::save(&control.options.data_dir, &judged, Fsync::Yes);
-    left.map_err(failed("cannot save the flows of services for the next start"))?;
-    judged.map_err(failed("cannot save the connections of containers for the next start"))?;
+    flows::save_at_exit(&control.options.data_dir, &flows, &judged)?;
     served
 }
 
@@ -212,8 +202,9 @@ pub(super) fn start(options: DaemonOptions, store: Store) -> Result<(Control, Re
     shared.report_problems(ProblemSource::Address, Vec::from_iter(no_address));
     let control = Control::new(Arc::new(shared), cipher_ranking)?;
     restore_flows(&control);
-    let saved = connections::restore(&control.dataplane, &control.options.data_dir);
-    control.keep_followed_policies();
+    let saved = flows::restore_connections(&control.dataplane, &control.options.data_dir);
+    // After an error, the job tries again.
+    let _ = control.keep_followed_policies();
     control.restore(held);
     restore_unsaved_connections(&control, &saved);
     // Last, so that the probe does not lengthen a restart's outage.
@@ -250,74 +241,6 @@ fn restore_flows(shared: &DaemonShared) {
         }
         (0, true) => {}
         (flows, true) => tracing::info!(flows, "restored the flows of the previous daemon"),
-    }
-}
-
-/// Reconciles the edge process after each change of the tables.
-async fn reconcile_edge(control: Arc<Control>) {
-    loop {
-        control.edge_changed.notified().await;
-        let control = control.clone();
-        if tokio::task::spawn_blocking(move || control.edge.reconcile()).await.is_err() {
-            return; // the daemon ends
-        }
-    }
-}
-
-/// Periodically checkpoints the flows for the next daemon, and checks the data directory's free space and permissions.
-async fn checkpoint_loop(control: Arc<Control>, mut stopped: tokio::sync::oneshot::Receiver<()>) {
-    let mut keeper = (FlowCheckpointer::default(), ConnectionCheckpointer::default());
-    let mut tick = tokio::time::interval(flows::FLOW_CHECKPOINT_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            _ = tick.tick() => {}
-            _ = &mut stopped => return,
-        }
-        let control = control.clone();
-        let keep = move || {
-            keeper.0.checkpoint(&control.dataplane, &control.options.data_dir);
-            keeper.1.checkpoint(&control.dataplane, &control.options.data_dir);
-            control.save_netns_paths();
-            let dir = &control.options.data_dir;
-            let full = store::is_full(dir).then(|| codes::disk_full(dir.display()));
-            let exposed = store::exposure(dir).map(|command| codes::directory_exposed(dir.display(), command));
-            control.report_problems(ProblemSource::DataDirectory, full.into_iter().chain(exposed).collect());
-            keeper
-        };
-        match tokio::task::spawn_blocking(keep).await {
-            Ok(kept) => keeper = kept,
-            Err(_) => return, // the daemon ends
-        }
-    }
-}
-
-/// Handles the data plane's events, and runs the sweep.
-async fn event_loop(control: Arc<Control>, mut events: Receiver<DataplaneEvent>) {
-    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
-    sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut listening = true;
-    loop {
-        let event = tokio::select! {
-            _ = sweep.tick() => None,
-            event = events.recv(), if listening => {
-                listening = event.is_some();
-                event
-            }
-        };
-        let control = control.clone();
-        let look = move || match event {
-            Some(DataplaneEvent::PortGone(port)) => control.port_gone(port),
-            Some(DataplaneEvent::PortSlow(port)) => control.enable_threaded_napi(port),
-            Some(DataplaneEvent::EdgeGone) => control.edge.reconcile(),
-            Some(DataplaneEvent::EdgeFull(full)) => control.edge.limit_reached(&full),
-            Some(DataplaneEvent::Refused(refusal)) => control.edge.container_refused(refusal),
-            Some(DataplaneEvent::Denied(attempt)) => policy_events::announce(&control, &attempt),
-            None => control.sweep(),
-        };
-        if let Err(e) = tokio::task::spawn_blocking(look).await {
-            tracing::error!("the sweep or a data plane event handler failed: {e}");
-        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `state` | the state and its lock, the store, the data plane's handle |
 //! | `problem` | the table of problems, and the registry of those that exist |
+//! | `supervisor` | runs the periodic jobs, and watches them |
 //! | `change` | transactions: apply, commit, roll back, publish |
 //! | `rpc`, `peer_query`, `fan_out` | RPCs and JSON queries to other nodes, and to many at once |
 //! | `reachability` | keeps new flows away from nodes that are up but unreachable |
@@ -15,15 +16,14 @@
 //! | --- | --- |
 //! | `edge::EdgeSupervisor` | supervises the edge process, the socket proxy for egress and ingress |
 //! | `dns::ContainerDns` | DNS sockets in the containers |
-//! | `subnet_routes::SubnetRoutes` | containers' routes to the other subnets of their networks |
-//! | `reply_routes::ReplyRoutes` | containers' rules for replies from published ports |
+//! | `sandboxes::SandboxVisitor` | containers' routes, routing rules and other interfaces |
 //! | `reattach::Reattacher` | reattaches restarted containers |
 //! | `observer::TrafficObserver` | local traffic: statistics, flow log, packet captures |
 //! | `health::HealthChecker`, `drain::Drains` | health checks and connection draining of backends |
 //!
 //! | commands of [`Control`], which owns the components | what they do |
 //! | --- | --- |
-//! | [`lifecycle`], [`reload`], [`systemd`] | startup and shutdown, SIGHUP, sd_notify |
+//! | [`lifecycle`], `jobs`, [`reload`], [`systemd`] | startup and shutdown, the start of the jobs, SIGHUP, sd_notify |
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
 //! | [`attach`], `ifname`, `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
@@ -75,6 +75,7 @@ mod extract;
 mod fan_out;
 mod health;
 mod ifname;
+mod jobs;
 pub mod lifecycle;
 mod losses;
 mod manifest;
@@ -83,7 +84,6 @@ mod napi;
 mod networks;
 mod node_drain;
 mod observer;
-mod other_interfaces;
 mod peer_query;
 mod policy;
 mod policy_events;
@@ -92,20 +92,20 @@ mod problem_scan;
 mod reachability;
 mod reattach;
 pub mod reload;
-mod reply_routes;
 mod restore;
 mod rootless;
 mod rpc;
+mod sandboxes;
 mod seal;
 pub mod server;
 mod service;
 pub mod state;
 mod status;
-mod subnet_routes;
+pub(crate) mod supervisor;
 pub mod sweep;
 pub mod systemd;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod traffic;
 mod verify;
 mod view;

@@ -86,7 +86,7 @@ impl Control {
         let id = self.find_network(reference)?.1.id;
         let routes = self.host_routes()?;
         let network = self.decide(|host, now| host.update_network(now, &id, update, &routes))?;
-        self.subnet_routes.sync();
+        self.sandboxes.sync();
         tracing::info!(network = network.name, "network changed");
         Ok(view::network(self, &self.lock(), &network))
     }

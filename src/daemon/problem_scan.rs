@@ -8,8 +8,9 @@ use super::{Control, cluster, restore, seal, service, view};
 use crate::api;
 
 impl Control {
-    /// Logs the problems that have begun or ended.
+    /// Logs the problems that have begun or ended. Call this once a second.
     pub(super) fn follow_problems(&self) {
+        self.supervisor.check();
         let changes = {
             let mut state = self.lock();
             state.served = service::view::served(&state, self.now());
@@ -28,6 +29,7 @@ pub(super) fn present(control: &Control, state: &DaemonState) -> Vec<api::Proble
 
 fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     let mut found: Vec<ActiveProblem> = stalled_workers(control).collect();
+    found.extend(control.supervisor.problems());
     found.extend(cluster::bootstrap::problem(state));
     found.extend(cluster::problems::find(control, state));
     let directory = control.options.data_dir.display();

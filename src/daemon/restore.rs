@@ -1,7 +1,7 @@
 //! Reopens the TAPs of local endpoints, after a restart of the daemon and after faults.
 //!
 //! An endpoint is released only if its interface is definitely gone. After any other failure, `status` reports the
-//! endpoint, and the next sweep retries.
+//! endpoint, and a job retries.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::thread;
@@ -10,6 +10,7 @@ use super::Control;
 use super::attach::bind;
 use super::problem::{ActiveProblem, codes};
 use super::state::DaemonState;
+use super::supervisor::Job;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id};
@@ -94,6 +95,7 @@ impl Control {
         for batch in unopened.chunks(RESTORE_BATCH) {
             in_threads(batch, |id| self.open_interface(id));
             self.publish(&mut self.lock());
+            self.supervisor.note_progress(Job::INTERFACES);
         }
     }
 
@@ -143,7 +145,7 @@ impl Control {
         tracing::info!(endpoint = endpoint.name, "interface restored");
     }
 
-    /// Handles a TAP that the data plane has stopped reading. The next sweep reopens it or releases the endpoint, so an
+    /// Handles a TAP that the data plane has stopped reading. A job reopens it or releases the endpoint, so an
     /// interface that keeps failing cannot cause a busy loop.
     pub(super) fn port_gone(&self, port: PortId) {
         let (endpoint, tap) = {

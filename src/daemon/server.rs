@@ -20,7 +20,7 @@ use tokio::net::UnixListener;
 use super::extract::{ErrorResponse, Json, MAX_API_BODY, Params, Path};
 use super::{Control, metrics, reload};
 use crate::api;
-use crate::host::error::{Error, blocking, blocking_reserved, failed};
+use crate::host::error::{Error, STATUS_THREADS, blocking, blocking_reserved, failed};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http::{self, UnixPeer};
 
@@ -155,11 +155,11 @@ fn removal(
 }
 
 async fn status(State(control): ControlState) -> ApiResult {
-    Ok(Json(blocking_reserved(move || control.status()).await?).into_response())
+    Ok(Json(blocking_reserved(&STATUS_THREADS, move || control.status()).await?).into_response())
 }
 
 async fn metrics(State(control): ControlState) -> ApiResult {
-    let page = blocking_reserved(move || control.metrics()).await?;
+    let page = blocking_reserved(&STATUS_THREADS, move || control.metrics()).await?;
     Ok(([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page).into_response())
 }
 

@@ -1,4 +1,4 @@
-//! The periodic sweep: garbage-collects endpoints whose sandboxes have vanished, and retries failed work.
+//! Garbage-collects endpoints whose sandboxes have vanished, and reattaches containers that have restarted.
 //!
 //! An open TAP descriptor holds a reference to its network namespace, so the kernel never deletes the interface when
 //! the container exits. A sandbox counts as gone when its path no longer leads to the namespace and no process is
@@ -9,65 +9,50 @@ use std::io;
 
 use super::Control;
 use super::problem::{ProblemSource, codes};
+use super::supervisor::Job;
 use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::{EndpointRecord, Id};
+use crate::host::error::{Error, failed};
 use crate::host::netns;
 
 impl Control {
-    /// Runs once a second, on a blocking thread.
-    pub(super) fn sweep(&self) {
-        self.dns.follow_host();
-        if let Err(e) = self.release_vanished() {
-            tracing::debug!("cannot check for vanished sandboxes: {e}");
-        }
-        self.open_interfaces();
-        self.pass_on_late_rules();
-        self.keep_followed_policies();
-        self.reattach_restarted();
-        self.subnet_routes.refresh();
-        self.reply_routes.refresh();
-        self.other_interfaces.refresh();
-        self.container_dns.serve();
-        self.edge.reconcile();
-        self.check_unheard();
-        self.follow_reachability();
-        self.remove_absent();
-        self.follow_clock();
-        self.follow_problems();
-        self.log_handshakes();
-    }
-
     /// Records for the next daemon which namespace paths this one can see. May wait for the disk.
-    pub(super) fn save_netns_paths(&self) {
+    pub(super) fn save_netns_paths(&self) -> Result<(), Error> {
         let place = |a: &Attachment| (a.sandbox.clone(), a.namespace);
         let sandboxes: Vec<_> = self.lock().host.attachments.values().map(place).collect();
-        if let Err(e) = self.netns_paths.update(&sandboxes) {
-            tracing::debug!("cannot save the paths of network namespaces: {e}");
-        }
+        self.netns_paths.update(&sandboxes).map_err(failed("cannot save the paths of network namespaces"))
     }
 
-    /// Reattaches followed containers that have restarted.
-    fn reattach_restarted(&self) {
+    /// Keeps the rules of followed containers, and reattaches those that have restarted.
+    pub(super) fn follow_containers(&self) -> Result<(), Error> {
+        let kept = self.pass_on_late_rules().and(self.keep_followed_policies());
         for (id, container) in self.reattacher.away() {
             let attached = self.reattacher.find(&id, &container).and_then(|request| match request {
                 Some(request) => self.attach_with_policy(request, None).and_then(|_| self.reattacher.forget(&id)),
                 None => Ok(()),
             });
             self.reattacher.set_refused(&id, attached.err());
+            self.supervisor.note_progress(Job::REATTACH);
         }
+        kept
     }
 
-    /// Fails, and releases no sandbox's endpoint, if it cannot tell which sandboxes are gone.
-    fn release_vanished(&self) -> io::Result<()> {
+    pub(super) fn release_vanished(&self) -> Result<(), Error> {
+        self.review_cut_off();
+        let orphans = self.orphans().into_iter().map(|id| self.release(&id, "its network was removed"));
+        let released = orphans.fold(Ok(()), Result::and);
+        let gone = self.find_vanished().map_err(failed("cannot check for vanished sandboxes"))?;
+        gone.iter().map(|id| self.release(id, "its sandbox is gone")).fold(released, Result::and)
+    }
+
+    /// The endpoints whose sandboxes are gone for certain.
+    fn find_vanished(&self) -> io::Result<Vec<Id>> {
         let attached: Vec<(Id, Attachment)> = {
             let host = &self.lock().host;
             let bound = host.attachments.iter().filter(|(id, _)| host.tables.port(id).is_some());
             bound.map(|(id, a)| (*id, a.clone())).collect()
         };
-        for id in self.orphans() {
-            self.release(&id, "its network was removed");
-        }
         let mut missing = Vec::new();
         for (id, attachment) in attached {
             if !in_place(&attachment)? {
@@ -77,21 +62,21 @@ impl Control {
         let kept = netns::all_kept();
         if missing.is_empty() && kept.is_empty() {
             self.report_unseen(Vec::new());
-            return Ok(());
+            return Ok(Vec::new());
         }
         let held: BTreeSet<NamespaceId> = netns::of_processes()?.into_iter().map(|(id, _)| id).into_set();
         let gone = |a: &Attachment| !held.contains(&a.namespace) && !kept.contains(&a.namespace);
-        let mut unseen = Vec::new();
+        let (mut vanished, mut unseen) = (Vec::new(), Vec::new());
         for (id, attachment) in missing.iter().filter(|(_, a)| gone(a)) {
             match self.netns_paths.why_unseen(&attachment.sandbox, attachment.namespace) {
                 Some(why) => unseen.push((*id, why)),
-                None => self.release(id, "its sandbox is gone"),
+                None => vanished.push(*id),
             }
         }
         self.report_unseen(unseen);
         let in_use: BTreeSet<NamespaceId> = self.lock().host.attachments.values().map(|a| a.namespace).into_set();
         netns::keep_only(|id| in_use.contains(id) && !held.contains(id));
-        Ok(())
+        Ok(vanished)
     }
 
     /// Reports endpoints whose TAPs are open, but whose namespace paths the daemon cannot see.
@@ -110,16 +95,19 @@ impl Control {
         state.endpoints_here().filter(is_orphan).map(|e| e.id).collect()
     }
 
-    fn release(&self, id: &Id, why: &str) {
-        let Some(endpoint) = self.lock().host.tables.get_endpoint(id).cloned() else { return };
+    fn release(&self, id: &Id, why: &str) -> Result<(), Error> {
+        let Some(endpoint) = self.lock().host.tables.get_endpoint(id).cloned() else { return Ok(()) };
         match self.detach_local(id) {
-            Ok(()) => {
-                tracing::info!(endpoint = endpoint.name, "released: {why}");
-                self.lock().released += 1;
-            }
-            // Another thread may be working on the endpoint; the next sweep looks again.
-            Err(e) => tracing::debug!(endpoint = endpoint.name, "not released: {e}"),
+            // Another thread works on the endpoint, and the next run looks again.
+            Err(Error::Refused(_)) => return Ok(()),
+            detached => detached?,
         }
+        tracing::info!(endpoint = endpoint.name, "released: {why}");
+        self.lock().released += 1;
+        self.supervisor.note_progress(Job::RELEASE);
+        // Its container may have restarted already.
+        self.supervisor.wake(Job::REATTACH);
+        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
 //! The API through its socket, with the real data plane on loopback. Nothing
 //! here needs root: no interface is made.
 
+mod jobs;
 mod large_network;
 
 use std::net::UdpSocket;
@@ -13,14 +14,17 @@ use nix::sys::stat::{self, SFlag, mknod};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
+use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
+use super::Control;
 use super::server::ApiSocket;
 use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::ipam::IpamPool;
 use crate::core::tables::{Id, NetworkRecord, ServiceRecord};
+use crate::dataplane::DataplaneEvent;
 use crate::host::config::{DaemonOptions, DaemonSettings};
 use crate::host::error::Error;
 use crate::host::store::Store;
@@ -56,6 +60,14 @@ fn options(dir: &Path) -> DaemonOptions {
         ..DaemonSettings::default()
     };
     settings.resolve().unwrap()
+}
+
+/// A daemon without its tasks and its API.
+pub(crate) fn control(dir: &Path) -> (Arc<Control>, Receiver<DataplaneEvent>) {
+    let options = options(dir);
+    let store = Store::open(&options.data_dir).unwrap();
+    let (control, events) = super::lifecycle::start(options, store).unwrap();
+    (Arc::new(control), events)
 }
 
 impl Daemon {

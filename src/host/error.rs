@@ -68,15 +68,20 @@ pub(crate) async fn blocking<T: Send + 'static>(
     *done.downcast().expect("the box has the work's result")
 }
 
-/// As [`blocking`], for `status` and the metrics. They must answer also when all of the runtime's threads wait for a
-/// stalled worker or a hanging disk, so they have threads of their own.
+/// For `status` and the metrics.
+pub(crate) static STATUS_THREADS: Semaphore = Semaphore::const_new(4);
+/// For work that decides about traffic: health checks, and a new address of the host.
+pub(crate) static TRAFFIC_THREADS: Semaphore = Semaphore::const_new(16);
+
+/// As [`blocking`], for work that must be done also while all of the pool's threads wait for a stalled worker or a
+/// hanging disk.
 pub(crate) async fn blocking_reserved<T: Send + 'static>(
+    threads: &'static Semaphore,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Error> {
-    static THREADS: Semaphore = Semaphore::const_new(4);
-    let permit = THREADS.acquire().await.map_err(failed("the request was not carried out"))?;
+    let permit = threads.acquire().await.map_err(failed("the request was not carried out"))?;
     let (tell, told) = oneshot::channel();
-    let thread = thread::Builder::new().name("status".into()).spawn(move || {
+    let thread = thread::Builder::new().name("reserved".into()).spawn(move || {
         // An error means that the client has gone.
         let _ = tell.send(work());
         drop(permit);

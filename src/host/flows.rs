@@ -1,26 +1,45 @@
-//! Persists conntrack state (flows and return paths) across daemon restarts, in a file in the data directory. A daemon
-//! saves all of it when it exits, and checkpoints while it runs, in case it is killed. The file is only ever replaced,
-//! so a start that fails or is killed leaves it to the next one.
+//! Persists conntrack state across daemon restarts, in two files in the data directory: `flows` for services and NAT,
+//! and `connections` for what policy knows of connections and DNS answers. A daemon saves all of it when it exits, and
+//! checkpoints while it runs, in case it is killed. A file is only ever replaced, so a start that fails or is killed
+//! leaves it to the next one.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::error::{Error, failed};
 use crate::core::balance::SaveScope;
+use crate::core::compact::CollectBTree;
 use crate::core::switch::FlowTally;
+use crate::core::tables::Id;
 use crate::dataplane::Dataplane;
 
-/// The file in the data directory.
 pub(crate) const FLOWS_FILE: &str = "flows";
+const CONNECTIONS_FILE: &str = "connections";
+/// How often an unchanged file is saved. The next daemon takes its age for idle time, and would find a busy UDP flow
+/// timed out five minutes after the last change.
+const CHECKPOINT_MAX_AGE: Duration = Duration::from_secs(60);
+/// A larger table is saved only at exit, because a checkpoint would stall the worker for too long.
+const MAX_CHECKPOINT_FLOWS: u64 = 20_000;
 
 /// Returns the flows that the previous daemon has saved; empty if there are none, or if the file is unreadable.
 pub(crate) fn read(dir: &Path) -> Vec<u8> {
     read_file(dir, FLOWS_FILE)
 }
 
-pub(super) fn read_file(dir: &Path, name: &str) -> Vec<u8> {
+/// Gives the data plane the connections that the previous daemon has saved. Returns the endpoints that they are about.
+pub(crate) fn restore_connections(dataplane: &Dataplane, dir: &Path) -> BTreeSet<Id> {
+    let (endpoints, is_whole) = dataplane.restore_connections(&read_file(dir, CONNECTIONS_FILE));
+    if !is_whole {
+        tracing::warn!("cannot read all connections that the previous daemon saved: policy will reset some of them");
+    }
+    endpoints.into_iter().map(Id).into_set()
+}
+
+fn read_file(dir: &Path, name: &str) -> Vec<u8> {
     let path = dir.join(name);
     fs::read(&path).unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
@@ -29,14 +48,6 @@ pub(super) fn read_file(dir: &Path, name: &str) -> Vec<u8> {
         Vec::new()
     })
 }
-
-/// How often a running daemon saves flows.
-pub(crate) const FLOW_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
-/// How often unchanged flows are saved. Otherwise the next daemon would take a busy UDP flow for timed
-/// out five minutes after the last change.
-pub(super) const FLOW_CHECKPOINT_MAX_AGE: Duration = Duration::from_secs(60);
-/// A larger table is saved only at exit, because a checkpoint would stall the worker for too long.
-pub(super) const MAX_CHECKPOINT_FLOWS: u64 = 20_000;
 
 /// What a checkpoint would include, and numbers that change with its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,67 +69,88 @@ impl FlowCheckpoint {
     }
 }
 
-/// The state of the last save by a running daemon.
+/// What a running daemon has saved last.
 #[derive(Debug, Default)]
-pub(crate) struct FlowCheckpointer {
-    saved: Option<FlowCheckpoint>,
-    /// `None` if there was nothing to save.
-    refresh_at: Option<Instant>,
+pub(crate) struct Checkpointer {
+    content: Option<FlowCheckpoint>,
+    flows: CheckpointFile,
+    connections: CheckpointFile,
 }
 
-impl FlowCheckpointer {
-    /// Saves flows if they have changed since the last time.
-    pub(crate) fn checkpoint(&mut self, dataplane: &Dataplane, dir: &Path) {
+#[derive(Debug, Default)]
+struct CheckpointFile {
+    /// When to save although nothing has changed. `None` if there was nothing to save.
+    due: Option<Instant>,
+}
+
+impl Checkpointer {
+    /// Saves what has changed since the last time. Waits for the workers and the disk.
+    pub(crate) fn checkpoint(&mut self, dataplane: &Dataplane, dir: &Path) -> Result<(), Error> {
         let counters = dataplane.counters();
         let count = |name| counters.get(name);
         let counted = ["flows_made", "flows_expired", "flows_evicted", "flows_reset", "flows_moved"].map(count);
-        let checkpoint = FlowCheckpoint::new(count("flows_active"), counted, dataplane.flow_tally());
-        let now = Instant::now();
-        if !self.is_due(checkpoint, now) {
-            return;
-        }
-        let flows = dataplane.checkpoint_flows(checkpoint.scope);
-        match save(dir, &flows, Fsync::No) {
-            Ok(()) => self.note_saved(checkpoint, &flows, now),
-            Err(e) => tracing::debug!("cannot write the checkpoint of flows: {e}"),
-        }
+        let (content, now) =
+            (FlowCheckpoint::new(count("flows_active"), counted, dataplane.flow_tally()), Instant::now());
+        let has_changed = self.content.replace(content) != Some(content);
+        let flows =
+            self.flows.update((dir, FLOWS_FILE), has_changed, now, &|| dataplane.checkpoint_flows(content.scope));
+        let connections = || dataplane.save_connections(MAX_CHECKPOINT_FLOWS as usize);
+        flows.and(self.connections.update(
+            (dir, CONNECTIONS_FILE),
+            dataplane.take_unsaved_connections(),
+            now,
+            &connections,
+        ))
     }
+}
 
-    fn is_due(&self, checkpoint: FlowCheckpoint, now: Instant) -> bool {
-        self.saved != Some(checkpoint) || self.refresh_at.is_some_and(|at| at <= now)
-    }
-
-    fn note_saved(&mut self, checkpoint: FlowCheckpoint, flows: &[u8], now: Instant) {
-        self.saved = Some(checkpoint);
-        self.refresh_at = (!flows.is_empty()).then(|| now + FLOW_CHECKPOINT_MAX_AGE);
+impl CheckpointFile {
+    fn update(
+        &mut self,
+        (dir, name): (&Path, &str),
+        has_changed: bool,
+        now: Instant,
+        content: &dyn Fn() -> Vec<u8>,
+    ) -> Result<(), Error> {
+        if has_changed || self.due.is_some_and(|due| due <= now) {
+            let content = content();
+            // After an error, the next call tries again.
+            self.due = Some(now);
+            save(dir, name, &content, Fsync::No)?;
+            self.due = (!content.is_empty()).then(|| now + CHECKPOINT_MAX_AGE);
+        }
+        Ok(())
     }
 }
 
 /// Whether to fsync, so that saved flows survive a crash of the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fsync {
+enum Fsync {
     Yes,
     No,
 }
 
-/// Saves flows for the next daemon, atomically. Only the owner can read the file.
-pub(crate) fn save(dir: &Path, flows: &[u8], durable: Fsync) -> io::Result<()> {
-    replace_file(dir, FLOWS_FILE, flows, durable)
+pub(crate) fn save_at_exit(dir: &Path, flows: &[u8], connections: &[u8]) -> Result<(), Error> {
+    save(dir, FLOWS_FILE, flows, Fsync::Yes).and(save(dir, CONNECTIONS_FILE, connections, Fsync::Yes))
 }
 
-pub(super) fn replace_file(dir: &Path, name: &str, flows: &[u8], durable: Fsync) -> io::Result<()> {
-    if flows.is_empty() && !dir.join(name).metadata().is_ok_and(|file| file.len() > 0) {
+/// Replaces a file atomically. Only the owner can read it.
+fn save(dir: &Path, name: &str, content: &[u8], durable: Fsync) -> Result<(), Error> {
+    let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
+    if content.is_empty() && !path.metadata().is_ok_and(|file| file.len() > 0) {
         return Ok(());
     }
-    let new = dir.join(format!("{name}.new"));
     // A file that a crash has left would keep its mode.
     let _ = fs::remove_file(&new);
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-    file.write_all(flows)?;
-    if durable == Fsync::Yes {
-        file.sync_all()?;
-    }
-    fs::rename(&new, dir.join(name))
+    let replace = || {
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+        file.write_all(content)?;
+        if durable == Fsync::Yes {
+            file.sync_all()?;
+        }
+        fs::rename(&new, &path)
+    };
+    replace().map_err(failed(format!("cannot save the {name} for the next start in {}", new.display())))
 }
 
 #[cfg(test)]
@@ -131,32 +163,40 @@ mod tests {
     fn flows_stay_until_they_are_replaced_and_are_for_the_owner_only() {
         let dir = tempfile::tempdir().unwrap();
         assert!(read(dir.path()).is_empty());
-        save(dir.path(), &[], Fsync::Yes).unwrap();
+        save(dir.path(), FLOWS_FILE, &[], Fsync::Yes).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         fs::write(dir.path().join("flows.new"), "cut sh").unwrap();
-        save(dir.path(), &[1, 2, 3], Fsync::No).unwrap();
+        save(dir.path(), FLOWS_FILE, &[1, 2, 3], Fsync::No).unwrap();
         let mode = fs::metadata(dir.path().join(FLOWS_FILE)).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         assert_eq!([read(dir.path()), read(dir.path())], [[1, 2, 3]; 2]);
-        save(dir.path(), &[], Fsync::No).unwrap();
+        save(dir.path(), FLOWS_FILE, &[], Fsync::No).unwrap();
         assert!(read(dir.path()).is_empty(), "there are none any more");
     }
 
     #[test]
-    fn a_checkpoint_follows_each_change_of_what_it_includes() {
-        let now = Instant::now();
+    fn a_checkpoint_differs_with_each_change_of_what_it_includes() {
         let tally = |tracked, flow_serial, return_path_serial| FlowTally { tracked, flow_serial, return_path_serial };
         let of = |tally| FlowCheckpoint::new(1, [1; 5], tally);
-        let mut keeper = FlowCheckpointer::default();
-        keeper.note_saved(of(tally(1, 1, 1)), &[1], now);
-        assert!(!keeper.is_due(of(tally(1, 1, 1)), now + FLOW_CHECKPOINT_INTERVAL));
-        assert!(keeper.is_due(of(tally(1, 1, 1)), now + FLOW_CHECKPOINT_MAX_AGE));
-        assert!(keeper.is_due(of(tally(2, 2, 1)), now), "a direct flow");
-        assert!(keeper.is_due(of(tally(1, 1, 2)), now), "a return path");
-
+        assert_ne!(of(tally(1, 1, 1)), of(tally(2, 2, 1)), "a direct flow");
+        assert_ne!(of(tally(1, 1, 1)), of(tally(1, 1, 2)), "a return path");
         let crowded = of(tally(MAX_CHECKPOINT_FLOWS + 1, 1, 1));
         assert!(crowded.scope.services && !crowded.scope.direct);
-        keeper.note_saved(crowded, &[], now);
-        assert!(!keeper.is_due(of(tally(MAX_CHECKPOINT_FLOWS + 2, 2, 1)), now + FLOW_CHECKPOINT_MAX_AGE));
+        assert_eq!(crowded, of(tally(MAX_CHECKPOINT_FLOWS + 2, 2, 1)));
+    }
+
+    #[test]
+    fn a_file_is_saved_after_a_change_after_an_error_and_when_it_is_old() {
+        let (dir, start, mut file) = (tempfile::tempdir().unwrap(), Instant::now(), CheckpointFile::default());
+        let mut update = |has_changed, second: u8| {
+            let now = start + Duration::from_secs(second.into());
+            let saved = file.update((dir.path(), FLOWS_FILE), has_changed, now, &|| vec![second]);
+            (saved.is_ok(), read(dir.path())[0])
+        };
+        assert_eq!([update(true, 0), update(false, 2), update(false, 60)], [(true, 0), (true, 0), (true, 60)]);
+        fs::create_dir(dir.path().join("flows.new")).unwrap();
+        assert_eq!([update(true, 62), update(false, 64)], [(false, 60); 2]);
+        fs::remove_dir(dir.path().join("flows.new")).unwrap();
+        assert_eq!([update(false, 66), update(false, 68)], [(true, 66); 2]);
     }
 }

@@ -6,14 +6,13 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
 use nix::net::if_::if_nametoindex;
 use rustix::fs::{Mode as Permissions, OFlags, openat};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
 use super::config::OffloadMode;
 use super::error::{Error, failed};
-use super::netlink::{InterfaceSetup, KernelLink, Netlink, ReplyPorts};
+use super::netlink::{InterfaceSetup, KernelLink, Netlink};
 use super::netns;
 use crate::core::frames::guest_nat::{GuestAddress, GuestNat};
 use crate::core::node::{Attachment, TapKind, interface_exists};
@@ -96,41 +95,6 @@ pub(crate) fn adjust(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u1
 /// Gives an open interface another MTU.
 pub(crate) fn set_mtu(attachment: &Attachment, endpoint: &EndpointRecord, mtu: u16) -> Result<(), Error> {
     at_interface(attachment, endpoint, mtu, |_, _| Ok(())).map(drop)
-}
-
-/// Adds routes through gateways to a container's interface. Returns whether the interface is there.
-pub(crate) fn add_routes(
-    attachment: &Attachment,
-    endpoint: &EndpointRecord,
-    routes: &[(IpNet, IpAddr)],
-) -> Result<bool, Error> {
-    // dockerd fails to start a container if a route that it adds exists. Its own have the metric 0, or 1024 for IPv6.
-    const BEHIND_ENGINE_METRIC: u32 = 2048;
-    // Not by `at_interface`: this is repeated, and must leave the MTU as the container has set it.
-    let Some(namespace) = netns::of(attachment)? else { return Ok(false) };
-    namespace.run(|| {
-        let netlink = Netlink::open()?;
-        let Some(link) = own_link(&netlink, attachment, endpoint)? else { return Ok(false) };
-        // One family may have lost its address, and the other must still get its routes.
-        let metric = if attachment.engine { BEHIND_ENGINE_METRIC } else { 0 };
-        let added: Vec<_> = routes.iter().map(|(to, via)| netlink.add_route_via(&link, *to, *via, metric)).collect();
-        added.into_iter().collect::<Result<(), _>>().map(|()| true)
-    })
-}
-
-/// Routes a container's replies from these ports through an endpoint's interface. `addresses` have their gateways.
-pub(crate) fn route_port_replies(
-    attachment: &Attachment,
-    endpoint: &EndpointRecord,
-    addresses: &[(IpNet, IpAddr)],
-    ports: &[ReplyPorts],
-) -> Result<(), Error> {
-    let Some(namespace) = netns::of(attachment)? else { return Ok(()) };
-    namespace.run(|| {
-        let netlink = Netlink::open()?;
-        let Some(link) = own_link(&netlink, attachment, endpoint)? else { return Ok(()) };
-        netlink.route_port_replies(&link, addresses, ports)
-    })
 }
 
 /// Sets the queue length of a TAP that an earlier daemon has made. That daemon may have had a limit in bytes which this

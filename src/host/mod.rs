@@ -38,7 +38,6 @@ pub mod bindings;
 pub(crate) mod bodies;
 pub mod ciphers;
 pub mod config;
-pub(crate) mod connections;
 pub mod descriptors;
 pub mod dns;
 pub mod doctor;

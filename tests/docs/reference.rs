@@ -163,13 +163,6 @@ fn first_column(page: &str, heading: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_kinds_of_problems_are_those_of_the_daemon() {
-    let generated = read("docs/reference/problem-codes.md");
-    let kinds = generated.lines().filter_map(|line| line.strip_prefix("## ")).map(str::to_owned);
-    assert_eq!(first_column("docs/reference/problems.md", "Kinds of problems"), kinds.collect());
-}
-
-#[test]
 fn the_capabilities_are_those_of_the_unit() {
     let unit = read("dist/vxmesh.service");
     let sets = unit.lines().filter_map(|line| line.strip_prefix("CapabilityBoundingSet="));

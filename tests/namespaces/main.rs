@@ -123,6 +123,7 @@ mod hostile_member;
 mod hostile_wire;
 mod identity;
 mod integrity;
+mod jobs;
 mod kernels;
 mod large_network;
 mod library;

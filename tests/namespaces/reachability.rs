@@ -45,7 +45,7 @@ fn client(hosts: &[Host; 3]) -> Container {
     client
 }
 
-fn vip(host: &Host) -> IpAddr {
+pub(crate) fn vip(host: &Host) -> IpAddr {
     shop(host).networks[0].vips[0]
 }
 

@@ -37,11 +37,10 @@ impl Control {
         if let Some(limit) = self.options.forget_after {
             self.with_machine(|machine, now| machine.remove_absent(now, limit));
         }
-        self.review_cut_off();
     }
 
     /// Forgets containers that are gone, or attached again.
-    fn review_cut_off(&self) {
+    pub(in crate::daemon) fn review_cut_off(&self) {
         let lost = self.lock().cut_off.clone();
         let gone: Vec<NamespaceId> = lost
             .iter()

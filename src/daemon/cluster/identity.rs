@@ -78,16 +78,16 @@ impl Control {
 
     /// Rekeys if the wall clock has stepped forward. A VM that resumes from a snapshot steps its clock, and another VM
     /// may resume from the same snapshot, with the same keys and nonces.
-    pub(in crate::daemon) fn follow_clock(&self) {
+    pub(in crate::daemon) fn follow_clock(&self) -> Result<(), Error> {
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let started = since.saturating_sub(self.started.elapsed());
-        let before = self.lock().started_at.replace(started);
+        let before = self.lock().started_at;
         if before.is_some_and(|before| started > before + REKEY_CLOCK_STEP) {
             tracing::info!("the clock was set forward: this host makes new keys for encrypted networks");
-            if let Err(e) = self.renew_keys() {
-                tracing::error!("cannot renew the keys that a clone of this host may have: {e}");
-            }
+            self.renew_keys()?;
         }
+        self.lock().started_at = Some(started);
+        Ok(())
     }
 
     /// Replaces all keys and random seeds that are only in this host's memory.

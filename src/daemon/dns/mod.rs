@@ -1,5 +1,5 @@
 //! Keeps a DNS server at 127.0.0.11 in each container. [`ContainerDns::serve`] reconciles the sockets with the
-//! attachments after every change and in every sweep, so a failed step is retried.
+//! attachments after every change and once a second, so a failed step is retried.
 
 pub(super) mod gateway;
 
@@ -41,18 +41,18 @@ impl ContainerDns {
         ContainerDns { shared, unserved: Mutex::default() }
     }
 
+    /// As [`ContainerDns::serve`], and follows the host's resolvers.
+    pub(super) fn refresh(&self) {
+        self.shared.dns.follow_host();
+        self.serve();
+    }
+
     /// Sets up DNS in every sandbox that needs it, removes it from all others, and records failures. Blocks, in the
     /// sandboxes' namespaces.
     pub(super) fn serve(&self) {
         let DaemonShared { dns, store, runtime, .. } = &*self.shared;
         let unserved = dns.serve(store, runtime, || self.wanted());
-        let mut known = locked(&self.unserved);
-        for (sandbox, why) in &unserved {
-            if known.get(sandbox) != Some(why) {
-                tracing::warn!("{why}");
-            }
-        }
-        *known = unserved;
+        *locked(&self.unserved) = unserved;
     }
 
     /// The sandboxes that need DNS: those with an endpoint. A VM has no namespace to put a socket in.

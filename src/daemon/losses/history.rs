@@ -1,12 +1,11 @@
 //! When a loss becomes a problem, and when the problem is over.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::daemon::problem::ActiveProblem;
 
-pub(super) const LOSS_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// A problem is over after this many samples without a loss. TCP waits up to 4 s before its first retransmissions.
+/// A problem is over after this many samples, a second apart, without a loss.
+/// TCP waits up to 4 s before its first retransmissions.
 const LOSS_QUIET_SAMPLES: u32 = 5;
 
 /// In how many of the last eight samples a cause must have lost traffic to be a problem.

@@ -11,24 +11,21 @@ mod tap_queues;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use self::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
+use self::history::LossHistory;
 use super::control::Control;
 use super::problem::ProblemSource;
 use super::state::DaemonShared;
-use super::watchdog::every;
+use super::supervisor::Job;
 use crate::core::cluster::replica::EntryRefusal;
 use crate::core::compact::CollectBTree;
 use crate::core::stats::drops::DropReason;
 
 /// Samples the counters until the runtime ends. Waits for neither the workers nor the disk.
-pub(super) async fn run(control: Arc<Control>) {
+pub(super) fn start(control: &Arc<Control>) {
     tokio::spawn(tap_queues::run(control.clone()));
-    let shared = &control.shared;
-    let mut tick = every(LOSS_SAMPLE_INTERVAL);
-    let (mut before, mut history) = (BTreeMap::new(), LossHistory::default());
-    loop {
-        tick.tick().await;
-        let now = counters(shared);
+    let (shared, mut before, mut history) = (control.shared.clone(), BTreeMap::new(), LossHistory::default());
+    let sample = move || {
+        let now = counters(&shared);
         let sample = causes::CounterSample { before: &before, now: &now };
         let mut state = shared.lock();
         let container = |reason| {
@@ -39,7 +36,9 @@ pub(super) async fn run(control: Arc<Control>) {
         let losses = sample.losses(container);
         state.problems.report(ProblemSource::Counters, history.add(losses));
         before = now;
-    }
+        Ok(())
+    };
+    control.supervisor.spawn_inline(Job::COUNTERS, Box::new(sample));
 }
 
 /// All counters by name, the drop reasons among them.

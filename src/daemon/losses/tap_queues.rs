@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::causes::{QueueOwner, of_tap_queue};
-use super::history::{LOSS_SAMPLE_INTERVAL, LossHistory};
+use super::history::LossHistory;
 use crate::core::node::TapKind;
 use crate::core::plan::PortId;
 use crate::daemon::control::Control;
 use crate::daemon::problem::ProblemSource;
-use crate::daemon::watchdog::every;
-use crate::host::error::blocking;
+use crate::daemon::supervisor::Job;
+use crate::host::error::{Error, blocking};
 use crate::host::tx_stats::{self, TxStats};
 use crate::host::underlay::HOST_TAP_NAME;
 
@@ -22,20 +22,27 @@ const MAX_TX_STATS_AGE: u32 = 8;
 
 /// Samples the backlogged TAPs until the runtime ends.
 pub(super) async fn run(control: Arc<Control>) {
-    let mut tick = every(LOSS_SAMPLE_INTERVAL);
+    let mut job = control.supervisor.runner(Job::TAP_QUEUES);
     // The latest counters of each queue, and their age in samples.
     let mut readings: BTreeMap<(PortId, QueueOwner), (TxStats, u32)> = BTreeMap::new();
     let mut history = LossHistory::default();
     loop {
-        tick.tick().await;
+        job.pause().await;
         readings.retain(|_, (_, age)| {
             *age += 1;
             *age <= MAX_TX_STATS_AGE
         });
         let mut losses = Vec::new();
-        for port in control.dataplane.take_backlogged_ports() {
-            let control = control.clone();
-            let Ok(Some((owner, now))) = blocking(move || Ok(read(&control, port))).await else { continue };
+        let mut sampled = Vec::new();
+        job.run(async {
+            for port in control.dataplane.take_backlogged_ports() {
+                let control = control.clone();
+                sampled.extend(blocking(move || Ok(read(&control, port))).await?.map(|read| (port, read)));
+            }
+            Ok::<(), Error>(())
+        })
+        .await;
+        for (port, (owner, now)) in sampled {
             let before = match owner {
                 // Reading a packet socket's counters resets them.
                 QueueOwner::Vm(_) => Some(TxStats { packets: 0, dropped: 0 }),

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::daemon::Control;
 use crate::daemon::problem::{ProblemSource, codes};
-use crate::host::error::blocking_reserved;
+use crate::host::error::{STATUS_THREADS, blocking_reserved};
 use crate::host::http::{self, HttpResponse};
 
 /// The maximum lifetime of a connection.
@@ -67,7 +67,7 @@ async fn page(control: &Arc<Control>, latest: &MetricsCache) -> Option<Bytes> {
         return Some(page.clone());
     }
     let control = control.clone();
-    let page = Bytes::from(blocking_reserved(move || control.metrics()).await.ok()?);
+    let page = Bytes::from(blocking_reserved(&STATUS_THREADS, move || control.metrics()).await.ok()?);
     *latest = Some((Instant::now(), page.clone()));
     Some(page)
 }

@@ -37,9 +37,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::OptionFuture;
 use tokio::sync::mpsc::Receiver;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use self::captures::CaptureRegistry;
 use self::directory::{NameDirectory, NameSnapshot};
@@ -57,6 +58,7 @@ pub(super) use self::search::{HostList, explain_unknown};
 use super::policy_events::rule_text;
 use super::problem::{ActiveProblem, codes};
 use super::state::{DaemonShared, generation, locked};
+use super::supervisor::Job;
 use crate::api;
 use crate::api::conditions::FlowConditions;
 use crate::core::connections::{ConnectionReport, ConnectionStage, Denial, DenialCause};
@@ -69,8 +71,6 @@ use crate::host::error::Error;
 
 /// A name snapshot holds the state lock, so the next one waits this many times as long as the last one took.
 const SNAPSHOT_BACKOFF_FACTOR: u32 = 30;
-/// How often old links and abandoned captures are removed.
-const HISTORY_EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit on a node's links. With the longest names, they still fit into one message between nodes.
 const MAX_NODE_LINKS: usize = 2000;
 /// The same for its calls.
@@ -122,26 +122,21 @@ impl TrafficObserver {
     /// Consumes the shards' reports. Short work stays on the runtime's thread, because each additional blocking thread
     /// keeps memory of its own.
     pub(super) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<ConnectionReport>>) {
-        let mut tidy = interval(HISTORY_EXPIRY_INTERVAL);
-        tidy.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut job = self.shared.supervisor.runner(Job::OBSERVER);
         loop {
             let observer = self.clone();
             let work = tokio::select! {
-                Some(taken) = reports.recv() => spawn_blocking(move || observer.take(taken)),
-                _ = tidy.tick() => {
+                Some(taken) = reports.recv() => Some(spawn_blocking(move || observer.take(taken))),
+                () = job.pause() => {
                     self.expire();
                     if self.captures.end_abandoned() {
-                        spawn_blocking(move || observer.captures.sync_workers(&observer.shared))
-                    } else if !self.shared.dns.service.log.is_empty() {
-                        spawn_blocking(move || observer.catch_up())
+                        Some(spawn_blocking(move || observer.captures.sync_workers(&observer.shared)))
                     } else {
-                        continue;
+                        (!self.shared.dns.service.log.is_empty()).then(|| spawn_blocking(move || observer.catch_up()))
                     }
                 }
             };
-            if work.await.is_err() {
-                return;
-            }
+            job.run(async { OptionFuture::from(work).await.unwrap_or(Ok(())) }).await;
         }
     }
 

@@ -60,7 +60,7 @@ impl Control {
 
     /// Where rules do not hold as they seem to.
     fn policy_warnings(&self, state: &DaemonState) -> Vec<String> {
-        let bypasses = state.problems.of(ProblemSource::OtherInterfaces).iter().cloned();
+        let bypasses = state.problems.of(ProblemSource::Bypasses).iter().cloned();
         view::problems(&state.host).into_iter().chain(bypasses).map(|problem| problem.what).collect()
     }
 

@@ -120,6 +120,8 @@ problems! {
             nothing new of this one: make room there";
         disk_unwritable[directory]() unless disk_full => "changes cannot be written to {directory}, so other hosts \
             hear nothing new of this one: see whether the disk is read-only or broken";
+        disk_hangs[writer](seconds, harm) => "job {writer} has waited for the disk for {seconds} s, so {harm}: see `dmesg`, \
+            and whether the disk of the data directory is overloaded or its server is away";
         directory_exposed[directory](command) => "other users of this host can write to {directory}, which has the \
             keys of this host and the cluster: run `{command}`";
         commit_lost[directory]() => "the last change before this start was damaged in {directory}, and is lost unless \
@@ -148,8 +150,14 @@ problems! {
         interface_refuses[container]() => "frames for {container} are dropped, because its interface takes \
             none: set the interface up, or detach the container; for a VM, see whether it is paused or lacks CPU time";
         namespace_unseen[endpoint](why) => "endpoint {endpoint} is kept, but {why}";
-        subnet_routes_missing[endpoint](why) => "endpoint {endpoint} may not reach the other subnets of its network: \
-            {why}; see whether its interface is up and has its addresses";
+        // A visit can come before an engine has given the interface its addresses.
+        subnet_routes_missing[endpoint](why) after 2 s => "endpoint {endpoint} may not reach the other subnets of its \
+            network: {why}; see whether its interface is up and has its addresses";
+        reply_routes_missing[endpoint](why) after 4 s unless subnet_routes_missing => "endpoint {endpoint} may answer \
+            the clients of its published ports by another interface: {why}; see whether its interface is up and has \
+            its addresses, and the kernel has policy routing";
+        namespace_unvisited[endpoint](why) after 2 s unless interface_unopened => "the routes and interfaces of \
+            endpoint {endpoint} cannot be checked: {why}";
         /// DNS cannot be set up in the container.
         dns_missing[endpoint](why) => "endpoint {endpoint}: {why}";
         packets_without_rules[container]() unless rules_missing => "packets of {container} are dropped, \
@@ -182,8 +190,11 @@ problems! {
             it";
         context_mount_dead[container]() => "container {container} has mounted an earlier socket of Docker's context \
             vxmesh, which no longer answers: run `docker restart {container}`";
-        swarm_unfollowed(why) unless docker_away | docker_refuses => "changes of Swarm's networks and services do not \
-            reach vxmesh: {why}; see dockerd's log";
+        // Requests also fail while Swarm elects a leader.
+        docker_job_fails[job](harm, why) after 3 s unless docker_away | docker_refuses | disk => "job {job} keeps \
+            failing, so {harm}: {why}; see dockerd's log";
+        docker_job_hangs[job](seconds, harm) unless docker_away | disk_hangs => "job {job} has not returned for \
+            {seconds} s, so {harm}: see whether `docker ps` answers";
         swarm_strangers(hosts) => "hosts of Docker's swarm are not in this cluster, so their containers are on no \
             network of vxmesh: {hosts}; run there what `vxmesh install docker` prints here";
         swarm_network_refused[network](why) => "network {network} of Docker carries no containers: {why}";
@@ -218,6 +229,12 @@ problems! {
             does nothing: run it with --network";
         /// A program that embeds the daemon has reported it.
         engine_reported(sentence) => "{sentence}";
+    }
+    "job" {
+        job_fails[job](harm, why) after 3 s unless disk_full | disk_unwritable => "job {job} keeps failing, so {harm}: \
+            {why}; mend that, or report it with `vxmesh report`";
+        job_hangs[job](seconds, harm) unless disk_hangs | worker_stalled => "job {job} has not returned for {seconds} \
+            s, so {harm}: see `dmesg`, and restart the daemon if it lasts";
     }
     "limit" {
         /// The cluster's tables are nearly full.

@@ -24,8 +24,8 @@ pub(crate) enum ProblemSource {
     Config,
     DataDirectory,
     VanishedSandboxes,
-    SubnetRoutes,
-    OtherInterfaces,
+    Routes,
+    Bypasses,
     Edge,
     Docker,
     /// A program that uses vxmesh as a library.

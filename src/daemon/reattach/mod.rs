@@ -1,7 +1,7 @@
 //! Reattaches a container when it restarts (`attach --follow`).
 //!
-//! When the container stops, its endpoint is released like any other. This module stores the attach request, and the
-//! sweep replays it once the container is back. Meanwhile its addresses stay reserved on this node.
+//! When the container stops, its endpoint is released like any other. This module stores the attach request, and a
+//! job replays it once the container is back. Meanwhile its addresses stay reserved on this node.
 
 mod policy;
 mod record;

@@ -8,41 +8,44 @@ use crate::core::policy::{Rule, Subject};
 use crate::core::tables::Id;
 use crate::daemon::Control;
 use crate::daemon::state::locked;
-use crate::host::error::Error;
+use crate::host::error::{Error, failed};
 
 impl Control {
     /// Stores what has changed, and gives back what version 0.2 has dropped. That version would not store it.
-    pub(in crate::daemon) fn keep_followed_policies(&self) {
-        let ids: Vec<Id> = locked(&self.reattacher.all).keys().copied().collect();
+    pub(in crate::daemon) fn keep_followed_policies(&self) -> Result<(), Error> {
+        let (ids, mut kept) = (Vec::from_iter(locked(&self.reattacher.all).keys().copied()), Ok(()));
         for id in ids {
             let lacking = locked(&self.reattacher.all).get(&id).filter(|known| known.copied_from.is_some()).cloned();
             let Some(followed) = lacking else {
-                self.reattacher.keep_policy(&id);
+                kept = kept.and(self.reattacher.keep_policy(&id));
                 continue;
             };
             let given = self.apply_labels(&id, followed.labels.clone(), &followed.rules, followed.rate);
             let stored = given.and_then(|()| self.reattacher.update(&id, |known| known.copied_from = None));
             self.reattacher.set_refused(&id, stored.err());
         }
+        kept.map_err(failed("cannot store the rules for a container's return"))
     }
 
     /// Gives stopped containers the rules that have arrived for their former endpoints.
-    pub(in crate::daemon) fn pass_on_late_rules(&self) {
-        let late = self.lock().host.late_rules();
+    pub(in crate::daemon) fn pass_on_late_rules(&self) -> Result<(), Error> {
+        let (late, mut result) = (self.lock().host.late_rules(), Ok(()));
         for (departed, change) in late {
             let kept = self.reattacher.change_rules(&departed, &change);
             match kept.and_then(|()| self.change(|state| Ok(state.host.pass_on_rules(self.now(), &change)?))) {
                 Ok(()) => tracing::info!(endpoint = departed.name, "rules passed on from a former endpoint"),
-                // `status` reports both causes: the disk, and a member without rules. The next sweep tries again.
-                Err(e) => tracing::debug!(endpoint = departed.name, "cannot pass rules on: {e}"),
+                // A member that is too old for rules is a problem of its own.
+                Err(Error::Refused(_)) => {}
+                Err(e) => result = Err(failed(format!("cannot pass on the rules of {}", departed.name))(e)),
             }
         }
+        result
     }
 }
 
 impl Reattacher {
     /// Stores the present labels and rules of an endpoint, so that a restart does not open its container.
-    pub(in crate::daemon) fn keep_policy(&self, id: &Id) {
+    pub(in crate::daemon) fn keep_policy(&self, id: &Id) -> Result<(), Error> {
         let (labels, rules) = {
             let (state, all) = (self.shared.lock(), locked(&self.all));
             let (tables, subject) = (&state.host.tables, Subject::Endpoint(*id));
@@ -51,16 +54,14 @@ impl Reattacher {
                 known.copied_from.is_none() && (has_changed || known.is_unsaved)
             };
             if tables.get_endpoint(id).is_none() || all.get(id).filter(is_outdated).is_none() {
-                return;
+                return Ok(());
             }
             state.host.policy_of(id)
         };
         let specs = rules.iter().map(api::RuleSpec::from).collect();
         let keep =
             |known: &mut ReattachRecord| (known.labels, known.rules, known.seen_rules) = (labels, specs, Some(rules));
-        if let Err(e) = self.update(id, keep) {
-            tracing::debug!("cannot store the rules for a container's return yet: {e}");
-        }
+        self.update(id, keep)
     }
 
     /// Changes the rules with which a stopped container will return.

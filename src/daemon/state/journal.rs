@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use super::{ClusterRuntime, StoredIdentity};
 use crate::core::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
@@ -28,8 +28,6 @@ pub(in crate::daemon) struct JournalWriter {
     /// Held over disk I/O by the thread that writes. Never taken while the state is locked.
     pub(in crate::daemon) turn: Mutex<()>,
     pub(in crate::daemon) progress: watch::Sender<JournalProgress>,
-    /// Wakes [`change::run`](crate::daemon::change::run) for a change that no thread waits for.
-    pub(in crate::daemon) changed: Notify,
 }
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -36,6 +36,7 @@ pub(super) use self::journal::{Journal, JournalBatch, JournalProgress, JournalUn
 pub(super) use self::parked::{PARKED_PER_START, ParkedConnections};
 pub(super) use self::sessions::LastPeerConfig;
 use super::problem::{ActiveProblem, ProblemRegistry, ProblemSource};
+use super::supervisor::Supervisor;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::secret::token::JoinToken;
@@ -77,8 +78,7 @@ pub struct DaemonShared {
     pub(super) backends_changed: Notify,
     /// The runtime on which blocking threads wait for other hosts.
     pub(super) runtime: tokio::runtime::Handle,
-    /// Wakes the task that tends the edge, after the tables have changed.
-    pub(super) edge_changed: Notify,
+    pub(crate) supervisor: Arc<Supervisor>,
     /// Wakes the tasks that serve a container engine, after the tables have changed.
     pub(super) engine_changed: Notify,
     /// Wakes the task that keeps names for connections, after the tables have changed.
@@ -240,7 +240,7 @@ impl DaemonShared {
             decided: Notify::new(),
             backends_changed: Notify::new(),
             runtime: tokio::runtime::Handle::current(),
-            edge_changed: Notify::new(),
+            supervisor: Arc::default(),
             engine_changed: Notify::new(),
             names_changed: Notify::new(),
             relays_changed: Notify::new(),

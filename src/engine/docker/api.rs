@@ -38,6 +38,13 @@ pub enum DockerApiError {
     Unread(String, String),
 }
 
+impl DockerApiError {
+    /// For a job's `or_else`: a dockerd that is away is no fault of the job, and a problem of its own.
+    pub(super) fn unless_away(self) -> Result<(), DockerApiError> {
+        if matches!(self, DockerApiError::Away(..)) { Ok(()) } else { Err(self) }
+    }
+}
+
 /// The body of an error response.
 #[derive(Deserialize)]
 struct DockerErrorBody {

@@ -16,9 +16,11 @@ use super::state::DockerDriver;
 use super::{ids, paths};
 use crate::daemon::engine::ContainerDescription;
 use crate::daemon::problem::codes;
+use crate::daemon::supervisor::Job;
 use crate::host::error::blocking;
 
-const EVENTS_RECONNECT_DELAY: Duration = Duration::from_secs(1);
+const EVENTS_JOB: Job = Job::of_docker("docker-events", Duration::from_secs(1), "new containers get no names or rules")
+    .may_hang("it reads a stream for as long as dockerd runs");
 /// A container that still runs this long after a stop signal has ignored it.
 const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Signals that stop most containers: INT, QUIT, KILL and TERM. An image may name another one.
@@ -30,11 +32,10 @@ const DOCKER_EVENTS_PATH: &str =
 /// Follows dockerd's events until the runtime shuts down. After an interruption, dockerd's lists show the missed
 /// changes.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
+    let mut job = docker.control.supervisor.runner(EVENTS_JOB);
     loop {
-        if let Err(e) = docker.follow_events().await {
-            tracing::debug!("{e}");
-        }
-        sleep(EVENTS_RECONNECT_DELAY).await;
+        job.run(async { docker.follow_events().await.or_else(DockerApiError::unless_away) }).await;
+        job.pause().await;
     }
 }
 
@@ -47,7 +48,7 @@ impl DockerDriver {
         let docker = self.clone();
         let revival = tokio::spawn(async move {
             if let Err(e) = docker.revive().await {
-                tracing::debug!("cannot restart the containers that dockerd failed to start: {e}");
+                tracing::warn!("cannot restart the containers that dockerd failed to start: {e}");
             }
         });
         while let Some(event) = events.next().await {

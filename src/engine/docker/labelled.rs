@@ -13,19 +13,20 @@ use hyper::Method;
 use hyper::body::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use tokio::time::sleep;
 
 use super::api::DockerApiError;
 use super::events::{DockerEventActor, DockerEvents};
 use super::state::DockerDriver;
 use crate::core::compact::CollectBTree;
+use crate::daemon::supervisor::Job;
 use crate::engine::containers::nullable;
 use crate::engine::settings::first_setting;
 use crate::host::error::blocking;
 
-/// Short, because a container that is created meanwhile is not foreseen.
-const LABELLED_RECONNECT_DELAY: Duration = Duration::from_millis(100);
-const LABELLED_REFUSAL_BACKOFF: Duration = Duration::from_secs(5);
+/// Its interval is short, because a container that is created meanwhile is not foreseen.
+const CREATIONS_JOB: Job =
+    Job::of_docker("docker-labels", Duration::from_millis(100), "new containers may start without their rules")
+        .may_hang("it reads a stream for as long as dockerd runs");
 /// `{"type":["container"],"event":["create","destroy"]}`.
 const CREATION_EVENTS_PATH: &str =
     "/events?filters=%7B%22type%22%3A%5B%22container%22%5D%2C%22event%22%3A%5B%22create%22%2C%22destroy%22%5D%7D";
@@ -59,15 +60,10 @@ impl ListedContainer {
 
 /// Follows dockerd until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
+    let mut job = docker.control.supervisor.runner(CREATIONS_JOB);
     loop {
-        let delay = match docker.follow_creations().await {
-            Ok(()) | Err(DockerApiError::Away(..)) => LABELLED_RECONNECT_DELAY,
-            Err(e) => {
-                tracing::debug!("{e}");
-                LABELLED_REFUSAL_BACKOFF
-            }
-        };
-        sleep(delay).await;
+        job.run(async { docker.follow_creations().await.or_else(DockerApiError::unless_away) }).await;
+        job.pause().await;
     }
 }
 

@@ -71,10 +71,35 @@ use crate::host::Error;
 pub(super) fn start(control: Arc<Control>, socket: PathBuf) -> Result<(), Error> {
     let docker = Arc::new(DockerDriver::new(control, &socket)?);
     sockets::serve(&docker);
+    start_jobs(docker);
+    Ok(())
+}
+
+fn start_jobs(docker: Arc<DockerDriver>) {
     tokio::spawn(containers::run(docker.clone()));
     tokio::spawn(labelled::run(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
     tokio::spawn(swarm::run(docker));
-    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::supervisor::testing::JobFault;
+
+    /// There is no dockerd, which explains the jobs' problems, so `status` would hide them.
+    #[tokio::test]
+    #[ignore = "takes seconds"]
+    async fn each_job_that_fails_or_hangs_is_a_problem() {
+        let dir = tempfile::tempdir().unwrap();
+        let (control, _events) = crate::daemon::tests::control(dir.path());
+        start_jobs(Arc::new(DockerDriver::new(control.clone(), &dir.path().join("docker.sock")).unwrap()));
+        tokio::task::yield_now().await;
+        for (fault, count) in [(JobFault::Fails, 5), (JobFault::Hangs, 3)] {
+            let jobs = control.supervisor.watched_for(fault);
+            assert_eq!(jobs.len(), count, "{jobs:?}");
+            control.supervisor.check_named(fault, &jobs, || control.supervisor.troubled()).await;
+        }
+    }
 }

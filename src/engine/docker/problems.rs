@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
-use tokio::time::sleep;
 
 use super::api::DockerApiError;
 use super::ids::SWARM_DRIVER;
@@ -13,12 +12,13 @@ use super::state::DockerDriver;
 use super::{context_socket, old_overlays, sockets, user_chain};
 use crate::core::tables::{AddressAllocator, Id, listed};
 use crate::daemon::problem::{ActiveProblem, ProblemSource, codes};
+use crate::daemon::supervisor::Job;
 use crate::engine::settings;
 use crate::host::Error;
 use crate::host::error::blocking;
 
-/// At boot, this is also dockerd's grace period to start after the daemon.
-const DOCKER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// At boot, its interval is also dockerd's grace period to start after the daemon.
+const CHECK_JOB: Job = Job::of_docker("docker-check", Duration::from_secs(5), "problems with Docker go unnoticed");
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -61,18 +61,22 @@ impl SwarmNode {
 
 /// Polls until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
-    let mut paused = BTreeMap::new();
+    let (mut job, mut paused) = (docker.control.supervisor.runner(CHECK_JOB), BTreeMap::new());
     loop {
-        sleep(DOCKER_CHECK_INTERVAL).await;
-        let mut problems = docker.problems().await.unwrap_or_else(|e| Vec::from_iter(unanswered(&e)));
-        problems.extend(docker.retry_labels(&mut paused).await);
-        problems.extend(docker.noted_problems());
-        problems.extend(sockets::problems(&docker));
-        let driver = docker.clone();
-        let of_host = blocking(move || driver.host_problems()).await;
-        problems.extend(of_host.unwrap_or_else(|e| vec![codes::engine_reported(e)]));
-        docker.control.report_problems(ProblemSource::Docker, problems);
+        job.pause().await;
+        job.run(check(&docker, &mut paused)).await;
     }
+}
+
+async fn check(docker: &Arc<DockerDriver>, paused: &mut BTreeMap<Id, String>) -> Result<(), Error> {
+    let mut problems = docker.problems().await.unwrap_or_else(|e| Vec::from_iter(unanswered(&e)));
+    problems.extend(docker.retry_labels(paused).await);
+    problems.extend(docker.noted_problems());
+    problems.extend(sockets::problems(docker));
+    let driver = docker.clone();
+    let checked = blocking(move || driver.host_problems()).await.map(|found| problems.extend(found));
+    docker.control.report_problems(ProblemSource::Docker, problems);
+    checked
 }
 
 /// The problem to report for a failed request to dockerd.
@@ -137,7 +141,7 @@ impl DockerDriver {
     /// The problems that the other tasks have met.
     fn noted_problems(&self) -> Vec<ActiveProblem> {
         let known = self.known();
-        let of_swarm = known.swarm_failure.iter().chain(&known.network_problems).chain(&known.service_problems);
+        let of_swarm = known.network_problems.iter().chain(&known.service_problems);
         let of_labels =
             known.label_problems.values().map(|(_, problem)| problem).chain(known.unreached_labels.values());
         of_swarm.chain(of_labels).chain(known.stopped_containers.values()).cloned().collect()

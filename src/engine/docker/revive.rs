@@ -11,12 +11,12 @@ use super::api::DockerApiError;
 use super::inspect::ContainerListItem;
 use super::state::DockerDriver;
 use crate::daemon::problem::{ActiveProblem, codes};
+use crate::daemon::supervisor::Backoff;
 
 /// All stopped containers: `{"status":["exited"]}`.
 const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
-/// The pause between attempts doubles up to a minute, as that of Docker's own restart policies does.
-const FIRST_REVIVAL_PAUSE: Duration = Duration::from_secs(1);
-const MAX_REVIVAL_PAUSE: Duration = Duration::from_secs(60);
+/// As that of Docker's own restart policies.
+const REVIVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 impl DockerDriver {
     /// Starts the containers on our networks that dockerd was to start, and could not. Goes on for as long as one lacks
@@ -24,7 +24,7 @@ impl DockerDriver {
     pub(super) async fn revive(&self) -> Result<(), DockerApiError> {
         let exited = self.api.get::<Vec<ContainerListItem>>(EXITED_CONTAINERS_PATH).await?;
         let mut stopped: Vec<String> = exited.into_iter().map(|container| container.id).collect();
-        let mut pause = FIRST_REVIVAL_PAUSE;
+        let mut backoff = REVIVAL_BACKOFF;
         loop {
             for id in std::mem::take(&mut stopped) {
                 match self.start_given_up(&id).await {
@@ -38,8 +38,7 @@ impl DockerDriver {
             if stopped.is_empty() {
                 return Ok(());
             }
-            sleep(pause).await;
-            pause = MAX_REVIVAL_PAUSE.min(2 * pause);
+            sleep(backoff.fail()).await;
         }
     }
 

@@ -142,3 +142,27 @@ pub(super) fn listen(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     listener.set_nonblocking(true)?;
     Ok((UnixListener::from_std(listener)?, file))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::lchown;
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn the_socket_follows_the_group_of_dockerds_and_opens_to_no_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let [own, dockerd] = ["own", "dockerd"].map(|name| directory.path().join(name));
+        let _listeners = [&own, &dockerd].map(|path| UnixListener::bind(path).unwrap());
+        // Only root may choose any group. For other users, both sockets keep the same one.
+        let _ = lchown(&dockerd, None, Some(4242));
+        let group = fs::metadata(&dockerd).unwrap().gid();
+        for (theirs, expected) in [(0o660, 0o660), (0o600, 0o600), (0o777, 0o770), (0o640, 0o640)] {
+            fs::set_permissions(&dockerd, fs::Permissions::from_mode(theirs)).unwrap();
+            share(&own, &dockerd).unwrap();
+            let shared = fs::metadata(&own).unwrap();
+            assert_eq!((shared.gid(), shared.mode() & 0o777), (group, expected), "beside mode {theirs:o}");
+        }
+    }
+}

@@ -9,7 +9,6 @@ use hyper::Method;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::api::DockerApiError;
 use super::ipam::IPAM_ADDRESS_SPACE;
@@ -17,11 +16,13 @@ use super::state::{DockerDriver, provide_network};
 use super::{ids, messages, options};
 use crate::core::compact::CollectBTree;
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord};
+use crate::daemon::supervisor::Job;
 use crate::host::Error;
 use crate::host::error::blocking;
 
-/// The polling interval, for changes without an event.
-const NETWORK_SYNC_INTERVAL: Duration = Duration::from_secs(2);
+/// It polls for changes without an event.
+const NETWORKS_JOB: Job =
+    Job::of_docker("docker-networks", Duration::from_secs(2), "Docker's networks do not follow the cluster's");
 /// The backoff before a network that dockerd has refused is created again. A network event of dockerd ends it.
 const REFUSED_NETWORK_BACKOFF: Duration = Duration::from_secs(300);
 /// Docker's networks of this driver: `{"driver":["vxmesh"]}`.
@@ -51,20 +52,19 @@ impl NetworkListItem {
 /// Reconciles until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
     let (mut known, mut declined) = (BTreeSet::new(), BTreeMap::new());
+    let mut job = docker.control.supervisor.runner(NETWORKS_JOB);
     loop {
         tokio::select! {
             () = docker.networks_changed.notified() => {
                 declined.values_mut().for_each(|(_, at)| *at = Instant::now());
             }
             () = docker.control.networks_other_than(&known) => {}
-            () = sleep(NETWORK_SYNC_INTERVAL) => {}
+            () = job.pause() => {}
         }
         // Before the comparison: a network that is created meanwhile starts the next one.
         known = docker.control.all_networks().into_iter().map(|network| network.id).into_set();
         declined.retain(|id, _| known.contains(id));
-        if let Err(e) = docker.reconcile_networks(&mut declined).await {
-            tracing::debug!("{e}");
-        }
+        job.run(async { docker.reconcile_networks(&mut declined).await.or_else(DockerApiError::unless_away) }).await;
     }
 }
 

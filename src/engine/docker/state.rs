@@ -47,8 +47,6 @@ pub(super) struct DockerDriverState {
     pub(super) network_problems: Vec<ActiveProblem>,
     /// The same for services.
     pub(super) service_problems: Vec<ActiveProblem>,
-    /// Why Swarm's networks, services or tasks cannot be listed.
-    pub(super) swarm_failure: Option<ActiveProblem>,
     /// Names that mean different networks here and on other hosts.
     pub(super) conflicting_names: BTreeSet<String>,
     /// The cluster's network that is being created in dockerd.

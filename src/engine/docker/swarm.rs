@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::time::timeout;
 
 use self::objects::{SwarmService, SwarmTask};
 use super::api::DockerApiError;
@@ -22,6 +21,7 @@ use crate::core::compact::CollectBTree;
 use crate::core::limits::abridge::abridge;
 use crate::core::tables::{EngineServiceState, Id, MAX_NETWORK_ALIASES, Mode, ServiceCreate, ServiceRecord};
 use crate::daemon::problem::{ActiveProblem, codes};
+use crate::daemon::supervisor::Job;
 use crate::engine::settings;
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -33,8 +33,8 @@ const SWARM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const SWARM_FAST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long fast polling lasts after a change.
 const SWARM_FAST_POLL_PERIOD: Duration = Duration::from_secs(20);
-/// How long requests must fail before that is a problem. They also fail while Swarm elects a leader.
-const SWARM_FAILURE_GRACE: Duration = Duration::from_secs(3);
+const SWARM_JOB: Job =
+    Job::of_docker("docker-swarm", SWARM_POLL_INTERVAL, "changes of Swarm's networks and services do not reach vxmesh");
 /// Tasks that are to stop, or have stopped: `{"desired-state":["shutdown","remove"]}`.
 const STOPPING_TASKS_PATH: &str = "/tasks?filters=%7B%22desired-state%22%3A%5B%22shutdown%22%2C%22remove%22%5D%7D";
 /// The most weights in a service's own entry, the only ones that hosts before version 0.3 know.
@@ -47,22 +47,24 @@ type ServiceVips = BTreeMap<Id, BTreeSet<IpAddr>>;
 
 /// Follows Swarm until the runtime shuts down.
 pub(super) async fn run(docker: Arc<DockerDriver>) {
+    let mut job = docker.control.supervisor.runner(SWARM_JOB);
     let mut busy_until = Instant::now();
-    let mut failing_since = None;
     loop {
-        let interval = if Instant::now() < busy_until { SWARM_FAST_POLL_INTERVAL } else { SWARM_POLL_INTERVAL };
-        // Also without a change: an event may have been lost with a connection.
-        if timeout(interval, docker.changed.notified()).await.is_ok() {
-            busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD;
+        tokio::select! {
+            () = docker.changed.notified() => busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD,
+            // Also without a change: an event may have been lost with a connection.
+            () = job.pause() => {}
         }
-        let followed = docker.follow_swarm().await;
-        if matches!(followed, Ok(SwarmActivity::Changing)) {
-            busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD;
+        job.run(async {
+            if let SwarmActivity::Changing = docker.follow_swarm().await? {
+                busy_until = Instant::now() + SWARM_FAST_POLL_PERIOD;
+            }
+            Ok::<(), DockerApiError>(())
+        })
+        .await;
+        if Instant::now() < busy_until {
+            job.run_within(SWARM_FAST_POLL_INTERVAL);
         }
-        let failure = followed.err().inspect(|e| tracing::debug!("{e}"));
-        failing_since = failure.as_ref().map(|_| failing_since.unwrap_or_else(Instant::now));
-        let lasts = failing_since.is_some_and(|since| since.elapsed() >= SWARM_FAILURE_GRACE);
-        docker.known().swarm_failure = failure.filter(|_| lasts).map(codes::swarm_unfollowed);
     }
 }
 

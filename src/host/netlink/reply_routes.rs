@@ -54,8 +54,9 @@ impl Netlink {
             }
             self.replace_port_rules(table, address.addr(), ports)
         });
-        let routed: Vec<_> = routed.collect();
-        routed.into_iter().collect::<Result<(), _>>().map_err(refused(format!("cannot route by {}", link.name)))
+        // A container that needs no rules loses nothing if the kernel has no policy routing.
+        let routed = routed.fold(Ok(()), Result::and).or_else(|e| if ports.is_empty() { Ok(()) } else { Err(e) });
+        routed.map_err(refused(format!("cannot route by {}", link.name)))
     }
 
     /// Fallback tunnels such as `sit0`, which some kernels put into every namespace, are down and do not count.

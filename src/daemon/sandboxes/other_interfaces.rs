@@ -1,0 +1,58 @@
+//! Finds containers whose traffic can go around their rules or their rate, by another interface.
+
+use crate::core::node::{Attachment, NodeState};
+use crate::core::tables::EndpointRecord;
+use crate::daemon::problem::{ActiveProblem, codes};
+use crate::host::error::Error;
+use crate::host::netlink::{KernelLink, Netlink};
+use crate::wire::mac::Mac;
+
+/// What is known of a container with rules or a rate.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SandboxLimits {
+    name: String,
+    has_rules: bool,
+    has_engine_bridge: bool,
+    /// A network whose rules close something outside, and one that leads around them.
+    open_way_out: Option<(String, String)>,
+}
+
+impl SandboxLimits {
+    /// `all` are the endpoints of one container.
+    pub(super) fn of(host: &NodeState, all: &[(&EndpointRecord, &Attachment)]) -> Option<SandboxLimits> {
+        let ruled = all.iter().find(|(endpoint, _)| host.tables.has_rules(endpoint));
+        let (endpoint, attachment) = ruled.or_else(|| all.iter().find(|(_, a)| !a.rate.is_unlimited()))?;
+        let endpoints: Vec<&EndpointRecord> = all.iter().map(|(endpoint, _)| *endpoint).collect();
+        let network = |endpoint| Some(host.tables.network_of(endpoint)?.name.clone());
+        Some(SandboxLimits {
+            name: endpoint.name.clone(),
+            has_rules: ruled.is_some(),
+            has_engine_bridge: attachment.engine_bridge,
+            open_way_out: host.open_way_out(&endpoints).and_then(|(closed, open)| network(closed).zip(network(open))),
+        })
+    }
+
+    pub(super) fn bypass(&self, foreign_interface: Option<&String>) -> Option<ActiveProblem> {
+        let Some(ifname) = foreign_interface else {
+            return self.open_way_out.as_ref().map(|(closed, open)| codes::bypass_by_network(&self.name, closed, open));
+        };
+        let limit = if self.has_rules { "rules" } else { "rate" };
+        let remedy = match self.has_engine_bridge {
+            true => "restart the container, which then gets no interface on Docker's bridge",
+            false => "take the container off that network, or remove the interface",
+        };
+        Some(codes::bypass_by_interface(&self.name, format!("{ifname:?}"), limit, remedy))
+    }
+}
+
+/// An interface that can lead out of a container, and has none of its endpoints' `macs`. A bridge in the container, as
+/// of Docker in Docker, leads inwards, and its ports have no addresses.
+pub(super) fn find_foreign(netlink: &Netlink, macs: &[Mac]) -> Result<Option<String>, Error> {
+    let addresses = netlink.addresses()?;
+    let leads_out = |link: &KernelLink| {
+        let has_address = addresses.iter().any(|address| address.index == link.index && address.global);
+        let is_endpoint = link.mac.is_some_and(|mac| macs.contains(&mac));
+        link.up && has_address && !link.dead_end && !link.bridge && !is_endpoint
+    };
+    Ok(netlink.links()?.into_iter().find(leads_out).map(|link| link.name))
+}
