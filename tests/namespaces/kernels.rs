@@ -4,7 +4,7 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{UdpGroSegment, UdpGsoSegment};
@@ -229,6 +229,30 @@ fn big_tcp_frames_for_which_the_kernel_has_no_memory_are_cut() {
     let (db, ()) = transfer_until(&pair, "tap_big_refused", || receiver(&pair, 0));
     assert_eq!((db.snmp("IpInHdrErrors"), db.snmp("TcpInCsumErrors")), (0, 0));
     assert_eq!(pair.b.counter("tap_gso_refused"), 0, "frames of 64 KiB go on");
+}
+
+#[test]
+fn a_user_namespace_is_named_as_the_reason_for_missing_bpf() {
+    need!(root().and_then(|()| tool("nsenter")));
+    let nested = Wrapper::new(
+        r#"[ "$1" = daemon ] || exec $vxmesh "$@"
+        exec unshare -Urn sh -c 'ip link set lo up && exec "$0" "$@"' $vxmesh "$@""#,
+    );
+    let host = Host::start_program(&nested.path(), Netns::new("nested"), [127, 0, 0, 1].into(), &[], None);
+    host.ok("network create red --internal");
+    let mut nsenter = support::netns::command(&format!("nsenter -t {} -U -n unshare -n cat", host.pid()));
+    // It ends with its input, also if the test fails.
+    let mut container = nsenter.stdin(Stdio::piped()).spawn().unwrap();
+    let pid = container.id();
+    wait_until("it has its namespace", || fs::read_to_string(format!("/proc/{pid}/comm")).unwrap() == "cat\n");
+    host.ok(&format!("attach red --pid {pid}"));
+    container.wait().unwrap();
+    let Some(refused) = host.status().offload.into_iter().find(|it| it.name == "bpf-queue-limit" && !it.active) else {
+        return support::skip("this kernel lets a user namespace load BPF programs");
+    };
+    assert!(refused.reason.contains("user namespace") && !refused.reason.contains("MEMLOCK"), "{refused:?}");
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    assert!(release.as_str() < "6" || !refused.reason.contains("needs Linux"), "{refused:?}");
 }
 
 #[test]

@@ -7,6 +7,8 @@ use std::sync::Once;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use super::fallback::is_kernel_before;
+
 /// `struct bpf_insn` of linux/bpf.h.
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -117,13 +119,18 @@ fn raise_memlock_limit() {
 
 /// EPERM is the kernel's answer both to a missing privilege and to an exceeded RLIMIT_MEMLOCK.
 fn explain(error: io::Error) -> io::Error {
-    match getrlimit(Resource::Memlock).current {
-        Some(bytes) if error.raw_os_error() == Some(libc::EPERM) => {
-            let advice = "before Linux 5.11, raise LimitMEMLOCK of the daemon's unit, or its `ulimit -l`";
-            io::Error::new(error.kind(), format!("{error}; {advice}, from {} KiB", bytes >> 10))
+    /// PROC_USER_INIT_INO of linux/proc_ns.h. bpf(2) honours only the capabilities of this user namespace.
+    const INITIAL_USER_NAMESPACE: u64 = 0xEFFF_FFFD;
+    let is_nested = rustix::fs::stat("/proc/self/ns/user").is_ok_and(|it| it.st_ino != INITIAL_USER_NAMESPACE);
+    let cause = match getrlimit(Resource::Memlock).current {
+        _ if error.raw_os_error() != Some(libc::EPERM) => return error,
+        _ if is_nested => "a process in a user namespace may not load BPF programs".to_owned(),
+        Some(bytes) if is_kernel_before("5.11") => {
+            format!("raise LimitMEMLOCK of the daemon's unit, or its `ulimit -l`, from {} KiB", bytes >> 10)
         }
-        _ => error,
-    }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error}; {cause}"))
 }
 
 fn call<T>(command: libc::c_int, attributes: &T) -> io::Result<RawFd> {

@@ -97,6 +97,17 @@ impl KernelFeature {
     }
 }
 
+/// The first three numbers of a release, as `uname -r` prints it.
+pub(super) fn kernel_version(release: &str) -> [u32; 3] {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
+    [(); 3].map(|()| numbers.next().and_then(|number| number.parse().ok()).unwrap_or(0))
+}
+
+/// For messages only: on a later kernel, a feature is missing for another reason than the version.
+pub(super) fn is_kernel_before(version: &str) -> bool {
+    nix::sys::utsname::uname().is_ok_and(|it| kernel_version(&it.release().to_string_lossy()) < kernel_version(version))
+}
+
 /// The features that this process does without, each with its first error.
 pub fn missing() -> impl Iterator<Item = (KernelFeature, &'static str)> {
     let error = |feature| Some((feature, FEATURE_ERRORS[feature as usize].get()?.as_str()));

@@ -145,11 +145,8 @@ pub fn try_underlay() {
 /// Why UDP_SEGMENT should not be used on a kernel of this release (as
 /// `uname -r` prints it): 7.0 to 7.1.4 corrupt segmented datagrams.
 pub fn gso_distrust(release: &str) -> Option<String> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().unwrap_or(0));
-    let mut next = || numbers.next().unwrap_or(0);
-    let version = (next(), next(), next());
-    ((7, 0, 0)..=(7, 1, 4))
-        .contains(&version)
+    ([7, 0, 0]..=[7, 1, 4])
+        .contains(&super::fallback::kernel_version(release))
         .then(|| format!("Linux {release} corrupts datagrams that it segments; 7.1.5 has the correction"))
 }
 

@@ -134,8 +134,9 @@ impl Dataplane {
         all.extend(self.source_ports.load().shortage().map(|why| off("source-ports", why)));
         for (feature, error) in fallback::missing() {
             if all.iter().all(|state| state.name != feature.name()) {
-                let (fallback, since) = (feature.fallback(), feature.since());
-                all.push(off(feature.name(), format!("{fallback} (needs Linux {since}): {error}")));
+                let since = Some(feature.since()).filter(|since| fallback::is_kernel_before(since));
+                let needs = since.map(|since| format!(" (needs Linux {since})")).unwrap_or_default();
+                all.push(off(feature.name(), format!("{}{needs}: {error}", feature.fallback())));
             }
         }
         all
