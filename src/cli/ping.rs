@@ -51,11 +51,15 @@ impl PingArgs {
         if nodes.iter().any(|node| node.name.eq_ignore_ascii_case(&self.target)) {
             return Ok(PingReport { node: Some(ping_node(client, &self.target)?), endpoint: None });
         }
-        let endpoint: Result<api::Endpoint, _> = client.get(&path(&["endpoints", &self.target]));
-        let Ok(endpoint) = endpoint else {
-            let node = ping_node(client, &self.target)
-                .with_context(|| format!("there is no endpoint {:?} either", self.target))?;
-            return Ok(PingReport { node: Some(node), endpoint: None });
+        let endpoint: api::Endpoint = match client.get(&path(&["endpoints", &self.target])) {
+            Ok(endpoint) => endpoint,
+            // The daemon's message lists the networks and ids to choose from.
+            Err(e) if e.to_string().contains("on several networks") => return Err(e),
+            Err(_) => {
+                let node = ping_node(client, &self.target)
+                    .with_context(|| format!("there is no endpoint {:?} either", self.target))?;
+                return Ok(PingReport { node: Some(node), endpoint: None });
+            }
         };
         let node = match &endpoint.holder {
             Holder::Remote { node, .. } => Some(ping_node(client, node)?),

@@ -35,6 +35,20 @@ fn the_daemon_pings_containers_wherever_the_command_runs() {
 }
 
 #[test]
+fn ping_asks_which_network_of_a_container_is_meant() {
+    need!(root());
+    let (host, api) = (one_host(), Netns::new("api"));
+    for (network, ifname) in [("front", "eth0"), ("back", "eth1")] {
+        host.ok(&format!("network create {network}"));
+        host.ok(&format!("attach {network} --netns {} --name api --ifname {ifname}", api.name()));
+    }
+    let asked = host.try_line("ping api");
+    assert!(!asked.ok() && asked.err.contains("back (") && !asked.err.contains("there is no"), "{asked:?}");
+    let id = asked.err.split_once("front (").and_then(|(_, rest)| rest.split_once(')')).unwrap().0;
+    wait_until("the id is enough", || host.try_line(&format!("ping {id}")).ok());
+}
+
+#[test]
 fn times_have_twins_with_their_unit() {
     need!(root());
     let hosts = Pair::start(Family::V4, &[], &[]);
