@@ -4,21 +4,16 @@
 //! size that must not be fragmented. The peer answers with a small packet. [`PmtuProber`] decides which probes to send,
 //! and when. It has no socket and no clock.
 //!
-//! * *Search* probes the ceiling, then sizes between the confirmed and the refused one. An answer confirms that
-//!   size. After [`MAX_PMTU_PROBES`] losses, a smaller size follows, or the search ends in *rest*.
-//! * *Raise* follows [`PmtuProber::check`] in *rest* if the confirmed size is below the ceiling. It probes the ceiling
-//!   once. An answer confirms the ceiling, and a loss leads to *confirm*.
-//! * *Confirm* otherwise follows [`PmtuProber::check`] in *rest*. It probes the confirmed size once. An answer leads to
-//!   *rest*, and a loss to *base*.
-//! * *Base* probes a size that fits every path, to tell a black hole from a dead peer. An answer leads to *doubt*,
-//!   or after an earlier doubt to *search*, since the path MTU has shrunk. Lost probes are repeated with
-//!   exponential backoff. After [`MAX_PMTU_PROBES`], the peer is silent.
-//! * *Doubt* probes the confirmed size. An answer leads to *rest*. [`MAX_PMTU_PROBES`] losses, including the one before
-//!   the doubt, lead to *base*.
+//! The prober tries one size at a time: the ceiling, then the base, then sizes between the confirmed and the refused
+//! one. At rest, [`PmtuProber::check`] tries the confirmed size again.
 //!
-//! A silent peer keeps its confirmed size, because silence does not show whether the path MTU has
-//! changed. When the peer answers again, the prober confirms the size again, then searches for a
-//! larger one.
+//! * **Time alone refuses no size.** A full queue or a peer without CPU time delays probes of all sizes. A probe that
+//!   may be too large is therefore followed by the shortest possible one, and counts as lost only if that one is
+//!   answered (as in RFC 9002, section 6.1). [`MAX_PMTU_PROBES`] such losses refuse the size.
+//! * **A late answer counts.** Each transmission has its own nonce, so it also gives a round-trip time.
+//! * **A refusal may be chance, and paths grow.** Each trial begins with one probe of the refused size.
+//! * **A silent peer keeps its size.** It is silent after [`MAX_PMTU_PROBES`] timeouts without any answer, and is then
+//!   probed with exponential backoff.
 
 #[cfg(test)]
 mod tests;
@@ -35,6 +30,8 @@ released_names!(core_pmtu);
 
 /// After this many lost probes, a size counts as too large (RFC 8899, section 5.1.2).
 pub const MAX_PMTU_PROBES: u32 = 3;
+/// Unanswered probes that are remembered for each peer: those of at least 15 s.
+const MAX_PENDING_PMTU_PROBES: usize = 32;
 
 /// Common path MTUs, which are tried first: Ethernet, jumbo frames and FDDI, also minus the headers
 /// of tunnels and PPPoE.
@@ -46,13 +43,11 @@ pub const COMMON_PATH_MTUS: &[u16] = &[
 /// The timers and sizes of a prober.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PmtuSettings {
-    /// An IP packet of this many bytes should pass every path (BASE_PLPMTU; RFC 8899 recommends
-    /// 1200).
+    /// The first size to try after a refusal, since it passes nearly every path (BASE_PLPMTU).
     pub base: u16,
-    /// How long the prober waits for an answer (PROBE_TIMER).
+    /// How long the prober waits for an answer at least (PROBE_TIMER).
     pub timeout: Duration,
-    /// How often the prober looks for a larger size, if the confirmed one is below the ceiling
-    /// (PMTU_RAISE_TIMER).
+    /// How often the prober looks for a larger size without a check (PMTU_RAISE_TIMER).
     pub raise: Duration,
     /// The longest backoff between two probes to an unresponsive peer.
     pub patience: Duration,
@@ -73,7 +68,7 @@ impl Default for PmtuSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PmtuProbe<K> {
     pub to: K,
-    /// How long the IP packet must be, in bytes.
+    /// How long the IP packet must be, in bytes; 0 for the shortest possible one.
     pub size: u16,
     /// The answer must echo it.
     pub nonce: u64,
@@ -90,43 +85,36 @@ pub struct PmtuProber<K> {
     nonces: ChaCha8Rng,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PmtuPeer {
     /// The underlay's MTU. No probe is larger.
     ceiling: u16,
-    /// The largest size that was answered.
+    /// The size that the caller was told. After its refusal, it stays until a smaller one is answered.
     confirmed: Option<u16>,
-    state: PmtuState,
-    /// The current probe's size and nonce.
-    size: u16,
-    nonce: u64,
-    /// How often the probe was sent, and when last.
-    sent: u32,
-    sent_at: Now,
+    /// The smallest size that is too large.
+    refused: Option<u16>,
+    /// `None` at rest.
+    trial: Option<SizeTrial>,
+    /// The nonce, size and time of each unanswered probe, the latest last.
+    pending: VecDeque<(u64, u16, Now)>,
+    /// Timeouts since the last answer.
+    timeouts: u32,
     /// When the first unanswered probe was sent. `None` after an answer.
     waits: Option<Now>,
     /// The last round-trip time.
     round_trip: Option<Duration>,
-    /// The next timer: for a probe, or for a missing answer. `None` without a timer.
+    timeout: Duration,
+    /// The next timer: for a missing answer, or to look for a larger size.
     due: Option<Now>,
-    /// When to look for a larger size.
-    raise: Now,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PmtuState {
-    /// Looks for the largest size that passes. `refused` is too large.
-    Search {
-        refused: u16,
-    },
-    Rest,
-    Raise,
-    Confirm,
-    /// `doubted`: before this, the confirmed size was lost [`MAX_PMTU_PROBES`] times.
-    Base {
-        doubted: bool,
-    },
-    Doubt,
+#[derive(Clone, Copy, Debug)]
+struct SizeTrial {
+    size: u16,
+    began: Now,
+    /// Whether a smaller probe has been answered since the last timeout.
+    is_overtaken: bool,
+    losses: u32,
 }
 
 /// Whether a peer answers.
@@ -162,34 +150,22 @@ impl<K: Copy + Ord> PmtuProber<K> {
     /// Adds a peer, or changes its ceiling: the underlay's MTU, in bytes of IP packet. An unchanged
     /// ceiling has no effect.
     pub fn peer(&mut self, now: Now, id: K, ceiling: u16) {
-        let before = self.peers.get(&id);
-        if before.is_some_and(|peer| peer.ceiling == ceiling) {
+        let peer = self.peers.entry(id).or_default();
+        if peer.ceiling == ceiling {
             return;
         }
-        let known = before.and_then(|peer| peer.confirmed);
-        let confirmed = known.map(|size| size.min(ceiling));
-        if let Some(size) = confirmed
-            && confirmed != known
-        {
-            self.changed.insert(id, size);
+        (peer.ceiling, peer.refused, peer.timeout) = (ceiling, None, peer.timeout.max(self.settings.timeout));
+        peer.pending.retain(|(_, size, _)| *size <= ceiling);
+        if peer.confirmed > Some(ceiling) {
+            peer.confirmed = Some(ceiling);
+            self.changed.insert(id, ceiling);
         }
-        let state = PmtuState::Search { refused: ceiling.saturating_add(1) };
-        let (size, raise) = (ceiling, now);
-        let peer = PmtuPeer {
-            ceiling,
-            confirmed,
-            state,
-            size,
-            nonce: 0,
-            sent: 0,
-            sent_at: now,
-            waits: before.and_then(|peer| peer.waits),
-            round_trip: before.and_then(|peer| peer.round_trip),
-            due: None,
-            raise,
-        };
-        self.peers.insert(id, peer);
-        self.probe(now, id, state, size);
+        self.try_size(now, id, ceiling);
+    }
+
+    /// Lets the probes to a peer wait for longer than [`PmtuSettings::timeout`].
+    pub fn set_timeout(&mut self, id: K, timeout: Duration) {
+        self.peers.entry(id).and_modify(|peer| peer.timeout = timeout.max(self.settings.timeout));
     }
 
     /// Forgets a peer, with its queued probes and changes.
@@ -217,21 +193,21 @@ impl<K: Copy + Ord> PmtuProber<K> {
 
     /// Whether the path MTU to a peer is below the underlay's MTU.
     pub fn is_narrow(&self, id: K) -> bool {
-        let peer = self.peers.get(&id).filter(|peer| !peer.is_silent());
+        let peer = self.peers.get(&id).filter(|peer| !peer.is_silent() && peer.refused.is_some());
         peer.is_some_and(|peer| peer.confirmed.is_some_and(|size| size < peer.ceiling))
+    }
+
+    /// Whether a probe has timed out since the peer's last answer.
+    pub fn is_overdue(&self, id: K) -> bool {
+        self.peers.get(&id).is_some_and(|peer| peer.timeouts > 0)
     }
 
     /// Probes whether a peer answers, and whether the confirmed size still passes.
     pub fn check(&mut self, now: Now, id: K) {
-        let timeout = self.settings.timeout;
         let Some(peer) = self.peers.get(&id) else { return };
-        match (peer.state, peer.confirmed) {
-            (PmtuState::Rest, Some(known)) if known < peer.ceiling => {
-                self.probe(now, id, PmtuState::Raise, peer.ceiling);
-            }
-            (PmtuState::Rest, Some(known)) => self.probe(now, id, PmtuState::Confirm, known),
-            (PmtuState::Base { .. }, _) if now >= peer.sent_at + timeout => self.send(now, id),
-            _ => {}
+        let has_waited = peer.pending.back().is_some_and(|(.., sent)| now >= *sent + peer.timeout);
+        if peer.trial.is_none() || (peer.is_silent() && has_waited) {
+            self.wake(now, id);
         }
     }
 
@@ -259,137 +235,96 @@ impl<K: Copy + Ord> PmtuProber<K> {
         }
     }
 
-    /// Handles a peer's answer. Answers to earlier probes have no effect.
-    pub fn answered(&mut self, now: Now, id: K, nonce: u64) {
-        let Some(peer) = self.peers.get_mut(&id) else { return };
-        if peer.state == PmtuState::Rest || peer.nonce != nonce {
-            return;
+    /// Handles a peer's answer. Returns the round-trip time, if the nonce is that of an unanswered probe.
+    pub fn answered(&mut self, now: Now, id: K, nonce: u64) -> Option<Duration> {
+        let peer = self.peers.get_mut(&id)?;
+        let (_, size, sent) = peer.pending.remove(peer.pending.iter().position(|probe| probe.0 == nonce)?)?;
+        let (was_silent, round_trip) = (peer.is_silent(), now.saturating_sub(sent));
+        (peer.timeouts, peer.waits, peer.round_trip) = (0, None, Some(round_trip));
+        let has_grown = size > peer.passing();
+        if has_grown {
+            peer.refused.take_if(|refused| *refused <= size);
+            if peer.confirmed.replace(size) != Some(size) {
+                self.changed.insert(id, size);
+            }
         }
-        let was_silent = peer.is_silent();
-        let all = PmtuState::Search { refused: peer.ceiling.saturating_add(1) };
-        let size = peer.size;
-        peer.waits = None;
-        // After a resend, the answer may be to an earlier probe (Karn's algorithm).
-        if peer.sent == 1 {
-            peer.round_trip = Some(now.saturating_sub(peer.sent_at));
-        }
-        match (peer.state, peer.confirmed) {
-            (PmtuState::Search { .. }, _) => {
-                self.confirm(id, size);
-                self.search(now, id);
-            }
-            (PmtuState::Raise, _) => {
-                self.confirm(id, size);
-                self.rest(now, id);
-            }
-            (PmtuState::Base { doubted: true }, Some(known)) if known > size && !was_silent => {
-                // The losses may have been chance. The search therefore starts with the size that
-                // was confirmed before.
-                self.confirm(id, size);
-                self.probe(now, id, all, known);
-            }
-            (PmtuState::Base { .. }, Some(known)) => {
-                if was_silent {
-                    peer.raise = now;
-                }
-                self.probe(now, id, PmtuState::Doubt, known);
-            }
-            (PmtuState::Base { .. }, None) => {
-                let ceiling = peer.ceiling;
-                peer.state = PmtuState::Search { refused: ceiling };
-                self.confirm(id, size);
-                if was_silent { self.probe(now, id, all, ceiling) } else { self.search(now, id) }
-            }
-            _ => self.rest(now, id),
+        match &mut peer.trial {
+            Some(trial) if size < trial.size && sent < trial.began => {}
+            // The larger probe gets a whole timeout more, in case the two were reordered.
+            Some(trial) if size < trial.size => (trial.is_overtaken, peer.due) = (true, Some(now + peer.timeout)),
+            None if !has_grown => {}
+            _ => self.search(now, id),
         }
         if was_silent {
-            self.ask_silent(now);
+            // The fault that has just ended may have silenced them all.
+            self.peers.values_mut().filter(|peer| peer.is_silent()).for_each(|peer| peer.due = Some(now));
         }
-    }
-
-    /// Probes all silent peers now: the fault that has just ended may have silenced them all.
-    fn ask_silent(&mut self, now: Now) {
-        self.peers.values_mut().filter(|peer| peer.is_silent()).for_each(|p| p.due = Some(now));
+        Some(round_trip)
     }
 
     /// Handles an expired timer: an answer is missing, or it is time to look for a larger size.
     fn wake(&mut self, now: Now, id: K) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        match (peer.state, peer.confirmed) {
-            // The confirmed size is below the ceiling: larger packets may pass by now.
-            (PmtuState::Rest, _) => {
-                let (all, ceiling) = (peer.ceiling.saturating_add(1), peer.ceiling);
-                self.probe(now, id, PmtuState::Search { refused: all }, ceiling);
-            }
-            (PmtuState::Raise, Some(known)) => self.probe(now, id, PmtuState::Confirm, known),
-            (PmtuState::Base { .. }, _) => self.send(now, id),
-            (PmtuState::Search { .. }, _) if peer.sent < MAX_PMTU_PROBES => self.send(now, id),
-            // The same size was lost before the doubt.
-            (PmtuState::Doubt, _) if peer.sent + 1 < MAX_PMTU_PROBES => self.send(now, id),
-            (PmtuState::Search { .. }, Some(_)) => {
-                peer.state = PmtuState::Search { refused: peer.size };
-                self.search(now, id);
-            }
-            (state, _) => {
-                let (doubted, base) = (state == PmtuState::Doubt, self.settings.base.min(peer.ceiling));
-                self.probe(now, id, PmtuState::Base { doubted }, base);
-            }
+        let Some(trial) = &mut peer.trial else {
+            let size = peer.confirmed.unwrap_or(peer.ceiling);
+            return self.try_size(now, id, size);
+        };
+        match std::mem::take(&mut trial.is_overtaken) {
+            true => trial.losses += 1,
+            false => peer.timeouts = peer.timeouts.saturating_add(1),
         }
+        let size = trial.size;
+        if trial.losses < MAX_PMTU_PROBES {
+            return self.send(now, id, [size, 0]);
+        }
+        peer.refused = Some(size);
+        self.search(now, id);
     }
 
-    /// Probes the next size of the search, or ends the search.
+    /// Tries the next size, or ends the search.
     fn search(&mut self, now: Now, id: K) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let PmtuState::Search { refused } = peer.state else { return };
-        match between(peer.confirmed.unwrap_or(0), refused) {
-            Some(size) => self.probe(now, id, PmtuState::Search { refused }, size),
-            None => {
-                peer.raise = now + self.settings.raise;
-                self.rest(now, id);
-            }
+        let next = match (peer.passing(), peer.refused) {
+            (passing, None) => (passing < peer.ceiling).then_some(peer.ceiling),
+            (0, Some(refused)) if self.settings.base < refused => Some(self.settings.base),
+            (passing, Some(refused)) => between(passing, refused),
+        };
+        match next {
+            Some(size) => self.try_size(now, id, size),
+            None => (peer.trial, peer.due) = (None, peer.refused.map(|_| now + self.settings.raise)),
         }
     }
 
-    fn confirm(&mut self, id: K, size: u16) {
+    fn try_size(&mut self, now: Now, id: K, size: u16) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        if peer.confirmed.replace(size) != Some(size) {
-            self.changed.insert(id, size);
+        peer.trial = Some(SizeTrial { size, began: now, is_overtaken: false, losses: 0 });
+        // The ceiling and the confirmed size nearly always pass, so their first probe goes alone.
+        let (refused, is_searching) = (peer.refused, peer.refused.is_some() && size > peer.passing());
+        self.send(now, id, refused.into_iter().chain([size]).chain(is_searching.then_some(0)));
+    }
+
+    fn send(&mut self, now: Now, id: K, sizes: impl IntoIterator<Item = u16>) {
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        for size in sizes {
+            let nonce = self.nonces.next_u64();
+            peer.pending.push_back((nonce, size, now));
+            self.output.push_back(PmtuProbe { to: id, size, nonce });
         }
-    }
-
-    fn rest(&mut self, now: Now, id: K) {
-        let Some(peer) = self.peers.get_mut(&id) else { return };
-        peer.state = PmtuState::Rest;
-        let raises = peer.confirmed.is_some_and(|known| known < peer.ceiling);
-        peer.due = raises.then_some(peer.raise.max(now));
-    }
-
-    /// Starts to probe a size.
-    fn probe(&mut self, now: Now, id: K, state: PmtuState, size: u16) {
-        let Some(peer) = self.peers.get_mut(&id) else { return };
-        (peer.state, peer.size, peer.sent, peer.nonce) = (state, size, 0, self.nonces.next_u64());
-        self.send(now, id);
-    }
-
-    /// Sends the probe, for the first time or again. The nonce stays the same, so that late answers
-    /// count too.
-    fn send(&mut self, now: Now, id: K) {
-        let Some(peer) = self.peers.get_mut(&id) else { return };
-        peer.sent = peer.sent.saturating_add(1);
-        peer.sent_at = now;
+        peer.pending.drain(..peer.pending.len().saturating_sub(MAX_PENDING_PMTU_PROBES));
         peer.waits.get_or_insert(now);
-        // Exponential backoff, once the peer counts as silent.
-        let doublings = peer.sent.saturating_sub(MAX_PMTU_PROBES).min(16);
-        let wait = self.settings.timeout * (1 << doublings);
-        peer.due = Some(now + wait.min(self.settings.patience.max(self.settings.timeout)));
-        self.output.push_back(PmtuProbe { to: id, size: peer.size, nonce: peer.nonce });
+        let backoff = peer.timeout * (1 << peer.timeouts.saturating_sub(MAX_PMTU_PROBES).min(16));
+        peer.due = Some(now + backoff.min(self.settings.patience.max(peer.timeout)));
     }
 }
 
 impl PmtuPeer {
     fn is_silent(&self) -> bool {
-        // Before this state, another size was lost.
-        matches!(self.state, PmtuState::Base { .. }) && self.sent >= MAX_PMTU_PROBES
+        self.timeouts >= MAX_PMTU_PROBES
+    }
+
+    /// The largest size that is known to pass, or 0.
+    fn passing(&self) -> u16 {
+        self.confirmed.filter(|size| self.refused.is_none_or(|refused| *size < refused)).unwrap_or(0)
     }
 }
 

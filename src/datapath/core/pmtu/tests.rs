@@ -18,6 +18,7 @@ struct SimulatedPath {
     prober: PmtuProber<u8>,
     now: Now,
     mtu: u16,
+    delay: Duration,
     /// Lost probes and answers, in percent.
     loss: u64,
     random: u64,
@@ -33,7 +34,7 @@ impl SimulatedPath {
         prober.peer(now, PEER, ceiling);
         let random = seed | 1;
         let (answers, probes) = (VecDeque::new(), Vec::new());
-        SimulatedPath { prober, now, mtu, loss, random, answers, probes, check: now + CHECK }
+        SimulatedPath { prober, now, mtu, delay: DELAY, loss, random, answers, probes, check: now + CHECK }
     }
 
     fn lost(&mut self) -> bool {
@@ -49,7 +50,8 @@ impl SimulatedPath {
             assert_eq!(probe.to, PEER);
             self.probes.push(probe.size);
             if probe.size <= self.mtu && !self.lost() {
-                self.answers.push_back((self.now + DELAY, probe.nonce));
+                self.answers.push_back((self.now + self.delay, probe.nonce));
+                self.answers.make_contiguous().sort_by_key(|(at, _)| *at);
             }
         }
         let due = self.prober.due().unwrap_or(Now::MAX).min(self.check);
@@ -109,7 +111,7 @@ fn a_path_without_surprises_costs_one_probe() {
 #[test]
 fn every_size_is_found_to_the_byte() {
     for ceiling in [1500, 9000, u16::MAX] {
-        for mtu in [1200, 1201, 1279, 1280, 1399, 1400, 1450, 1492, 1499, 1500, 1501, 8950, 8999] {
+        for mtu in [576, 1124, 1199, 1200, 1201, 1279, 1280, 1399, 1400, 1450, 1492, 1499, 1500, 1501, 8950, 8999] {
             let mut path = SimulatedPath::new(ceiling, mtu, 0, 1);
             assert_eq!(path.settle(seconds(90)), Some(mtu.min(ceiling)), "{mtu} of {ceiling}");
         }
@@ -139,8 +141,7 @@ fn a_path_that_shrinks_is_noticed_and_its_growth_too() {
     assert!(path.prober.is_narrow(PEER));
     assert_eq!(path.settle(seconds(60)), Some(1400));
     path.mtu = 1480;
-    assert_eq!(path.settle(seconds(400)), Some(1400), "not looked for so soon");
-    assert_eq!(path.settle(seconds(300)), Some(1480));
+    assert_eq!(path.settle(seconds(30)), Some(1480));
     path.mtu = 1500;
     assert_eq!(path.settle(seconds(5)), Some(1500));
     assert!(!path.prober.is_narrow(PEER));
@@ -219,7 +220,7 @@ fn a_search_without_a_peer_is_not_believed_for_long() {
 }
 
 #[test]
-fn only_the_answer_that_is_waited_for_counts() {
+fn only_the_first_answer_with_a_peers_nonce_counts() {
     let mut prober = PmtuProber::new(PmtuSettings::default(), 100);
     prober.peer(seconds(1), 1, 1500);
     prober.peer(seconds(1), 2, 1500);
@@ -230,11 +231,32 @@ fn only_the_answer_that_is_waited_for_counts() {
     prober.answered(seconds(1), 3, first.nonce);
     assert_eq!(prober.changed(), None);
     prober.tick(seconds(3));
-    assert_eq!(prober.output(), Some(first), "again under the same number");
-    prober.answered(seconds(3), 1, first.nonce);
+    assert_eq!(prober.answered(seconds(4), 1, first.nonce), Some(seconds(3)), "it is late, and counts");
     assert_eq!((prober.changed(), prober.changed()), (Some((1, 1500)), None));
-    prober.answered(seconds(3), 1, first.nonce);
+    assert_eq!(prober.answered(seconds(4), 1, first.nonce), None);
     assert_eq!((prober.changed(), prober.confirmed(1)), (None, Some(1500)));
+}
+
+#[test]
+fn late_answers_lower_no_size() {
+    for delay in [1, 2, 3, 4, 5, 8, 12].map(|n| seconds(n) + DELAY) {
+        for is_known in [false, true] {
+            let mut path = SimulatedPath::new(1500, 1500, 0, 1);
+            path.settle(seconds(if is_known { 10 } else { 0 }));
+            for delay in [delay, DELAY, delay] {
+                path.delay = delay;
+                path.run(seconds(40), |path| assert!(!path.prober.is_narrow(PEER), "{delay:?}"));
+            }
+            assert_eq!(path.changes(), [1500]);
+        }
+    }
+}
+
+#[test]
+fn a_path_below_the_base_is_never_silent() {
+    let mut path = SimulatedPath::new(1500, 1124, 0, 1);
+    path.run(seconds(60), |path| assert!(!matches!(path.prober.standing(PEER), PathStatus::Silent(_))));
+    assert!(path.prober.is_narrow(PEER));
 }
 
 #[test]
@@ -285,8 +307,8 @@ proptest! {
     #[test]
     fn lossy_paths_are_found_out(
         ceiling in prop_oneof![Just(1500u16), Just(9000), 1200u16..],
-        first in 1200u16..9100,
-        second in 1200u16..9100,
+        first in 600u16..9100,
+        second in 600u16..9100,
         loss in 0u64..30,
         seed: u64,
     ) {
