@@ -9,6 +9,7 @@ use super::ping::milliseconds;
 use super::seal;
 use crate::api::{self, DataPath, NodeState};
 use crate::client::{Client, encode, path};
+use crate::core::cluster::state::SLOW_ROUND_TRIP;
 
 /// List, show, drain and remove the nodes of the cluster
 ///
@@ -25,8 +26,8 @@ pub(super) enum NodeCommand {
     ///
     /// This host has a * after its name. DATA and SEAL are about nodes that share a network with this host. DATA is the
     /// round-trip time of frames, or for how long none of this host's frames has arrived; `one way` means that only the
-    /// other node's frames are lost. SEAL is the cipher of encrypted networks: `none` if there is no session
-    /// (`vxmesh status` says why), `-` if none is needed.
+    /// other node's frames are lost, and `slow` that round trips take seconds. SEAL is the cipher of encrypted
+    /// networks: `none` if there is no session (`vxmesh status` says why), `-` if none is needed.
     #[command(alias = "list")]
     #[command(after_help = "\
 Examples:
@@ -139,6 +140,9 @@ fn data(path: Option<&DataPath>) -> String {
     match path {
         Some(DataPath { silent: Some(seconds), .. }) => output::highlight(format!("none for {}", brief(*seconds))),
         Some(DataPath { arrives: false, .. }) => output::highlight("one way"),
+        Some(DataPath { round_trip: Some(micros), .. }) if u128::from(*micros) >= SLOW_ROUND_TRIP.as_micros() => {
+            output::highlight(format!("slow {}", milliseconds(*micros)))
+        }
         Some(DataPath { round_trip: Some(micros), .. }) => format!("ok {}", milliseconds(*micros)),
         _ => "-".into(),
     }
@@ -184,6 +188,16 @@ fn remove(client: &Client, nodes: &[String], output: &FormatArg) -> anyhow::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_round_trip_of_seconds_is_slow() {
+        let path = |micros| {
+            let (round_trip, silent) = (Some(micros), None);
+            DataPath { round_trip, round_trip_microseconds: round_trip, silent, silent_seconds: silent, arrives: true }
+        };
+        assert_eq!(data(Some(&path(600_000))), "ok 600.0 ms");
+        assert!(data(Some(&path(5_000_000))).contains("slow 5000.0 ms"));
+    }
 
     #[test]
     fn the_time_that_a_node_is_down_is_short() {

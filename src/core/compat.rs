@@ -242,6 +242,16 @@ mod methods {
     }
 
     impl ClusterState {
+        pub fn ping(
+            &mut self,
+            to: &NodeId,
+            way: crate::core::cluster::state::ProbeDirection,
+            size: u16,
+        ) -> Option<u64> {
+            // The latest time that the state machine has kept.
+            self.send_ping(self.last_gossip, to, way, size)
+        }
+
         pub fn peer_by_exchange(&self, key: &[u8; 32]) -> Option<NodeId> {
             self.peer_by_x25519_key(key)
         }

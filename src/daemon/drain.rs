@@ -89,7 +89,7 @@ impl Drains {
         let mut all = self.flows_to(id, reset).await == 0;
         let ask = async |(node, exchange, at)| (node, self.shared.ask(&exchange, at, &request).await);
         let calls = contacts.into_iter().map(ask).collect();
-        for answer in fan_out(calls, DRAIN_ROUND_TIMEOUT).await {
+        for answer in fan_out(calls, DRAIN_ROUND_TIMEOUT + self.shared.max_request_slack()).await {
             match answer {
                 Some((node, Ok(RpcResponse::Flows(0)))) => {
                     done.insert(node);

@@ -64,7 +64,8 @@ impl Control {
             let overdue: Vec<Id> = backends.iter().filter(|(_, b)| b.deadline <= now).map(|(id, _)| *id).collect();
             let hosts: Vec<NodeId> = open.keys().copied().collect();
             let polls = open.iter().map(|(host, ids)| self.poll_host(*host, ids.clone(), overdue.clone())).collect();
-            for (host, answer) in hosts.into_iter().zip(fan_out(polls, NODE_DRAIN_ANSWER_TIMEOUT).await) {
+            let time_limit = NODE_DRAIN_ANSWER_TIMEOUT + self.max_request_slack();
+            for (host, answer) in hosts.into_iter().zip(fan_out(polls, time_limit).await) {
                 match answer {
                     Some(Ok(busy)) => {
                         let was_reset = busy.iter().filter(|id| overdue.binary_search(id).is_ok());

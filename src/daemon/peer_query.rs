@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tokio::time::timeout;
 
 use super::state::DaemonShared;
 use crate::api::probe::ProbeQuery;
@@ -56,9 +55,9 @@ impl DaemonShared {
             return Err(format!("host {name} runs vxmesh {release}, which does not watch traffic: upgrade it"));
         }
         let request = RpcRequest::Question(serde_json::to_string(query).map_err(|e| e.to_string())?);
-        match timeout(query.timeout(), self.ask(&exchange, at, &request)).await {
-            Ok(Ok(RpcResponse::Answer(json))) => Ok(json),
-            Ok(Ok(RpcResponse::Refused(why))) => Err(why),
+        match self.ask_within(&exchange, at, &request, query.timeout()).await {
+            Some(RpcResponse::Answer(json)) => Ok(json),
+            Some(RpcResponse::Refused(why)) => Err(why),
             _ => Err(silent()),
         }
     }

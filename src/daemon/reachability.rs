@@ -21,7 +21,7 @@ impl DaemonShared {
             state.host.follow_reachability(self.now(), &missing)
         };
         if has_work {
-            // Publishes the plan if it is stale, and sends the probes.
+            // Publishes the plan if it is stale.
             self.change_nowait(|_| ());
         }
     }
@@ -30,7 +30,7 @@ impl DaemonShared {
 /// A problem for each node whose handshakes fail although its data port answers. A closed port is a problem of its own.
 pub(super) fn problems(state: &DaemonState, now: Now) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
-    let suspects = machine.suspect_paths();
-    let failed = state.host.failed_handshakes(now).filter(|node| !suspects.contains(node));
+    let unusable: Vec<NodeId> = machine.unusable_paths().collect();
+    let failed = state.host.failed_handshakes(now).filter(|node| !unusable.contains(node));
     failed.map(|node| codes::no_session(machine.name_of(&node))).collect()
 }

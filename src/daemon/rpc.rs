@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::select_ok;
 use tokio::net::TcpStream;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::state::DaemonShared;
 use crate::core::cluster::entry::{NodeId, SignedEntry};
@@ -14,7 +14,6 @@ use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::compact::OrderBy;
-use crate::core::hidden::is_in_name_range;
 use crate::core::hidden::{RELAYS_PER_HOST, is_hidden};
 use crate::host::peer_rpc::{RpcClientConnection, RpcProof};
 
@@ -45,17 +44,37 @@ impl DaemonShared {
         let token = matches!(request, RpcRequest::Join { entries, .. } if joins(entries)).then(|| self.token());
         let token = token.flatten();
         let proof = token.as_ref().map_or(RpcProof::Member(tag, exchange), RpcProof::Token);
-        let connection = match self.hidden_node(exchange, at) {
-            Some(node) => self.connect_through_relays(&identity, proof, node, at).await?,
-            None => RpcClientConnection::connect(&identity, proof, at).await?,
+        let connection = match self.node_and_slack(exchange) {
+            (Some(node), slack) if is_hidden(&node, at.ip()) => {
+                self.connect_through_relays(&identity, proof, node, at, slack).await?
+            }
+            (_, slack) => RpcClientConnection::connect(&identity, proof, at, slack).await?,
         };
         connection.ask(request).await
     }
 
-    /// The node with this key, if `at` is its name.
-    fn hidden_node(&self, exchange: &[u8; 32], at: SocketAddr) -> Option<NodeId> {
-        let node = is_in_name_range(at.ip()).then(|| self.lock().host.machine.peer_by_x25519_key(exchange))??;
-        is_hidden(&node, at.ip()).then_some(node)
+    /// As [`DaemonShared::ask`], with a time limit that holds within a LAN, and grows with the round-trip time.
+    pub(super) async fn ask_within(
+        &self,
+        exchange: &[u8; 32],
+        at: SocketAddr,
+        request: &RpcRequest,
+        limit: Duration,
+    ) -> Option<RpcResponse> {
+        let (_, slack) = self.node_and_slack(exchange);
+        timeout(limit + slack, self.ask(exchange, at, request)).await.ok()?.ok()
+    }
+
+    /// How much longer than within a LAN a request to or from the farthest member may take.
+    pub(super) fn max_request_slack(&self) -> Duration {
+        let machine = &self.lock().host.machine;
+        machine.up().iter().map(|id| machine.request_slack(id)).max().unwrap_or_default()
+    }
+
+    fn node_and_slack(&self, exchange: &[u8; 32]) -> (Option<NodeId>, Duration) {
+        let machine = &self.lock().host.machine;
+        let node = machine.peer_by_x25519_key(exchange);
+        (node, node.map_or(Duration::ZERO, |node| machine.request_slack(&node)))
     }
 
     /// Races the relays of a hidden host, as Happy Eyeballs (RFC 8305) does addresses: a relay may have failed a moment
@@ -66,6 +85,7 @@ impl DaemonShared {
         proof: RpcProof<'_>,
         node: NodeId,
         at: SocketAddr,
+        slack: Duration,
     ) -> io::Result<RpcClientConnection> {
         let relays = {
             let machine = &self.lock().host.machine;
@@ -85,29 +105,31 @@ impl DaemonShared {
                 if nth > 0 {
                     sleep(RELAY_ATTEMPT_DELAY * nth).await;
                 }
-                let stream = self.parked_connection(&relay, node, at.port()).await?;
-                RpcClientConnection::over(me, proof, stream).await
+                let is_here = relay == self.lock().host.machine.me();
+                let stream = match is_here {
+                    true => self.parked.take(node, at.port(), slack).await.map_err(io::Error::other)?,
+                    false => self.ask_relay(&relay, &RpcRequest::Through { node, port: at.port() }, slack).await?,
+                };
+                RpcClientConnection::over(me, proof, stream, slack).await
             }));
         }
         Ok(select_ok(attempts).await?.0)
     }
 
-    async fn parked_connection(&self, relay: &NodeId, node: NodeId, port: u16) -> io::Result<TcpStream> {
-        let is_here = *relay == self.lock().host.machine.me();
-        match is_here {
-            true => self.parked.take(node, port).await.map_err(io::Error::other),
-            false => self.ask_relay(relay, &RpcRequest::Through { node, port }).await,
-        }
-    }
-
-    /// Parks a connection at a relay, or gets a parked one.
-    pub(super) async fn ask_relay(&self, relay: &NodeId, request: &RpcRequest) -> io::Result<TcpStream> {
+    /// Parks a connection at a relay, or gets a parked one. `slack` is that of the path beyond the relay.
+    pub(super) async fn ask_relay(
+        &self,
+        relay: &NodeId,
+        request: &RpcRequest,
+        slack: Duration,
+    ) -> io::Result<TcpStream> {
         let (identity, tag, contact) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.cluster.tag, state.host.machine.contact(relay))
         };
         let (exchange, at) = contact.ok_or(io::ErrorKind::NotFound)?;
-        let connection = RpcClientConnection::connect(&identity, RpcProof::Member(tag, &exchange), at).await?;
+        let slack = slack.max(self.node_and_slack(&exchange).1);
+        let connection = RpcClientConnection::connect(&identity, RpcProof::Member(tag, &exchange), at, slack).await?;
         connection.hand_to_relay(request).await
     }
 }

@@ -171,7 +171,8 @@ impl Control {
         let ask = |node: NodeId, is_older| async move { self.query_peer(&node, &query(&node, is_older)).await };
         let calls = others.iter().map(|(node, _, is_older)| ask(*node, *is_older)).collect();
         let observer = self.observer.clone();
-        let (answer, answers) = tokio::join!(blocking(move || here(&observer)), fan_out(calls, CLUSTER_QUERY_TIMEOUT));
+        let time_limit = CLUSTER_QUERY_TIMEOUT + self.max_request_slack();
+        let (answer, answers) = tokio::join!(blocking(move || here(&observer)), fan_out(calls, time_limit));
         let mut told =
             vec![NodeResponse { node: me, name: self.options.name.clone(), is_older: false, answer: answer? }];
         let mut missing = Vec::new();

@@ -2,6 +2,8 @@
 //!
 //! An unauthenticated peer costs one handshake message. Callers that prove neither membership nor the token get no byte
 //! in return.
+//!
+//! The timeouts are those of a LAN. Each connection adds its `slack`, which follows the measured round-trip time.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -51,7 +53,9 @@ pub(crate) async fn join(
     loop {
         let start = Instant::now();
         let stream = timeout(RPC_HANDSHAKE_TIMEOUT, TcpStream::connect(at)).await??;
-        let attempt = async { RpcClientConnection::over(me, RpcProof::Token(token), stream).await?.ask(request).await };
+        // TCP's handshake is the only round trip that a new host has measured.
+        let connection = RpcClientConnection::over(me, RpcProof::Token(token), stream, 4 * start.elapsed());
+        let attempt = async { connection.await?.ask(request).await };
         match attempt.await {
             Err(_) if start.elapsed() >= RPC_HANDSHAKE_TIMEOUT && Instant::now() < deadline => {}
             answer => return answer,
@@ -64,15 +68,27 @@ pub(crate) async fn join(
 pub(crate) struct RpcClientConnection {
     stream: TcpStream,
     session: RpcSession,
+    slack: Duration,
 }
 
 impl RpcClientConnection {
-    pub(crate) async fn connect(me: &NodeIdentity, proof: RpcProof<'_>, at: SocketAddr) -> io::Result<Self> {
-        timeout(RPC_HANDSHAKE_TIMEOUT, async { Self::over(me, proof, TcpStream::connect(at).await?).await }).await?
+    pub(crate) async fn connect(
+        me: &NodeIdentity,
+        proof: RpcProof<'_>,
+        at: SocketAddr,
+        slack: Duration,
+    ) -> io::Result<Self> {
+        let connect = async { Self::over(me, proof, TcpStream::connect(at).await?, slack).await };
+        timeout(RPC_HANDSHAKE_TIMEOUT + slack, connect).await?
     }
 
     /// Runs the handshake on a connection, which may lead through a relay.
-    pub(crate) async fn over(me: &NodeIdentity, proof: RpcProof<'_>, mut stream: TcpStream) -> io::Result<Self> {
+    pub(crate) async fn over(
+        me: &NodeIdentity,
+        proof: RpcProof<'_>,
+        mut stream: TcpStream,
+        slack: Duration,
+    ) -> io::Result<Self> {
         let (kind, mut handshake) = match proof {
             RpcProof::Member(tag, peer) => {
                 (HandshakeKind::Member, RpcHandshake::initiate_member(me, peer, tag, &seed()?))
@@ -80,12 +96,12 @@ impl RpcClientConnection {
             RpcProof::Token(token) => (HandshakeKind::Join, RpcHandshake::initiate_join(me, token, &seed()?)),
         };
         stream.set_nodelay(true)?;
-        timeout(RPC_HANDSHAKE_TIMEOUT, async {
+        timeout(RPC_HANDSHAKE_TIMEOUT + slack, async {
             stream.write_all(&[kind as u8]).await?;
             run_handshake(&mut stream, &mut handshake, true).await
         })
         .await??;
-        Ok(RpcClientConnection { stream, session: handshake.into_session().map_err(broken)? })
+        Ok(RpcClientConnection { stream, session: handshake.into_session().map_err(broken)?, slack })
     }
 
     pub(crate) async fn ask(mut self, request: &RpcRequest) -> io::Result<RpcResponse> {
@@ -95,7 +111,7 @@ impl RpcClientConnection {
             RpcRequest::Join { .. } => RPC_QUORUM_TIMEOUT,
             _ => RPC_REQUEST_TIMEOUT,
         };
-        timeout(time_limit, async {
+        timeout(time_limit + self.slack, async {
             send(&mut self.stream, &mut self.session, request).await?;
             let answer = receive(&mut self.stream, &mut self.session).await?;
             decode(&answer.ok_or(ErrorKind::UnexpectedEof)?)
@@ -105,7 +121,7 @@ impl RpcClientConnection {
 
     /// Sends [`RpcRequest::Park`] or [`RpcRequest::Through`], and returns the connection for another handshake.
     pub(crate) async fn hand_to_relay(mut self, request: &RpcRequest) -> io::Result<TcpStream> {
-        let answer = timeout(RPC_HANDSHAKE_TIMEOUT, async {
+        let answer = timeout(RPC_HANDSHAKE_TIMEOUT + self.slack, async {
             send(&mut self.stream, &mut self.session, request).await?;
             // Exactly one frame: a caller's handshake may follow at once.
             let length = self.stream.read_u16().await?;
@@ -130,6 +146,7 @@ pub(crate) struct RpcServerConnection {
     session: RpcSession,
     /// Whether the host has used the token instead of a member's key.
     pub(crate) by_token: bool,
+    pub(crate) slack: Duration,
 }
 
 impl RpcServerConnection {
@@ -138,16 +155,16 @@ impl RpcServerConnection {
     pub(crate) async fn accept(
         mut stream: TcpStream,
         me: &NodeIdentity,
-        tag: ClusterTag,
         token: &JoinToken,
         is_known: impl Fn(&[u8; 32]) -> bool,
+        slack: Duration,
     ) -> io::Result<RpcServerConnection> {
-        timeout(RPC_HANDSHAKE_TIMEOUT, async {
+        timeout(RPC_HANDSHAKE_TIMEOUT + slack, async {
             stream.set_nodelay(true)?;
             let kind = opening(stream.read_u8().await?).ok_or(ErrorKind::InvalidData)?;
             let by_token = kind == HandshakeKind::Join;
             let mut handshake = match kind {
-                HandshakeKind::Member => RpcHandshake::respond_member(me, tag, &seed()?),
+                HandshakeKind::Member => RpcHandshake::respond_member(me, token.tag(), &seed()?),
                 HandshakeKind::Join => RpcHandshake::respond_join(me, token, &seed()?),
             };
             if !by_token {
@@ -159,7 +176,7 @@ impl RpcServerConnection {
             }
             run_handshake(&mut stream, &mut handshake, !by_token).await?;
             let session = handshake.into_session().map_err(broken)?;
-            Ok(RpcServerConnection { stream, session, by_token })
+            Ok(RpcServerConnection { stream, session, by_token, slack })
         })
         .await?
     }
@@ -173,7 +190,8 @@ impl RpcServerConnection {
     /// that says so.
     pub(crate) async fn request(&mut self) -> io::Result<Option<RpcRequest>> {
         loop {
-            let message = timeout(RPC_REQUEST_TIMEOUT, receive(&mut self.stream, &mut self.session)).await??;
+            let message =
+                timeout(RPC_REQUEST_TIMEOUT + self.slack, receive(&mut self.stream, &mut self.session)).await??;
             let Some(message) = message else { return Ok(None) };
             if let Ok(request) = decode(&message) {
                 return Ok(Some(request));
@@ -192,7 +210,7 @@ impl RpcServerConnection {
     }
 
     pub(crate) async fn respond(&mut self, response: &RpcResponse) -> io::Result<()> {
-        timeout(RPC_REQUEST_TIMEOUT, send(&mut self.stream, &mut self.session, response)).await?
+        timeout(RPC_REQUEST_TIMEOUT + self.slack, send(&mut self.stream, &mut self.session, response)).await?
     }
 }
 
@@ -259,6 +277,7 @@ mod tests {
     use super::*;
 
     const TAG: ClusterTag = ClusterTag(*b"mesh1");
+    const NO_SLACK: Duration = Duration::ZERO;
 
     fn identity(n: u8) -> NodeIdentity {
         NodeIdentity::from_seed(&[n; 32])
@@ -269,7 +288,7 @@ mod tests {
         let (stream, _) = listener.accept().await?;
         let is_known = |key: &[u8; 32]| *key == identity(1).x25519_public();
         let token = JoinToken::new([7; 32], TAG);
-        let mut caller = RpcServerConnection::accept(stream, &identity(2), TAG, &token, is_known).await?;
+        let mut caller = RpcServerConnection::accept(stream, &identity(2), &token, is_known, NO_SLACK).await?;
         let request = caller.request().await?;
         caller.respond(&RpcResponse::Done).await?;
         Ok(request)
@@ -285,7 +304,8 @@ mod tests {
     async fn a_member_is_answered() {
         let (at, served) = listen().await;
         let peer = identity(2).x25519_public();
-        let connection = RpcClientConnection::connect(&identity(1), RpcProof::Member(TAG, &peer), at).await.unwrap();
+        let connection =
+            RpcClientConnection::connect(&identity(1), RpcProof::Member(TAG, &peer), at, NO_SLACK).await.unwrap();
         let answer = connection.ask(&RpcRequest::Ping).await.unwrap();
         assert_eq!(answer, RpcResponse::Done);
         assert_eq!(served.await.unwrap().unwrap(), Some(RpcRequest::Ping));
@@ -325,7 +345,7 @@ mod tests {
             // The caller takes its handshake for finished, and the member has not read the last message in time.
             let (stream, _) = listener.accept().await?;
             let token = JoinToken::new([7; 32], TAG);
-            let late = RpcServerConnection::accept(stream, &identity(2), TAG, &token, |_| false).await?;
+            let late = RpcServerConnection::accept(stream, &identity(2), &token, |_| false, NO_SLACK).await?;
             tokio::time::sleep(RPC_HANDSHAKE_TIMEOUT).await;
             drop(late);
             serve(listener).await
@@ -342,13 +362,36 @@ mod tests {
         let token = || JoinToken::new([7; 32], TAG);
         tokio::spawn(async move {
             let (stream, _) = listener.accept().await?;
-            let mut caller = RpcServerConnection::accept(stream, &identity(2), TAG, &token(), |_| false).await?;
+            let mut caller = RpcServerConnection::accept(stream, &identity(2), &token(), |_| false, NO_SLACK).await?;
             caller.request().await?;
             tokio::time::sleep(RPC_REQUEST_TIMEOUT + Duration::from_secs(1)).await;
             caller.respond(&RpcResponse::Done).await
         });
         let request = RpcRequest::Join { exchange: identity(3).x25519_public(), entries: Vec::new() };
         assert_eq!(join(&identity(3), &token(), at, &request).await.unwrap(), RpcResponse::Done);
+    }
+
+    #[tokio::test]
+    #[ignore = "takes three seconds"]
+    async fn both_ends_of_a_slow_path_wait_for_the_handshake() {
+        let slack = Duration::from_secs(60);
+        let (relay, server) = (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
+        let (relay, server) = (relay.unwrap(), server.unwrap());
+        let (at, behind) = (relay.local_addr().unwrap(), server.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut near, mut far) = (relay.accept().await?.0, TcpStream::connect(behind).await?);
+            tokio::time::sleep(RPC_HANDSHAKE_TIMEOUT + Duration::from_millis(200)).await;
+            tokio::io::copy_bidirectional(&mut near, &mut far).await
+        });
+        tokio::spawn(async move {
+            let (stream, token) = (server.accept().await?.0, JoinToken::new([7; 32], TAG));
+            let mut caller = RpcServerConnection::accept(stream, &identity(2), &token, |_| true, slack).await?;
+            caller.request().await?;
+            caller.respond(&RpcResponse::Done).await
+        });
+        let peer = identity(2).x25519_public();
+        let connection = RpcClientConnection::connect(&identity(1), RpcProof::Member(TAG, &peer), at, slack).await;
+        assert_eq!(connection.unwrap().ask(&RpcRequest::Ping).await.unwrap(), RpcResponse::Done);
     }
 
     #[tokio::test]

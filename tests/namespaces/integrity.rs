@@ -101,7 +101,7 @@ mod long {
     /// Runs a test with one and with three workers, on a sound cable, on one that loses and reorders super-frames, and
     /// on one that does so with single packets.
     fn in_all_settings(test: impl Fn(TapKind, Faults, &[&str])) {
-        let bad = Faults { lost: 1, late: 1, damaged: 0 };
+        let bad = Faults { lost: 1, late: 1, ..Faults::default() };
         let cables = [(TapKind::Fast, Faults::default()), (TapKind::Fast, bad), (TapKind::Plain, bad)];
         for workers in ["1", "3"] {
             for (kind, faults) in cables {

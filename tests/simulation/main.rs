@@ -6,6 +6,7 @@
 
 mod attach_at_once;
 mod nat;
+mod paths;
 mod rules;
 mod upgrade;
 

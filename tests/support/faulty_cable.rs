@@ -1,10 +1,12 @@
-//! An underlay that loses, reorders and damages packets: two TAPs, and threads that copy frames between them. Not
+//! An underlay that loses, delays, reorders and damages packets: two TAPs, and threads that copy frames between them. Not
 //! every kernel has netem, and a veth pair never verifies checksums that were left to its offload.
 
+use std::collections::VecDeque;
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
+use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::unistd::{read, write};
@@ -24,6 +26,8 @@ pub struct Faults {
     pub late: u64,
     /// One bit behind the Ethernet header is flipped. For plain TAPs only.
     pub damaged: u64,
+    /// Of all frames, in each direction.
+    pub delay: Duration,
 }
 
 #[derive(Debug, Default)]
@@ -45,11 +49,19 @@ impl FaultyCable {
     /// checksums the receiver verifies. Fast TAPs carry super-frames, which a fault hits as a whole.
     pub fn underlay(kind: TapKind) -> (FaultyCable, Netns, Netns) {
         let (a, b) = (Netns::new("a"), Netns::new("b"));
-        let taps = [(&a, 1), (&b, 2)].map(|(ns, number)| {
-            let (tap, _) = ns.enter(|| Tap::open(UNDERLAY, kind).unwrap());
-            detach_queue_limit(&tap);
-            ns.ip(&format!("link set {UNDERLAY} txqueuelen 10000 up"));
+        let cable = FaultyCable::between([(&a, UNDERLAY), (&b, UNDERLAY)], kind);
+        for (ns, number) in [(&a, 1), (&b, 2)] {
             ns.address(&format!("{}/24", Family::V4.vtep(number)), UNDERLAY);
+        }
+        (cable, a, b)
+    }
+
+    /// Connects two namespaces by interfaces with these names.
+    pub fn between(ends: [(&Netns, &str); 2], kind: TapKind) -> FaultyCable {
+        let taps = ends.map(|(ns, name)| {
+            let (tap, _) = ns.enter(|| Tap::open(name, kind).unwrap());
+            detach_queue_limit(&tap);
+            ns.ip(&format!("link set {name} txqueuelen 10000 up"));
             tap
         });
         let state = Arc::new(State::default());
@@ -58,7 +70,7 @@ impl FaultyCable {
             let state = state.clone();
             spawn(move || carry(&ends[0], &ends[1], &state))
         });
-        (FaultyCable { state, threads: threads.into() }, a, b)
+        FaultyCable { state, threads: threads.into() }
     }
 
     pub fn set(&self, faults: Faults) {
@@ -94,13 +106,16 @@ fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
         xorshift % limit
     };
     let (mut buffer, mut late) = (vec![0; 1 << 17], None::<Vec<u8>>);
+    let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     // A frame that the other end refuses is one more loss.
     let send = |frame: &[u8]| {
         let _ = write(to, frame);
     };
     while !state.unplugged.load(Relaxed) {
+        let due = delayed.partition_point(|(at, _)| *at <= Instant::now());
+        delayed.drain(..due).for_each(|(_, frame)| send(&frame));
         let Ok(len) = read(from, &mut buffer) else {
-            let timeout_ms: u8 = if late.is_some() { 1 } else { 50 };
+            let timeout_ms: u8 = if late.is_some() || !delayed.is_empty() { 1 } else { 50 };
             if poll(&mut [PollFd::new(from.as_fd(), PollFlags::POLLIN)], timeout_ms) == Ok(0) {
                 late.take().inspect(|frame| send(frame));
             }
@@ -115,7 +130,10 @@ fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
         if late.is_none() && below(100) < faults.late {
             late = Some(frame.to_vec());
         } else if below(100) >= faults.lost {
-            send(frame);
+            match faults.delay.is_zero() {
+                true => send(frame),
+                false => delayed.push_back((Instant::now() + faults.delay, frame.to_vec())),
+            }
             late.take().inspect(|frame| send(frame));
         }
     }

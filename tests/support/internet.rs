@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 
+use vxmesh::core::node::TapKind;
+
+use crate::faulty_cable::FaultyCable;
 use crate::host::{AUTOMATIC, Host};
 use crate::lab::{Family, UNDERLAY};
 use crate::netns::Netns;
@@ -67,6 +70,10 @@ impl Internet {
     pub fn site(&self, site: u8) -> Netns {
         let ns = Netns::new(&format!("s{site}"));
         self.ns.ip(&format!("link add p{site} up type veth peer name {UNDERLAY} netns {}", ns.name()));
+        self.configure(site, ns)
+    }
+
+    fn configure(&self, site: u8, ns: Netns) -> Netns {
         ns.run(&format!("sysctl -qw net.ipv6.conf.{UNDERLAY}.accept_dad=0"));
         ns.ip(&format!("link set {UNDERLAY} up"));
         add_address(&self.ns, self.family, self.address(site, 1), &format!("p{site}"));
@@ -81,7 +88,18 @@ impl Internet {
     }
 
     pub fn router(&self, site: u8, kind: NatKind) -> Router {
-        let router = Router { ns: self.site(site), public: self.address(site, 2), family: self.family };
+        self.make_router(self.site(site), site, kind)
+    }
+
+    /// A router whose line can delay and lose packets.
+    pub fn router_on_cable(&self, site: u8, kind: NatKind) -> (Router, FaultyCable) {
+        let ns = Netns::new(&format!("s{site}"));
+        let cable = FaultyCable::between([(&self.ns, &format!("p{site}")), (&ns, UNDERLAY)], TapKind::Plain);
+        (self.make_router(self.configure(site, ns), site, kind), cable)
+    }
+
+    fn make_router(&self, ns: Netns, site: u8, kind: NatKind) -> Router {
+        let router = Router { ns, public: self.address(site, 2), family: self.family };
         forward(&router.ns);
         router.ns.ip("link add lan up type bridge");
         // The keys exist only with br_netfilter, which would translate bridged frames too.

@@ -69,7 +69,7 @@ impl Control {
         drop(state);
         self.runtime.block_on(async {
             // After the timeout, go on with what has arrived.
-            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, self.catch_up(known)).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT + self.max_request_slack(), self.catch_up(known)).await;
         });
         self.lock()
     }

@@ -1,7 +1,7 @@
 //! Connectivity diagnosis: finds out why this host and a member do not reach each other.
 //!
-//! The failure detector and the probes of the data path only say that answers are missing. A closed gossip port,
-//! another data port, a wrong address and a dead host all look alike to them, so such members are tested port by port.
+//! The failure detector says that a member is down, and the state of its data path that frames do not pass. A closed
+//! gossip port, another data port, a wrong address and a dead host look alike to them, so this adds the cause.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,17 +10,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::MissedTickBehavior;
 
 use super::causes;
 use crate::api;
 use crate::core::Now;
 use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
-use crate::core::cluster::state::{ClusterState, ProbeDirection};
+use crate::core::cluster::state::ProbeDirection;
 use crate::core::compact::OrderBy;
 use crate::core::hidden::is_hidden;
-use crate::core::pmtu::{self, PathStatus};
 use crate::core::release::Release;
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
@@ -39,7 +38,7 @@ const MAX_CONCURRENT_DIAGNOSES: usize = 10;
 const DIAGNOSIS_ROUNDS: usize = 3;
 /// Datagrams in a round. At 20 % loss each way, all nine are lost once in 10,000 tests.
 const DIAGNOSIS_PROBES_PER_ROUND: usize = 3;
-/// How long an answer over TCP may take.
+/// How long an answer over TCP may take within a LAN.
 const DIAGNOSIS_TCP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request shows that its sender runs, plus a second for each member: a host that is cut off tries one a
 /// second.
@@ -81,8 +80,8 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
                 let has_called = diagnoses.last_requests.get(id).is_some_and(|(_, called)| called > at);
                 has_called || now >= *at + SILENT_DIAGNOSIS_INTERVAL
             }
-            Some(last) if last.cause != UnreachableCause::None || last.data_path_failed => true,
-            _ => is_down || needed_tcp.contains(id) || data_path_fails(machine, id),
+            Some(last) if last.cause != UnreachableCause::None => true,
+            _ => is_down || needed_tcp.contains(id) || machine.data_path(id).is_some_and(|path| !path.is_usable()),
         }
     };
     let (mut due, well): (Vec<NodeId>, Vec<NodeId>) = replica.others().partition(is_due);
@@ -103,11 +102,6 @@ fn is_private(ip: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.is_private() || matches!(ip.octets(), [100, 64..128, ..]),
         IpAddr::V6(ip) => ip.is_unique_local(),
     }
-}
-
-fn data_path_fails(machine: &ClusterState, id: &NodeId) -> bool {
-    let path = machine.data_path(id);
-    path.is_some_and(|path| !path.is_heard || matches!(path.standing, PathStatus::Silent(_)))
 }
 
 /// The source address of a member that has sent a request since it went down.
@@ -159,13 +153,10 @@ impl Control {
         } else {
             self.find_cause(&id, &own, &peer, caller).await
         };
-        let data_path_failed = matches!(cause, UnreachableCause::None | UnreachableCause::NoAnswer)
-            && self.confirm_data_path_fails(&id, own.mtu.min(peer.mtu)).await;
         let mut state = self.lock();
         // This host may have another address or cluster by now.
         if state.host.machine.own().start == own.start {
-            let diagnosis = PeerDiagnosis { cause, at, start: peer.start, data_path_failed };
-            state.cluster.diagnoses.latest.insert(id, diagnosis);
+            state.cluster.diagnoses.latest.insert(id, PeerDiagnosis { cause, at, start: peer.start });
         }
     }
 
@@ -177,7 +168,7 @@ impl Control {
         caller: Option<IpAddr>,
     ) -> UnreachableCause {
         for _ in 0..DIAGNOSIS_ROUNDS {
-            match self.ask_within(peer, &RpcRequest::Ping, DIAGNOSIS_TCP_TIMEOUT).await {
+            match self.ask_within(&peer.exchange, peer.control, &RpcRequest::Ping, DIAGNOSIS_TCP_TIMEOUT).await {
                 Some(RpcResponse::Done) => {}
                 Some(RpcResponse::Removed(_)) => return UnreachableCause::Disowns,
                 Some(_) => return UnreachableCause::Refuses,
@@ -186,7 +177,7 @@ impl Control {
                     None => return self.other_interface(peer).await.unwrap_or(UnreachableCause::NoAnswer),
                 },
             }
-            if self.passes(id, ProbeDirection::Control, 0).await {
+            if self.gossip_passes(id).await {
                 return match self.ask_underlay(peer, false).await {
                     Some(UnderlayAnswer { data_port, .. }) if data_port != self.options.data_port => {
                         UnreachableCause::OtherDataPort(data_port)
@@ -220,7 +211,7 @@ impl Control {
     /// of a request may be a relay's.
     async fn find_cause_with_hidden_host(&self, id: &NodeId, peer: &NodeBody, has_called: bool) -> UnreachableCause {
         for _ in 0..DIAGNOSIS_ROUNDS {
-            match self.ask_within(peer, &RpcRequest::Ping, DIAGNOSIS_TCP_TIMEOUT).await {
+            match self.ask_within(&peer.exchange, peer.control, &RpcRequest::Ping, DIAGNOSIS_TCP_TIMEOUT).await {
                 Some(RpcResponse::Done) => {}
                 Some(RpcResponse::Removed(_)) => return UnreachableCause::Disowns,
                 Some(_) => return UnreachableCause::Refuses,
@@ -228,7 +219,7 @@ impl Control {
                 None if is_hidden(id, peer.vtep) => return UnreachableCause::NotParked,
                 None => return UnreachableCause::CallsFrom(peer.vtep),
             }
-            if self.passes(id, ProbeDirection::Control, 0).await {
+            if self.gossip_passes(id).await {
                 return UnreachableCause::None;
             }
         }
@@ -249,23 +240,8 @@ impl Control {
         Some(UnreachableCause::Translated { local, seen })
     }
 
-    /// The regular probes go on failing for some seconds after any outage has ended.
-    async fn confirm_data_path_fails(&self, id: &NodeId, mtu: u16) -> bool {
-        let is_suspect = {
-            let machine = &self.lock().host.machine;
-            machine.is_up(id) && data_path_fails(machine, id)
-        };
-        if !is_suspect {
-            return false;
-        }
-        let size = pmtu::PmtuSettings::default().base.min(mtu);
-        let (there, back) =
-            tokio::join!(self.passes(id, ProbeDirection::Data, size), self.passes(id, ProbeDirection::Back, 0));
-        !(there && back)
-    }
-
-    async fn passes(&self, id: &NodeId, direction: ProbeDirection, size: u16) -> bool {
-        let probes = (0..DIAGNOSIS_PROBES_PER_ROUND).map(|_| self.probe_once(id, direction, size));
+    async fn gossip_passes(&self, id: &NodeId) -> bool {
+        let probes = (0..DIAGNOSIS_PROBES_PER_ROUND).map(|_| self.probe_once(id, ProbeDirection::Control, 0));
         join_all(probes).await.iter().any(Option::is_some)
     }
 
@@ -287,11 +263,7 @@ impl Control {
         if Release::of(&peer.program) < Release::WITH_UNDERLAY_QUESTION {
             return None;
         }
-        let request = PeerQuery::underlay(call_back);
-        UnderlayAnswer::of(&self.ask_within(peer, &request, 2 * DIAGNOSIS_TCP_TIMEOUT).await?)
-    }
-
-    async fn ask_within(&self, peer: &NodeBody, request: &RpcRequest, limit: Duration) -> Option<RpcResponse> {
-        timeout(limit, self.ask(&peer.exchange, peer.control, request)).await.ok()?.ok()
+        // The member may wait for its call back for as long as its own round-trip times say.
+        UnderlayAnswer::of(&self.ask(&peer.exchange, peer.control, &PeerQuery::underlay(call_back)).await.ok()?)
     }
 }

@@ -86,8 +86,12 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSocket
                     receive(&control, udp, &mut buffer);
                 }
             }
-            Some(mut probe) = probes.recv() => {
-                control.with_machine(|machine, now| machine.datagram(now, &mut probe));
+            Some(first) = probes.recv() => {
+                // As many as from the control port: if only these fell behind, the data port would look closed.
+                let waiting = std::iter::from_fn(|| probes.try_recv().ok());
+                for mut probe in [first].into_iter().chain(waiting).take(GOSSIP_RECEIVE_BATCH) {
+                    control.with_machine(|machine, now| machine.datagram(now, &mut probe));
+                }
             }
             Some(accepted) = OptionFuture::from(sockets.tcp.as_ref().map(TcpListener::accept)) => match accepted {
                 Ok((stream, from)) => acceptor.meet(&control, stream, from),
@@ -209,7 +213,7 @@ impl RpcAcceptor {
 async fn authenticate(control: &Control, stream: TcpStream) -> io::Result<RpcServerConnection> {
     let token = control.token().ok_or(io::ErrorKind::NotConnected)?;
     let is_known = |key: &[u8; 32]| control.peer_by_x25519_key(key).is_some();
-    RpcServerConnection::accept(stream, &control.identity(), token.tag(), &token, is_known).await
+    RpcServerConnection::accept(stream, &control.identity(), &token, is_known, control.max_request_slack()).await
 }
 
 async fn serve(control: Arc<Control>, mut caller: RpcServerConnection, source: IpAddr, permit: OwnedSemaphorePermit) {

@@ -108,7 +108,8 @@ async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<M
 }
 
 async fn park(control: &Control, place: &ParkingPlace) -> io::Result<TcpStream> {
-    let stream = control.ask_relay(&place.relay, &RpcRequest::Park { port: place.own_control.port() }).await?;
+    let request = RpcRequest::Park { port: place.own_control.port() };
+    let stream = control.ask_relay(&place.relay, &request, Duration::ZERO).await?;
     keep_alive(&stream, PARKED_KEEPALIVE_IDLE)?;
     Ok(stream)
 }

@@ -20,7 +20,8 @@ use crate::host::ping::ping;
 
 /// Consecutive lost probes after which a path counts as closed.
 const NODE_PING_ATTEMPTS: usize = 3;
-const NODE_PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// Within a LAN.
+const TCP_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Control {
     /// Probes TCP, gossip and both directions of the data port in parallel.
@@ -103,9 +104,8 @@ impl Control {
 
     pub(super) async fn ping_by_tcp(&self, node: &NodeBody) -> Option<Duration> {
         let start = Instant::now();
-        let asked = self.ask(&node.exchange, node.control, &RpcRequest::Ping);
-        let answer = timeout(NODE_PING_TIMEOUT * 3, asked).await;
-        answer.ok()?.ok().map(|_| start.elapsed())
+        self.ask_within(&node.exchange, node.control, &RpcRequest::Ping, TCP_PING_TIMEOUT).await?;
+        Some(start.elapsed())
     }
 
     /// The round-trip time, or `None` if all attempts time out.
@@ -122,19 +122,21 @@ impl Control {
     pub(super) async fn probe_once(&self, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<Duration> {
         let start = Instant::now();
         let (tell, told) = oneshot::channel();
-        self.change_nowait(|state| {
-            let nonce = state.host.machine.ping(to, direction, size)?;
+        let time_limit = self.change_nowait(|state| {
+            let nonce = state.host.machine.send_ping(self.now(), to, direction, size)?;
             // Callers have stopped waiting for lost probes.
             state.cluster.pings.retain(|_, waiting| !waiting.is_closed());
-            state.cluster.pings.insert(nonce, tell)
-        });
-        let answered = timeout(NODE_PING_TIMEOUT, told).await.ok()?.ok()?;
+            state.cluster.pings.insert(nonce, tell);
+            Some(state.host.machine.probe_timeout(to))
+        })?;
+        let answered = timeout(time_limit, told).await.ok()?.ok()?;
         Some(answered.saturating_duration_since(start))
     }
 
-    /// The path MTU: the largest of the common sizes that arrives.
+    /// The path MTU: the largest that arrives of the common sizes, and the one that the regular probes have found.
     async fn probe_path_mtu(&self, to: &NodeId, limit: u16) -> Option<u16> {
-        let sizes = COMMON_PATH_MTUS.iter().copied().filter(|size| *size < limit).chain([limit]);
+        let known = self.lock().host.machine.path_mtu(to);
+        let sizes = COMMON_PATH_MTUS.iter().copied().chain(known).filter(|size| *size < limit).chain([limit]);
         let probes = sizes.map(async |size| self.probe(to, ProbeDirection::Data, size).await.map(|_| size));
         futures_util::future::join_all(probes).await.into_iter().flatten().max()
     }

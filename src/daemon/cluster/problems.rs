@@ -52,6 +52,8 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
     }
     problems.extend(blocked_data_ports(state, data_port));
     problems.extend(path_mtu_problems(machine));
+    let is_slow = |id: &NodeId| machine.is_up(id) && machine.data_path(id).is_some_and(|path| path.is_slow);
+    problems.extend(machine.data_peers().filter(is_slow).map(|id| codes::path_slow(machine.name_of(&id))));
     problems
 }
 
@@ -131,9 +133,10 @@ fn unsettled(state: &DaemonState, now: Now) -> Option<ActiveProblem> {
 fn blocked_data_ports(state: &DaemonState, port: u16) -> Vec<ActiveProblem> {
     let machine = &state.host.machine;
     let me = machine.name_of(&machine.me());
-    // The probes' answers come by the gossip port, and go to the advertised address: rule these out first.
+    // Another data port or a wrong address closes the path too: a diagnosis must have ruled these out.
     let is_to_blame = |id: &NodeId| {
-        let tested = state.cluster.diagnoses.latest.get(id).is_some_and(|d| d.data_path_failed);
+        let closed_since = machine.data_path(id).and_then(|path| path.closed_since);
+        let tested = state.cluster.diagnoses.latest.get(id).zip(closed_since).is_some_and(|(d, since)| d.at >= since);
         tested && matches!(causes::of(state, id), UnreachableCause::None | UnreachableCause::NoAnswer)
     };
     let with = |fault: fn(&DataPathState) -> bool| {

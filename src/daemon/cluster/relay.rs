@@ -35,6 +35,7 @@ pub(super) async fn serve(
     (peer, source): (NodeId, IpAddr),
     request: &RpcRequest,
 ) {
+    let slack = caller.slack;
     let refusal = match *request {
         RpcRequest::Park { port } => match shared.parked.check_room(&peer) {
             Ok(()) => {
@@ -49,7 +50,7 @@ pub(super) async fn serve(
             Err(why) => why,
         },
         RpcRequest::Through { node, port } => match shared.parked.begin_passage(peer) {
-            Ok(_passage) => match shared.parked.take(node, port).await {
+            Ok(_passage) => match shared.parked.take(node, port, slack).await {
                 Ok(parked) => return pass(caller, parked).await,
                 Err(why) => why.to_owned(),
             },
@@ -66,7 +67,7 @@ async fn pass(mut caller: RpcServerConnection, mut parked: TcpStream) {
     if caller.respond(&RpcResponse::Done).await.is_err() {
         return;
     }
-    let mut caller = caller.into_stream();
+    let (time_limit, mut caller) = (PASSAGE_TIMEOUT + caller.slack, caller.into_stream());
     let ((from_caller, mut to_caller), (from_hidden, mut to_hidden)) = (caller.split(), parked.split());
     let (mut from_caller, mut from_hidden) = (from_caller.take(MAX_PASSAGE_BYTES), from_hidden.take(MAX_PASSAGE_BYTES));
     let both = async {
@@ -75,5 +76,5 @@ async fn pass(mut caller: RpcServerConnection, mut parked: TcpStream) {
             _ = copy(&mut from_hidden, &mut to_caller) => {}
         }
     };
-    let _ = timeout(PASSAGE_TIMEOUT, both).await;
+    let _ = timeout(time_limit, both).await;
 }

@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::time::timeout;
 
 use super::Control;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
@@ -54,7 +53,8 @@ impl Control {
         elsewhere.extend(self.own.run(|| in_use(&self.dns.resolvers()))?);
         let calls = others.iter().map(|(_, (exchange, at))| self.ask_for_routes(exchange, *at)).collect();
         let mut silent = Vec::new();
-        for ((name, _), routes) in others.iter().zip(self.runtime.block_on(fan_out(calls, ALL_ROUTES_TIMEOUT))) {
+        let time_limit = ALL_ROUTES_TIMEOUT + self.max_request_slack();
+        for ((name, _), routes) in others.iter().zip(self.runtime.block_on(fan_out(calls, time_limit))) {
             match routes.flatten() {
                 Some(routes) => elsewhere.extend(routes),
                 None => silent.push(name),
@@ -84,8 +84,8 @@ impl Control {
     }
 
     async fn ask_for_routes(&self, exchange: &[u8; 32], at: SocketAddr) -> Option<Vec<IpNet>> {
-        match timeout(ROUTE_QUERY_TIMEOUT, self.ask(exchange, at, &RpcRequest::Routes)).await {
-            Ok(Ok(RpcResponse::Routes(routes))) => Some(routes.into_iter().take(MAX_REPORTED_ROUTES).collect()),
+        match self.ask_within(exchange, at, &RpcRequest::Routes, ROUTE_QUERY_TIMEOUT).await {
+            Some(RpcResponse::Routes(routes)) => Some(routes.into_iter().take(MAX_REPORTED_ROUTES).collect()),
             _ => None,
         }
     }

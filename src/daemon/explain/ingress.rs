@@ -128,7 +128,7 @@ impl IngressTrace<'_> {
         let IngressTrace { control, port, protocol } = self;
         let ask =
             |host: &EntryHost| control.ask_about_probes::<HostPort>(host.node, ProbeQuery::Port { port, protocol });
-        let told = fan_out(hosts.iter().map(ask).collect(), PORT_QUERY_TIMEOUT).await;
+        let told = fan_out(hosts.iter().map(ask).collect(), PORT_QUERY_TIMEOUT + control.max_request_slack()).await;
         let told = told.into_iter().map(|state| state.unwrap_or_else(|| Err("the host does not answer".to_owned())));
         let mut hosts: Vec<(EntryHost, Result<HostPort, String>)> = hosts.into_iter().zip(told).collect();
         if let Some(ip) = address {

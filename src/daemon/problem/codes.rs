@@ -316,8 +316,11 @@ problems! {
             groups{if_old}";
         path_narrow[node]() => "large packets do not arrive at {node}, and containers use smaller ones: `vxmesh ping \
             {node}` shows the size that passes, and what to repair";
-        no_session[node]() => "there is no encrypted session with node {node}, so its containers on encrypted networks \
-            are out of reach: `vxmesh node inspect {node}` says why";
+        path_slow[node]() => "the path to {node} is slow, with round trips of seconds: look for a full line, or for a \
+            host without CPU time";
+        // A closed data port takes longer to find than a missing session.
+        no_session[node]() after 2 s => "there is no encrypted session with node {node}, so its containers on \
+            encrypted networks are out of reach: `vxmesh node inspect {node}` says why";
         // A relay that restarts, or has not heard of a new member yet, is no problem.
         relay_keeps_no_connection[node](why, port) after 5 s => "node {node} keeps no connection of this host, so it \
             cannot relay requests to it ({why}): see that TCP {port} of {node} is open, and `vxmesh status` there";

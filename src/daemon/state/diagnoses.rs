@@ -48,8 +48,6 @@ pub(in crate::daemon) struct PeerDiagnosis {
     pub(in crate::daemon) at: Now,
     /// The start of the member's daemon, as in its entry. Its options are the same until the next one.
     pub(in crate::daemon) start: u64,
-    /// Whether the data port lost the datagrams of these tests too, after those of the regular probes.
-    pub(in crate::daemon) data_path_failed: bool,
 }
 
 /// Why a relay has no connection of this hidden host.

@@ -106,8 +106,13 @@ impl ParkedConnections {
         self.arrived.notify_waiters();
     }
 
-    /// The newest connection of a start of `node`. Waits briefly if there is none.
-    pub(in crate::daemon) async fn take(&self, node: NodeId, port: u16) -> Result<TcpStream, &'static str> {
+    /// The newest connection of a start of `node`. If there is none, waits for a part of the request's `slack`.
+    pub(in crate::daemon) async fn take(
+        &self,
+        node: NodeId,
+        port: u16,
+        slack: Duration,
+    ) -> Result<TcpStream, &'static str> {
         let taken = async {
             loop {
                 // Created before the check, so that a notification in between is not lost.
@@ -118,7 +123,9 @@ impl ParkedConnections {
                 arrived.await;
             }
         };
-        timeout(PARKED_WAIT, taken).await.map_err(|_| "it is behind NAT, and has no connection to its relay")
+        timeout(PARKED_WAIT + slack / 2, taken)
+            .await
+            .map_err(|_| "it is behind NAT, and has no connection to its relay")
     }
 
     fn take_now(&self, node: &NodeId, port: u16) -> Option<TcpStream> {
@@ -202,7 +209,7 @@ mod tests {
             ends.push(park(&relay, 1, port, HOME).await);
         }
         assert_eq!(ends[0].read(&mut [0]).await.unwrap(), 0, "the fifth has replaced the first");
-        let taken = relay.take(node(1), 1).await.unwrap();
+        let taken = relay.take(node(1), 1, Duration::ZERO).await.unwrap();
         assert_eq!(taken.peer_addr().unwrap(), ends[4].local_addr().unwrap());
         assert!(relay.take_now(&node(1), 3).is_none() && relay.take_now(&node(2), 1).is_none());
 

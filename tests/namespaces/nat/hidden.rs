@@ -105,6 +105,36 @@ fn a_home_on_pppoe_is_no_problem() {
     wait_ok(&[&server, &home]);
 }
 
+/// The prober's base size does not pass, and no ICMP error says so.
+#[test]
+fn a_very_narrow_line_carries_transfers_and_is_no_closed_port() {
+    need!(can_run());
+    let internet = Internet::new(Family::V4);
+    let (server, router) = (internet.host(1), internet.router(2, NatKind::Home));
+    for interface in [UNDERLAY, "lan"] {
+        router.ns.ip(&format!("link set {interface} mtu 1124"));
+    }
+    router.ns.run("nft add table ip quiet");
+    router.ns.run("nft add chain ip quiet out { type filter hook output priority 0 ; }");
+    router.ns.run("nft add rule ip quiet out icmp type destination-unreachable drop");
+    // TCP of the hosts themselves needs the clamp that such routers have.
+    router.ns.run("nft add chain ip quiet through { type filter hook forward priority 0 ; }");
+    router.ns.run("nft add rule ip quiet through tcp flags syn tcp option maxseg size set 1084");
+    let home = router.hidden_member(2, &server);
+    server.ok("network create app");
+    wait_network("app", &[&home]);
+    let [here, there] = [&server, &home].map(|host| container(host, "app", ""));
+    all_ping(&[&here, &there]);
+    let is_narrow = |node: &vxmesh::api::Node| node.path_mtu.is_some_and(|mtu| (1000..=1130).contains(&mtu));
+    wait_until("both know the path's MTU", || [&server, &home].iter().all(|host| host.nodes().iter().any(is_narrow)));
+    transfer(&here.ns, &there.ns, there.ip, 1 << 20);
+    transfer(&there.ns, &here.ns, here.ip, 1 << 20);
+    let ping = home.try_line(&format!("ping {}", server.ns.name()));
+    assert!(ping.out.contains(" of 1500 bytes") && ping.err.contains("use smaller ones"), "{ping:?}");
+    wait_ok(&[&server, &home]);
+    assert!(!home.log().contains("UDP 4789") && !server.log().contains("UDP 4789"));
+}
+
 #[test]
 fn blocked_udp_and_the_lack_of_a_public_member_are_named() {
     need!(can_run());

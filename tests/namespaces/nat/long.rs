@@ -4,8 +4,11 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
+use vxmesh::api::Node;
+
 use super::{can_run, path, wait_ok};
 use support::cluster::{Container, container};
+use support::faulty_cable::Faults;
 use support::host::{AUTOMATIC, Host};
 use support::internet::{Internet, NatKind};
 use support::lab::{Family, UNDERLAY, wait_members, wait_network};
@@ -180,4 +183,54 @@ fn a_copy_of_a_hidden_host_becomes_a_node_of_its_own() {
     wait_members(&[&server, &original, &copy]);
     let [here, there] = containers(&server, [&original, &copy]);
     here.ns.ping(there.ip);
+}
+
+/// Each line has a round trip of 600 ms, so a relayed request takes more than four seconds without any loss.
+#[test]
+#[ignore = "tests/long runs it"]
+fn requests_between_hidden_hosts_on_far_and_lossy_lines_are_answered() {
+    need!(can_run());
+    let internet = Internet::new(Family::V4);
+    let server = internet.host(1);
+    let lines = [2, 3].map(|site| internet.router_on_cable(site, NatKind::Home));
+    let [laptop, nas] = lines.each_ref().map(|(router, _)| router.hidden_member(2, &server));
+    let [here, there] = containers(&server, [&laptop, &nas]);
+    here.ns.ping(there.ip);
+    let faults = Faults { delay: Duration::from_millis(300), lost: 5, ..Faults::default() };
+    lines.iter().for_each(|(_, cable)| cable.set(faults));
+    let is_timed = |node: &Node| node.data.as_ref().is_some_and(|data| data.round_trip > Some(1_000_000));
+    assert!(holds_within(CONVERGENCE_WAIT, || [&laptop, &nas].iter().all(|host| host.nodes().iter().any(is_timed))));
+    let is_answered = |_: &usize| {
+        let ping = laptop.api("GET", &format!("/v1/nodes/{}/ping", nas.ns.name()), &serde_json::Value::Null).body;
+        println!("TCP: {} µs", ping["control_tcp"]);
+        ping["control_tcp"].is_u64()
+    };
+    // TCP doubles its timeout with each loss of a segment, so no limit holds for all requests.
+    assert!((0..10).filter(is_answered).count() >= 9);
+    for host in [&server, &laptop, &nas] {
+        assert!(!host.log().contains("UDP 4789"), "{}", host.log());
+    }
+}
+
+#[test]
+#[ignore = "tests/long runs it"]
+fn a_hidden_host_behind_five_seconds_of_queue_is_slow() {
+    need!(can_run());
+    let internet = Internet::new(Family::V4);
+    let (server, (router, cable)) = (internet.host(1), internet.router_on_cable(2, NatKind::Home));
+    let home = router.hidden_member(2, &server);
+    let [here, there] = containers(&server, [&server, &home]);
+    here.ns.ping(there.ip);
+    cable.set(Faults { delay: Duration::from_millis(2500), ..Faults::default() });
+    for host in [&server, &home] {
+        let is_slow = || host.status().problems.iter().any(|problem| problem.what.contains("is slow"));
+        assert!(holds_within(CONVERGENCE_WAIT, is_slow), "{:#?}", host.status().problems);
+        assert!(host.ok("node ls").contains("slow "));
+    }
+    assert!(holds_within(CONVERGENCE_WAIT, || here.ns.try_run(&format!("ping -c 1 -W 20 {}", there.ip)).ok()));
+    cable.set(Faults::default());
+    wait_ok(&[&server, &home]);
+    for host in [&server, &home] {
+        assert!(!host.log().contains("UDP 4789"), "{}", host.log());
+    }
 }

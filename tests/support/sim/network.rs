@@ -64,9 +64,16 @@ pub struct Network {
     pub cut: BTreeSet<(usize, usize)>,
     /// The island of each host, 0 by default. Hosts on different islands do not reach each other.
     pub islands: Vec<u8>,
+    /// One-way links on which the data port is closed.
+    pub closed: BTreeSet<(usize, usize)>,
+    /// Longer IP packets are lost.
+    pub mtu: Option<usize>,
+    /// Added to the latency of each packet.
+    pub queue: Duration,
 }
 
 const LATENCY: Duration = Duration::from_micros(300);
+const IP_AND_UDP_HEADERS: usize = 28;
 
 impl Network {
     pub fn heal(&mut self) {
@@ -81,6 +88,9 @@ impl Network {
     /// Returns the copies of a datagram that arrive, each with its delay.
     pub fn carry(&self, dice: &mut Dice, bytes: Vec<u8>) -> Vec<(Duration, Vec<u8>)> {
         let mut arriving = Vec::new();
+        if self.mtu.is_some_and(|mtu| IP_AND_UDP_HEADERS + bytes.len() > mtu) {
+            return arriving;
+        }
         let copies = 1 + usize::from(dice.chance(self.weather.duplicates));
         for _ in 0..copies {
             if dice.chance(self.weather.loss) {
@@ -99,7 +109,7 @@ impl Network {
     pub fn delay(&self, dice: &mut Dice) -> Duration {
         let spike = dice.chance(self.weather.spikes);
         let late = if spike { dice.millis(100, 2000) } else { Duration::ZERO };
-        LATENCY + dice.between(Duration::ZERO, LATENCY + self.weather.jitter) + late
+        LATENCY + self.queue + dice.between(Duration::ZERO, LATENCY + self.weather.jitter) + late
     }
 
     /// Returns the delay of a segment of a connection, with its retransmissions. `None` if the
@@ -111,6 +121,6 @@ impl Network {
             delay += timeout;
             timeout *= 2;
         }
-        (delay < Duration::from_secs(3)).then_some(delay)
+        (delay < self.queue + Duration::from_secs(3)).then_some(delay)
     }
 }

@@ -181,6 +181,12 @@ pub(super) fn rest(world: &mut World) -> Result<(), String> {
             world.truth.check_vips(host, machine);
         }
     }
+    for (host, machine) in world.members() {
+        let mut paths = machine.data_peers().filter(|id| nodes.contains(id)).filter_map(|id| machine.data_path(&id));
+        if let Some(path) = paths.find(|path| !path.is_usable() || path.is_slow) {
+            return Err(format!("without a fault, host {host} has the path {path:?}: {}", state(world)));
+        }
+    }
     if let Some(lost) = world.ownerless() {
         return Err(format!("free addresses do not come back, {lost}: {}", state(world)));
     }

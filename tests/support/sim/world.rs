@@ -331,7 +331,10 @@ impl World {
             match output {
                 ClusterOutput::Datagram { to, bytes } => self.send(host, to, bytes),
                 ClusterOutput::Probe { vtep, bytes } => {
-                    self.send(host, SocketAddr::new(vtep, 7946), bytes);
+                    let to = SocketAddr::new(vtep, 7946);
+                    if self.at(to).is_none_or(|target| !self.network.closed.contains(&(host, target))) {
+                        self.send(host, to, bytes);
+                    }
                 }
                 // The daemon, too, sends no entries that it cannot store.
                 ClusterOutput::Call { id, request, .. } if self.store_failed(host) && !request.is_without_entries() => {

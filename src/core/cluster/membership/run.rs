@@ -1,5 +1,7 @@
 //! Passes commands, datagrams and time to foca, and looks for lost members.
 
+use std::time::Duration;
+
 use foca::{Header, Member, Message, State, Timer};
 use rand_core::Rng;
 
@@ -13,6 +15,7 @@ impl Membership {
         self.admitted.remove(&id);
         self.seeds.remove(&id);
         self.asked.remove(&id);
+        self.timers.round_trips.remove(&id);
         self.timers.clear_suspicion(&id);
         if let Some(peer) = self.record(&id).map(|member| *member.id()) {
             let down = std::iter::once(Member::down(peer));
@@ -108,6 +111,11 @@ impl Membership {
             let _ = self.foca.handle_data(&ack, &mut self.effects);
             self.apply_effects(now);
         }
+    }
+
+    /// Gives a member on a slow path that much more time to refute a suspicion.
+    pub(in crate::core::cluster) fn set_round_trip(&mut self, id: NodeId, round_trip: Duration) {
+        self.timers.round_trips.insert(id, round_trip);
     }
 
     fn seek(&mut self, now: Now, to: SwimPeer) {

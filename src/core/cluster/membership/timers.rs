@@ -17,6 +17,8 @@ pub(super) struct SwimTimers {
     /// One timer of each kind. A newer one supersedes the older.
     timers: BTreeMap<SwimTimerKind, (Now, Timer<SwimPeer>)>,
     suspicions: BTreeMap<NodeId, Suspicion>,
+    /// A suspicion timeout begins after the suspect's round-trip time, since no refutation can come earlier.
+    pub(super) round_trips: BTreeMap<NodeId, Duration>,
 }
 
 /// Kinds of timers. If several are due at the same time, they run in this order.
@@ -52,7 +54,8 @@ impl SwimTimers {
                 // A further failed probe does not give a suspect more time.
                 let id = member_id.id;
                 if self.suspicions.get(&id).is_none_or(|old| old.timer != timer) {
-                    self.suspicions.insert(id, Suspicion { since: now, timeout: after, timer });
+                    let since = now + self.round_trips.get(&id).copied().unwrap_or_default();
+                    self.suspicions.insert(id, Suspicion { since, timeout: after, timer });
                 }
                 return;
             }

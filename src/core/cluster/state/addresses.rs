@@ -16,15 +16,20 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::probes::PROBE_TARGET_REFRESH_DELAY;
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
-use crate::core::compact::CollectBTree;
 use crate::core::hidden::is_hidden;
 use crate::core::pmtu::PathStatus;
 use crate::core::tables::Id;
+
+/// A request through a relay takes seven round trips, and TCP needs two or three more for each lost segment.
+const ROUND_TRIPS_PER_REQUEST: u32 = 16;
+/// Leaves a command time to answer before its client gives up.
+const MAX_REQUEST_SLACK: Duration = Duration::from_secs(25);
 
 impl ClusterState {
     /// Whether a member holds the VTEP address that it advertises, as far as this host knows.
@@ -115,13 +120,13 @@ impl ClusterState {
 
     /// The state of the data path to a member. `None` if the path is not probed.
     pub fn data_path(&self, id: &NodeId) -> Option<DataPathState> {
-        self.probes.data_path(id)
+        self.probes.data_path(&self.local, id)
     }
 
     /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns the probe's nonce,
     /// which [`ClusterOutput::Pong`] repeats after an answer.
-    pub fn ping(&mut self, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<u64> {
-        self.probes.ping(&mut self.local, to, direction, size)
+    pub fn send_ping(&mut self, now: Now, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<u64> {
+        self.probes.ping(&mut self.local, now, to, direction, size)
     }
 
     /// Sets the networks of the routing mesh, into which every host forwards clients of published ports. Their paths
@@ -135,18 +140,24 @@ impl ClusterState {
         changed
     }
 
-    /// The members that are up, but whose data path seems closed in one direction or both.
-    pub fn suspect_paths(&self) -> BTreeSet<NodeId> {
-        let is_faulty = |path: DataPathState| matches!(path.standing, PathStatus::Silent(_)) || !path.is_heard;
-        let up = self.data_peers().filter(|id| self.is_up(id));
-        up.filter(|id| self.data_path(id).is_some_and(is_faulty)).into_set()
+    /// The members that are up, but with which frames do not pass in both directions.
+    pub fn unusable_paths(&self) -> impl Iterator<Item = NodeId> {
+        self.data_peers().filter(|id| self.is_up(id) && self.data_path(id).is_some_and(|path| !path.is_usable()))
     }
 
-    /// Tests the [`ClusterState::suspect_paths`], and returns those that earlier calls have found closed. Call this
-    /// once a second.
-    pub fn confirm_closed_paths(&mut self, now: Now) -> BTreeSet<NodeId> {
-        let suspects = self.suspect_paths();
-        self.probes.echoes.round(&mut self.local, now, &suspects)
+    /// Whether the path to a member is suspected, and counts as usable only until its check has a result.
+    pub fn is_path_undecided(&self, id: &NodeId) -> bool {
+        self.probes.is_undecided(id)
+    }
+
+    /// How long to wait for the answer to a datagram (RFC 6298).
+    pub fn probe_timeout(&self, id: &NodeId) -> Duration {
+        self.probes.probe_timeout(id)
+    }
+
+    /// How much longer than within a LAN a request to a member may take.
+    pub fn request_slack(&self, id: &NodeId) -> Duration {
+        (ROUND_TRIPS_PER_REQUEST * self.probes.rto(id)).min(MAX_REQUEST_SLACK)
     }
 
     /// Checks the paths to hosts that do not seem to answer containers.

@@ -53,7 +53,7 @@ pub enum ClusterOutput {
         /// The bytes, sealed.
         bytes: Vec<u8>,
     },
-    /// An answer to the probe of [`ClusterState::ping`](super::ClusterState::ping) with this nonce.
+    /// An answer to [`ClusterState::send_ping`](super::ClusterState::send_ping) with this nonce.
     Pong(u64),
     /// Send a request over a connection, and pass the response to
     /// [`ClusterState::answered`](super::ClusterState::answered).

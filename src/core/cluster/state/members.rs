@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::seats::CLUSTER_SETUP_PERIOD;
-use super::{CallPurpose, ClusterOutput, ClusterState, GossipPacket};
+use super::{CallPurpose, ClusterOutput, ClusterState, GossipPacket, ProbeDirection};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
 use crate::core::cluster::membership::{self, SwimPeer};
@@ -92,12 +92,15 @@ impl ClusterState {
                     }
                 }
                 membership::SwimOutput::Stream { to } => {
+                    // The member may only be far away, and SWIM does not time late answers.
+                    self.probes.ping(&mut self.local, now, &to.id, ProbeDirection::Control, 0);
                     if !self.local.call(to.id, CallPurpose::Probe, RpcRequest::Ping) {
                         self.local.membership.reached(now, to.id, false);
                     }
                 }
                 membership::SwimOutput::Up(peer) => {
                     self.local.down.remove(&peer.id);
+                    self.probes.member_up(&mut self.local, now, peer.id);
                     if self.is_among_first_to_sync() {
                         self.sync_soon(now, peer.id);
                     }

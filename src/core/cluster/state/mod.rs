@@ -47,7 +47,7 @@
 //! | `seats` | `VoterSeats` | who may become a voter |
 //! | `reclaim` | `RangeReclaim` | reclaims the ranges of removed nodes |
 //! | `clone_detection`, `starts` | `CloneDetector` | clone detection: hosts with copies of one data directory |
-//! | `probes`, `echoes` | `PathProbes` | probes of the data paths, and path MTU discovery |
+//! | `probes`, `path_check`, `rtt` | `PathProbes` | whether a data path is closed, narrow or slow |
 //! | `tombstones` | `TombstoneCollector` | when lists of keys replace tombstones |
 //! | `upkeep` | | transfers of ranges, and what deleted networks and services free |
 //! | `local` | `ClusterContext` | what the parts work with: entries, liveness, calls, outputs, random numbers |
@@ -61,7 +61,6 @@ mod changes;
 mod clone_detection;
 mod converged;
 mod decisions;
-mod echoes;
 mod endpoints;
 mod extensions;
 mod handover;
@@ -75,9 +74,11 @@ mod local;
 mod members;
 mod own;
 mod packet;
+mod path_check;
 mod probes;
 mod proposal;
 mod reclaim;
+mod rtt;
 mod run;
 mod seats;
 mod starts;
@@ -100,10 +101,11 @@ pub use self::io::{CallId, ClusterOutput, ClusterStart, IdentityOrigin};
 use self::io::{CallPurpose, SyncProgress};
 use self::local::{ClusterContext, random_bytes};
 pub use self::packet::GossipPacket;
+pub use self::path_check::{DataPathState, ProbeDirection};
 use self::probes::PathProbes;
-pub use self::probes::{DataPathState, ProbeDirection};
 use self::proposal::PaxosProposer;
 use self::reclaim::RangeReclaim;
+pub use self::rtt::SLOW_ROUND_TRIP;
 use self::seats::VoterSeats;
 use self::tombstones::TombstoneCollector;
 use super::entry::{EndpointBody, EntryBody, EntryKey, IpamResource, NodeBody, NodeId};
@@ -143,7 +145,7 @@ pub struct ClusterState {
     opener: EnvelopeOpener,
     /// When to mix random bytes into the choices and nonces again.
     next_entropy_mix: Now,
-    last_gossip: Now,
+    pub(crate) last_gossip: Now,
     next_gossip: Now,
     next_sync: Now,
     /// When this node may next call a lost member over a connection.

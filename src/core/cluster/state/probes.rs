@@ -1,7 +1,8 @@
 //! Reachability probes and path MTU discovery for each host that this host exchanges frames with.
 //!
 //! Probes go to the data port, as VXLAN does, padded to the size that is tried. The answers come to the
-//! control port, so each host tests one direction and reports the result to the other.
+//! control port, so each host tests one direction and reports the result to the other. If an answer is missing, or the
+//! other host reports that, a [`PathCheck`] finds out more.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -10,7 +11,8 @@ use std::time::Duration;
 
 use rand_core::Rng;
 
-use super::echoes::PathEchoes;
+use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
+use super::rtt::{MAX_RTO, RttEstimator};
 use super::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
@@ -29,32 +31,23 @@ const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const PATH_CHECKS_PER_ROUND: usize = 5;
 /// The most hosts that are checked at once because they do not answer containers.
 const MAX_TRIGGERED_PATH_CHECKS: usize = 64;
-/// The limit of outstanding probes of [`ClusterState::ping`](super::ClusterState::ping).
+/// The limit of unanswered pings to one member, and how long their answers count.
 const MAX_PENDING_PINGS: usize = 256;
+const PING_LIFETIME: Duration = Duration::from_secs(30);
+/// RFC 6298, section 2.4.
+const MIN_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_UDP_HEADER_LEN: usize = 8;
 /// The type byte that precedes a probe on the data port.
 const PROBE_MARK_LEN: usize = 1;
 
-/// The ports for a [`ClusterState::ping`](super::ClusterState::ping) and its answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProbeDirection {
-    /// The control port, there and back.
-    Control,
-    /// The data port; the answer takes the control port.
-    Data,
-    /// The control port; the answer takes the data port.
-    Back,
-}
-
-/// The state of the data path between this host and another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DataPathState {
-    /// Whether this host's frames arrive at the other host.
-    pub standing: PathStatus,
-    /// Whether the other host's frames arrive here, as far as that host knows.
-    pub is_heard: bool,
-    /// Whether the path MTU is smaller than the MTUs of both hosts.
-    pub is_narrow: bool,
+/// The timing of the path to a member, which need not be probed regularly.
+#[derive(Debug, Default)]
+struct PathTiming {
+    rtt: RttEstimator,
+    /// The last round trip that began at the data port.
+    data_rtt: Option<Duration>,
+    /// The nonce, direction and time of each unanswered ping, the latest last.
+    pings: VecDeque<(u64, ProbeDirection, Now)>,
 }
 
 /// The data paths, and the probes under way.
@@ -68,13 +61,11 @@ pub(super) struct PathProbes {
     /// When to check some of the paths again.
     next_check: Option<Now>,
     last_checked: NodeId,
-    /// Hosts whose probes to this host get no answers, as they report.
-    unheard: BTreeSet<NodeId>,
+    timings: BTreeMap<NodeId, PathTiming>,
+    /// The suspected paths. All others count as open.
+    checks: BTreeMap<NodeId, PathCheck>,
     /// Members that advertise another member's VTEP address, each with the holder.
     pub(super) claims: BTreeMap<NodeId, NodeId>,
-    /// Nonces of the outstanding probes of [`ClusterState::ping`](super::ClusterState::ping), the latest last.
-    pings: VecDeque<u64>,
-    pub(super) echoes: PathEchoes,
     /// Networks of the routing mesh: every host forwards clients of published ports into them.
     pub(super) ingress_networks: BTreeSet<Id>,
     /// The networks for which the probed members were chosen.
@@ -91,10 +82,9 @@ impl PathProbes {
             next_survey: Some(now),
             next_check: None,
             last_checked: NodeId([0; 32]),
-            unheard: BTreeSet::new(),
+            timings: BTreeMap::new(),
+            checks: BTreeMap::new(),
             claims: BTreeMap::new(),
-            pings: VecDeque::new(),
-            echoes: PathEchoes::default(),
             ingress_networks: BTreeSet::new(),
             networks: BTreeSet::new(),
             advertised: BTreeMap::new(),
@@ -110,13 +100,19 @@ impl PathProbes {
         if self.next_check.is_some_and(|at| at <= now) {
             self.watch(local, now);
         }
+        let ended: Vec<_> = self.checks.extract_if(.., |_, check| check.round_end <= now).collect();
+        for (id, mut check) in ended.into_iter().filter(|(_, check)| !check.has_passed()) {
+            check.end_round();
+            self.begin_round(local, now, id, check);
+        }
         self.prober.tick(now);
-        self.drain_prober(local);
+        self.drain_prober(local, now);
     }
 
     /// When to call [`PathProbes::tick`] next.
     pub(super) fn due(&self) -> Option<Now> {
-        self.next_survey.into_iter().chain(self.next_check).chain(self.prober.due()).min()
+        let rounds = self.checks.values().map(|check| check.round_end);
+        rounds.chain(self.next_survey).chain(self.next_check).chain(self.prober.due()).min()
     }
 
     /// Whether a changed key is an endpoint of this node, or perhaps another node's first or last one in a common
@@ -144,10 +140,11 @@ impl PathProbes {
             .filter_map(|node| Some((node, local.replica.node(&node)?.vtep)))
             .into_map();
         self.networks = mine;
+        self.timings.retain(|id, _| local.replica.is_member(id));
         let before = std::mem::replace(&mut self.probed, peers);
         for (id, vtep) in before.iter().filter(|(id, vtep)| self.probed.get(id) != Some(vtep)) {
             self.prober.forget(*id);
-            self.unheard.remove(id);
+            self.checks.remove(id);
             // A host that was set up anew may have taken over the address.
             if !self.probed.values().any(|other| other == vtep) {
                 local.outputs.push_back(ClusterOutput::PathMtu { vtep: *vtep, mtu: None });
@@ -163,13 +160,13 @@ impl PathProbes {
         self.next_check = (!self.probed.is_empty()).then_some(first);
     }
 
-    fn drain_prober(&mut self, local: &mut ClusterContext) {
+    fn drain_prober(&mut self, local: &mut ClusterContext, now: Now) {
         while let Some(probe) = self.prober.output() {
             let Some(vtep) = self.probed.get(&probe.to).copied() else { continue };
-            let around = link_overhead(local, &probe.to, vtep).unwrap_or(PROBE_MARK_LEN);
-            let room = max_plaintext_len(vtep, probe.size).saturating_sub(around);
-            let packet = GossipPacket::probe(probe.nonce, false, room);
-            local.send_by_data_port(vtep, &packet);
+            send_probe(local, (&probe.to, vtep), ProbeDirection::Data, probe.size, probe.nonce);
+            if self.prober.is_overdue(probe.to) {
+                self.suspect(local, now, probe.to, PathCheck::default());
+            }
         }
         while let Some((node, mtu)) = self.prober.changed() {
             if let Some(vtep) = self.probed.get(&node).filter(|_| !self.claims.contains_key(&node)) {
@@ -182,7 +179,7 @@ impl PathProbes {
     pub(super) fn answer(&self, local: &mut ClusterContext, sender: NodeId, nonce: u64, back: bool) {
         let Some(node) = local.replica.node(&sender) else { return };
         let (vtep, control) = (node.vtep, node.control);
-        let unanswered = matches!(self.prober.standing(sender), PathStatus::Silent(_));
+        let unanswered = self.checks.get(&sender).is_some_and(|check| check.outbound.is_doubted());
         let answer = GossipPacket::ProbeSeen { nonce, unanswered };
         if back {
             local.send_by_data_port(vtep, &answer);
@@ -191,46 +188,47 @@ impl PathProbes {
         }
     }
 
+    /// Handles the answer to any probe.
     pub(super) fn seen(&mut self, local: &mut ClusterContext, now: Now, by: NodeId, nonce: u64, unanswered: bool) {
-        if let Some(at) = self.pings.iter().position(|ping| *ping == nonce) {
-            self.pings.remove(at);
+        let timing = self.timings.entry(by).or_default();
+        let ping = timing.pings.iter().position(|ping| ping.0 == nonce).and_then(|at| timing.pings.remove(at));
+        let (direction, rtt) = match (ping, self.prober.answered(now, by, nonce)) {
+            (Some((_, direction, sent)), _) => (direction, now.saturating_sub(sent)),
+            (None, Some(rtt)) => (ProbeDirection::Data, rtt),
+            (None, None) => return,
+        };
+        timing.rtt.update(now, rtt);
+        timing.data_rtt = direction.takes_data_port()[0].then_some(rtt).or(timing.data_rtt);
+        self.prober.set_timeout(by, timing.rtt.rto());
+        local.membership.set_round_trip(by, rtt.min(MAX_RTO));
+        // Timeouts stay long until the next sample, and a path without a common network would get none.
+        if rtt >= MIN_PROBE_TIMEOUT && timing.pings.back().is_none_or(|(.., sent)| *sent + rtt <= now) {
+            self.ping(local, now, &by, ProbeDirection::Control, 0);
+        }
+        if ping.is_some() {
             local.outputs.push_back(ClusterOutput::Pong(nonce));
+            self.checks.entry(by).and_modify(|check| check.answered(direction));
         }
-        if self.probed.contains_key(&by) {
-            match unanswered {
-                true => drop(self.unheard.insert(by)),
-                false => drop(self.unheard.remove(&by)),
-            }
+        if unanswered {
+            self.suspect(local, now, by, PathCheck { inbound: DirectionCheck::DOUBTED, ..PathCheck::default() });
         }
-        self.echoes.answered(now, by, nonce);
-        self.prober.answered(now, by, nonce);
-        self.drain_prober(local);
+        self.drain_prober(local, now);
     }
 
     pub(super) fn ping(
         &mut self,
         local: &mut ClusterContext,
+        now: Now,
         to: &NodeId,
         direction: ProbeDirection,
         size: u16,
     ) -> Option<u64> {
-        let node = local.replica.node(to)?;
-        let (vtep, control, nonce) = (node.vtep, node.control, local.rng.next_u64());
-        if self.pings.len() >= MAX_PENDING_PINGS {
-            self.pings.pop_front();
-        }
-        self.pings.push_back(nonce);
-        let link = link_overhead(local, to, vtep);
-        let room = max_plaintext_len(vtep, size).saturating_sub(link.unwrap_or(0));
-        match direction {
-            ProbeDirection::Control => local.send(control, &GossipPacket::probe(nonce, false, room)),
-            ProbeDirection::Data => {
-                let room = if link.is_some() { room } else { room - PROBE_MARK_LEN };
-                local.send_by_data_port(vtep, &GossipPacket::probe(nonce, false, room))
-            }
-            // Only the answer uses the data port.
-            ProbeDirection::Back => local.send(control, &GossipPacket::probe(nonce, true, room)),
-        }
+        let (vtep, nonce) = (local.replica.node(to)?.vtep, local.rng.next_u64());
+        let pings = &mut self.timings.entry(*to).or_default().pings;
+        let expired = pings.partition_point(|(.., sent)| *sent + PING_LIFETIME < now);
+        pings.drain(..expired.max(usize::from(pings.len() >= MAX_PENDING_PINGS)));
+        pings.push_back((nonce, direction, now));
+        send_probe(local, (to, vtep), direction, size, nonce);
         Some(nonce)
     }
 
@@ -238,8 +236,38 @@ impl PathProbes {
         let probed = self.probed.iter().filter(|(_, vtep)| vteps.contains(vtep));
         for id in probed.map(|(id, _)| *id).take(MAX_TRIGGERED_PATH_CHECKS).collect::<Vec<_>>() {
             self.prober.check(now, id);
+            self.suspect(local, now, id, PathCheck::default());
         }
-        self.drain_prober(local);
+        self.drain_prober(local, now);
+    }
+
+    /// Handles a member that has come up. Its data port may have been closed all along.
+    pub(super) fn member_up(&mut self, local: &mut ClusterContext, now: Now, id: NodeId) {
+        self.checks.remove(&id);
+        if matches!(self.prober.standing(id), PathStatus::Silent(_)) {
+            self.suspect(local, now, id, PathCheck { outbound: DirectionCheck::DOUBTED, ..PathCheck::default() });
+        }
+    }
+
+    fn suspect(&mut self, local: &mut ClusterContext, now: Now, id: NodeId, check: PathCheck) {
+        if !self.checks.contains_key(&id) {
+            self.begin_round(local, now, id, PathCheck { since: now, ..check });
+        }
+    }
+
+    fn begin_round(&mut self, local: &mut ClusterContext, now: Now, id: NodeId, check: PathCheck) {
+        if self.is_checkable(local, &id) {
+            self.checks.insert(id, PathCheck { round_end: now + self.probe_timeout(&id), ..check });
+            for direction in [ProbeDirection::Echo, ProbeDirection::Data, ProbeDirection::Back, ProbeDirection::Control]
+            {
+                self.ping(local, now, &id, direction, 0);
+            }
+        }
+    }
+
+    /// No frames go to a member that is down, or that claims another's address.
+    fn is_checkable(&self, local: &ClusterContext, id: &NodeId) -> bool {
+        self.probed.contains_key(id) && local.is_up(id) && !self.claims.contains_key(id)
     }
 
     /// Checks the next few hosts, round robin.
@@ -254,12 +282,48 @@ impl PathProbes {
         }
     }
 
-    pub(super) fn data_path(&self, id: &NodeId) -> Option<DataPathState> {
-        self.probed.contains_key(id).then(|| DataPathState {
-            standing: self.prober.standing(*id),
-            is_heard: !self.unheard.contains(id),
+    pub(super) fn rto(&self, id: &NodeId) -> Duration {
+        self.timings.get(id).map_or(Duration::ZERO, |timing| timing.rtt.rto())
+    }
+
+    pub(super) fn probe_timeout(&self, id: &NodeId) -> Duration {
+        self.rto(id).max(MIN_PROBE_TIMEOUT)
+    }
+
+    pub(super) fn is_undecided(&self, id: &NodeId) -> bool {
+        self.checks
+            .get(id)
+            .is_some_and(|check| !(check.has_passed() || check.outbound.fails() || check.inbound.fails()))
+    }
+
+    pub(super) fn data_path(&self, local: &ClusterContext, id: &NodeId) -> Option<DataPathState> {
+        self.probed.get(id)?;
+        let (timing, is_checkable) = (self.timings.get(id), self.is_checkable(local, id));
+        let check = self.checks.get(id).filter(|_| is_checkable);
+        let standing = match check {
+            _ if !is_checkable => self.prober.standing(*id),
+            Some(check) if check.outbound.fails() => PathStatus::Silent(check.since),
+            _ => timing.and_then(|timing| timing.data_rtt).map_or(PathStatus::Unknown, PathStatus::Answers),
+        };
+        let is_heard = check.is_none_or(|check| !check.inbound.fails());
+        Some(DataPathState {
+            standing,
+            is_heard,
+            closed_since: check.filter(|check| check.is_closed()).map(|check| check.since),
             is_narrow: self.prober.is_narrow(*id),
+            is_slow: is_heard && standing.round_trip().is_some() && timing.is_some_and(|timing| timing.rtt.is_slow),
         })
+    }
+}
+
+/// Sends a probe in an IP packet of `size` bytes, or the shortest possible.
+fn send_probe(local: &mut ClusterContext, (to, vtep): (&NodeId, IpAddr), ports: ProbeDirection, size: u16, nonce: u64) {
+    let [by_data_port, back] = ports.takes_data_port();
+    let around = link_overhead(local, to, vtep).unwrap_or(if by_data_port { PROBE_MARK_LEN } else { 0 });
+    let packet = GossipPacket::probe(nonce, back, max_plaintext_len(vtep, size).saturating_sub(around));
+    match local.replica.node(to) {
+        Some(node) if !by_data_port => local.send(node.control, &packet),
+        _ => local.send_by_data_port(vtep, &packet),
     }
 }
 
@@ -276,5 +340,5 @@ fn link_overhead(local: &ClusterContext, to: &NodeId, vtep: IpAddr) -> Option<us
 /// The plaintext length that fits, once sealed, into an IP packet of `size` bytes.
 fn max_plaintext_len(to: IpAddr, size: u16) -> usize {
     let header = if to.is_ipv4() { 20 } else { 40 };
-    usize::from(size).saturating_sub(header + PROBE_UDP_HEADER_LEN + envelope::ENVELOPE_OVERHEAD).max(PROBE_MARK_LEN)
+    usize::from(size).saturating_sub(header + PROBE_UDP_HEADER_LEN + envelope::ENVELOPE_OVERHEAD)
 }

@@ -15,6 +15,8 @@ pub(super) struct Mesh {
     pub(super) liars: BTreeSet<usize>,
     /// Pairs of sender and receiver with a closed data port.
     pub(super) closed: BTreeSet<(usize, usize)>,
+    /// Whether the UDP control port is closed between all hosts.
+    pub(super) without_gossip: bool,
     /// The number of sent probes.
     pub(super) probes: usize,
     /// Answers to pings.
@@ -48,6 +50,7 @@ impl Mesh {
             apart: BTreeSet::new(),
             liars: BTreeSet::new(),
             closed: BTreeSet::new(),
+            without_gossip: false,
             probes: 0,
             pongs: Vec::new(),
             forgotten: Vec::new(),
@@ -123,7 +126,7 @@ impl Mesh {
     pub(super) fn deliver(&mut self, from: usize, output: ClusterOutput) {
         match output {
             ClusterOutput::Datagram { to, bytes } => {
-                if let Some(to) = self.at(from, to) {
+                if let Some(to) = self.at(from, to).filter(|_| !self.without_gossip) {
                     self.sent.push((to, bytes.clone()));
                     self.hosts[to].datagram(self.now, &mut bytes.clone());
                 }

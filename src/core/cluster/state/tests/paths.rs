@@ -1,4 +1,4 @@
-//! Path MTUs, and when a host forgets them.
+//! The state of data paths, and when a host forgets them. `tests/simulation/paths.rs` has those with delays.
 
 use super::*;
 use crate::core::pmtu::PathStatus;
@@ -91,25 +91,52 @@ fn a_closed_data_port_is_known_to_both_hosts_and_its_end_too() {
     assert!([0, 1].into_iter().all(|n| is_well(path(&mesh, n))));
 }
 
-/// The hosts to which host `from` finds its path closed within two rounds.
-fn closed_paths(mesh: &mut Mesh, from: usize) -> Vec<NodeId> {
-    mesh.hosts[from].confirm_closed_paths(mesh.now);
-    mesh.drain();
-    let later = mesh.now + Duration::from_secs(1);
-    mesh.hosts[from].confirm_closed_paths(later).into_iter().collect()
+fn closed_paths(mesh: &Mesh, from: usize) -> Vec<NodeId> {
+    let host = &mesh.hosts[from];
+    let unusable = Vec::from_iter(host.unusable_paths());
+    assert!(unusable.iter().all(|id| host.data_path(id).unwrap().closed_since.is_some()));
+    unusable
 }
 
 #[test]
-fn a_path_counts_as_closed_only_while_echoes_get_lost() {
+fn a_path_counts_as_closed_only_while_probes_get_lost() {
     let mut mesh = mesh(3);
     mesh.closed.insert((0, 1));
-    mesh.run(9000);
-    assert_eq!([0, 1, 2].map(|n| closed_paths(&mut mesh, n)), [vec![id(1)], vec![id(0)], vec![]]);
+    mesh.run(60_000);
+    assert_eq!([0, 1, 2].map(|n| closed_paths(&mesh, n)), [vec![id(1)], vec![id(0)], vec![]]);
     mesh.closed.clear();
-    for n in [0, 1] {
-        assert!(!mesh.hosts[n].suspect_paths().is_empty(), "the probes lag behind");
-        assert_eq!(closed_paths(&mut mesh, n), []);
+    mesh.run(1000);
+    assert_eq!([0, 1].map(|n| closed_paths(&mesh, n)), [[]; 2]);
+}
+
+#[test]
+fn traffic_without_replies_finds_either_direction_closed_in_three_seconds() {
+    for closed in [(0, 1), (1, 0)] {
+        let mut mesh = mesh(2);
+        mesh.closed.insert(closed);
+        mesh.hosts[0].check_paths(mesh.now, &[control(1).ip()]);
+        assert!(mesh.hosts[0].is_path_undecided(&id(1)));
+        mesh.run(3000);
+        assert_eq!(closed_paths(&mesh, 0), [id(1)]);
+        assert_eq!(mesh.hosts[0].data_path(&id(1)).unwrap().is_heard, closed == (0, 1));
+        assert!(!mesh.hosts[0].is_path_undecided(&id(1)));
     }
+}
+
+#[test]
+fn a_closed_gossip_port_closes_no_data_path_and_hides_no_closed_one() {
+    let mut mesh = mesh(2);
+    mesh.without_gossip = true;
+    for _ in 0..300 {
+        mesh.run(100);
+        assert!(mesh.hosts[0].is_up(&id(1)) && mesh.hosts[0].data_path(&id(1)).unwrap().is_usable());
+    }
+    mesh.closed.extend([(0, 1), (1, 0)]);
+    mesh.run(5000);
+    let path = mesh.hosts[0].data_path(&id(1)).unwrap();
+    assert!(!path.is_usable() && path.closed_since.is_none(), "so far it may be a full queue: {path:?}");
+    mesh.run(8000);
+    assert_eq!(closed_paths(&mesh, 0), [id(1)]);
 }
 
 #[test]
@@ -126,7 +153,7 @@ fn paths_of_published_ports_are_probed_from_hosts_without_a_container() {
     // The replies of the container are lost.
     mesh.closed.insert((1, 0));
     mesh.run(12_000);
-    assert_eq!(closed_paths(&mut mesh, 0), [id(1)]);
+    assert_eq!(closed_paths(&mesh, 0), [id(1)]);
 }
 
 #[test]
@@ -143,7 +170,7 @@ fn a_ping_shows_which_way_is_closed() {
     mesh.closed.insert((1, 0));
     let now = mesh.now;
     let pings = [ProbeDirection::Control, ProbeDirection::Data, ProbeDirection::Back];
-    let [control, data, _] = pings.map(|direction| mesh.hosts[0].ping(&id(1), direction, 0).unwrap());
+    let [control, data, _] = pings.map(|direction| mesh.hosts[0].send_ping(now, &id(1), direction, 0).unwrap());
     mesh.hosts[0].tick(now);
     mesh.run(1000);
     assert_eq!(mesh.pongs, [control, data]);
