@@ -16,18 +16,22 @@ use serde_json::Value;
 use vxmesh::api;
 
 use crate::model::{
-    CONTAINERS, ChaosModel, ChaosParty, HOSTS, InjectedFault, ModelContainer, ModelPortMode, NETWORKS, PathTarget,
-    PublishedPortOwner, TrafficPath,
+    CONTAINERS, ChaosModel, ChaosParty, DISK_HOST, ENGINE_HOST, HOSTS, InjectedFault, ModelContainer, ModelPortMode,
+    NETWORKS, PathTarget, PublishedPortOwner, Stall, TrafficPath,
 };
 use crate::operations::{ChaosOperation, RestartKind};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{Family, UNDERLAY, wait_members};
+use support::mock_docker::MockDocker;
 use support::netns::Netns;
+use support::slow_disk::Disk;
 use support::{CONVERGENCE_WAIT, holds_within, wait_until};
 
 /// Where every party's server listens.
 pub(crate) const SERVER_PORT: u16 = 7000;
+/// The network and the name of the container that ends while the disk hangs. The model knows neither.
+pub(crate) const SHORT_LIVED: &str = "short-lived";
 const DATA_PORT: u16 = 4789;
 const CONTROL_PORT: u16 = 7946;
 const LAN_HOST_NUMBER: u8 = 100;
@@ -41,6 +45,8 @@ pub(crate) struct ChaosLab {
     containers: [Netns; CONTAINERS],
     lan: Netns,
     fabric: Fabric,
+    disk: Disk,
+    docker: MockDocker,
     /// The addresses of containers and virtual IPs. Those of removed ones stay until they are given again.
     addresses: BTreeMap<IpAddr, PathTarget>,
 }
@@ -48,6 +54,7 @@ pub(crate) struct ChaosLab {
 impl ChaosLab {
     pub(crate) fn new(workers: [u8; HOSTS]) -> ChaosLab {
         let fabric = Fabric::new();
+        let (disk, docker) = (Disk::new(), MockDocker::new());
         let lan = plug(&fabric, LAN_HOST_NUMBER);
         let numbers = std::array::from_fn(port_number);
         let bridged = std::array::from_fn(|_| Netns::new("bridged"));
@@ -55,7 +62,7 @@ impl ChaosLab {
             let ns = plug(&fabric, numbers[host]);
             add_default_routes(&ns);
             add_foreign_bridge(&ns, &bridged[host]);
-            let arguments = arguments(host, workers[host]);
+            let arguments = arguments(host, workers[host], &disk, &docker);
             let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
             Host::start(ns, Fabric::vtep(numbers[host]), &arguments)
         });
@@ -63,8 +70,9 @@ impl ChaosLab {
         wait_members(&hosts.each_ref());
         let containers = std::array::from_fn(|c| Netns::new(&format!("c{c}")));
         let addresses = BTreeMap::new();
-        let lab = ChaosLab { hosts, numbers, bridged, containers, lan, fabric, addresses };
+        let lab = ChaosLab { hosts, numbers, bridged, containers, lan, fabric, disk, docker, addresses };
         (0..NETWORKS.len()).for_each(|network| lab.create_network(network));
+        lab.command(DISK_HOST, &format!("network create {SHORT_LIVED} --subnet 10.9.0.0/24 --internal"));
         lab
     }
 
@@ -141,6 +149,28 @@ impl ChaosLab {
             ChaosOperation::Break { fault, .. } => self.begin(fault),
             ChaosOperation::Heal { fault: InjectedFault::Stopped(host) } => self.hosts[host].restart(),
             ChaosOperation::Heal { .. } => self.fabric.heal(),
+            ChaosOperation::Hang { stall: Stall::Disk } => self.hang_disk(),
+            ChaosOperation::Hang { stall: Stall::Engine } => self.docker.set_stopped(true),
+            ChaosOperation::Resume { stall, once_named } => self.resume(stall, once_named),
+        }
+    }
+
+    /// The release of the container's endpoint then waits for the disk.
+    fn hang_disk(&self) {
+        let container = Netns::new(SHORT_LIVED);
+        self.command(DISK_HOST, &format!("attach {SHORT_LIVED} --netns {} --name {SHORT_LIVED}", container.name()));
+        self.disk.hold();
+        drop(container);
+        self.disk.wait_reached();
+    }
+
+    fn resume(&self, stall: Stall, once_named: bool) {
+        let host = if stall == Stall::Disk { DISK_HOST } else { ENGINE_HOST };
+        let is_named = || self.hosts[host].status().problems.iter().any(|problem| stall.explains(host, &problem.kind));
+        assert!(!once_named || holds_within(CONVERGENCE_WAIT, is_named), "h{host} does not name the stall");
+        match stall {
+            Stall::Disk => self.disk.release(),
+            Stall::Engine => self.docker.set_stopped(false),
         }
     }
 
@@ -222,7 +252,7 @@ impl ChaosLab {
 
     fn restart(&mut self, host: usize, how: RestartKind, workers: u8) {
         let daemon = &mut self.hosts[host];
-        daemon.arguments = arguments(host, workers);
+        daemon.arguments = arguments(host, workers, &self.disk, &self.docker);
         match how {
             RestartKind::Kill9 => daemon.kill_9(),
             _ => assert!(daemon.terminate().success()),
@@ -282,9 +312,14 @@ fn publish(option: &str, owner: PublishedPortOwner, mode: ModelPortMode) -> Stri
     format!(" {option} {mode}{ports},protocol=tcp {option} {mode}{ports},protocol=udp")
 }
 
-fn arguments(host: usize, workers: u8) -> Vec<String> {
-    let line = format!("--name h{host} --advertise {UNDERLAY} --workers {workers}");
-    line.split(' ').map(str::to_owned).collect()
+fn arguments(host: usize, workers: u8, disk: &Disk, docker: &MockDocker) -> Vec<String> {
+    // With Docker, the default ports are others.
+    let ports = format!("--data-port {DATA_PORT} --gossip-port {CONTROL_PORT}");
+    let line = format!("--name h{host} --advertise {UNDERLAY} --workers {workers} {ports}");
+    let mut arguments = Vec::from_iter(line.split(' ').map(str::to_owned));
+    arguments.extend(disk.arguments().into_iter().filter(|_| host == DISK_HOST));
+    arguments.extend((host == ENGINE_HOST).then(|| docker.argument()));
+    arguments
 }
 
 fn plug(fabric: &Fabric, number: u8) -> Netns {

@@ -12,6 +12,7 @@
 //! | [`probes`] | new connections after a step |
 //! | [`lasting`] | connections that stay open over steps |
 //! | [`explain`] | what `vxmesh explain` says of the probed paths |
+//! | [`agreement`] | what all commands say of the paths between hosts |
 //! | [`status`] | the problems of `status`, and what they excuse |
 //! | [`run`] | one seed from its first step to its report |
 //! | [`rules`] | a second model: which rules a container obeys |
@@ -21,6 +22,7 @@
 #[macro_use]
 extern crate support;
 
+mod agreement;
 mod deadline;
 mod dice;
 mod explain;
@@ -38,6 +40,7 @@ use std::collections::HashSet;
 use std::mem::discriminant;
 
 use explain::ExplainedPaths;
+use model::{DISK_HOST, ENGINE_HOST, InjectedFault, Stall};
 use operations::{ChaosOperation, ChaosScript};
 
 support::ignore_without_root!();
@@ -47,7 +50,7 @@ const FIXED_STEPS: usize = 16;
 
 fn can_run() -> Result<(), String> {
     support::root()?;
-    ["nft", "ss"].into_iter().try_for_each(support::tool)
+    ["nft", "ss", "cc", "unshare"].into_iter().try_for_each(support::tool)
 }
 
 #[test]
@@ -68,6 +71,30 @@ fn the_third_fixed_seed_keeps_to_the_model() {
     run::seed(FIXED_SEEDS[2], FIXED_STEPS, ExplainedPaths::Sample);
 }
 
+/// Closes the data port of a host that waits for something else, and opens it again.
+fn data_port_closes_during(stall: Stall, host: usize) {
+    need!(can_run());
+    let fault = InjectedFault::DataPortClosed { from: host, to: 0 };
+    let steps = vec![
+        ChaosOperation::Hang { stall },
+        ChaosOperation::Break { fault, writer: 0 },
+        ChaosOperation::Heal { fault },
+        ChaosOperation::Resume { stall, once_named: true },
+    ];
+    let script = ChaosScript { steps, ..ChaosScript::new(FIXED_SEEDS[0], 0) };
+    run::script(FIXED_SEEDS[0], 0, &script, ExplainedPaths::Sample);
+}
+
+#[test]
+fn traffic_follows_the_paths_while_a_disk_hangs() {
+    data_port_closes_during(Stall::Disk, DISK_HOST);
+}
+
+#[test]
+fn traffic_follows_the_paths_while_an_engine_hangs() {
+    data_port_closes_during(Stall::Engine, ENGINE_HOST);
+}
+
 /// Whether these seeds have every kind of operation, fault and restart between them.
 fn have_everything(seeds: &[u64]) -> bool {
     let (mut operations, mut faults, mut restarts) = (HashSet::new(), HashSet::new(), HashSet::new());
@@ -79,7 +106,7 @@ fn have_everything(seeds: &[u64]) -> bool {
             _ => false,
         };
     }
-    (operations.len(), faults.len(), restarts.len()) == (14, 4, 4)
+    (operations.len(), faults.len(), restarts.len()) == (16, 4, 4)
 }
 
 /// A change to the choice of operations gives each seed other steps.

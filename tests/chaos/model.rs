@@ -81,6 +81,28 @@ impl InjectedFault {
     }
 }
 
+/// Something that a daemon waits for. It separates no hosts, so it excuses no failure of any path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stall {
+    /// Syncs hang on [`DISK_HOST`], while one of its containers ends.
+    Disk,
+    /// The dockerd of [`ENGINE_HOST`] accepts connections, and answers none.
+    Engine,
+}
+
+pub(crate) const DISK_HOST: usize = 1;
+pub(crate) const ENGINE_HOST: usize = 2;
+
+impl Stall {
+    /// Whether a host's problem of this kind can be about the stall.
+    pub(crate) fn explains(self, host: usize, kind: &str) -> bool {
+        match self {
+            Stall::Disk => host == DISK_HOST && ["disk", "job"].contains(&kind),
+            Stall::Engine => host == ENGINE_HOST && ["engine", "job"].contains(&kind),
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outage {
     pub(crate) fault: InjectedFault,
@@ -180,6 +202,7 @@ pub(crate) struct ChaosModel {
     /// The protocol that a rule denies to each of these containers.
     pub(crate) denied: BTreeMap<usize, PathProtocol>,
     pub(crate) outage: Option<Outage>,
+    pub(crate) stall: Option<Stall>,
 }
 
 impl ChaosModel {

@@ -3,12 +3,14 @@
 
 use crate::dice::ChaosRng;
 use crate::model::{
-    CONTAINERS, ChaosModel, HOSTS, InjectedFault, ModelContainer, ModelPortMode, ModelService, NETWORKS, Outage,
-    PathProtocol, SERVICES,
+    CONTAINERS, ChaosModel, DISK_HOST, HOSTS, InjectedFault, ModelContainer, ModelPortMode, ModelService, NETWORKS,
+    Outage, PathProtocol, SERVICES, Stall,
 };
 
 /// Rules change after so many other steps.
 const RULE_STEP_INTERVAL: usize = 6;
+/// `status` names a stall after ten seconds. The fixed seeds end before this step, and do not wait for that.
+const FIRST_STEP_WITH_NAMED_STALLS: usize = 24;
 
 /// `at` is the host that takes the command.
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +29,8 @@ pub(crate) enum ChaosOperation {
     ChangeAddress { host: usize },
     Break { fault: InjectedFault, writer: usize },
     Heal { fault: InjectedFault },
+    Hang { stall: Stall },
+    Resume { stall: Stall, once_named: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +76,25 @@ impl ChaosScript {
         };
         let mut steps = Vec::from_iter((0..steps).flat_map(&mut next));
         steps.extend(chooser.take(OperationChooser::heal));
-        ChaosScript { workers, setup, steps }
+        ChaosScript { workers, setup, steps: add_stalls(steps, &mut ChaosRng::new(seed.rotate_left(16))) }
     }
+}
+
+/// Lets a disk or an engine hang from before a fault, until the fault ends or a step needs the disk.
+fn add_stalls(steps: Vec<ChaosOperation>, rng: &mut ChaosRng) -> Vec<ChaosOperation> {
+    let (mut all, mut current) = (Vec::new(), None);
+    for (number, step) in steps.into_iter().enumerate() {
+        let resume = |stall| ChaosOperation::Resume { stall, once_named: number >= FIRST_STEP_WITH_NAMED_STALLS };
+        if matches!(step, ChaosOperation::Break { .. }) {
+            let stall = rng.pick([Some(Stall::Disk), Some(Stall::Engine), None]).flatten();
+            current = stall.filter(|stall| step.is_possible_during(*stall));
+            all.extend(current.map(|stall| ChaosOperation::Hang { stall }));
+        }
+        all.extend(current.take_if(|stall| !step.is_possible_during(*stall)).map(resume));
+        all.push(step);
+        all.extend(current.take_if(|_| matches!(step, ChaosOperation::Heal { .. })).map(resume));
+    }
+    all
 }
 
 /// Returns `None` if the model allows no such operation.
@@ -248,10 +269,22 @@ impl OperationChooser {
 }
 
 impl ChaosOperation {
+    /// A command on any host may need the disk of another: for an address range, or to compare tables.
+    fn is_possible_during(self, stall: Stall) -> bool {
+        match self {
+            _ if stall == Stall::Engine => true,
+            ChaosOperation::Break { fault, .. } | ChaosOperation::Heal { fault } => {
+                fault != InjectedFault::Stopped(DISK_HOST)
+            }
+            ChaosOperation::Restart { host, .. } => host != DISK_HOST,
+            _ => false,
+        }
+    }
+
     pub(crate) fn apply(self, model: &mut ChaosModel) {
-        let ChaosModel { containers, services, has_second_subnet, denied, outage } = model;
+        let ChaosModel { containers, services, has_second_subnet, denied, outage, stall } = model;
         if let Some(outage) = outage {
-            outage.has_changes |= !matches!(self, ChaosOperation::Restart { .. });
+            outage.has_changes |= !matches!(self, ChaosOperation::Restart { .. } | ChaosOperation::Resume { .. });
         }
         match self {
             ChaosOperation::Attach { container, place } => _ = containers.insert(container, place),
@@ -279,6 +312,8 @@ impl ChaosOperation {
                 *outage = Some(Outage { fault, writer, has_changes: false });
             }
             ChaosOperation::Heal { .. } => *outage = None,
+            ChaosOperation::Hang { stall: begun } => *stall = Some(begun),
+            ChaosOperation::Resume { .. } => *stall = None,
             ChaosOperation::SetScheduler { .. }
             | ChaosOperation::Restart { .. }
             | ChaosOperation::ChangeAddress { .. } => {}

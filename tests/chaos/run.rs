@@ -7,6 +7,7 @@ use futures_util::future::{join_all, join3};
 use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 
+use crate::agreement;
 use crate::deadline::ProgressDeadline;
 use crate::dice::ChaosRng;
 use crate::explain::{self, ExplainedPaths};
@@ -21,10 +22,14 @@ use support::{CONVERGENCE_WAIT, holds_within};
 
 /// Runs the steps of a seed, and panics at the first one that breaks an invariant.
 pub(crate) fn seed(seed: u64, steps: usize, explained: ExplainedPaths) {
-    let script = ChaosScript::new(seed, steps);
+    script(seed, steps, &ChaosScript::new(seed, steps), explained);
+}
+
+/// As [`seed`], with any steps.
+pub(crate) fn script(seed: u64, steps: usize, script: &ChaosScript, explained: ExplainedPaths) {
     // Dropped after the lab, so that the report stands below the daemons' logs.
-    let mut report = FailureReport { seed, steps, script: &script, step: 0, failures: Vec::new() };
-    let mut run = ChaosRun::new(seed, &script, explained);
+    let mut report = FailureReport { seed, steps, script, step: 0, failures: Vec::new() };
+    let mut run = ChaosRun::new(seed, script, explained);
     for operation in std::iter::once(None).chain(script.steps.iter().copied().map(Some)) {
         let begin = Instant::now();
         report.failures = run.step(report.step, operation);
@@ -87,6 +92,12 @@ impl ChaosRun {
             let mut failures = runtime.block_on(checks.all(prober, &ways, step));
             if failures.is_empty() {
                 failures = explain::check(runtime, prober, questions);
+            }
+            // A path takes seconds to settle, so the fixed seeds wait only where it has changed.
+            let is_changed =
+                matches!(operation, None | Some(ChaosOperation::Break { .. } | ChaosOperation::Heal { .. }));
+            if failures.is_empty() && (is_changed || *explained == ExplainedPaths::All) {
+                failures = agreement::check(lab, model);
             }
             if !failures.is_empty() {
                 failures.extend(statuses.lines());

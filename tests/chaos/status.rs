@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use vxmesh::api::Problem;
 
+use crate::lab::SHORT_LIVED;
 use crate::model::{ChaosModel, ChaosParty, HOSTS, InjectedFault, PathTarget, SERVICES, TrafficPath};
 use support::host::Host;
 
@@ -107,14 +108,15 @@ impl DaemonStatuses {
         self.0.lock().unwrap()[at].problems.iter().any(names)
     }
 
-    /// Without a fault, all hosts have the same tables, and no problem but services without containers.
+    /// Without a fault, all hosts have the same tables, and no problem but services without containers, and a stall.
     pub(crate) fn are_ok(&self, model: &ChaosModel) -> Result<(), String> {
         let is_empty = |name: &str| (0..SERVICES).any(|s| name == format!("s{s}") && model.backends(s).is_empty());
         let is_true =
             |p: &Problem| p.kind == "service" && p.object.as_ref().is_some_and(|o| o.split(',').all(is_empty));
         let all = self.0.lock().unwrap();
         for (host, said) in all.iter().enumerate() {
-            if let Some(problem) = said.problems.iter().find(|problem| !is_true(problem)) {
+            let is_stall = |p: &Problem| model.stall.is_some_and(|stall| stall.explains(host, &p.kind));
+            if let Some(problem) = said.problems.iter().find(|problem| !is_true(problem) && !is_stall(problem)) {
                 return Err(format!("without a fault, h{host} says: {}", problem.what));
             }
             if said.tables != all[0].tables {
@@ -135,7 +137,8 @@ impl DaemonStatuses {
 /// What a host knows of the things that operations change.
 pub(crate) fn tables(host: &Host) -> Vec<String> {
     let networks = host.networks().into_iter().map(|n| format!("{} {}", n.name, n.ipam.config.len()));
-    let endpoints = host.endpoints().into_iter().map(|e| format!("{} {:?}", e.name, e.addresses));
+    let endpoints = host.endpoints().into_iter().filter(|e| e.name != SHORT_LIVED);
+    let endpoints = endpoints.map(|e| format!("{} {:?}", e.name, e.addresses));
     let services = host.api("GET", "/v1/services", &Value::Null).body;
     let services = services
         .as_array()

@@ -1,76 +1,17 @@
 //! A hanging disk delays only commands that write.
 
-use std::fs;
 use std::io::Write;
-use std::path::PathBuf;
-use std::process::Command;
 use std::thread;
 
-use tempfile::TempDir;
 use vxmesh::api::NodeState;
 
 use support::cluster::{all_ping, container, wait_agreement};
 use support::dns::{self, wait_name};
 use support::fabric::Fabric;
-use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::netns::Netns;
+use support::slow_disk::Disk;
 use support::{http, tool, wait_until};
-
-/// Replaces the C library's functions in the daemon: a sync waits while a file exists, for half
-/// a minute at most.
-const HOLD: &str = r#"
-#include <fcntl.h>
-#include <stdlib.h>
-#include <sys/syscall.h>
-#include <unistd.h>
-static void hold(void) {
-    const char *held = getenv("HELD"), *reached = getenv("REACHED");
-    for (int i = 0; i < 3000 && access(held, F_OK) == 0; i++) {
-        close(open(reached, O_CREAT | O_WRONLY, 0600));
-        usleep(10000);
-    }
-}
-int fsync(int fd) { hold(); return syscall(SYS_fsync, fd); }
-int fdatasync(int fd) { hold(); return syscall(SYS_fdatasync, fd); }
-"#;
-
-/// A disk that finishes no write while it is held.
-struct Disk(TempDir);
-
-impl Disk {
-    fn new() -> Disk {
-        let disk = Disk(tempfile::Builder::new().prefix("vxmesh-slow-").tempdir().unwrap());
-        fs::write(disk.path("hold.c"), HOLD).unwrap();
-        let mut cc = Command::new("cc");
-        cc.args(["-shared", "-fPIC", "-o"]).arg(disk.path("hold.so")).arg(disk.path("hold.c"));
-        assert!(cc.status().unwrap().success());
-        disk
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
-    }
-
-    /// A host whose state is on this disk.
-    fn host(&self, fabric: &Fabric) -> Host {
-        let set = |name, file| format!("{name}={}", self.path(file).display());
-        let set = [set("LD_PRELOAD", "hold.so"), set("HELD", "held"), set("REACHED", "reached")];
-        Host::start(fabric.plug(1), Fabric::vtep(1), &set.each_ref().map(String::as_str))
-    }
-
-    fn hold(&self) {
-        fs::write(self.path("held"), "").unwrap();
-    }
-
-    fn wait_reached(&self) {
-        wait_until("something is written", || self.path("reached").exists());
-    }
-
-    fn release(&self) {
-        fs::remove_file(self.path("held")).unwrap();
-    }
-}
 
 #[test]
 fn a_disk_that_hangs_delays_nobody_else() {

@@ -1,0 +1,72 @@
+//! A disk whose writes hang on demand. Needs `cc`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use crate::fabric::Fabric;
+use crate::host::Host;
+use crate::wait_until;
+
+/// Replaces the C library's functions in the daemon: a sync waits while a file exists, for three minutes at most.
+const HOLD: &str = r#"
+#include <fcntl.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+static void hold(void) {
+    const char *held = getenv("HELD"), *reached = getenv("REACHED");
+    for (int i = 0; i < 18000 && access(held, F_OK) == 0; i++) {
+        close(open(reached, O_CREAT | O_WRONLY, 0600));
+        usleep(10000);
+    }
+}
+int fsync(int fd) { hold(); return syscall(SYS_fsync, fd); }
+int fdatasync(int fd) { hold(); return syscall(SYS_fdatasync, fd); }
+"#;
+
+/// A disk that finishes no write while it is held.
+#[derive(Debug)]
+pub struct Disk(TempDir);
+
+impl Disk {
+    pub fn new() -> Disk {
+        let disk = Disk(tempfile::Builder::new().prefix("vxmesh-slow-").tempdir().unwrap());
+        fs::write(disk.path("hold.c"), HOLD).unwrap();
+        let mut cc = Command::new("cc");
+        cc.args(["-shared", "-fPIC", "-o"]).arg(disk.path("hold.so")).arg(disk.path("hold.c"));
+        assert!(cc.status().unwrap().success());
+        disk
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// The arguments of a [`Host`] whose state is on this disk.
+    pub fn arguments(&self) -> [String; 3] {
+        let set = |name, file| format!("{name}={}", self.path(file).display());
+        [set("LD_PRELOAD", "hold.so"), set("HELD", "held"), set("REACHED", "reached")]
+    }
+
+    /// A host whose state is on this disk.
+    pub fn host(&self, fabric: &Fabric) -> Host {
+        Host::start(fabric.plug(1), Fabric::vtep(1), &self.arguments().each_ref().map(String::as_str))
+    }
+
+    pub fn hold(&self) {
+        // It is missing unless the disk was held before.
+        let _ = fs::remove_file(self.path("reached"));
+        fs::write(self.path("held"), "").unwrap();
+    }
+
+    pub fn wait_reached(&self) {
+        wait_until("something is written", || self.path("reached").exists());
+    }
+
+    pub fn release(&self) {
+        fs::remove_file(self.path("held")).unwrap();
+    }
+}
