@@ -226,7 +226,7 @@ pub struct TrafficReport {
     /// the name of its workload, or `outside`, or `others`.
     #[serde(default)]
     pub folded_links: u64,
-    /// Why links may be missing.
+    /// Why links may be missing, and whose frames a full uplink drops.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }

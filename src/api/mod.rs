@@ -24,7 +24,7 @@
 //! | method and path | request | response |
 //! | --- | --- | --- |
 //! | GET /metrics | – | metrics for Prometheus; `docs/reference/metrics.md` lists them |
-//! | GET /v1/status | – | [`Status`] |
+//! | GET /v1/status | – | [`StatusDetails`] |
 //! | GET /v1/events?after={id} | – | list of this node's [`Event`]s; `after` long-polls up to 20 s for newer ones |
 //! | GET /v1/networks | – | list of [`Network`] |
 //! | POST /v1/networks | [`NetworkCreate`] | 201, [`Network`] |
@@ -333,6 +333,55 @@ pub struct Status {
     pub drops: Vec<Drop>,
     /// Problems that need attention.
     pub problems: Vec<Problem>,
+}
+
+/// The state of the daemon, with what later versions have added.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct StatusDetails {
+    /// What all versions have.
+    #[serde(flatten)]
+    pub status: Status,
+    /// Only while frames wait for the line to other hosts. That is no problem, since each sender gets its share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub full_uplink: Option<FullUplink>,
+}
+
+/// What a full uplink has carried in the last second.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct FullUplink {
+    /// The rate of all senders, with the outer headers.
+    pub bits_per_second: u64,
+    /// The largest senders, the largest first.
+    pub senders: Vec<UplinkSender>,
+}
+
+/// A sender that has a share of a full uplink.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct UplinkSender {
+    /// An endpoint's name, or `(published ports)`, `(relayed)` or `(this host)`.
+    pub name: String,
+    /// Its rate, with the outer headers.
+    pub bits_per_second: u64,
+    /// Its frames that were dropped as `uplink-full`.
+    pub drops_per_second: u64,
+}
+
+impl std::fmt::Display for FullUplink {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let rate = |bits: u64| format!("{:.1} Mbit/s", bits as f64 / 1e6);
+        let sender = |it: &UplinkSender| match it.drops_per_second {
+            0 => format!("{} {}", it.name, rate(it.bits_per_second)),
+            drops => format!("{} {} ({drops} drops/s)", it.name, rate(it.bits_per_second)),
+        };
+        let senders: Vec<String> = self.senders.iter().map(sender).collect();
+        write!(f, "the uplink is full at {}: {}", rate(self.bits_per_second), senders.join(", "))
+    }
 }
 
 /// A worker thread of the data plane.

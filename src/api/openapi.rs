@@ -109,7 +109,7 @@ struct RemovalQuery {
 #[rustfmt::skip] // a table
 fn add_routes(api: &mut OpenApi) {
     api.add("GET /metrics", "Metrics for Prometheus").returns_text();
-    api.add("GET /v1/status", "The daemon's state and problems").returns::<Status>();
+    api.add("GET /v1/status", "The daemon's state and problems").returns::<StatusDetails>();
     api.add("GET /v1/events", "This host's events").query::<EventsQuery>().returns::<Vec<Event>>();
 
     api.add("GET /v1/networks", "List networks").returns::<Vec<Network>>();

@@ -19,7 +19,7 @@ use crate::host::user_dirs::{UserDirs, default_config, is_plain_user};
 ///
 /// Stays in the foreground and logs to stderr; SIGTERM and SIGINT stop it. The containers keep their interfaces, and
 /// the next start restores them. Options override the configuration file. SIGHUP reads the file again, applies
-/// allow-egress, allow-privileged-ports, dns and log-level, and reopens the flow log.
+/// allow-egress, allow-privileged-ports, uplink, dns and log-level, and reopens the flow log.
 ///
 /// Without root, the daemon serves your Podman's containers, and reads ~/.config/vxmesh/vxmesh.toml.
 #[derive(Debug, Args)]

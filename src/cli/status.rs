@@ -30,16 +30,16 @@ pub(super) struct StatusArgs {
 
 impl StatusArgs {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let status: api::Status = client.get(&path(&["status"]))?;
-        self.output.show(&status, &page(&status, self.all))?;
-        let found = status.problems.len();
+        let details: api::StatusDetails = client.get(&path(&["status"]))?;
+        self.output.show(&details, &page(&details, self.all))?;
+        let found = details.status.problems.len();
         ensure!(!self.check || found == 0, "there is something to do: {}", verdict(found));
         Ok(())
     }
 }
 
 /// The verdict, the problems, and a summary or all sections that have something to say.
-fn page(s: &api::Status, all: bool) -> String {
+fn page(api::StatusDetails { status: s, full_uplink }: &api::StatusDetails, all: bool) -> String {
     let bold = Style::new().bold();
     let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
     let style = bold.fg_color(Some(colour.into()));
@@ -47,6 +47,7 @@ fn page(s: &api::Status, all: bool) -> String {
     page.extend(
         s.problems.iter().map(|problem| format!("  {}{}\n", output::escape_control(&problem.what), since(problem))),
     );
+    page.extend(full_uplink.iter().map(|full| format!("  note: {}\n", output::escape_control(&full.to_string()))));
     if !all {
         return format!("{page}\n{}", output::columns("  ", summary(s)));
     }

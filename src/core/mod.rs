@@ -23,7 +23,7 @@ pub mod tables;
 
 pub use vxmesh_datapath::core::{
     Now, balance, collections, connections, conntrack, edge, frames, hidden, ipam, limits, plan, pmtu, policy, seal,
-    shard, stats, switch,
+    shard, stats, switch, uplink,
 };
 pub use vxmesh_datapath::core::{capture_filter, id, keys, named, node_id, probe, release, tap_kind};
 

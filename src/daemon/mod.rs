@@ -10,6 +10,7 @@
 //! | `change` | transactions: apply, commit, roll back, publish |
 //! | `rpc`, `peer_query`, `fan_out` | RPCs and JSON queries to other nodes, and to many at once |
 //! | `reachability` | keeps new flows away from nodes that are up but unreachable |
+//! | `uplink` | applies `--uplink`, and names who fills a full uplink |
 //! | `seal` | encrypted networks: keys and sessions |
 //!
 //! | component, with state of its own | what it does |
@@ -107,6 +108,7 @@ pub mod systemd;
 #[cfg(test)]
 pub(crate) mod tests;
 mod traffic;
+mod uplink;
 mod verify;
 mod view;
 mod watchdog;

@@ -32,6 +32,7 @@ pub(super) fn in_effect(control: &Control) -> Result<BTreeMap<String, Value>, Er
         allow_privileged_ports: state.allow_privileged_ports.clone(),
         dns: control.dns.resolvers(),
         log_level: state.log_level,
+        uplink: state.uplink,
         ..control.options.clone()
     };
     Ok(options.by_key())
@@ -54,12 +55,13 @@ fn reload(control: &Control, load: &LoadOptions) {
         state.problems.report(ProblemSource::Config, Vec::new());
         state.allow_egress = new.allow_egress;
         state.allow_privileged_ports = new.allow_privileged_ports;
-        state.log_level = new.log_level;
+        (state.log_level, state.uplink) = (new.log_level, new.uplink);
     }
+    control.apply_uplink_limit();
     control.edge.reconcile();
     if !fixed.is_empty() {
         let keys = fixed.join(", ");
         tracing::warn!("SIGHUP cannot change {keys}: restart the daemon for that");
     }
-    tracing::info!("SIGHUP: allow-egress, allow-privileged-ports, dns and log-level are applied");
+    tracing::info!("SIGHUP: allow-egress, allow-privileged-ports, uplink, dns and log-level are applied");
 }

@@ -155,7 +155,8 @@ fn removal(
 }
 
 async fn status(State(control): ControlState) -> ApiResult {
-    Ok(Json(blocking_reserved(&STATUS_THREADS, move || control.status()).await?).into_response())
+    let status = move || api::StatusDetails { status: control.status(), full_uplink: control.full_uplink() };
+    Ok(Json(blocking_reserved(&STATUS_THREADS, status).await?).into_response())
 }
 
 async fn metrics(State(control): ControlState) -> ApiResult {

@@ -111,6 +111,8 @@ pub struct DaemonOptions {
     pub remote_capture: RemoteCapture,
     /// The most that this host relays between hidden hosts.
     pub relay_limit: BitRate,
+    /// The rate of a bottleneck beyond this host's links.
+    pub uplink: Option<BitRate>,
     pub fleet: Option<AutoJoinConfig>,
     /// How long a host may stay away before the others remove it.
     pub forget_after: Option<Duration>,
@@ -144,6 +146,7 @@ impl DaemonOptions {
             allow_privileged_ports: _,
             dns: _,
             log_level: _,
+            uplink: _,
             data_dir,
             socket,
             name,
@@ -266,6 +269,8 @@ impl DaemonSettings {
             remote_capture: self.remote_capture.unwrap_or_default(),
             relay_limit: (self.relay_limit.as_deref().map_or(DEFAULT_RELAY_LIMIT.try_into(), str::parse))
                 .map_err(|why| Error::invalid(format!("relay-limit: {why}")))?,
+            uplink: (self.uplink.as_deref().map(str::parse).transpose())
+                .map_err(|why| Error::invalid(format!("uplink: {why}")))?,
             fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
             forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,
         })

@@ -45,6 +45,14 @@ pub(crate) fn lan_addresses(netlink: &Netlink, first: IpAddr) -> Result<Vec<IpAd
     Ok(std::iter::once(first).filter(|ip| !ip.is_loopback()).chain(others).collect())
 }
 
+/// The subnets whose hosts are neighbours. A tunnel such as WireGuard has no MAC, and its peers may be anywhere.
+pub(crate) fn lan_subnets(netlink: &Netlink) -> Result<Vec<IpNet>, Error> {
+    let mut links = netlink.links()?;
+    links.retain(|link| link.mac.is_some() && link.name != HOST_TAP_NAME);
+    let addresses = netlink.addresses()?.into_iter();
+    Ok(addresses.filter(|a| links.iter().any(|link| link.index == a.index)).map(|a| a.net.trunc()).collect())
+}
+
 /// The source address that the kernel chooses for a destination. Sends nothing.
 pub(crate) fn source_towards(to: SocketAddr) -> Option<IpAddr> {
     let any = if to.is_ipv4() { IpAddr::from([0u8; 4]) } else { IpAddr::from([0u8; 16]) };

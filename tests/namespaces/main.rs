@@ -8,6 +8,8 @@
 //! | [`two_hosts`] | two daemons: traffic, super-frames, fallbacks |
 //! | [`big_tcp`] | TCP super-frames above 64 KiB to containers |
 //! | [`bandwidth`] | the rates of containers |
+//! | [`uplink`] | a full line to other hosts, and `--uplink` |
+//! | [`jobs`] | background work that fails |
 //! | [`integrity`] | streams over an underlay that damages, loses and reorders packets |
 //! | [`router`] | the gateway: routing, ICMP errors, path MTU |
 //! | [`separation`] | isolation, multicast |
@@ -168,5 +170,6 @@ mod source_ports;
 mod stored_entries;
 mod two_hosts;
 mod unopened;
+mod uplink;
 
 support::ignore_without_root!();

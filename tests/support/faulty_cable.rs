@@ -1,5 +1,5 @@
-//! An underlay that loses, delays, reorders and damages packets: two TAPs, and threads that copy frames between them. Not
-//! every kernel has netem, and a veth pair never verifies checksums that were left to its offload.
+//! An underlay that loses, delays, reorders and damages packets: two TAPs, and threads that copy frames between them.
+//! Not every kernel has netem, and a veth pair never verifies checksums that were left to its offload.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, AsRawFd};

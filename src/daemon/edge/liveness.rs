@@ -15,7 +15,7 @@ use super::termination::is_hung_up;
 use crate::core::edge::message::EdgeOrder;
 use crate::daemon::problem::{ActiveProblem, codes};
 
-/// A little less than the interval of the edge's job. Commands check too, and a burst of them must not use up the checks.
+/// Just under the interval of the edge's job. Commands check too, and a burst of them must not use up the checks.
 const MIN_EDGE_CHECK_INTERVAL: Duration = Duration::from_millis(900);
 /// Checks are counted instead of time, because the clock also runs while the daemon or the whole host is paused.
 const MAX_MISSED_EDGE_CHECKS: u32 = 5;

@@ -60,6 +60,8 @@ impl CounterSample<'_> {
             TimeExceeded | TooBig | Congestion | PortInUse | VerifyRate => return None,
             // Named with their service, container or network by `service::view`, `edge` and `seal::view`.
             NoBackend | EdgeFull | ClearLeaving => return None,
+            // Each sender gets its share, and `status` has a note.
+            UplinkFull => return None,
             // A limit that the user has set; a pause, which `daemon::engine` names if it lasts.
             RateLimit | LabelsPending => return None,
             // Strangers can cause these. If a member's traffic suffers, its host counts `NoSession`.

@@ -235,7 +235,8 @@ impl TrafficObserver {
         let mut links = links.iter().map(|(parties, link, sum)| parties.link(link, *sum)).collect();
         let (focus, host) = (query.focus.as_deref().unwrap_or_default(), Some(&*self.shared.options.name));
         let folded_links = LinkFolding { max_links: max_links.min(MAX_NODE_LINKS), focus, host }.apply(&mut links);
-        api::TrafficReport { containers, links, folded_links, ..Default::default() }
+        let full_uplink = self.shared.full_uplink().map(|full| format!("on {}, {full}", self.shared.options.name));
+        api::TrafficReport { containers, links, folded_links, warnings: Vec::from_iter(full_uplink), missing: vec![] }
     }
 
     /// The `max` oldest containers, each with its total of failed outgoing connections.

@@ -120,8 +120,8 @@ problems! {
             nothing new of this one: make room there";
         disk_unwritable[directory]() unless disk_full => "changes cannot be written to {directory}, so other hosts \
             hear nothing new of this one: see whether the disk is read-only or broken";
-        disk_hangs[writer](seconds, harm) => "job {writer} has waited for the disk for {seconds} s, so {harm}: see `dmesg`, \
-            and whether the disk of the data directory is overloaded or its server is away";
+        disk_hangs[writer](seconds, harm) => "job {writer} has waited for the disk for {seconds} s, so {harm}: \
+            see `dmesg`, and whether the disk of the data directory is overloaded or its server is away";
         directory_exposed[directory](command) => "other users of this host can write to {directory}, which has the \
             keys of this host and the cluster: run `{command}`";
         commit_lost[directory]() => "the last change before this start was damaged in {directory}, and is lost unless \

@@ -34,7 +34,7 @@ impl Lab {
 #[test]
 fn the_log_tells_what_lasts_and_when_it_is_over() {
     let mut lab = Lab::new();
-    let all = [codes::no_session("long"), codes::no_session("short"), codes::cluster_sought()];
+    let all = [codes::interface_refuses("long"), codes::interface_refuses("short"), codes::cluster_sought()];
     assert_eq!([lab.scan(0, &all), lab.scan(1, &all)], [(0, 0); 2]);
     let long = [all[0].clone(), all[2].clone()];
     assert_eq!([lab.scan(2, &long), lab.scan(6, &long)], [(1, 0), (0, 0)]);

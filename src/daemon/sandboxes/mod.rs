@@ -34,7 +34,7 @@ use crate::host::netns;
 const VISITS_PER_REFRESH: usize = 16;
 /// The fewest refreshes from one visit in turn to the next.
 const REFRESHES_PER_VISIT: u32 = 2;
-/// Refreshes that visit a sandbox out of turn after a change. An engine adds a container's interfaces one after another.
+/// Refreshes that visit a sandbox out of turn after a change. An engine adds a container's interfaces one by one.
 const EARLY_VISITS: u8 = 3;
 
 #[derive(Debug)]

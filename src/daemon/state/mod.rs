@@ -42,6 +42,7 @@ use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
 use crate::core::compact::CollectBTree;
+use crate::core::limits::bandwidth::BitRate;
 use crate::core::node::{Attachment, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
@@ -121,6 +122,8 @@ pub(super) struct DaemonState {
     pub(super) allow_privileged_ports: Vec<IpNet>,
     /// The same for `log-level`.
     pub(super) log_level: LogLevel,
+    /// The same for `uplink`.
+    pub(super) uplink: Option<BitRate>,
     /// Changes that are not on the disk yet.
     pub(super) journal: Journal,
 }
@@ -224,6 +227,7 @@ impl DaemonShared {
             allow_egress: options.allow_egress.clone(),
             allow_privileged_ports: options.allow_privileged_ports.clone(),
             log_level: options.log_level,
+            uplink: options.uplink,
             cut_off: Vec::new(),
             journal: Journal::default(),
         };

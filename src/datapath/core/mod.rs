@@ -18,6 +18,7 @@
 //! | [`pmtu`] | path MTU discovery |
 //! | [`probe`] | what a TAP has seen of the connections of `vxmesh explain` |
 //! | [`shard`] | which worker carries whose frames |
+//! | [`uplink`] | which frame leaves next while the line to another host is full |
 //!
 //! The other modules have types and data structures that the control plane uses too.
 
@@ -45,6 +46,7 @@ pub mod shard;
 pub mod stats;
 pub mod switch;
 pub mod tap_kind;
+pub mod uplink;
 
 pub use named::named;
 

@@ -119,7 +119,7 @@ impl EncapBuffer {
 }
 
 /// The encapsulation's headroom and tailroom, in bytes.
-fn margins(layout: Option<SealLayout>) -> (usize, usize) {
+pub(super) fn margins(layout: Option<SealLayout>) -> (usize, usize) {
     layout.map_or((vxlan::LEN, 0), |layout| layout.margins())
 }
 

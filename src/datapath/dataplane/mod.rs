@@ -32,6 +32,7 @@
 //! | source_ports | the sending sockets, which give way to published and reserved ports |
 //! | mmsg, gro_layout | sendmmsg with UDP_SEGMENT; recvmmsg with UDP_GRO, and the datagrams in a message |
 //! | outbox | the transmit queue to other hosts |
+//! | uplink | the way of frames to the queues before a full uplink |
 //! | encap | encapsulation, as VXLAN or sealed |
 //! | relay | the transmit queue of datagrams between hosts behind NAT |
 //! | sender, gso_paths | sends messages; falls back where UDP GSO fails |
@@ -77,6 +78,7 @@ mod stalls;
 mod steering;
 pub mod tap;
 mod udp;
+mod uplink;
 pub mod vm_socket;
 mod worker;
 mod worker_pool;
@@ -89,5 +91,6 @@ pub use reply::{NoWaiting, PendingReply};
 pub use shaping::PortLimits;
 pub use source_ports::reserved_ports;
 pub use udp::{UNDERLAY_SOCKET_BUFFER, gso_distrust, gso_unsupported, never_fragment, try_underlay};
+pub use uplink::UplinkLimit;
 
 released_names!(dataplane);

@@ -15,12 +15,13 @@ use std::ops::Range;
 
 use foldhash::fast::FixedState;
 
-use super::encap::{EncapBuffer, Encapsulated, TunnelKey};
+use super::encap::{EncapBuffer, Encapsulated, TunnelKey, margins};
 use super::mmsg::UdpSendMessage;
 use super::peer_traffic::VtepTrafficTable;
 use super::sender::UnderlaySender;
 use super::tap::Tap;
 use super::udp::{SOURCE_PORTS_PER_SHARD, VXLAN_PORT_SOCKET, VXLAN_SOURCE_PORTS};
+use super::uplink::{QueuedPacket, UplinkIntake, UplinkTarget, outer_headers};
 use crate::core::Now;
 use crate::core::plan::{NetworkPlan, Plan, PortId};
 use crate::core::seal::{SealLayout, SealedRoute};
@@ -28,6 +29,7 @@ use crate::core::shard::ShardId;
 use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::Encap;
+use crate::core::uplink::UplinkUser;
 use crate::wire::ecn::Ecn;
 use crate::wire::frame::{Net, SMALLEST_MTU_V6, View, protocol};
 use crate::wire::gso::Split;
@@ -79,6 +81,7 @@ pub(super) struct Outbox {
     /// The encapsulated frames, and the encrypted sessions.
     pub(super) datagrams: EncapBuffer,
     pub(super) peers: VtepTrafficTable,
+    pub(super) uplink: UplinkIntake,
     /// The outbox's shard. `None` on a host with one worker.
     shard: Option<ShardId>,
     hash: FixedState,
@@ -148,6 +151,7 @@ impl Outbox {
             sender,
             datagrams,
             peers: VtepTrafficTable::new(seed),
+            uplink: UplinkIntake::default(),
             hash: FixedState::with_seed(seed),
             memory: vec![0; OUTBOX_BYTES],
             at: 0,
@@ -201,22 +205,74 @@ impl Outbox {
     /// Queues the frame in the slot for each of these VTEPs. The frame leaves with
     /// [`Outbox::flush`] at the latest.
     pub(super) fn send(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {
+        if self.uplink.hosts.is_none() {
+            return self.send_now(plan, now, out, to);
+        }
+        let others: Vec<IpAddr> = to.iter().copied().filter(|vtep| !self.divert(plan, out, *vtep)).collect();
+        if !others.is_empty() {
+            self.send_now(plan, now, out, &others);
+        }
+    }
+
+    /// Copies the frame in the slot for the uplink's queues, if they take this VTEP's frames. A super-frame is
+    /// segmented: 64 KiB would occupy a line of 20 Mbit/s for 26 ms, and be dropped as a whole.
+    #[inline(never)]
+    fn divert(&mut self, plan: &Plan, out: &OutFrame<'_>, vtep: IpAddr) -> bool {
+        let host = self.datagrams.sessions.next_hop(vtep);
+        if !self.uplink.takes(host) {
+            return false;
+        }
+        let OutFrame { len, view, offload, port, .. } = *out;
+        let (frame, tunnel) = (&self.memory[self.range(len)], out.tunnel(plan, vtep));
+        let (flow, (head, tail)) = (self.hash.hash_one(flow_of(view)), margins(self.datagrams.layout(tunnel)));
+        let sender = sender_of(flow, view, self.shard.and(Some(out.shard)));
+        let mut put = |bytes: Box<[u8]>| {
+            let target = UplinkTarget::Frame { tunnel, sender, port, fragments: needs_fragments(view, bytes.len()) };
+            let (user, ecn) = (port.map_or(UplinkUser::Ingress, UplinkUser::Port), Ecn::from_tos(view.tos));
+            let wire_len = outer_headers(host) + head + bytes.len() + tail;
+            self.uplink.packets.push((host, QueuedPacket { user, flow, ecn, bytes, wire_len, target }));
+        };
+        let takes_partial = plan.takes_partial_checksums(out.vni, vtep);
+        match offload.gso.map(|gso| Split::new(frame, view, gso)) {
+            None => {
+                let mut bytes = Box::<[u8]>::from(frame);
+                finish_checksum(&mut bytes, out, || takes_partial);
+                put(bytes);
+            }
+            Some(Some(split)) => {
+                let split = if takes_partial { split.with_partial_checksums() } else { split };
+                for i in 0..split.segments() {
+                    let mut bytes = vec![0; split.segment_len()];
+                    let len = split.write(i, &mut bytes);
+                    bytes.truncate(len);
+                    put(bytes.into());
+                }
+            }
+            Some(None) => self.sender.dropped(DropReason::BadOffload, 1),
+        }
+        true
+    }
+
+    /// Queues a frame that has waited for the uplink. `socket` replaces the one of its flow.
+    pub(super) fn send_queued(&mut self, plan: &Plan, now: Now, packet: &QueuedPacket, socket: Option<usize>) {
+        if let UplinkTarget::Frame { tunnel, sender, port, fragments } = packet.target
+            && self.fill(plan, now, &packet.bytes)
+        {
+            let (hash, ecn, frame) = (packet.flow, packet.ecn, self.range(packet.bytes.len()));
+            let sender = socket.unwrap_or(sender);
+            self.keep(frame.len());
+            self.queue.push(QueuedFrame { hash, sender, tunnel, ecn, step: 0, frame, port, fragments });
+        }
+    }
+
+    fn send_now(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {
         let OutFrame { len, view, offload, port, .. } = *out;
         if let Some(gso) = offload.gso {
             return self.send_super(plan, now, out, gso, to);
         }
         let frame = self.range(len);
-        if let Some(partial) = offload.checksum {
-            let bytes = &mut self.memory[frame.clone()];
-            // The checksum stays partial, as in the segments of super-frames. Otherwise the receiver could not coalesce
-            // this frame with them.
-            let stays = is_partial(offload, view)
-                && may_stay_partial(bytes, view)
-                && to.iter().all(|vtep| plan.takes_partial_checksums(out.vni, *vtep));
-            if !stays {
-                vnet::complete(bytes, partial, view.end);
-            }
-        }
+        let takes_partial = || to.iter().all(|vtep| plan.takes_partial_checksums(out.vni, *vtep));
+        finish_checksum(&mut self.memory[frame.clone()], out, takes_partial);
         self.keep(len);
         let hash = self.hash.hash_one(flow_of(view));
         let (sender, ecn) = (sender_of(hash, view, self.shard.and(Some(out.shard))), Ecn::from_tos(view.tos));
@@ -401,6 +457,17 @@ impl<'a> OutFrame<'a> {
 
     fn tunnel(&self, plan: &Plan, vtep: IpAddr) -> TunnelKey {
         TunnelKey { vni: self.vni, encap: self.encap.towards(plan, vtep), vtep, shard: self.shard }
+    }
+}
+
+/// A checksum stays partial where it may, as in the segments of super-frames. Otherwise the receiver could not coalesce
+/// this frame with them.
+#[inline(always)]
+fn finish_checksum(frame: &mut [u8], out: &OutFrame<'_>, takes_partial: impl FnOnce() -> bool) {
+    if let Some(partial) = out.offload.checksum
+        && !(is_partial(out.offload, out.view) && may_stay_partial(frame, out.view) && takes_partial())
+    {
+        vnet::complete(frame, partial, out.view.end);
     }
 }
 

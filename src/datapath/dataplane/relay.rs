@@ -1,15 +1,20 @@
 //! A relay's transmit queue. Datagrams are sealed anew where they were received, and keep their length. So a message
 //! that UDP_GRO has brought leaves as one UDP_SEGMENT message, without a copy.
 
-use std::net::SocketAddr;
+use std::hash::BuildHasher;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
+
+use foldhash::fast::FixedState;
 
 use super::mmsg::UdpSendMessage;
 use super::sender::UnderlaySender;
 use super::udp::VXLAN_PORT_SOCKET;
+use super::uplink::{QueuedPacket, UplinkTarget, outer_headers};
 use crate::core::Now;
 use crate::core::hidden::relay_overhead;
-use crate::core::limits::relay::RelayLimiter;
+use crate::core::limits::relay::{MAX_RESERVED_DATAGRAM_BYTES, RelayLimiter};
+use crate::core::uplink::UplinkUser;
 use crate::wire::ecn::Ecn;
 use crate::wire::frame::{SMALLEST_MTU_V6, View};
 use crate::wire::sealed::{HEADROOM, TAG};
@@ -29,11 +34,12 @@ struct RelayRun {
 pub(super) struct RelayQueue {
     pub(super) limiter: RelayLimiter,
     runs: Vec<RelayRun>,
+    hash: FixedState,
 }
 
 impl RelayQueue {
-    pub(super) fn new(limiter: RelayLimiter) -> RelayQueue {
-        RelayQueue { limiter, runs: Vec::new() }
+    pub(super) fn new(limiter: RelayLimiter, seed: u64) -> RelayQueue {
+        RelayQueue { limiter, runs: Vec::new(), hash: FixedState::with_seed(seed) }
     }
 
     /// Queues a datagram, which must stay in the inbox's memory until [`RelayQueue::flush`].
@@ -47,6 +53,14 @@ impl RelayQueue {
         } else {
             self.runs.push(RelayRun { to, ecn, size: datagram.len(), bytes: datagram });
         }
+    }
+
+    /// A copy of a datagram, for the uplink's queues. A relay cannot see flows. Short datagrams get a queue of their
+    /// own, since the two hosts' gossip and handshakes are among them.
+    pub(super) fn queued(&self, from: IpAddr, to: SocketAddr, ecn: Ecn, datagram: &[u8]) -> QueuedPacket {
+        let flow = self.hash.hash_one((from, to, datagram.len() <= MAX_RESERVED_DATAGRAM_BYTES));
+        let (wire_len, target) = (outer_headers(to.ip()) + datagram.len(), UplinkTarget::Relayed(to));
+        QueuedPacket { user: UplinkUser::Relay, flow, ecn, bytes: datagram.into(), wire_len, target }
     }
 
     /// A datagram above the path MTU is lost: the probes of its two hosts take the same way, and find the limit.

@@ -11,9 +11,11 @@ use super::gso_paths::GsoPaths;
 use super::mmsg::{self, UdpSendMessage};
 use super::source_ports::SourcePorts;
 use super::udp::{self, VXLAN_PORT_SOCKET};
+use super::uplink::StandingBacklog;
 use crate::core::Now;
 use crate::core::seal::{SealDatagram, SendMode};
 use crate::core::stats::drops::DropReason;
+use crate::core::uplink::backlog::BacklogWatch;
 use crate::wire::ecn::Ecn;
 
 /// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.
@@ -38,6 +40,9 @@ pub(super) struct UnderlaySender {
     port: u16,
     paths: GsoPaths,
     counters: Arc<Counters>,
+    watch: Box<BacklogWatch>,
+    /// Until the end of the batch.
+    pub(super) backlogs: Vec<StandingBacklog>,
 }
 
 impl UnderlaySender {
@@ -48,7 +53,7 @@ impl UnderlaySender {
         paths: GsoPaths,
         counters: Arc<Counters>,
     ) -> UnderlaySender {
-        UnderlaySender { sockets, receiver, port, paths, counters }
+        UnderlaySender { sockets, receiver, port, paths, counters, watch: Box::default(), backlogs: Vec::new() }
     }
 
     pub(super) fn rebind(&mut self, receiver: Arc<Socket>, sockets: Arc<SourcePorts>) {
@@ -58,6 +63,11 @@ impl UnderlaySender {
     fn with_socket<T>(&self, sender: usize, send: impl FnOnce(&Socket) -> T) -> T {
         // `VXLAN_PORT_SOCKET` is an index behind the last sender, and means the receiving socket.
         self.sockets.with(sender, &self.receiver, send)
+    }
+
+    /// See [`udp::send_backlog`].
+    pub(super) fn backlog(&self, sender: usize) -> usize {
+        self.with_socket(sender, udp::send_backlog)
     }
 
     /// Sends a datagram from the VXLAN port.
@@ -98,7 +108,21 @@ impl UnderlaySender {
     /// Sends all messages in order. Neighbours from one socket share a system call. Counts the datagrams that the
     /// kernel refuses, and returns the numbers ([`UdpSendMessage::first`]) of those above the path MTU.
     pub(super) fn send(&mut self, now: Now, messages: &[UdpSendMessage<'_>]) -> Vec<usize> {
+        for message in messages {
+            let backlog = || self.sockets.with(message.sender, &self.receiver, udp::send_backlog);
+            if let Some(rate) = self.watch.note(now, message.to.ip(), message.bytes.len(), backlog) {
+                self.note_backlog(message, rate);
+            }
+        }
         self.transmit(now, messages).too_big
+    }
+
+    #[cold]
+    fn note_backlog(&mut self, message: &UdpSendMessage<'_>, rate: f64) {
+        let (host, is_behind_nat) = (message.to.ip(), message.sender == VXLAN_PORT_SOCKET);
+        if self.backlogs.last().is_none_or(|last| last.host != host) {
+            self.backlogs.push(StandingBacklog { host, is_behind_nat, rate });
+        }
     }
 
     fn transmit(&mut self, now: Now, messages: &[UdpSendMessage<'_>]) -> TransmitOutcome {
@@ -135,6 +159,10 @@ impl UnderlaySender {
     fn refused(&mut self, now: Now, message: &UdpSendMessage<'_>, error: &io::Error) -> Vec<usize> {
         if message.datagrams() > 1 && is_about_segmentation(error) {
             return self.send_without_gso(now, message, error);
+        }
+        // Without root, a flood fills the socket's buffer before its backlog counts as one.
+        if error.kind() == io::ErrorKind::WouldBlock {
+            self.note_backlog(message, 0.0);
         }
         let reason = reason(error);
         if reason == DropReason::TooBig && message.fragments && self.send_in_fragments(message) {

@@ -137,7 +137,11 @@ impl Shard {
             now = self.now();
         }
         let now = self.receive(&plan, now);
-        let ended = self.read(&plan, now);
+        let mut ended = self.read(&plan, now);
+        if self.forwarder.uplink_due().is_some_and(|due| due <= ended) {
+            self.forwarder.serve_uplink(&plan, ended);
+            ended = self.now();
+        }
         self.forwarder.send_policy_notices(&plan, ended);
         if self.forwarder.switch.outside.has_server_names() {
             self.forwarder.route_server_names(&plan, ended);

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::heartbeat::Heartbeat;
 use super::mailbox::Mailbox;
+use super::uplink::SharedUplink;
 use crate::core::Now;
 use crate::core::connections::{RecordCount, ResolverOutcome};
 use crate::core::limits::relay::RelayBudget;
@@ -49,6 +50,7 @@ pub(super) struct SharedByShards {
     /// Only the common shard writes this.
     pub(super) seen_address: watch::Sender<Option<SocketAddr>>,
     pub(super) relay_budget: Arc<RelayBudget>,
+    pub(super) uplink: SharedUplink,
     /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
     pub(super) loads: PerShard<CachePadded<ShardLoad>>,
@@ -71,6 +73,7 @@ impl SharedByShards {
             gossip: ArrayQueue::new(LINK_GOSSIP_QUEUE_LEN),
             seen_address: watch::Sender::new(None),
             relay_budget: Arc::default(),
+            uplink: SharedUplink::default(),
             mailboxes: mailboxes.collect::<io::Result<_>>()?,
             loads: Default::default(),
             heartbeats: Default::default(),

@@ -20,6 +20,7 @@ use super::fallback::KernelFeature;
 use super::source_ports::SourcePorts;
 use super::steering;
 use crate::core::shard::ShardId;
+use crate::core::uplink::UPLINK_SOCKETS;
 
 /// How many source ports a host with one worker uses.
 pub(super) const VXLAN_SOURCE_PORTS: usize = 16;
@@ -62,12 +63,16 @@ impl UnderlaySockets {
             .inspect_err(|e| KernelFeature::UdpGro.note_missing(e))
             .err()
             .map(|e| format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
-        let count = if grouped { SOURCE_PORTS_PER_SHARD * ShardId::COUNT } else { VXLAN_SOURCE_PORTS };
-        let senders = SourcePorts::bind(vtep, seed, count, sender);
+        let senders = SourcePorts::bind(vtep, seed, flow_sockets(grouped) + UPLINK_SOCKETS, sender);
         let prober = Arc::new(SourcePorts::bind(vtep, !seed, 1, prober));
         let receivers = receivers.into_iter().map(Arc::new).collect();
         Ok(UnderlaySockets { receivers, senders: senders.into(), prober, no_gro })
     }
+}
+
+/// How many sending sockets flows are spread over. Those of the uplink's queues follow them.
+pub(super) fn flow_sockets(grouped: bool) -> usize {
+    if grouped { SOURCE_PORTS_PER_SHARD * ShardId::COUNT } else { VXLAN_SOURCE_PORTS }
 }
 
 fn bind_receivers(at: SocketAddr, grouped: bool) -> io::Result<Vec<Socket>> {
@@ -120,6 +125,14 @@ pub(super) fn overflow(receiver: &Socket) -> u64 {
         return 0;
     }
     info[libc::SK_MEMINFO_DROPS as usize].into()
+}
+
+/// The bytes of a socket's datagrams that the interface has not sent yet, with the kernel's overhead (SIOCOUTQ).
+pub(super) fn send_backlog(socket: &Socket) -> usize {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: this request writes one int, which outlives the call. After an error, it stays 0.
+    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    usize::try_from(bytes).unwrap_or(0)
 }
 
 /// Why the kernel has no UDP GSO. `None` if it has.

@@ -38,6 +38,7 @@ impl DaemonOptions {
             flow_log,
             remote_capture,
             relay_limit,
+            uplink,
             fleet,
             forget_after,
         } = self;
@@ -67,6 +68,7 @@ impl DaemonOptions {
             ("flow-log", json!(flow_log.as_ref().map(|file| file.to_string_lossy()))),
             ("remote-capture", word(remote_capture)),
             ("relay-limit", json!(relay_limit.to_string())),
+            ("uplink", json!(uplink.map(|rate| rate.to_string()))),
             ("join", json!(fleet.as_ref().map(|fleet| &fleet.join))),
             ("token-file", json!(fleet.as_ref().map(|fleet| fleet.token_file.to_string_lossy()))),
             ("forget-after", json!(forget_after.map(|time| humantime::format_duration(time).to_string()))),
@@ -91,7 +93,7 @@ mod tests {
              cipher = 'aegis-256x2'\ndocker = 'unix:///d'\nmetrics = '[fd00::1]:9105'\n\
              flow-log = '/f'\njoin = ['a']\ntoken-file = '/t'\nforget-after = '36h'\nallow-egress = ['192.0.2.1']\n\
              dns = ['192.0.2.53']\nbig-tcp = 'off'\nlog-level = 'debug'\nremote-capture = 'all'\n\
-             relay-limit = '1.5 Mbit'",
+             relay-limit = '1.5 Mbit'\nuplink = '18mbit'",
         );
         let written: String = given.by_key().iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
         assert_eq!(options(&written), given);

@@ -93,6 +93,10 @@ pub struct DaemonSettings {
     /// The most that this host relays between hosts behind NAT, such as 100mbit [default: 10gbit]
     #[arg(long, value_name = "RATE")]
     pub relay_limit: Option<String>,
+    /// Send no faster to hosts behind a router, such as 18mbit for an uplink of 20 Mbit/s, so that the router's queue
+    /// stays empty
+    #[arg(long, value_name = "RATE")]
+    pub uplink: Option<String>,
     /// How to write the log: for people, or as one JSON object a line [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
@@ -141,6 +145,7 @@ impl DaemonSettings {
             flow_log: self.flow_log.or(below.flow_log),
             remote_capture: self.remote_capture.or(below.remote_capture),
             relay_limit: self.relay_limit.or(below.relay_limit),
+            uplink: self.uplink.or(below.uplink),
             join: self.join.or(below.join),
             token_file: self.token_file.or(below.token_file),
             forget_after: self.forget_after.or(below.forget_after),

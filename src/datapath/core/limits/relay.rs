@@ -12,7 +12,7 @@ pub const DEFAULT_RELAY_LIMIT: u64 = 10_000_000_000;
 /// The bucket holds what the limit allows in this time.
 const RELAY_BURST_NANOS: u64 = 100_000_000;
 /// Echoes, handshakes and the failure detector's pings are shorter than this.
-const MAX_RESERVED_DATAGRAM_BYTES: usize = 512;
+pub(crate) const MAX_RESERVED_DATAGRAM_BYTES: usize = 512;
 /// Short datagrams that each member may send beyond the limit, so that another's bulk transfer does not make it look
 /// dead. A relay cannot see what a datagram is.
 const RELAY_RESERVE_RATE: TokenRate = TokenRate::per_second(100, 100);

@@ -64,6 +64,15 @@ impl ShardSessions {
         SealLayout { vtep, relay }
     }
 
+    /// The address to which a VTEP's datagrams go: its own, its NAT's, or its relay's.
+    pub fn next_hop(&self, vtep: IpAddr) -> IpAddr {
+        match self.path_to_hidden(vtep) {
+            Some(LinkPath::Relayed { relay, .. }) => relay,
+            Some(LinkPath::Direct(address)) => address.ip(),
+            None => vtep,
+        }
+    }
+
     /// As [`Seal::seal`], for a frame between the layout's margins. `to` is the peer's shard.
     #[inline]
     pub fn seal(

@@ -187,4 +187,7 @@ reasons! {
     RelayRefused = "relay-refused",
     /// A datagram between two hosts behind NAT above what this host relays. See `daemon --relay-limit`.
     RelayLimit = "relay-limit",
+    // Before a full uplink.
+    /// A frame of a sender above its share of a full uplink. TCP slows down for it.
+    UplinkFull = "uplink-full",
 }

@@ -63,7 +63,10 @@ impl ShardForwarder {
             MessageVerdict::Forward(to) => {
                 self.counters.relayed_datagrams.add(1);
                 self.counters.relayed_bytes.add(range.len());
-                self.relay.push(to, ecn, range);
+                match self.outbox.uplink.takes(to.ip()) {
+                    true => self.outbox.uplink.packets.push((to.ip(), self.relay.queued(from, to, ecn, datagram))),
+                    false => self.relay.push(to, ecn, range),
+                }
                 Ok(None)
             }
             MessageVerdict::Relayed(path, inner) => {

@@ -12,6 +12,7 @@ mod from_shapers;
 mod from_shards;
 mod from_taps;
 mod from_underlay;
+mod from_uplink;
 mod policy;
 mod server_names;
 mod trace;
@@ -34,6 +35,7 @@ use super::relay::RelayQueue;
 use super::shared::{LinkGossip, SharedByShards};
 use super::stalls::TapWriteTimer;
 use super::tap::Tap;
+use super::uplink::{UplinkMessage, UplinkTarget};
 use crate::core::Now;
 use crate::core::balance::BalancerStats;
 use crate::core::connections::{ConnectionCursor, ConnectionSnapshot, ConnectionTable};
@@ -43,8 +45,10 @@ use crate::core::limits::relay::RelayLimiter;
 use crate::core::plan::{ForwardTarget, NetworkPlan, Plan, PortId};
 use crate::core::seal::{Seal, ShardSessions};
 use crate::core::shard::ShardId;
+use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::Switch;
+use crate::core::uplink::UplinkScheduler;
 use crate::wire::frame::View;
 use crate::wire::vnet::Offload;
 use crate::wire::vxlan::Vni;
@@ -94,6 +98,8 @@ pub(super) struct ShardForwarder {
     pub(super) outbox: Outbox,
     /// For datagrams between hidden hosts, which lie in the inbox's memory.
     relay: RelayQueue,
+    /// Empty, except in the common shard.
+    uplink: UplinkScheduler<UplinkTarget>,
     /// Replies to `network verify`.
     pub(super) verified: Vec<Vec<u8>>,
     /// DNS queries to a gateway, each with its TAP.
@@ -124,7 +130,8 @@ impl ShardForwarder {
         let connections = ConnectionTable::new(seed, shared.records.clone());
         ShardForwarder {
             ports: TapPorts::new(handoff, connections, counters.clone()),
-            relay: RelayQueue::new(RelayLimiter::new(seed, shared.relay_budget.clone())),
+            relay: RelayQueue::new(RelayLimiter::new(seed, shared.relay_budget.clone()), seed),
+            uplink: UplinkScheduler::new(),
             shard,
             shared,
             handed_batches: VecDeque::new(),
@@ -205,7 +212,17 @@ impl ShardForwarder {
 
     /// When the next timer expires.
     pub(super) fn due(&self) -> Option<Now> {
-        [self.outbox.datagrams.sessions.due(), self.flows_due(), self.ports.shapers.due()].into_iter().flatten().min()
+        let sessions = self.outbox.datagrams.sessions.due();
+        [sessions, self.flows_due(), self.ports.shapers.due(), self.uplink_due()].into_iter().flatten().min()
+    }
+
+    /// When [`ShardForwarder::serve_uplink`] has something to do.
+    pub(super) fn uplink_due(&self) -> Option<Now> {
+        if self.shard == ShardId::COMMON && self.shared.uplink.is_filled() {
+            Some(Now::ZERO)
+        } else {
+            self.uplink.due()
+        }
     }
 
     /// When [`ShardForwarder::tick_flows`] has something to do.
@@ -217,6 +234,7 @@ impl ShardForwarder {
     /// Goes on with the latest keys and the latest plan. Returns the plan.
     pub(super) fn refresh(&mut self) -> Arc<Plan> {
         self.follow_keys();
+        self.outbox.uplink.hosts = self.shared.uplink.hosts.load_full();
         let plan = self.shared.plan.load_full();
         if !Arc::ptr_eq(&plan, &self.ports.handoff.plan) {
             let now = self.shared.now();
@@ -334,6 +352,25 @@ impl ShardForwarder {
             }
         }
         self.ports.handoff.flush();
+        if !self.outbox.uplink.packets.is_empty() || !self.outbox.sender.backlogs.is_empty() {
+            self.pass_to_uplink();
+        }
+    }
+
+    /// Passes the batch's packets for the uplink's queues to the common shard, and the hosts that need a queue.
+    #[inline(never)]
+    fn pass_to_uplink(&mut self) {
+        let (Outbox { uplink, sender, .. }, shared) = (&mut self.outbox, &self.shared);
+        let (count, packets) = (uplink.packets.len(), mem::take(&mut uplink.packets));
+        if count > 0 && !shared.uplink.put(UplinkMessage::Packets(packets)) {
+            self.counters.dropped_many(DropReason::WorkerBusy, count);
+        }
+        for backlog in sender.backlogs.drain(..).filter(|backlog| !uplink.takes(backlog.host)) {
+            shared.uplink.put(UplinkMessage::Backlog(backlog));
+        }
+        if self.shard != ShardId::COMMON {
+            shared.mailbox(ShardId::COMMON).wake();
+        }
     }
 
     #[cold]

@@ -7,8 +7,10 @@ use tokio::sync::watch;
 use super::Dataplane;
 use crate::core::limits::bandwidth::BitRate;
 use crate::core::shard::ShardId;
+use crate::core::uplink::{UPLINK_REPORT_INTERVAL, UplinkReport};
 use crate::dataplane::command::ShardCommand;
 use crate::dataplane::shared::LinkGossip;
+use crate::dataplane::uplink::{UplinkLimit, UplinkMessage};
 
 impl Dataplane {
     /// Sends a gossip datagram or a path probe in the link with a VTEP, if either host is hidden. A probe also
@@ -44,5 +46,17 @@ impl Dataplane {
     /// Bounds what this host relays between hidden hosts.
     pub fn set_relay_limit(&self, limit: BitRate) {
         self.shared.relay_budget.set_limit(limit.bits_per_second());
+    }
+
+    /// Shapes what leaves for other hosts, or ends that.
+    pub fn set_uplink_limit(&self, limit: Option<UplinkLimit>) {
+        self.shared.uplink.put(UplinkMessage::Limit(limit));
+        self.shared.mailbox(ShardId::COMMON).wake();
+    }
+
+    /// Who has sent how much in the last second, if the uplink was full then.
+    pub fn full_uplink(&self) -> Option<UplinkReport> {
+        let report = self.shared.uplink.report.load_full()?;
+        (self.now() < report.ended + 2 * UPLINK_REPORT_INTERVAL).then(|| (*report).clone())
     }
 }

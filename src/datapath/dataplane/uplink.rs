@@ -1,0 +1,126 @@
+//! The way of frames to the uplink's queues ([`crate::core::uplink`]).
+//!
+//! The common shard has the queues, since containers of all shards share the line. Any shard segments its frames to a
+//! queued host, and passes them on in batches. They are sealed only when they leave: a datagram that others overtake
+//! could fall out of the receiver's replay window.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use arc_swap::ArcSwapOption;
+use crossbeam::queue::SegQueue;
+use ipnet::IpNet;
+
+use super::encap::TunnelKey;
+use crate::core::limits::bandwidth::BitRate;
+use crate::core::plan::PortId;
+use crate::core::uplink::{UplinkPacket, UplinkReport};
+
+/// The most bytes on their way to the common shard.
+const MAX_UPLINK_INBOX_BYTES: usize = 16 << 20;
+
+/// `--uplink`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UplinkLimit {
+    pub rate: BitRate,
+    /// The subnets of this host's links, which lie before the bottleneck.
+    pub on_link: Vec<IpNet>,
+}
+
+/// How a queued packet leaves.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum UplinkTarget {
+    /// `sender` is its flow's usual socket.
+    Frame { tunnel: TunnelKey, sender: usize, port: Option<PortId>, fragments: bool },
+    /// It is sealed already.
+    Relayed(SocketAddr),
+}
+
+pub(super) type QueuedPacket = UplinkPacket<UplinkTarget>;
+
+/// Datagrams to a host stand in the kernel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StandingBacklog {
+    pub(super) host: IpAddr,
+    pub(super) is_behind_nat: bool,
+    /// Bytes a second.
+    pub(super) rate: f64,
+}
+
+pub(super) enum UplinkMessage {
+    /// Each with the address that its datagram goes to.
+    Packets(Vec<(IpAddr, QueuedPacket)>),
+    Backlog(StandingBacklog),
+    Limit(Option<UplinkLimit>),
+}
+
+/// Whose frames go to the queues.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct QueuedHosts {
+    /// In order.
+    pub(super) backlogged: Vec<IpAddr>,
+    pub(super) limit: Option<UplinkLimit>,
+}
+
+#[derive(Default)]
+pub(super) struct SharedUplink {
+    /// `None` while the line has room. Only the common shard writes this, and `report`.
+    pub(super) hosts: ArcSwapOption<QueuedHosts>,
+    pub(super) report: ArcSwapOption<UplinkReport>,
+    inbox: SegQueue<(usize, UplinkMessage)>,
+    inbox_bytes: AtomicUsize,
+}
+
+/// A shard's packets for the queues, until its batch ends.
+#[derive(Default)]
+pub(super) struct UplinkIntake {
+    pub(super) hosts: Option<Arc<QueuedHosts>>,
+    pub(super) packets: Vec<(IpAddr, QueuedPacket)>,
+}
+
+impl QueuedHosts {
+    pub(super) fn is_shaped(&self, host: IpAddr) -> bool {
+        self.limit.as_ref().is_some_and(|limit| !limit.on_link.iter().any(|net| net.contains(&host)))
+    }
+}
+
+impl UplinkIntake {
+    pub(super) fn takes(&self, host: IpAddr) -> bool {
+        self.hosts.as_ref().is_some_and(|hosts| hosts.is_shaped(host) || hosts.backlogged.binary_search(&host).is_ok())
+    }
+}
+
+impl SharedUplink {
+    /// Returns `false`, and drops the message, if the common shard is too far behind. The caller wakes that shard.
+    pub(super) fn put(&self, message: UplinkMessage) -> bool {
+        let bytes = match &message {
+            UplinkMessage::Packets(packets) => packets.iter().map(|(_, packet)| packet.memory()).sum(),
+            UplinkMessage::Backlog(_) => size_of::<UplinkMessage>(),
+            UplinkMessage::Limit(_) => 0,
+        };
+        let has_room = bytes == 0 || self.inbox_bytes.load(Relaxed) < MAX_UPLINK_INBOX_BYTES;
+        if has_room {
+            self.inbox_bytes.fetch_add(bytes, Relaxed);
+            self.inbox.push((bytes, message));
+        }
+        has_room
+    }
+
+    pub(super) fn is_filled(&self) -> bool {
+        !self.inbox.is_empty()
+    }
+
+    /// The messages that are there now. Later ones stay, so that a flood cannot keep the caller here.
+    pub(super) fn take(&self) -> impl Iterator<Item = UplinkMessage> {
+        (0..self.inbox.len()).filter_map(|_| self.inbox.pop()).map(|(bytes, message)| {
+            self.inbox_bytes.fetch_sub(bytes, Relaxed);
+            message
+        })
+    }
+}
+
+/// The bytes of the outer Ethernet, IP and UDP headers.
+pub(super) fn outer_headers(to: IpAddr) -> usize {
+    if to.is_ipv4() { 14 + 20 + 8 } else { 14 + 40 + 8 }
+}
