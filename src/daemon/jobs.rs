@@ -5,6 +5,7 @@ use std::thread;
 
 use tokio::sync::mpsc::Receiver;
 
+use super::cluster::{diagnose, parking};
 use super::problem::{ProblemSource, codes};
 use super::supervisor::Job;
 use super::{Control, losses, policy_events, watchdog};
@@ -45,6 +46,8 @@ pub(super) fn start(control: &Arc<Control>, events: Receiver<DataplaneEvent>) ->
     supervisor.spawn_inline(Job::PROBLEMS, infallible(Control::follow_problems));
     watchdog::start(&control.shared);
     losses::start(control);
+    diagnose::start(control);
+    tokio::spawn(parking::run(control.clone()));
     tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
 
     // The store is closed in good order only when the last reference is gone, and this thread waits to the end.

@@ -11,8 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::Receiver;
 use zeroize::Zeroizing;
 
+use super::cluster::bootstrap;
 use super::cluster::driver::ControlSockets;
-use super::cluster::{bootstrap, diagnose, parking};
 use super::health::HealthChecker;
 use super::problem::ProblemSource;
 use super::reload::{self, LoadOptions};
@@ -110,8 +110,6 @@ async fn run_until_signal(
     };
     bootstrap::start(&control)?;
     tokio::spawn(address::run(control.clone(), sockets));
-    tokio::spawn(parking::run(control.clone()));
-    tokio::spawn(diagnose::run(control.clone()));
     jobs::start(&control, events)?;
     tokio::spawn(HealthChecker::new(control.shared.clone()).run());
     tokio::spawn(reload::run(control.clone(), hangup, load));

@@ -10,11 +10,12 @@ use support::cluster::{Container, container};
 use support::dns::{can, data};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::wait_network;
+use support::lab::{wait_members, wait_network};
 use support::netns::Netns;
 use support::pages::{Page, ask_udp, calls};
-use support::problems::wait_named;
-use support::{CONVERGENCE_WAIT, holds_within, wait_until};
+use support::problems::{wait_named, wait_over};
+use support::slow_disk::Disk;
+use support::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 
 fn shop(host: &Host) -> Service {
     serde_json::from_value(host.api("GET", "/v1/services/shop", &Value::Null).body).unwrap()
@@ -78,6 +79,30 @@ fn a_backend_behind_a_closed_data_port_gets_no_new_connection() {
     fabric.heal();
     wait_ready(&hosts[0], 2);
     wait_until("both serve again", || calls(&client.ns, vip(&hosts[0]), 2).by.len() == 2);
+}
+
+/// A container ends meanwhile, so the job that releases endpoints waits for the disk too.
+#[test]
+fn a_hanging_disk_does_not_stop_the_failover() {
+    need!(can().and_then(|()| tool("cc")));
+    let (disk, fabric) = (Disk::new(), Fabric::new());
+    let hosts = [disk.host(&fabric), fabric.host(2), fabric.host(3)];
+    hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
+    wait_members(&hosts.each_ref());
+    let pages = stocked(&hosts, "", "");
+    let (client, ending) = (client(&hosts), container(&hosts[0], "red", ""));
+    wait_ready(&hosts[0], 2);
+    disk.hold();
+    drop(ending);
+    wait_named(&hosts[0], "has waited for the disk");
+    let kinds = Vec::from_iter(hosts[0].status().problems.into_iter().map(|problem| problem.kind));
+    assert_eq!(kinds, ["disk"], "one cause is one problem");
+    fabric.close_udp(4789, Some((1, 3)));
+    assert_only(&hosts[0], &client, &pages[0], "do not arrive");
+    assert!(hosts[0].status().problems.iter().any(|problem| problem.kind == "disk"), "the disk has not hung all along");
+    disk.release();
+    fabric.heal();
+    wait_over(&hosts[0], "has waited for the disk");
 }
 
 /// The first host has no container, and only the replies of the third are lost.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
-use tokio::time::MissedTickBehavior;
 
 use super::causes;
 use crate::api;
@@ -24,12 +23,11 @@ use crate::core::release::Release;
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, PeerDiagnosis, UnreachableCause};
+use crate::daemon::supervisor::Job;
 use crate::host::error::{Error, blocking};
 use crate::host::netlink::Netlink;
 use crate::host::underlay;
 
-/// The time between two choices of members to test.
-const DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two tests of a member without a sign of life.
 const SILENT_DIAGNOSIS_INTERVAL: Duration = Duration::from_secs(10);
 /// The most members that are tested at the same time.
@@ -45,21 +43,20 @@ const DIAGNOSIS_TCP_TIMEOUT: Duration = Duration::from_secs(3);
 const SIGN_OF_LIFE_LIFETIME: Duration = Duration::from_secs(20);
 
 /// Tests members until the runtime ends.
-pub(in crate::daemon) async fn run(control: Arc<Control>) {
-    let mut tick = tokio::time::interval(DIAGNOSIS_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut running: BTreeMap<NodeId, JoinHandle<()>> = BTreeMap::new();
-    loop {
-        tick.tick().await;
+pub(in crate::daemon) fn start(control: &Arc<Control>) {
+    let (tester, mut running) = (control.clone(), BTreeMap::<NodeId, JoinHandle<()>>::new());
+    let begin_tests = move || {
         running.retain(|_, task| !task.is_finished());
-        let due = due(&mut control.lock(), control.now());
+        let due = due(&mut tester.lock(), tester.now());
         for id in due {
             if running.len() < MAX_CONCURRENT_DIAGNOSES && !running.contains_key(&id) {
-                let control = control.clone();
-                running.insert(id, tokio::spawn(async move { control.diagnose(id).await }));
+                let tester = tester.clone();
+                running.insert(id, tokio::spawn(async move { tester.diagnose(id).await }));
             }
         }
-    }
+        Ok(())
+    };
+    control.supervisor.spawn_inline(Job::DIAGNOSIS, Box::new(begin_tests));
 }
 
 /// The members to test, the one that has waited longest first.
@@ -108,7 +105,7 @@ fn is_private(ip: IpAddr) -> bool {
 fn caller(state: &DaemonState, now: Now, id: &NodeId) -> Option<IpAddr> {
     let machine = &state.host.machine;
     let (source, at) = *state.cluster.diagnoses.last_requests.get(id)?;
-    let lifetime = SIGN_OF_LIFE_LIFETIME + DIAGNOSIS_INTERVAL * machine.replica().members().count() as u32;
+    let lifetime = SIGN_OF_LIFE_LIFETIME + Duration::from_secs(machine.replica().members().count() as u64);
     let while_down = !machine.is_up(id) && machine.down_since(id).is_none_or(|down| down < at);
     (while_down && now < at + lifetime).then_some(source)
 }

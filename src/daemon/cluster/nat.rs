@@ -30,9 +30,9 @@ pub(super) fn problems(shared: &DaemonShared, state: &DaemonState) -> Vec<Active
     }
     // A relay that is down is a problem already.
     for (relay, outcome) in state.cluster.diagnoses.relays.iter().filter(|(relay, _)| machine.is_up(relay)) {
-        let Err(failure) = outcome else { continue };
+        let Err(why) = outcome else { continue };
         let port = machine.contact(relay).map_or(0, |(_, at)| at.port());
-        problems.push(codes::relay_keeps_no_connection(machine.name_of(relay), &failure.why, port));
+        problems.push(codes::relay_keeps_no_connection(machine.name_of(relay), why, port));
     }
     problems
 }

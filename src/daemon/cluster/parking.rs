@@ -16,13 +16,11 @@ use crate::core::cluster::entry::NodeId;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::hidden::RELAYS_PER_HOST;
 use crate::daemon::Control;
-use crate::daemon::state::{PARKED_PER_START, ParkingFailure, locked};
+use crate::daemon::state::{PARKED_PER_START, locked};
+use crate::daemon::supervisor::{Backoff, Job};
 
-/// How often the choice of relays is reviewed without a cause, and a relay closes what hidden hosts have closed.
-const PARKING_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter than the time after which any router forgets a TCP connection.
 const PARKED_KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
-const MIN_PARKING_BACKOFF: Duration = Duration::from_millis(50);
 /// Short, because a relay that has restarted cannot reach this host before it parks again.
 const MAX_PARKING_BACKOFF: Duration = Duration::from_secs(2);
 
@@ -41,9 +39,14 @@ pub(in crate::daemon) async fn run(control: Arc<Control>) {
     // Dropping a set ends its tasks, and closes their connections.
     let mut parking: BTreeMap<NodeId, (ParkingPlace, JoinSet<()>)> = BTreeMap::new();
     let mut seen = control.dataplane.seen_address();
-    let mut public = None;
+    let (mut job, mut public) = (control.supervisor.runner(Job::PARKING), None);
     loop {
-        let wanted = review(&control);
+        let mut wanted = Vec::new();
+        job.run(async {
+            wanted = review(&control);
+            io::Result::Ok(())
+        })
+        .await;
         parking.retain(|_, (place, _)| wanted.contains(place));
         for place in wanted {
             parking.entry(place.relay).or_insert_with(|| {
@@ -52,7 +55,7 @@ pub(in crate::daemon) async fn run(control: Arc<Control>) {
             });
         }
         tokio::select! {
-            () = sleep(PARKING_REVIEW_INTERVAL) => {}
+            () = job.pause() => {}
             () = control.relays_changed.notified() => {}
             Ok(()) = seen.changed() => {
                 // Another public address or port: the router has forgotten its mappings.
@@ -83,7 +86,7 @@ fn review(control: &Control) -> Vec<ParkingPlace> {
 
 /// Keeps one connection parked, and replaces it when a caller has taken it.
 async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<Mutex<RpcAcceptor>>) {
-    let (mut backoff, mut was_lost) = (MIN_PARKING_BACKOFF, false);
+    let (mut backoff, mut was_lost) = (Backoff::new(Duration::from_millis(50), MAX_PARKING_BACKOFF), false);
     loop {
         let (begun, parked) = (Instant::now(), park(&control, &place).await);
         note(&control, &place.relay, parked.as_ref().map(drop));
@@ -94,16 +97,16 @@ async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<M
             }
             if let Ok(1..) = stream.peek(&mut [0]).await {
                 locked(&acceptor).meet(&control, stream, place.relay_control);
-                (backoff, was_lost) = (MIN_PARKING_BACKOFF, false);
+                backoff.reset();
+                was_lost = false;
                 continue;
             }
             if begun.elapsed() > MAX_PARKING_BACKOFF {
-                backoff = MIN_PARKING_BACKOFF;
+                backoff.reset();
             }
         }
         was_lost = true;
-        sleep(backoff).await;
-        backoff = (2 * backoff).min(MAX_PARKING_BACKOFF);
+        sleep(backoff.fail()).await;
     }
 }
 
@@ -116,11 +119,9 @@ async fn park(control: &Control, place: &ParkingPlace) -> io::Result<TcpStream> 
 
 /// Keeps the outcome of an attempt for `status`.
 fn note(control: &Control, relay: &NodeId, outcome: Result<(), &io::Error>) {
-    let relays = &mut control.lock().cluster.diagnoses.relays;
-    let since = relays.get(relay).and_then(|last| last.as_ref().err()).map_or(control.now(), |failure| failure.since);
     let why = |e: &io::Error| match e.kind() {
         ErrorKind::TimedOut => "TCP gets no answer".to_owned(),
         _ => e.to_string(),
     };
-    relays.insert(*relay, outcome.map_err(|e| ParkingFailure { since, why: why(e) }));
+    control.lock().cluster.diagnoses.relays.insert(*relay, outcome.map_err(why));
 }

@@ -50,19 +50,12 @@ pub(in crate::daemon) struct PeerDiagnosis {
     pub(in crate::daemon) start: u64,
 }
 
-/// Why a relay has no connection of this hidden host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::daemon) struct ParkingFailure {
-    pub(in crate::daemon) since: Now,
-    pub(in crate::daemon) why: String,
-}
-
 /// What is known about each member.
 #[derive(Debug, Default)]
 pub(in crate::daemon) struct PeerDiagnoses {
     pub(in crate::daemon) latest: BTreeMap<NodeId, PeerDiagnosis>,
     /// The relays at which this hidden host parks connections, and how the last attempt at each has ended.
-    pub(in crate::daemon) relays: BTreeMap<NodeId, Result<(), ParkingFailure>>,
+    pub(in crate::daemon) relays: BTreeMap<NodeId, Result<(), String>>,
     /// The source address and the time of each member's last request.
     pub(in crate::daemon) last_requests: BTreeMap<NodeId, (IpAddr, Now)>,
 }

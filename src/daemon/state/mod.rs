@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 pub(super) use self::cluster::{
     ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, random,
 };
-pub(super) use self::diagnoses::{ParkingFailure, PeerDiagnosis, UnreachableCause};
+pub(super) use self::diagnoses::{PeerDiagnosis, UnreachableCause};
 pub(super) use self::journal::{Journal, JournalBatch, JournalProgress, JournalUndo, JournalWriter};
 pub(super) use self::parked::{PARKED_PER_START, ParkedConnections};
 pub(super) use self::sessions::LastPeerConfig;

@@ -70,6 +70,7 @@ impl Job {
     pub(in crate::daemon) const WORKERS: Job = Job::new("workers", "a stalled worker goes unnoticed");
     pub(in crate::daemon) const CLOCK: Job = Job::new("clock", "a clone of this machine may have its keys");
     pub(in crate::daemon) const ABSENCE: Job = Job::new("absence", "hosts that are gone stay members");
+    pub(in crate::daemon) const PARKING: Job = Job::new("parking", "hosts behind NAT may get no requests");
 
     // These work in network namespaces.
     pub(in crate::daemon) const ADDRESS: Job = Job::new("address", "a new address of this host goes unnoticed");
@@ -91,6 +92,8 @@ impl Job {
 
     // These only watch.
     pub(in crate::daemon) const PROBLEMS: Job = Job::new("problems", "the log names no problems");
+    pub(in crate::daemon) const DIAGNOSIS: Job =
+        Job::new("diagnosis", "`status` does not say why hosts are out of reach");
     pub(in crate::daemon) const COUNTERS: Job = Job::new("counters", "dropped traffic goes unnoticed");
     pub(in crate::daemon) const TAP_QUEUES: Job = Job::new("tap-queues", "full queues of containers go unnoticed");
     pub(in crate::daemon) const OBSERVER: Job =
