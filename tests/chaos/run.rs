@@ -84,6 +84,12 @@ impl ChaosRun {
             checks.lasting.prepare(operation, lab, model);
             lab.perform(operation, model);
         }
+        // The next step shows the same.
+        let is_brief =
+            matches!(operation, Some(ChaosOperation::Hang { .. } | ChaosOperation::Resume { once_named: false, .. }));
+        if is_brief && *explained == ExplainedPaths::Sample {
+            return Vec::new();
+        }
         let ways = probes::choose(&mut checks.rng, lab, &before, model);
         let questions = explain::choose(rng, model, &ways, (*explained, step));
         DaemonStatuses::during(&lab.hosts, model, |statuses| {
