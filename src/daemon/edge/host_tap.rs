@@ -1,7 +1,8 @@
 //! The TAP `vxmesh0` and its routes, by which the host's programs reach containers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
@@ -18,6 +19,9 @@ use crate::host::netlink::{KernelLink, KernelRoute, Netlink, usable};
 use crate::host::underlay::HOST_TAP_NAME as IFNAME;
 
 const HOST_TAP_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
+/// While no subnet and no address of the host changes. A check dumps the routing tables three times, which would be
+/// half of an idle daemon's work if the edge's job did it each second.
+const HOST_TAP_CHECK_INTERVAL: Duration = Duration::from_millis(2900);
 
 /// The interface, while a network here can be reached.
 #[derive(Debug)]
@@ -26,6 +30,8 @@ pub(super) struct HostTap {
     pub(super) left_out: BTreeMap<IpNet, String>,
     /// Why the routes could not be updated the last time.
     pub(super) failure: Option<String>,
+    /// The last check that succeeded: its time, its subnets, and the host's addresses that were up.
+    checked: Option<(Instant, Vec<IpNet>, BTreeSet<IpAddr>)>,
 }
 
 impl HostTap {
@@ -47,7 +53,14 @@ impl HostTap {
             Ok(made)
         })?;
         shared.dataplane.add_port(PortId::HOST, ShardId::COMMON, made.tap);
-        Ok(HostTap { left_out: BTreeMap::new(), failure: None })
+        Ok(HostTap { left_out: BTreeMap::new(), failure: None, checked: None })
+    }
+
+    /// Whether the interface and its routes were checked lately, with the same subnets and addresses.
+    pub(super) fn is_fresh(&self, shared: &DaemonShared, up: &BTreeSet<IpAddr>) -> bool {
+        self.checked.as_ref().is_some_and(|(at, subnets, was_up)| {
+            at.elapsed() < HOST_TAP_CHECK_INTERVAL && was_up == up && *subnets == wanted_subnets(shared)
+        })
     }
 
     /// Returns whether the interface is as it was made. Removes it if a network manager has deleted it, set it down,
@@ -76,8 +89,9 @@ impl HostTap {
     }
 
     /// Updates the host's routes to the networks that have containers here.
-    pub(super) fn reconcile_routes(&mut self, shared: &DaemonShared) -> Result<(), Error> {
-        let wanted = usable(shared.lock().host.tables.host_subnets());
+    pub(super) fn reconcile_routes(&mut self, shared: &DaemonShared, up: &BTreeSet<IpAddr>) -> Result<(), Error> {
+        self.checked = None;
+        let (start, wanted) = (Instant::now(), wanted_subnets(shared));
         let hidden = shadowed::find(shared, &wanted)?;
         let [mtu, _] = outside_mtus(shared);
         self.left_out = shared.own.run(|| {
@@ -92,8 +106,13 @@ impl HostTap {
             netlink.route_to_containers(&link, &open, mtu)?;
             Ok(left_out)
         })?;
+        self.checked = Some((start, wanted, up.clone()));
         Ok(())
     }
+}
+
+fn wanted_subnets(shared: &DaemonShared) -> Vec<IpNet> {
+    usable(shared.lock().host.tables.host_subnets())
 }
 
 /// Whether the interface is up, and has its MAC and its addresses.

@@ -4,6 +4,7 @@
 //! socket.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -91,13 +92,11 @@ impl EdgeSupervisor {
             false => self.stop_edge(&mut edge),
         }
         // The egress deny list needs the host's addresses, so egress is closed without them.
-        let addresses = ports::own_addresses(&self.shared).map(|(all, up)| {
-            if let Some(running) = &mut edge.running {
-                running.addresses.announce(&running.socket, &up, Instant::now());
-            }
-            all
-        });
-        let own = addresses.as_deref().unwrap_or_default();
+        let addresses = ports::own_addresses(&self.shared);
+        if let (Some(running), Ok((_, up))) = (&mut edge.running, &addresses) {
+            running.addresses.announce(&running.socket, up, Instant::now());
+        }
+        let own = addresses.as_ref().map(|(all, _)| &all[..]).unwrap_or_default();
         // Under one lock: a host that came back in between would be in neither list.
         let (port_states, suspended) = {
             let tables = &mut self.shared.lock().host.tables;
@@ -108,16 +107,16 @@ impl EdgeSupervisor {
         ports::vacate_source_ports(&self.shared, &port_states);
         let EdgeSupervisorState { running, host, problem, failed } = &mut *edge;
         let mut problems = Vec::from_iter(problem.clone());
-        match running {
-            Some(running) if addresses.is_ok() => {
-                let port = self.reconcile_host_tap(host);
+        match (running.as_mut(), &addresses) {
+            (Some(running), Ok((_, up))) => {
+                let port = self.reconcile_host_tap(host, up);
                 running.reconcile_ports(&self.shared, port, (&port_states, own), suspended, failed);
             }
-            Some(_) => {
-                problems.extend(addresses.as_ref().err().map(codes::egress_closed));
+            (Some(_), Err(e)) => {
+                problems.push(codes::egress_closed(e));
                 egress::close(&self.shared);
             }
-            None => failed.clear(),
+            (None, _) => failed.clear(),
         }
         if let Some(RunningEdge { socket, liveness, program, .. }) = running {
             problems.extend(termination::stopped_problem(program.pid));
@@ -209,15 +208,18 @@ impl EdgeSupervisor {
     }
 
     /// Keeps `vxmesh0` and its routes, by which the host's programs reach containers. Returns its port.
-    fn reconcile_host_tap(&self, host: &mut Option<Result<HostTap, String>>) -> Option<PortId> {
+    fn reconcile_host_tap(&self, host: &mut Option<Result<HostTap, String>>, up: &BTreeSet<IpAddr>) -> Option<PortId> {
         if self.shared.is_rootless() {
             return None;
+        }
+        if host.iter().flatten().any(|tap| tap.is_fresh(&self.shared, up)) {
+            return Some(PortId::HOST);
         }
         let open = || HostTap::open(&self.shared).map_err(|e| e.to_string());
         let kept = host.take().and_then(Result::ok).filter(|_| HostTap::keep(&self.shared));
         let port = kept.map_or_else(open, Ok);
         let port = host.insert(port).as_mut().ok()?;
-        port.failure = port.reconcile_routes(&self.shared).err().map(|e| e.to_string());
+        port.failure = port.reconcile_routes(&self.shared, up).err().map(|e| e.to_string());
         Some(PortId::HOST)
     }
 
@@ -333,7 +335,7 @@ impl EdgeSupervisor {
 
 fn host_problems(host: &Result<HostTap, String>) -> Vec<ActiveProblem> {
     match host {
-        Ok(HostTap { left_out, failure }) => {
+        Ok(HostTap { left_out, failure, .. }) => {
             let left_out = left_out.iter().map(|(net, why)| codes::host_route_left_out(net, why));
             left_out.chain(failure.iter().map(codes::host_routes_failed)).collect()
         }
