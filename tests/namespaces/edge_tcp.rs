@@ -181,7 +181,7 @@ fn a_call_that_the_container_gives_up_ends_outside() {
 }
 
 #[test]
-fn source_ports_are_kept_but_those_below_1024_only_where_allowed() {
+fn ephemeral_source_ports_are_kept_and_those_below_1024_where_allowed() {
     need!(root());
     let mut lab = EgressLab::<1>::new();
     let stranger = "2001:db8::98".parse().unwrap();
@@ -193,13 +193,15 @@ fn source_ports_are_kept_but_those_below_1024_only_where_allowed() {
     let ([first, second], server) = ([0, 0].map(|host| lab.container(host, "")), listen(&lab.outside, 2049));
     for (n, ip) in (0..).zip(addresses(OUTSIDE)) {
         let to = SocketAddr::new(ip, 2049);
-        for (port, others) in [(900 + n, 665..=1023), (20_000 + n, 61_000..=65_535)] {
+        for (port, others) in [(900 + n, 665..=1023), (40_000 + n, 61_000..=65_535)] {
             let held = connect(&first, port, to, &server);
             assert_eq!(held.1.peer_addr().unwrap().port(), port);
             let other = seen_port(&second, port, to, &server);
             assert!(other != port && others.contains(&other), "{other} for {port}");
         }
     }
+    // A server of the host may need this port later.
+    assert!(seen_port(&first, 5433, SocketAddr::new(stranger, 2049), &server) >= 61_000);
     // Here the edge process could bind such a port by itself.
     lab.hosts[0].ns.run("sysctl -qw net.ipv4.ip_unprivileged_port_start=0");
     assert!(seen_port(&first, 800, SocketAddr::new(stranger, 2049), &server) >= 1024);

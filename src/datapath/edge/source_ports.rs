@@ -56,6 +56,7 @@ pub(super) struct SourcePortAllocator {
 struct HostPorts {
     /// The highest first.
     pool: Vec<u16>,
+    ephemeral: RangeInclusive<u16>,
     reserved: Vec<RangeInclusive<u16>>,
     max_preserved: usize,
 }
@@ -69,7 +70,15 @@ impl HostPorts {
         let is_shared = |port: &u16| !range.contains(port) || (port - range.start()) % 8 < 6;
         let pool = (FIRST_UNPRIVILEGED_PORT.max(*range.start())..=u16::MAX).rev().filter(is_shared);
         let pool = pool.filter(|port| !reserved.iter().any(|ports| ports.contains(port))).collect();
-        HostPorts { pool, reserved, max_preserved: range.len() / PRESERVED_PORT_SHARE }
+        HostPorts { pool, reserved, max_preserved: range.len() / PRESERVED_PORT_SHARE, ephemeral: range }
+    }
+
+    /// Whether a connection may keep its container's port. Outside the ephemeral ones, a server of the host may need
+    /// the port later, and bind(2) would fail.
+    fn may_preserve(&self, port: u16) -> bool {
+        port >= FIRST_UNPRIVILEGED_PORT
+            && self.ephemeral.contains(&port)
+            && !self.reserved.iter().any(|ports| ports.contains(&port))
     }
 
     /// The ports to try for the `n`th connection to a destination.
@@ -123,9 +132,8 @@ impl SourcePortAllocator {
     /// Starts a non-blocking connect, from the container's `own` port if that is possible. Returns the socket, and
     /// whether it has that port: see [`SourcePortAllocator::preserve`]. EADDRNOTAVAIL if no port is free.
     pub(super) fn connect(&mut self, own: u16, to: SocketAddr) -> Result<(OwnedFd, bool)> {
-        let may_preserve = own >= FIRST_UNPRIVILEGED_PORT
-            && self.preserved + self.released.len() < self.ports.max_preserved
-            && !self.ports.reserved.iter().any(|ports| ports.contains(&own));
+        let has_room = self.preserved + self.released.len() < self.ports.max_preserved;
+        let may_preserve = has_room && self.ports.may_preserve(own);
         if may_preserve && let Some(socket) = connect_from(own, to)? {
             return Ok((socket, true));
         }
@@ -188,6 +196,12 @@ mod tests {
         let ports = ports("1024\t65535\n", "8080,61000-61007\n");
         assert_eq!(ports.pool.len(), (65536 - 1024) / 4 * 3 - 1 - 6);
         assert!(!ports.pool.contains(&8080) && !ports.pool.contains(&61001));
+    }
+
+    #[test]
+    fn only_ephemeral_ports_are_preserved() {
+        let ports = ports("32768\t60999\n", "40001\n");
+        assert_eq!([5433, 32768, 40001, 61000].map(|port| ports.may_preserve(port)), [false, true, false, false]);
     }
 
     #[test]

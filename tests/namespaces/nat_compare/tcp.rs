@@ -17,7 +17,10 @@ use super::sockets::{End, MARKS, errno, kept, listen, tcp};
 
 pub(super) const SITUATIONS: &[Situation] = &[
     Situation::new("address of a TCP client", BOTH, |s| s.owner(seen_client(s, s.client_port()).ip())),
-    Situation::new("source port of TCP", BOTH, |s| kept(seen_client(s, s.client_port()).port() == s.client_port())),
+    Situation::new("source port of TCP", BOTH, ephemeral_port),
+    Situation::new("source port of TCP outside the host's ephemeral ports", BOTH, |s| {
+        kept(seen_client(s, s.client_port()).port() == s.client_port())
+    }),
     Situation::new("source port of TCP below 1024", EGRESS, |s| {
         let port = 700 + u16::from(s.v6);
         kept(seen_client(s, port).port() == port)
@@ -82,9 +85,18 @@ fn seen_client(s: &Scene<'_>, port: u16) -> SocketAddr {
     peer(&tcp(s.client(port)).call(s.called(), &listen(s.server())))
 }
 
+/// The host's own sockets may have one of the ports.
+fn ephemeral_port(s: &Scene<'_>) -> String {
+    let server = listen(s.server());
+    let mut clients = std::iter::repeat_with(|| tcp(s.client(0))).take(3);
+    kept(clients.any(|client| peer(&client.call(s.called(), &server)).port() == client.address().port()))
+}
+
 /// REQ-1 and REQ-2, as in hole punching: a third host tells the peer the container's mapping.
 fn simultaneous_open(s: &Scene<'_>) -> String {
-    let [introduced, inside] = [(); 2].map(|()| tcp(s.container(s.client_port())));
+    // Only an ephemeral port is kept.
+    let introduced = tcp(s.container(0));
+    let inside = tcp(s.container(introduced.address().port()));
     let third = listen(s.outside(OTHER_PEER, s.port));
     let introducer = introduced.call(third.address(), &third);
     // The peer's own NAT drops the first SYN.
