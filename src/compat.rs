@@ -194,3 +194,36 @@ pub(crate) mod lab_privilege {
 pub(crate) mod lab_underlay {
     pub use crate::lab::underlay::{LabUnderlay as Underlay, UnderlaySite as Site};
 }
+
+/// Released methods that have other names or arguments now.
+mod control {
+    use std::collections::{BTreeMap, BTreeSet};
+    use std::net::IpAddr;
+
+    use crate::api;
+    use crate::core::tables::Id;
+    use crate::host::Error;
+
+    #[doc(hidden)]
+    impl crate::daemon::Control {
+        pub fn service(&self, reference: &str) -> Result<api::Service, Error> {
+            Ok(self.service_details(reference)?.service)
+        }
+
+        pub fn create_service(&self, request: &api::ServiceCreate) -> Result<api::Service, Error> {
+            Ok(self.add_service(&request.clone().into())?.service)
+        }
+
+        pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {
+            Ok(self.change_service(reference, &request.clone().into())?.service)
+        }
+
+        pub fn vips_with_backends(&self, service: &Id) -> BTreeMap<Id, BTreeSet<IpAddr>> {
+            self.read_node(|host, _| host.tables.vips_with_backends(service))
+        }
+
+        pub fn service_names(&self) -> Vec<(Id, String)> {
+            self.read_node(|host, _| host.tables.services().map(|s| (s.id, s.name.clone())).collect())
+        }
+    }
+}

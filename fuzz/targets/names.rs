@@ -30,6 +30,7 @@ static VIEW: LazyLock<DnsView> = LazyLock::new(|| {
             tasks: [("box", &both[..]), ("many", &addresses[..])]
                 .map(|(name, addresses)| ZoneTask { name, addresses, weight: 1 })
                 .into(),
+            preferred: Vec::new(),
             running: vec![ZoneTask { name: "box", addresses: &both, weight: 1 }],
             ports: vec![(80, Protocol::Tcp)],
         }],

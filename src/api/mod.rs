@@ -46,10 +46,10 @@
 //! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
 //! | POST /v1/explain/ingress | [`ExplainIngress`] | [`Explanation`] |
-//! | GET /v1/services | – | list of [`Service`] |
-//! | POST /v1/services | [`ServiceCreate`] | 201, [`Service`] |
-//! | GET /v1/services/{service} | – | [`Service`] |
-//! | POST /v1/services/{service}/update | [`ServiceUpdate`] | [`Service`] |
+//! | GET /v1/services | – | list of [`ServiceDetails`] |
+//! | POST /v1/services | [`ServiceCreateDetails`] | 201, [`ServiceDetails`] |
+//! | GET /v1/services/{service} | – | [`ServiceDetails`] |
+//! | POST /v1/services/{service}/update | [`ServiceUpdateDetails`] | [`ServiceDetails`] |
 //! | DELETE /v1/services/{service}?notes={bool} | – | 204; with `notes`, [`PolicyChanged`] |
 //! | GET /v1/policy?{filter} | [`PolicyFilter`], as parameters | [`Policy`] |
 //! | POST /v1/policy | [`PolicyChange`] | [`PolicyChanged`] |
@@ -138,7 +138,7 @@ pub use policy::{
     AttachWithPolicy, NetworkWithRules, Policy, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, PolicyFilter,
     PolicyRule, PolicySuggestions,
 };
-pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceNetwork};
+pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceDetails, ServiceNetwork};
 pub use traffic::{
     Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,
     MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
@@ -154,11 +154,13 @@ pub use crate::core::limits::bandwidth::{Bandwidth, BitRate};
 pub use crate::core::manifest::{
     Manifest, ManifestExport, ManifestOutcome, ManifestRefusal, ManifestRequest, NetworkSpec, ServiceSpec,
 };
-pub use crate::core::node::{NetworkUpdate, Origin, Sandbox, ServiceUpdate, Target, removal_notice};
+pub use crate::core::node::{
+    NetworkUpdate, Origin, Sandbox, ServiceUpdate, ServiceUpdateDetails, Target, removal_notice,
+};
 pub use crate::core::policy::{Action, Direction, RuleSpec};
 pub use crate::core::tables::{
     Bind, Health, Mode, NewEndpoint as Attach, NewNetwork as NetworkCreate, PortRange, Probe, Protocol, PublishMode,
-    Published, ServiceCreate,
+    Published, ServiceCreate, ServiceCreateDetails,
 };
 use crate::wire::mac::Mac;
 

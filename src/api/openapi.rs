@@ -139,12 +139,14 @@ fn add_routes(api: &mut OpenApi) {
     api.add("POST /v1/explain/ingress", "Test a published port on each host")
         .takes::<ExplainIngress>().returns::<Explanation>();
 
-    api.add("GET /v1/services", "List services").returns::<Vec<Service>>();
-    api.add("POST /v1/services", "Create a service").takes::<ServiceCreate>().creates::<Service>();
-    api.add("GET /v1/services/{service}", "Inspect a service").returns::<Service>();
+    api.add("GET /v1/services", "List services").returns::<Vec<ServiceDetails>>();
+    api.add("POST /v1/services", "Create a service").takes::<ServiceCreateDetails>().creates::<ServiceDetails>();
+    api.add("GET /v1/services/{service}", "Inspect a service").returns::<ServiceDetails>();
     api.add("DELETE /v1/services/{service}", "Remove a service")
         .query::<RemovalQuery>().may_return_nothing().returns::<PolicyChanged>();
-    api.add("POST /v1/services/{service}/update", "Change a service").takes::<ServiceUpdate>().returns::<Service>();
+    api.add("POST /v1/services/{service}/update", "Change a service")
+        .takes::<ServiceUpdateDetails>()
+        .returns::<ServiceDetails>();
 
     api.add("GET /v1/policy", "List rules").query::<PolicyFilter>().returns::<Policy>();
     api.add("POST /v1/policy", "Add and remove rules").takes::<PolicyChange>().returns::<PolicyChanged>();

@@ -4,6 +4,7 @@
 //! open.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -166,6 +167,12 @@ pub struct AttachWithPolicy {
     /// Whether the container's engine has failed to tell its labels. The daemon reports that as a problem.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub labels_unknown: bool,
+    /// Whether the container may reach this host's addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub host_gateway: bool,
+    /// The resolvers for the container's outside names, at most 3; the daemon's if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resolvers: Vec<IpAddr>,
 }
 
 impl From<NewEndpoint> for AttachWithPolicy {

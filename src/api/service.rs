@@ -53,6 +53,19 @@ pub struct Service {
     pub warnings: Vec<String>,
 }
 
+/// A service, with the settings that version 0.4 has added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ServiceDetails {
+    /// What daemons of all versions show.
+    #[serde(flatten)]
+    pub service: Service,
+    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prefer_local: bool,
+}
+
 /// A published port that is not open on a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -16,14 +16,24 @@ fn a_request_leaves_out_default_values() {
     check::<NetworkCreate>(json!({ "name": "blue" }));
     check::<Attach>(json!({ "network": "blue", "sandbox": { "pid": 7 } }));
     let service = json!({ "name": "web", "mode": "vip", "scheduler": "rr" });
-    check::<ServiceCreate>(service);
-    check::<ServiceUpdate>(json!({}));
+    check::<ServiceCreateDetails>(service);
+    check::<ServiceUpdateDetails>(json!({}));
     check::<ClusterInit>(json!({}));
     check::<ClusterJoin>(json!({ "token": "secret", "hosts": [] }));
     check::<ClusterLeave>(json!({}));
     check::<Verify>(json!({}));
     // `null` ends the affinity, and is no default.
-    check::<ServiceUpdate>(json!({ "affinity": null }));
+    check::<ServiceUpdateDetails>(json!({ "affinity": null }));
+}
+
+/// serde lets a flattened struct ignore unknown fields.
+#[test]
+fn a_request_about_a_service_has_no_unknown_fields() {
+    let request = json!({ "prefer_local": true, "afinity": 5 });
+    let create = serde_json::from_value::<ServiceCreateDetails>(request.clone()).unwrap_err();
+    for why in [create, serde_json::from_value::<ServiceUpdateDetails>(request).unwrap_err()] {
+        assert!(why.to_string().contains("unknown field `afinity`"), "{why}");
+    }
 }
 
 #[test]

@@ -130,19 +130,19 @@ impl Filterable for api::Endpoint {
     }
 }
 
-impl Filterable for api::Service {
+impl Filterable for api::ServiceDetails {
     const FILTER_KEYS: &[&str] = &["network"];
 
     fn id(&self) -> &str {
-        &self.id
+        &self.service.id
     }
 
     fn name(&self) -> &str {
-        &self.name
+        &self.service.name
     }
 
     fn matches(&self, _key: &str, value: &str) -> bool {
-        self.networks.iter().any(|network| network.name == value)
+        self.service.networks.iter().any(|network| network.name == value)
     }
 }
 

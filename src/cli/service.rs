@@ -92,6 +92,7 @@ Examples:
   vxmesh service create shop --network web
   vxmesh service create shop --network web --health http:8080/ready,interval=2s,retries=2
   vxmesh service create cache --network web --network backend --scheduler maglev
+  vxmesh service create sidecar --network web --prefer-local
   vxmesh service create login --network web --affinity client-ip:600 --drain 30
   vxmesh service create peers --network web --endpoint-mode dnsrr --alias seeds
   vxmesh service create dns --network web --publish 5353:53/udp --publish 53")]
@@ -121,6 +122,9 @@ pub(super) struct ServiceCreateArgs {
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     drain: u32,
+    /// Give new connections to the client's own host, while a backend there is ready; with dnsrr, answer its addresses
+    #[arg(long)]
+    prefer_local: bool,
     /// An additional DNS name, which others may share; repeat for more
     #[arg(long, value_name = "NAME")]
     alias: Vec<String>,
@@ -171,6 +175,9 @@ pub(super) struct ServiceUpdateArgs {
     /// How long a detach waits for running connections to end
     #[arg(long, value_name = "SECONDS")]
     drain: Option<u32>,
+    /// Give new connections to the client's own host, while a backend there is ready; `=false` turns it off
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    prefer_local: Option<bool>,
     /// An additional DNS name to add; repeat for more
     #[arg(long, value_name = "NAME")]
     alias_add: Vec<String>,
@@ -233,13 +240,15 @@ impl ServiceCreateArgs {
             aliases: self.alias,
             published: PublishSpec::all(self.publish)?,
         };
-        let service: api::Service = client.post(&path(&["services"]), &request)?;
-        let closed = request.published.into_iter().filter(|port| !port.protocol.opens_on_hosts());
+        let mut request = api::ServiceCreateDetails::from(request);
+        request.prefer_local = self.prefer_local;
+        let details: api::ServiceDetails = client.post(&path(&["services"]), &request)?;
+        let closed = request.service.published.into_iter().filter(|port| !port.protocol.opens_on_hosts());
         for range in api::PortRange::join(closed) {
             let why = PortClosedReason::Protocol(range.first.protocol);
             anstream::eprintln!("warning: published port {range} is closed: {why}");
         }
-        self.output.line(&service, &service.id)
+        self.output.line(&details, &details.service.id)
     }
 }
 
@@ -259,15 +268,16 @@ impl ServiceUpdateArgs {
             published_rm: self.publish_rm.into_iter().flat_map(|UnpublishSpec(all)| all).collect(),
             weights: BTreeMap::from_iter(self.weight),
         };
-        let path = path(&["services", &self.service, "update"]);
-        let service: api::Service = client.post(&path, &request)?;
-        self.output.line(&service, &service.name)
+        let mut request = api::ServiceUpdateDetails::from(request);
+        request.prefer_local = self.prefer_local;
+        let details: api::ServiceDetails = client.post(&path(&["services", &self.service, "update"]), &request)?;
+        self.output.line(&details, &details.service.name)
     }
 }
 
 fn ls(client: &Client, listing: &ListArgs) -> anyhow::Result<()> {
-    let services: Vec<api::Service> = client.get(&path(&["services"]))?;
-    let cells = |s: &api::Service| {
+    let services: Vec<api::ServiceDetails> = client.get(&path(&["services"]))?;
+    let cells = |api::ServiceDetails { service: s, .. }: &api::ServiceDetails| {
         let vips = output::list(s.networks.iter().flat_map(|n| &n.vips));
         let networks = output::list(s.networks.iter().map(|n| &n.name));
         let ports = ports::open(&s.published, &s.closed);
@@ -288,8 +298,8 @@ fn ps(client: &Client, names: &[String], format: &TableFormatArg) -> anyhow::Res
 }
 
 /// The published ports that are closed on this host, each with the reason.
-fn closed(services: &[api::Service]) -> String {
-    let of = |s: &api::Service| {
+fn closed(services: &[api::ServiceDetails]) -> String {
+    let of = |api::ServiceDetails { service: s, .. }: &api::ServiceDetails| {
         let row = |(range, reason)| vec![s.name.clone(), range, reason];
         ports::closed(&s.closed).into_iter().map(row).collect::<Vec<_>>()
     };
@@ -307,7 +317,7 @@ fn ready(s: &api::Service) -> String {
 }
 
 /// A service on a few lines, its endpoints below.
-fn summary(s: &api::Service) -> String {
+fn summary(api::ServiceDetails { service: s, prefer_local }: &api::ServiceDetails) -> String {
     let mut rows = vec![
         row(["NAME", &s.name]),
         row(["ID", &s.id]),
@@ -320,6 +330,7 @@ fn summary(s: &api::Service) -> String {
         rows.push(row(["SCHEDULER", &scheduler]));
         rows.push(row(["AFFINITY", &affinity]));
     }
+    rows.extend(prefer_local.then(|| row(["PREFER", "local"])));
     rows.extend([
         row(["HEALTH", &s.health.as_ref().map_or("-".to_owned(), |h| h.show(text::health_check))]),
         row(["DRAIN", &format!("{} s", s.drain)]),

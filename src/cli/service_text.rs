@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use super::ports::number;
 use crate::api;
-
-/// The default timeout of session affinity, in seconds.
-const DEFAULT_AFFINITY_SECONDS: u32 = 10_800;
+pub(super) use crate::core::tables::parse_affinity as affinity;
 
 /// A new value, or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,18 +15,6 @@ pub(super) fn or_none<T: Clone + Send + Sync + 'static>(
     read: fn(&str) -> Result<T, String>,
 ) -> impl Fn(&str) -> Result<ValueOrNone<T>, String> + Clone + Send + Sync + 'static {
     move |text| if text == "none" { Ok(ValueOrNone(None)) } else { read(text).map(Some).map(ValueOrNone) }
-}
-
-/// `client-ip` or `client-ip:600`, as seconds.
-pub(super) fn affinity(text: &str) -> Result<u32, String> {
-    let (what, seconds) = match text.split_once(':') {
-        Some((what, seconds)) => (what, seconds.parse().ok().filter(|n| (1..=86_400).contains(n))),
-        None => (text, Some(DEFAULT_AFFINITY_SECONDS)),
-    };
-    match seconds {
-        Some(seconds) if what == "client-ip" => Ok(seconds),
-        _ => Err("not an affinity: write client-ip, or client-ip:SECONDS with 1 to 86400".into()),
-    }
 }
 
 /// `tcp:80` or `http:80/path`, and `interval=5s`, `timeout=2s`, `retries=3` behind commas.

@@ -12,6 +12,7 @@ use super::state::{DaemonState, new_id};
 use super::{Control, rootless};
 use crate::api::{self, Sandbox};
 use crate::core::cluster::replica::MAX_CONTAINER_ID_LEN;
+use crate::core::dns::stub::MAX_STUB_SERVERS;
 use crate::core::node::{Attachment, EngineLabels, TapKind, interface_exists};
 use crate::core::plan::PortId;
 use crate::core::shard::ShardId;
@@ -45,6 +46,9 @@ impl Control {
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
         check_vm_options(&request)?;
+        if whole.resolvers.len() > MAX_STUB_SERVERS {
+            return Err(Error::invalid(format!("a container has {MAX_STUB_SERVERS} resolvers at most: give fewer")));
+        }
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
         let (namespace, given) = self.open_sandbox(&request, caller)?;
         let resolv_conf = dns::resolv_conf_path(&request)?;
@@ -52,7 +56,8 @@ impl Control {
         let (attachment, endpoint) = loop {
             let ifname = given.clone().map_or_else(|| self.free_ifname(&namespace, &request.network), Ok)?;
             let attachment = self.attachment(&request, &namespace, ifname, resolv_conf.clone());
-            let attachment = Attachment { rate: whole.rate, labels, ..attachment };
+            let (host_gateway, resolvers) = (whole.host_gateway, whole.resolvers.clone());
+            let attachment = Attachment { rate: whole.rate, labels, host_gateway, resolvers, ..attachment };
             match self.reserve_or_recover(&request, &namespace, &attachment) {
                 // A concurrent attach of the same container has chosen the same name.
                 Err(Error::Refused(why)) if given.is_none() && why == interface_exists(&attachment.ifname) => {}
@@ -193,6 +198,7 @@ impl Control {
             engine: false,
             engine_bridge: false,
             host_gateway: false,
+            resolvers: Vec::new(),
             rate: Default::default(),
             labels: Default::default(),
             origin: request.origin.clone(),

@@ -4,6 +4,7 @@
 mod gateway;
 mod host_access;
 mod labels;
+pub(super) mod swarms;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,7 +26,6 @@ use crate::core::compact::CollectBTree;
 use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
 use crate::core::policy::RuleSpec;
-use crate::core::release::Release;
 use crate::core::tables::{
     EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndpoint, NewNetwork, Published, ServiceMembership,
     ServiceRecord,
@@ -218,6 +218,7 @@ impl Control {
             origin: None,
             engine_bridge: plug.engine_bridge,
             host_gateway: false,
+            resolvers: Vec::new(),
             rate: plug.rate,
             labels: if plug.awaits_labels { EngineLabels::Awaited } else { EngineLabels::Unread },
         };
@@ -267,26 +268,6 @@ impl Control {
         let state = self.lock();
         let own = state.host.tables.endpoints().filter(|e| e.container.as_deref() == Some(container));
         own.map(|e| e.id).collect()
-    }
-
-    /// The endpoints of these containers among a service's, on any host.
-    pub(crate) fn backends_in(&self, service: &Id, containers: &BTreeSet<&str>) -> Vec<Id> {
-        let is_meant = |e: &&EndpointRecord| e.container.as_deref().is_some_and(|id| containers.contains(id));
-        self.lock().host.tables.backends_of(service).filter(is_meant).map(|e| e.id).collect()
-    }
-
-    pub(crate) fn has_backends(&self, service: &Id) -> bool {
-        self.lock().host.tables.backends_of(service).next().is_some()
-    }
-
-    /// The ports that a service publishes at present.
-    pub(crate) fn ports_of_service(&self, service: &Id) -> BTreeSet<Published> {
-        self.lock().host.tables.get_service(service).iter().flat_map(|s| s.published.iter().cloned()).into_set()
-    }
-
-    /// Whether all members can read extensions. Until then, they are held back.
-    pub(crate) fn has_extensions(&self) -> bool {
-        self.lock().host.machine.level() >= Release::WITH_EXTENSIONS
     }
 
     /// Finds the engine's containers on our networks, on any host, and their ports. The id of a local endpoint finds
@@ -427,19 +408,6 @@ impl Control {
         self.edge.reconcile();
         tracing::info!(service = service.name, "service taken over from the container engine");
         Ok(())
-    }
-
-    /// A service's virtual IPs on the networks where it has endpoints.
-    pub fn vips_with_backends(&self, service: &Id) -> BTreeMap<Id, BTreeSet<IpAddr>> {
-        let tables = &self.lock().host.tables;
-        let vips = |network| tables.vips(service, network).copied().into_set();
-        let all = tables.backends_of(service).map(|e| (e.network, vips(&e.network)));
-        all.filter(|(_, vips)| !vips.is_empty()).into_map()
-    }
-
-    /// The ids and names of all services.
-    pub fn service_names(&self) -> Vec<(Id, String)> {
-        self.lock().host.tables.services().map(|s| (s.id, s.name.clone())).collect()
     }
 }
 

@@ -95,7 +95,7 @@ impl Control {
                 });
                 self.create_services(&all.collect::<Vec<_>>())?;
             }
-            ManifestStep::UpdateService(id, update) => drop(self.update_service(&id.to_string(), &update)?),
+            ManifestStep::UpdateService(id, update) => drop(self.change_service(&id.to_string(), &update)?),
             ManifestStep::RemoveService(id) => self.remove_service(&id.to_string())?,
             ManifestStep::ChangeRules(changes) => {
                 self.change(|state| Ok(change_rules(&mut state.host, self.now(), &changes)?))?;

@@ -40,6 +40,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(super::reachability::problems(state, control.now()));
     found.extend(super::rootless::problems(control, state));
     found.extend(view::network_problems(state));
+    found.extend(super::engine::swarms::problems(&state.host));
     found.extend(seal::view::warnings(&state.host.tables));
     found.extend(control.edge.old_process());
     found.extend(control.observer.problems());

@@ -92,10 +92,10 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/dns/queries", get(dns_queries))
         .route("/v1/explain", post(explain))
         .route("/v1/explain/ingress", post(explain_ingress))
-        .route("/v1/services", get(whole(|c| Ok(c.services()))).post(create_service))
-        .route("/v1/services/{service}", get(named(Control::service)))
+        .route("/v1/services", get(whole(|c| Ok(c.all_service_details()))).post(create_service))
+        .route("/v1/services/{service}", get(named(Control::service_details)))
         .route("/v1/services/{service}", delete(remove_service))
-        .route("/v1/services/{service}/update", post(with_body(Control::update_service)))
+        .route("/v1/services/{service}/update", post(with_body(Control::change_service)))
         .route("/v1/policy", get(policy).post(change_policy))
         .route("/v1/policy/check", post(check_policy))
         .route("/v1/policy/suggestions", get(suggest_policy))
@@ -260,8 +260,8 @@ async fn explain_ingress(State(control): ControlState, Json(request): Json<api::
     Ok(Json(control.explain_ingress(&request).await?).into_response())
 }
 
-async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreate>) -> ApiResult {
-    answer(StatusCode::CREATED, move || control.create_service(&request)).await
+async fn create_service(State(control): ControlState, Json(request): Json<api::ServiceCreateDetails>) -> ApiResult {
+    answer(StatusCode::CREATED, move || control.add_service(&request)).await
 }
 
 /// Released clients expect status 204, so only those that ask get a body.

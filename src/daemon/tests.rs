@@ -3,6 +3,7 @@
 
 mod jobs;
 mod large_network;
+mod swarms;
 
 use std::net::UdpSocket;
 use std::os::unix::fs::PermissionsExt;
@@ -339,6 +340,7 @@ async fn services_that_name_one_address_say_which_has_it() {
         published: Vec::new(),
         networks: vec![web.id],
         weights: Default::default(),
+        prefer_local: false,
         engine: Default::default(),
     };
     let created = "2026-01-02T00:00:00Z".to_owned();

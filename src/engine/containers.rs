@@ -34,6 +34,13 @@ pub(super) fn attach(
     let EngineSettings { rules, rate } = settings;
     let mut whole = api::AttachWithPolicy { labels, rules, rate, ..request.into() };
     podman_labels::add(daemon, &mut whole)?;
+    if whole.host_gateway || !whole.resolvers.is_empty() {
+        match daemon.post(&path(&["policy", "endpoints"]), &whole) {
+            // Before 0.4, the container starts without these.
+            Err(e) if e.is::<Unknown>() => (whole.host_gateway, whole.resolvers) = Default::default(),
+            done => return done,
+        }
+    }
     if !whole.is_plain() {
         match daemon.post(&path(&["policy", "endpoints"]), &whole) {
             // Before 0.3, no rule can select by labels.

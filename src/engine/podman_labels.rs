@@ -1,8 +1,10 @@
-//! The labels of a Podman container. Podman passes them to neither CNI nor netavark, so the plug-ins ask for them.
+//! The labels and options of a Podman container. Podman passes them to neither CNI nor netavark, so the plug-ins ask
+//! for them.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
+use std::net::IpAddr;
 use std::os::unix::process::parent_id;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,10 +16,11 @@ use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::labels;
-use super::settings::{EngineSettings, SettingSource, pairs};
+use super::settings::{EngineSettings, SERVICE_LABEL, SettingSource, after_vxmesh, pairs};
+use super::{labels, typos};
 use crate::api;
 use crate::client::{Client, encode, path};
+use crate::core::dns::stub::MAX_STUB_SERVERS;
 
 /// Far longer than an answer takes. It ends a deadlock, should a later Podman take the container's lock.
 const PODMAN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,6 +34,41 @@ struct PodmanContainer {
     labels: BTreeMap<String, String>,
     #[serde(default)]
     image: String,
+    /// The program's arguments in the container: the image's, or the end of `create_command`.
+    #[serde(default)]
+    command: Vec<String>,
+    /// Empty for the infra container of a pod.
+    #[serde(default, rename = "containerCreateCommand")]
+    create_command: Vec<String>,
+}
+
+impl PodmanContainer {
+    /// The values of an option of `podman run`. The specification leaves `--dns` and `--add-host` out.
+    fn option<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let line = self.create_command.strip_suffix(&self.command[..]).unwrap_or(&self.create_command);
+        let value = move |(at, word): (usize, &'a String)| match word.strip_prefix(name)? {
+            "" => line.get(at + 1).map(String::as_str),
+            rest => rest.strip_prefix('='),
+        };
+        line.iter().enumerate().filter_map(value).flat_map(|list| list.split(','))
+    }
+
+    /// Adds `--dns`, `host-gateway` and the container's service to a request.
+    fn add_options(&self, request: &mut api::AttachWithPolicy) -> anyhow::Result<()> {
+        let resolvers = self.option("--dns").filter_map(|text| text.parse::<IpAddr>().ok());
+        // The container asks these itself. From the daemon's namespace, they would be the host's.
+        request.resolvers = resolvers.filter(|ip| !ip.is_loopback()).take(MAX_STUB_SERVERS).collect();
+        request.host_gateway = self.option("--add-host").any(|host| host.ends_with(":host-gateway"));
+        let is_meant = |name: &str| name == "service" || typos::meant(name, &["service"]).is_some();
+        if let Some(key) =
+            self.labels.keys().find(|key| *key != SERVICE_LABEL && after_vxmesh(key).is_some_and(is_meant))
+        {
+            bail!(typos::sentence("label", key, SERVICE_LABEL));
+        }
+        let service = &mut request.endpoint.service;
+        *service = service.take().or_else(|| self.labels.get(SERVICE_LABEL).cloned());
+        Ok(())
+    }
 }
 
 /// The Podman that has started this plug-in.
@@ -49,7 +87,13 @@ pub(super) fn add(daemon: &Client, request: &mut api::AttachWithPolicy) -> anyho
         return Ok(());
     };
     let settings = EngineSettings::read(SettingSource::Label, pairs(&container.labels)).map_err(anyhow::Error::msg)?;
+    container.add_options(request)?;
     let network = &request.endpoint.network;
+    if container.labels.contains_key(SERVICE_LABEL)
+        && podman.image_labels(&container)?.get(SERVICE_LABEL) == container.labels.get(SERVICE_LABEL)
+    {
+        bail!("the container has the label {SERVICE_LABEL} from its image, which cannot join a service: take it out");
+    }
     if let Some(key) = podman.allowed_by_image(&container)?
         && !network_rules(daemon, network)?.is_empty()
     {
@@ -101,12 +145,19 @@ impl CallingPodman {
 
     /// See [`labels::allowed_by_image`].
     fn allowed_by_image(&self, container: &PodmanContainer) -> anyhow::Result<Option<String>> {
-        // A container of `--rootfs` has no image.
-        if container.image.is_empty() || !container.labels.keys().any(|key| labels::is_allow(key)) {
+        if !container.labels.keys().any(|key| labels::is_allow(key)) {
             return Ok(None);
         }
-        let image: Option<_> = self.ask(&["image", "inspect", "--format", "{{json .Labels}}", &container.image])?;
-        Ok(labels::allowed_by_image(&container.labels, &image.unwrap_or_default()).next().cloned())
+        Ok(labels::allowed_by_image(&container.labels, &self.image_labels(container)?).next().cloned())
+    }
+
+    fn image_labels(&self, container: &PodmanContainer) -> anyhow::Result<BTreeMap<String, String>> {
+        // A container of `--rootfs` has no image.
+        if container.image.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let labels: Option<_> = self.ask(&["image", "inspect", "--format", "{{json .Labels}}", &container.image])?;
+        Ok(labels.unwrap_or_default())
     }
 
     fn ask<T: DeserializeOwned>(&self, arguments: &[&str]) -> anyhow::Result<T> {
@@ -146,6 +197,24 @@ fn store_options<'a>(arguments: impl Iterator<Item = &'a str>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_containers_own_arguments_are_no_options() {
+        let words = |line: &str| line.split(' ').map(str::to_owned).collect();
+        let request = |options: &str, command: &str, label: &str| {
+            let (labels, image) = ([(label.to_owned(), "shop".to_owned())].into(), String::new());
+            let create_command = words(&format!("podman run {options} busybox {command}"));
+            let mut request = api::AttachWithPolicy::default();
+            let container = PodmanContainer { labels, image, command: words(command), create_command };
+            container.add_options(&mut request).map(|()| request)
+        };
+        let options = "--dns 192.0.2.1 --dns-search a --dns=127.0.0.1,192.0.2.2 --add-host h:host-gateway";
+        let given = request(options, "web", SERVICE_LABEL).unwrap();
+        assert_eq!(given.resolvers, [1, 2].map(|n| IpAddr::from([192, 0, 2, n])));
+        assert!(given.host_gateway && given.endpoint.service.as_deref() == Some("shop"));
+        assert_eq!(request("-d", &format!("web {options}"), "vxmesh.team").unwrap(), api::AttachWithPolicy::default());
+        assert!(request("-d", "web", "vxmesh.servce").unwrap_err().to_string().contains(SERVICE_LABEL));
+    }
 
     #[test]
     fn only_podmans_own_options_choose_the_database() {

@@ -18,6 +18,9 @@ const SETTING_KEYS: [&str; 7] = ["allow-ingress", "deny-ingress", "rate-out", "r
 const SETTING_SYNONYMS: [(&str, &str); 5] =
     [("bandwidth", "rate"), ("limit", "rate"), ("block", "deny"), ("egress", "allow"), ("policy", "allow")];
 
+/// The label that makes a Podman container a backend of a service.
+pub(super) const SERVICE_LABEL: &str = "vxmesh.service";
+
 /// Where settings stand, among the keys of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SettingSource {
@@ -60,7 +63,7 @@ impl SettingSource {
 }
 
 /// `allow` of `vxmesh.allow`, `vxmsh-allow`, `io.vxmesh.allow` and `vxmesh.io/allow`.
-fn after_vxmesh(key: &str) -> Option<&str> {
+pub(super) fn after_vxmesh(key: &str) -> Option<&str> {
     let mut rest = key;
     // Further back, the word is the name of something else, such as a router of Traefik.
     for _ in 0..2 {

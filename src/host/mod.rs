@@ -41,6 +41,7 @@ pub mod config;
 pub mod descriptors;
 pub mod dns;
 pub mod doctor;
+pub(crate) mod engine_ports;
 pub mod error;
 pub(crate) mod fd_store;
 pub mod flows;

@@ -22,7 +22,7 @@ networks:
 ";
 
 /// A resolver outside the cluster, for queries without EDNS. It knows one name.
-const RESOLVER: &str = r#"
+pub(crate) const RESOLVER: &str = r#"
 import socket, sys
 server = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 server.bind((sys.argv[1], 53))
@@ -175,6 +175,7 @@ fn in_a_swarm_the_firewall_the_host_and_the_socket_are_as_users_expect() {
     host.run(&format!("{create} --name tool {named} --mount {SOCKET_MOUNT} busybox {first}"));
 
     only_the_container_that_names_the_host_reaches_it(host);
+    the_hosts_resolver_and_dockers_own_ports_are_open(host);
     rules_in_docker_user_are_named(&underlay, host);
     a_mounted_socket_is_the_contexts_and_outlives_the_daemon(host);
 }
@@ -189,6 +190,22 @@ fn only_the_container_that_names_the_host_reaches_it(host: &Host) {
         host.run(&format!("vxmesh explain $(docker ps --format '{{{{.Names}}}}' | grep tool) {gateway}:5432 || true"))
             .contains("open to containers")
     );
+}
+
+fn the_hosts_resolver_and_dockers_own_ports_are_open(host: &Host) {
+    let (address, app) = (host.address(), "docker exec $(docker ps --quiet --filter name=app)");
+    host.run(&format!("python3 -c '{RESOLVER}' {address} >/dev/null 2>&1 &"));
+    host.run(&format!("docker run --detach --name box --network blue --dns {address} busybox web"));
+    wait_until("an outside name is found", || dig(host, "+noedns www.example.org") == ["192.0.2.80"]);
+    let ask = format!("{app} nslookup -type=a www.example.org {address} | grep 192.0.2.80");
+    assert!(!host.try_run(&ask.replace("nslookup", "timeout 1 nslookup")).status.success());
+    host.run(&format!("echo nameserver {address} >/etc/resolv.conf"));
+    eventually(host, &ask);
+
+    host.run("docker run --detach --name db --hostname db --publish 5433:80 busybox web");
+    eventually(host, &format!("{app} get {address} 5433 | grep ^db"));
+    host.run("docker rm --force db box");
+    eventually(host, &format!("{app} nc -w 30 {address} 5433 2>&1 | grep 'No route to host'"));
 }
 
 fn rules_in_docker_user_are_named(underlay: &Underlay, host: &Host) {

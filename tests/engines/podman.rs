@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use crate::beside_docker::RESOLVER;
+use crate::swarm::eventually;
 use support::engines::{self, Host, Underlay, wait_until};
 
 /// `tests/install` puts a newer Podman here.
@@ -126,7 +128,7 @@ fn podman_hears_why_it_gets_no_network_and_containers_outlive_the_daemon() {
 
 #[test]
 fn an_installation_repairs_a_network_and_takes_none_of_others() {
-    need!(can_run_newer());
+    need!(can_run_newer().and(support::tool("python3")));
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
     prepare_newer(&host);
@@ -151,4 +153,19 @@ fn an_installation_repairs_a_network_and_takes_none_of_others() {
     host.run("podman network create other");
     let refused = host.try_run("vxmesh install podman other");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("with the driver bridge"));
+    options_of_a_container_work_or_are_refused(&host);
+}
+
+fn options_of_a_container_work_or_are_refused(host: &Host) {
+    host.run(&format!("python3 -c '{RESOLVER}' {} >/dev/null 2>&1 &", host.address()));
+    host.run("mkdir /run/www; busybox httpd -p 5432 -h /run/www; vxmesh service create shop --network web");
+    let options = format!("--dns {} --add-host home:host-gateway --label vxmesh.service=shop", host.address());
+    run(host, &format!("-d --name tool --hostname tool {options} busybox web"));
+    host.run("podman run --cgroup-parent /$CGROUP -d --name plain --network web:service=shop busybox web");
+    eventually(host, "podman exec tool nslookup -type=a www.example.org | grep 192.0.2.80");
+    eventually(host, "podman exec tool nc -w 30 home 5432");
+    host.run("vxmesh service ls | grep ' shop  *2/2 '");
+    let explained = host.run("vxmesh explain plain host.containers.internal:5432 2>&1 || true");
+    assert!(explained.contains("by /etc/hosts") && explained.contains("closed to containers"), "{explained}");
+    host.refuses("podman run --cgroup-parent /$CGROUP --network web --label vxmesh.service=none busybox true", "none");
 }

@@ -99,6 +99,43 @@ fn sixty_calls_reach_all_nine_backends() {
 }
 
 #[test]
+fn with_prefer_local_calls_stay_on_their_host_while_its_backend_takes_them() {
+    need!(root());
+    let shop = Shop::new(&format!("--prefer-local --publish {PORT}:{PORT}"));
+    let mut pages = shop.stock(1);
+    let clients = [0, 1, 2].map(|at| shop.client(at, "red"));
+    let reached = |from: &Netns, to: IpAddr| {
+        let answers = calls(from, to, 100);
+        assert!(answers.failures.is_empty(), "{answers:?}");
+        BTreeSet::from_iter(answers.by.into_keys())
+    };
+    for (at, host) in shop.hosts.iter().enumerate() {
+        wait_until("the port is open", || Call::new(&host.ns, host.vtep).is_ok());
+        let outside = &shop.hosts[(at + 1) % 3].ns;
+        for (from, to) in [(&clients[at], shop.v4), (&clients[at], shop.v6), (outside, host.vtep)] {
+            assert_eq!(reached(from, to), names(&pages[at..=at]), "{to}");
+        }
+    }
+
+    // The others take what the local backend refuses.
+    pages[2].close();
+    assert_eq!(reached(&clients[2], shop.v4), names(&pages[..2]));
+    pages[2].open();
+
+    let loads = [Load::start(&clients[0], shop.v4), Load::start(&shop.hosts[1].ns, shop.hosts[0].vtep)];
+    wait_until("calls are under way", || loads.iter().all(|load| load.made() > 5));
+    shop.hosts[0].ok(&format!("detach {}", pages[0].name()));
+    wait_until("calls go elsewhere", || loads.iter().all(|load| load.so_far().by.len() > 1));
+    for answers in loads.map(Load::stop) {
+        assert!(answers.failures.is_empty(), "{answers:?}");
+    }
+
+    assert!(shop.hosts[2].ok("export").contains("prefer-local = true"));
+    shop.hosts[2].ok("service update shop --prefer-local=false");
+    wait_until("the second host follows", || reached(&clients[1], shop.v4) == names(&pages[1..]));
+}
+
+#[test]
 fn datagrams_pass_also_in_fragments() {
     need!(root());
     let shop = Shop::new("");

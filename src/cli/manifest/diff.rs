@@ -14,7 +14,7 @@ use crate::core::tables::listed;
 
 /// The keys that `--prune` resets, if the file lacks them.
 const PRUNED_KEYS: &[&str] =
-    &["labels", "endpoint-mode", "scheduler", "affinity", "health", "drain", "aliases", "publish"];
+    &["labels", "endpoint-mode", "scheduler", "affinity", "health", "drain", "prefer-local", "aliases", "publish"];
 
 /// The result of `vxmesh apply`.
 #[derive(Debug, Serialize)]

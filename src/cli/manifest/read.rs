@@ -22,7 +22,7 @@ const SECTIONS: &[&str] = &["networks", "services", "rules"];
 const NETWORK_KEYS: &[&str] =
     &["subnets", "gateways", "ip-range", "vni", "mtu", "internal", "encrypted", "multicast", "labels"];
 const SERVICE_KEYS: &[&str] =
-    &["networks", "endpoint-mode", "scheduler", "affinity", "health", "drain", "aliases", "publish"];
+    &["networks", "endpoint-mode", "scheduler", "affinity", "health", "drain", "prefer-local", "aliases", "publish"];
 
 const RULE_KEYS: &[&str] = &["subject", "allow", "deny", "ingress", "dry-run"];
 
@@ -241,6 +241,7 @@ fn set_service(spec: &mut ServiceSpec, key: &str, value: &TomlValue<'_>) -> Resu
         }
         "health" => spec.health = Some(one(value, or_none(health))?.0),
         "drain" => spec.drain = Some(one(value, seconds)?),
+        "prefer-local" => spec.prefer_local = Some(one(value, boolean)?),
         "aliases" => spec.aliases = Some(list(value, text)?),
         "publish" => {
             let ports = PublishSpec::all(list(value, ports)?).map_err(|e| e.to_string())?;

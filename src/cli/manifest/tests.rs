@@ -31,6 +31,7 @@ scheduler = "least-conn"
 affinity = "client-ip:60"
 health = "http:8080/ready,interval=1m30s,timeout=500ms,retries=1"
 drain = 30
+prefer-local = true
 aliases = ["store"]
 publish = [
   "80",

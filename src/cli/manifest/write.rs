@@ -43,7 +43,7 @@ pub(super) fn network(spec: &NetworkSpec) -> TomlFields {
 }
 
 pub(super) fn service(spec: &ServiceSpec) -> TomlFields {
-    let ServiceSpec { networks, mode, scheduler, affinity, health, drain, aliases, published, .. } = spec;
+    let ServiceSpec { networks, mode, scheduler, affinity, health, drain, prefer_local, aliases, published, .. } = spec;
     let none = || quoted("none");
     given([
         ("networks", Some(list(networks))),
@@ -52,6 +52,7 @@ pub(super) fn service(spec: &ServiceSpec) -> TomlFields {
         ("affinity", affinity.map(|time| time.map_or_else(none, |seconds| quoted(format!("client-ip:{seconds}"))))),
         ("health", health.as_ref().map(|health| health.as_ref().map_or_else(none, health_value))),
         ("drain", drain.map(|seconds| seconds.to_string())),
+        ("prefer-local", prefer_local.map(|yes| yes.to_string())),
         ("aliases", aliases.as_ref().map(list)),
         ("publish", published.as_ref().map(|ranges| list(ranges.iter().map(publish)))),
     ])

@@ -106,6 +106,8 @@ pub struct PendingDnsQuery<C> {
     /// The resolvers that were tried, once for each attempt. After an error response, a resolver is listed twice,
     /// and is not tried again.
     tried: Vec<SocketAddr>,
+    /// The client's own resolvers. If there are any, no others are asked.
+    own: Vec<SocketAddr>,
     id: u16,
     /// The first error from a resolver. The client gets it if there is no better answer.
     first_error: Option<Vec<u8>>,
@@ -176,7 +178,7 @@ impl<C: Clone + Ord> DnsForwarder<C> {
         self.in_flight += 1;
         self.waiting.insert(client.clone(), of_client + 1);
         let (tried, end) = (Vec::new(), now + UPSTREAM_TOTAL_TIMEOUT);
-        Ok(PendingDnsQuery { client, message, head, end, tried, id: 0, first_error: None })
+        Ok(PendingDnsQuery { client, message, head, end, tried, own: Vec::new(), id: 0, first_error: None })
     }
 
     /// Ends a query, and frees its slot.
@@ -194,7 +196,19 @@ impl<C: Clone + Ord> DnsForwarder<C> {
     /// or no time is left: then the client gets [`PendingDnsQuery::give_up`].
     pub fn next(&mut self, now: Now, query: &mut PendingDnsQuery<C>, id: u16) -> Option<UpstreamAttempt> {
         let left = query.end.checked_sub(now).filter(|left| !left.is_zero())?;
-        let asked = |u: &UpstreamResolver<C>| query.tried.iter().filter(|a| **a == u.address).count();
+        let upstream = match query.own.iter().min_by_key(|own| query.attempts_at(**own)) {
+            Some(own) => Some(*own).filter(|own| query.attempts_at(*own) < ATTEMPTS_PER_UPSTREAM)?,
+            None => self.choose(now, query)?,
+        };
+        query.tried.push(upstream);
+        query.id = id;
+        let mut message = query.message.clone();
+        message[..2].copy_from_slice(&id.to_be_bytes());
+        Some(UpstreamAttempt { upstream, message, deadline: now + UPSTREAM_ATTEMPT_TIMEOUT.min(left) })
+    }
+
+    fn choose(&mut self, now: Now, query: &PendingDnsQuery<C>) -> Option<SocketAddr> {
+        let asked = |u: &UpstreamResolver<C>| query.attempts_at(u.address);
         let rests = |u: &UpstreamResolver<C>| u.for_one.get(&query.client).is_some_and(|r| r.in_backoff(now));
         let fit = self.upstreams.iter_mut().filter(|u| asked(u) < ATTEMPTS_PER_UPSTREAM && !rests(u));
         // Of the resolvers that were tried least, the first that is not in backoff.
@@ -203,15 +217,7 @@ impl<C: Clone + Ord> DnsForwarder<C> {
         if let Some(record) = upstream.for_one.get_mut(&query.client) {
             record.tried(now);
         }
-        query.tried.push(upstream.address);
-        query.id = id;
-        let mut message = query.message.clone();
-        message[..2].copy_from_slice(&id.to_be_bytes());
-        Some(UpstreamAttempt {
-            upstream: upstream.address,
-            message,
-            deadline: now + UPSTREAM_ATTEMPT_TIMEOUT.min(left),
-        })
+        Some(upstream.address)
     }
 
     /// Checks a message from the resolver that was asked last.
@@ -281,6 +287,15 @@ impl<C: Clone + Ord> Default for DnsForwarder<C> {
 impl<C> PendingDnsQuery<C> {
     pub fn client(&self) -> &C {
         &self.client
+    }
+
+    /// Lets the query go to these resolvers only, unless there are none.
+    pub fn with_resolvers(self, own: Vec<SocketAddr>) -> PendingDnsQuery<C> {
+        PendingDnsQuery { own, ..self }
+    }
+
+    fn attempts_at(&self, resolver: SocketAddr) -> usize {
+        self.tried.iter().filter(|tried| **tried == resolver).count()
     }
 
     /// The query, with the client's id.

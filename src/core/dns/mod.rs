@@ -23,8 +23,7 @@
 //! 11. At a gateway, from a process of the host: REFUSED.
 //! 12. Anything else is forwarded, unless the client's rules refuse the name: see `gate`.
 //!
-//! In Docker's containers, Swarm's names are left to Docker's resolver, except those with `all.` and those of the
-//! ingress network: see `ZoneRole`.
+//! In Docker's containers, Docker's resolver gets those of Swarm's names that have no address here: see `ZoneRole`.
 //!
 //! The work for each query is bounded: a query has a few kilobytes and one name, and an
 //! answer has at most as many records as fit.
@@ -119,7 +118,6 @@ pub fn nxdomain_after_refusal(message: &[u8], answer: &[u8]) -> Option<Vec<u8>> 
 /// Looks up a name. `None` if the cluster does not own it.
 fn lookup<'a>(view: &'a DnsView, name: &Name, kind: RecordType) -> Option<DnsLookup<'a>> {
     match ReverseName::read(name) {
-        Some(reverse) if reverse.address().is_some_and(|ip| view.defers_pointer(ip)) => return None,
         Some(reverse) if view.owns_reverse_zone(&reverse.net) => return Some(pointer(view, &reverse, kind)),
         Some(_) => return None,
         None => {}

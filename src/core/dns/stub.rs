@@ -6,7 +6,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::{Name, RecordType};
 
 /// MAXNS of glibc and musl.
-const MAX_STUB_SERVERS: usize = 3;
+pub const MAX_STUB_SERVERS: usize = 3;
 const MAX_SEARCH_DOMAINS: usize = 32;
 /// Enough for the addresses of all backends that an explanation tries, without a second query over TCP.
 pub const STUB_PAYLOAD_LEN: u16 = 8192;

@@ -25,6 +25,8 @@ pub struct ZoneService<'a> {
     pub vips: Option<Vec<IpAddr>>,
     /// The endpoints that take new flows.
     pub tasks: Vec<ZoneTask<'a>>,
+    /// Those of `tasks` that the names have instead, if there are any and no virtual IPs.
+    pub preferred: Vec<ZoneTask<'a>>,
     /// The endpoints whose containers run, healthy or not.
     pub running: Vec<ZoneTask<'a>>,
     pub ports: Vec<(u16, Protocol)>,
@@ -46,7 +48,7 @@ pub struct ZoneTask<'a> {
 pub(crate) enum ZoneRole {
     /// vxmesh.
     Own,
-    /// Docker's resolver in Docker's containers, where vxmesh only adds `all.NAME`. Otherwise vxmesh.
+    /// vxmesh. In Docker's containers, Docker's resolver gets the names for which vxmesh has no address.
     Swarm,
     /// Nobody. Docker's resolver would, so it is never asked for these names.
     Ingress,
@@ -157,6 +159,15 @@ impl DnsZone {
         }
     }
 
+    /// As [`DnsZone::find`], if the name has addresses. A task's hostname is often its service's alias, but the task
+    /// must get no clients before it is healthy.
+    fn find_addresses(&self, name: &str) -> Option<FoundName<'_>> {
+        match self.names.get(name) {
+            Some(services) => (!services.addresses.is_empty()).then_some((&**services, &[][..])),
+            None => Some((&NO_SERVICE, self.endpoints.addresses_of(name)?)),
+        }
+    }
+
     fn name_of(&self, ip: IpAddr) -> Option<String> {
         let endpoint = self.endpoints.name_of(ip).map(|name| format!("{name}.{}", self.network));
         endpoint.or_else(|| self.pointers.get(&ip).cloned())
@@ -200,7 +211,7 @@ pub struct DnsView {
     place: DnsClientKind,
     /// The search domain that is tried first for names without a dot.
     domain: Option<String>,
-    /// Whether the names of Swarm's networks are left to Docker's resolver.
+    /// Whether Docker's resolver may know more of Swarm's networks.
     defers_to_swarm: bool,
 }
 
@@ -249,7 +260,9 @@ impl DnsView {
     }
 
     /// The view of a container whose engine has a resolver. After REFUSED, the caller asks that one.
-    pub fn of_engine(self) -> DnsView {
+    pub fn of_engine(mut self) -> DnsView {
+        // As in Docker's resolver, which asks a container's internal networks last.
+        self.zones.order_by_key(|zone| (zone.role == ZoneRole::Swarm).then_some(zone.internal));
         DnsView { place: DnsClientKind::Engine, defers_to_swarm: true, ..self }
     }
 
@@ -308,11 +321,15 @@ impl DnsView {
         })
     }
 
-    fn find_exact(&self, name: &str) -> Option<FoundName<'_>> {
+    fn find_exact<'a>(&'a self, name: &str) -> Option<FoundName<'a>> {
         // For a name that the ingress network has too, Docker's resolver may give the address there.
         let answers_all = self.is_on_ingress(name);
-        let answers = |zone: &&Arc<DnsZone>| zone.role != ZoneRole::Ingress && (answers_all || !self.defers(zone));
-        let first = |name: &str| self.zones.iter().filter(answers).find_map(|zone| zone.find(name));
+        let zones = || self.zones.iter().filter(|zone| zone.role != ZoneRole::Ingress);
+        let find = |zone: &'a DnsZone, name: &str| match self.defers(zone) && !answers_all {
+            true => zone.find_addresses(name),
+            false => zone.find(name),
+        };
+        let first = |name: &str| zones().find_map(|zone| find(zone, name));
         let plain = first(name);
         if plain.is_none_or(|(services, _)| !services.exclusive)
             && let Some(domain) = self.domain.as_ref().filter(|_| !name.contains('.'))
@@ -320,18 +337,13 @@ impl DnsView {
         {
             return Some(near);
         }
-        let mut zones = self.zones.iter().filter(answers);
-        plain.or_else(|| zones.find_map(|zone| zone.find(inside(name, &zone.name)?)))
+        plain.or_else(|| zones().find_map(|zone| find(zone, inside(name, &zone.name)?)))
     }
 
-    /// Whether Docker's resolver answers for a zone.
+    /// Whether Docker's resolver gets the names that have no address in a zone. It is not asked first: its gossip
+    /// passes no NAT and forgets containers, and it sends the names that it lacks upstream.
     fn defers(&self, zone: &DnsZone) -> bool {
         self.defers_to_swarm && zone.role == ZoneRole::Swarm
-    }
-
-    /// Whether Docker's resolver answers the reverse query for an address.
-    pub(super) fn defers_pointer(&self, ip: IpAddr) -> bool {
-        self.zones.iter().any(|zone| self.defers(zone) && zone.name_of(ip).is_some())
     }
 
     fn is_on_ingress(&self, name: &str) -> bool {
@@ -387,11 +399,14 @@ fn join_names(mut all: Vec<(&String, &Arc<NameRecords>)>) -> BTreeMap<String, Ar
 fn offers(network: &str, service: &ZoneService<'_>) -> [Arc<SrvSet>; 3] {
     let ports = || service.ports.clone();
     let target = |name: &str, weight, addresses| SrvTarget { name: format!("{name}.{network}"), weight, addresses };
-    let [tasks, running] = [&service.tasks, &service.running].map(|tasks| {
+    let set = |tasks: &Vec<ZoneTask<'_>>| {
         let targets = tasks.iter().map(|t| target(t.name, t.weight, t.addresses.to_vec()));
         Arc::new(SrvSet { ports: ports(), targets: targets.collect() })
-    });
-    let Some(vips) = &service.vips else { return [tasks.clone(), tasks, running] };
+    };
+    let [tasks, running] = [&service.tasks, &service.running].map(set);
+    let Some(vips) = &service.vips else {
+        return [if service.preferred.is_empty() { tasks.clone() } else { set(&service.preferred) }, tasks, running];
+    };
     // A virtual IP without a backend of its family is left out. Clients would only wait for an
     // answer.
     let served = |ip: &&IpAddr| {

@@ -79,6 +79,7 @@ fn service_spec(tables: &Tables, service: &ServiceRecord) -> ServiceSpec {
         affinity: service.affinity.map(Some),
         health: service.health.clone().map(Some),
         drain: unless(service.drain, default.drain),
+        prefer_local: unless(service.prefer_local, false),
         aliases: unless(aliases, Vec::new()),
         published: unless(PortRange::join(ports), Vec::new()),
     }

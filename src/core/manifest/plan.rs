@@ -127,7 +127,7 @@ impl ManifestPlan {
                     None
                 }
                 ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => level(),
-                ManifestStep::CreateService(new) => ports(&new.name),
+                ManifestStep::CreateService(new) => ports(&new.service.name),
                 ManifestStep::UpdateService(id, _) => host.tables.get_service(id).and_then(|old| ports(&old.name)),
                 ManifestStep::RemoveNetwork(id) => host.machine.hidden_endpoints(now, id).next().map(|(node, e)| {
                     let node = host.machine.name_of(&node);

@@ -60,8 +60,11 @@ impl RangeForecast {
                 Ok(claims)
             }
             ManifestStep::UpdateNetwork(_, update) => subnets(&update.subnets_add),
-            ManifestStep::CreateService(new) if new.mode == Mode::Vip => self.vips(host, now, named(&new.networks)),
-            ManifestStep::UpdateService(id, update) => {
+            ManifestStep::CreateService(new) if new.service.mode == Mode::Vip => {
+                self.vips(host, now, named(&new.service.networks))
+            }
+            ManifestStep::UpdateService(id, details) => {
+                let update = &details.update;
                 let old = host.tables.get_service(id).filter(|old| update.mode.unwrap_or(old.mode) == Mode::Vip);
                 let Some(old) = old else { return Ok(Vec::new()) };
                 let stays = |network: &&Id| !update.networks_rm.contains(&network.to_string());

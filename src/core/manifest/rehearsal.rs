@@ -52,14 +52,14 @@ impl<'a> Rehearsal<'a> {
             ManifestStep::UpdateNetwork(id, update) => host.update_network(now, id, update, routes).map(drop),
             ManifestStep::RemoveNetwork(id) => Ok(host.remove_network(now, id).map(drop)?),
             ManifestStep::CreateService(new) => {
-                let networks = network_ids(&host.tables, &new.networks)?;
+                let networks = network_ids(&host.tables, &new.service.networks)?;
                 let created = humantime::format_rfc3339_seconds(created).to_string();
                 host.create_service(now, &new.clone().record(Id(seed), created, networks)).map(drop)
             }
-            ManifestStep::UpdateService(id, update) => {
-                let add = network_ids(&host.tables, &update.networks_add)?;
-                let rm = network_ids(&host.tables, &update.networks_rm)?;
-                host.update_service(now, id, &ServiceNetworkChange { add, rm }, update).map(drop)
+            ManifestStep::UpdateService(id, details) => {
+                let add = network_ids(&host.tables, &details.update.networks_add)?;
+                let rm = network_ids(&host.tables, &details.update.networks_rm)?;
+                host.update_service_details(now, id, &ServiceNetworkChange { add, rm }, details).map(drop)
             }
             ManifestStep::RemoveService(id) => Ok(host.remove_service(now, id)?),
             ManifestStep::ChangeRules(changes) => Ok(change_rules(host, now, changes)?),

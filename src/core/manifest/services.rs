@@ -6,10 +6,10 @@ use super::networks;
 use super::spec::{Manifest, ServiceSpec};
 use super::step::ManifestStep;
 use crate::core::compact::CollectBTree;
-use crate::core::node::{ServiceUpdate, Target};
+use crate::core::node::{ServiceUpdate, ServiceUpdateDetails, Target};
 use crate::core::tables::{
-    AUTO_PORT_RANGE, AddressAllocator, Id, PortRange, Protocol, Published, Refusal, ServiceCreate, ServiceRecord,
-    Tables,
+    AUTO_PORT_RANGE, AddressAllocator, Id, PortRange, Protocol, Published, Refusal, ServiceCreate,
+    ServiceCreateDetails, ServiceRecord, Tables,
 };
 
 /// A service as it is, and as it should be.
@@ -68,6 +68,7 @@ impl ServiceChange {
             affinity: spec.affinity.unwrap_or(base.affinity),
             health: spec.health.clone().unwrap_or(base.health),
             drain: spec.drain.unwrap_or(base.drain),
+            prefer_local: spec.prefer_local.unwrap_or(base.prefer_local),
             aliases,
             published: published.unwrap_or(base.published),
             ..base
@@ -79,7 +80,7 @@ impl ServiceChange {
     pub(super) fn step(&self, tables: &Tables) -> Option<ManifestStep> {
         let Some(old) = &self.old else {
             let new = self.new.clone();
-            return Some(ManifestStep::CreateService(ServiceCreate {
+            let service = ServiceCreate {
                 name: new.name,
                 networks: network_names(tables, &new.networks),
                 mode: new.mode,
@@ -89,7 +90,8 @@ impl ServiceChange {
                 drain: Some(new.drain),
                 aliases: new.aliases,
                 published: new.published,
-            }));
+            };
+            return Some(ManifestStep::CreateService(ServiceCreateDetails { service, prefer_local: new.prefer_local }));
         };
         update(tables, old, &self.new)
     }
@@ -145,7 +147,8 @@ fn update(tables: &Tables, old: &ServiceRecord, new: &ServiceRecord) -> Option<M
         published_rm: closed.iter().map(|&(target, protocol)| Target { target, protocol }).collect(),
         weights: BTreeMap::new(),
     };
-    (update != ServiceUpdate::default()).then_some(ManifestStep::UpdateService(old.id, update))
+    let update = ServiceUpdateDetails { update, prefer_local: changed(&old.prefer_local, &new.prefer_local) };
+    (update != ServiceUpdateDetails::default()).then_some(ManifestStep::UpdateService(old.id, update))
 }
 
 fn changed<T: Clone + PartialEq>(old: &T, new: &T) -> Option<T> {

@@ -86,6 +86,9 @@ pub struct ServiceSpec {
     /// How long a detach waits for running flows to end, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<u32>,
+    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefer_local: Option<bool>,
     /// All further names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aliases: Option<Vec<String>>,

@@ -1,9 +1,9 @@
 //! One command of a manifest.
 
 use super::rule_rounds::SubjectChange;
-use crate::core::node::{NetworkUpdate, ServiceUpdate};
+use crate::core::node::{NetworkUpdate, ServiceUpdateDetails};
 use crate::core::policy::RuleSpec;
-use crate::core::tables::{Id, NewNetwork, ServiceCreate};
+use crate::core::tables::{Id, NewNetwork, ServiceCreateDetails};
 
 /// An ordinary command. Only objects that exist already are named by their ids: a rehearsal makes other ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,8 +12,8 @@ pub enum ManifestStep {
     CreateNetwork(NewNetwork, Vec<RuleSpec>),
     UpdateNetwork(Id, NetworkUpdate),
     RemoveNetwork(Id),
-    CreateService(ServiceCreate),
-    UpdateService(Id, ServiceUpdate),
+    CreateService(ServiceCreateDetails),
+    UpdateService(Id, ServiceUpdateDetails),
     RemoveService(Id),
     /// As one transaction.
     ChangeRules(Vec<SubjectChange>),

@@ -1,5 +1,6 @@
 //! The local side of an endpoint: its network namespace, interface and TAP mode.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -78,9 +79,12 @@ pub struct Attachment {
     /// Whether the engine's own bridge has the container's default route, for IPv4 only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub engine_bridge: bool,
-    /// Whether the container may reach this host's addresses, because its user has named Docker's `host-gateway`.
+    /// Whether the container may reach this host's addresses, because its user has named `host-gateway`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_gateway: bool,
+    /// The resolvers of the engine's `--dns`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resolvers: Vec<IpAddr>,
     /// The container's bandwidth limits.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub rate: Bandwidth,

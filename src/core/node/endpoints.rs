@@ -202,9 +202,9 @@ impl NodeState {
         if !service.is_on(network) {
             let network = &self.tables.network(&network.to_string())?.name;
             return Err(Refusal::Conflict(format!(
-                "service {0} is not on network {network}: take it there with `vxmesh service update \
-                 --network-add {network} {0}`",
-                service.name
+                "service {} is not on network {network}: take it there with {}",
+                service.name,
+                service.command_to_join(network)
             )));
         }
         let standing = service.initial_health();

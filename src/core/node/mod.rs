@@ -13,6 +13,7 @@
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
 //! | `availability` | drained nodes |
+//! | `swarms` | which swarm of Docker has a network, and which nodes manage it |
 //! | `scratch` | a copy of the records, on which commands are tried |
 //! | `departure` | leaving the cluster |
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
@@ -52,6 +53,7 @@ mod rules;
 mod scratch;
 mod service_edits;
 mod services;
+mod swarms;
 #[cfg(test)]
 mod tests;
 mod undo;
@@ -71,12 +73,13 @@ pub use self::rule_follower::{DepartedEndpoint, OwnRuleChange};
 pub use self::rule_notes::RulesSnapshot;
 pub(crate) use self::scratch::RecordsCopy;
 pub(in crate::core) use self::services::given;
-pub use self::services::{ServiceNetworkChange, ServiceUpdate, Target};
+pub use self::services::{ServiceNetworkChange, ServiceUpdate, ServiceUpdateDetails, Target};
 use super::Now;
 pub use super::cluster::allocate::{IpamError, IpamResult};
 use super::cluster::entry::{EntryKey, NodeId};
 use super::cluster::replica::ReplacedEntries;
 use super::cluster::state::ClusterState;
+use super::release::Release;
 use super::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Tables};
 pub use super::tables::{Origin, Sandbox};
 pub use crate::core::tap_kind::TapKind;
@@ -176,6 +179,13 @@ impl NodeState {
     /// An endpoint's node; `None` for a local endpoint.
     pub fn other_node_of(&self, endpoint: &EndpointRecord) -> Option<NodeId> {
         self.remote_nodes.get(&endpoint.id).copied().filter(|_| endpoint.holder != EndpointLocation::Here)
+    }
+
+    /// The names of the members that run a version before `release`.
+    pub fn members_before(&self, release: Release) -> Vec<String> {
+        let replica = self.machine.replica();
+        let nodes = replica.members().filter_map(|id| replica.node(&id));
+        nodes.filter(|node| Release::of(&node.program) < release).map(|node| node.name.clone()).collect()
     }
 
     /// Fails if the cluster has removed this host.

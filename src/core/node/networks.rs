@@ -137,6 +137,7 @@ impl NodeState {
     /// Checks that a network has no endpoints. Hidden endpoints count too, because they may come
     /// back.
     fn check_unused(&self, now: Now, network: &NetworkRecord) -> Result<(), Refusal> {
+        self.check_no_swarm_has("network", &network.name, self.swarm_of_network(&network.id).as_ref())?;
         self.tables.check_unused(network)?;
         let mut hidden = self.machine.hidden_endpoints(now, &network.id);
         let Some((node, endpoint)) = hidden.next() else { return Ok(()) };

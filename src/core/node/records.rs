@@ -27,7 +27,9 @@ pub(super) fn subject(key: EntryKey) -> EntryKey {
         (AllowedAddresses::KIND | OverflowPorts::KIND | EndpointLabels::KIND, Some(node), Realm::Network(network)) => {
             EntryKey::Endpoint(node, network, id)
         }
-        (OverflowPorts::KIND | EngineServiceState::KIND, None, Realm::Cluster) => EntryKey::Service(id),
+        (OverflowPorts::KIND | EngineServiceState::KIND | PreferLocal::KIND, None, Realm::Cluster) => {
+            EntryKey::Service(id)
+        }
         _ => key,
     }
 }
@@ -90,6 +92,7 @@ pub(super) fn service(machine: &ClusterState, id: Id) -> Option<ServiceRecord> {
         published: body.published.iter().cloned().chain(further).collect(),
         networks: body.networks.clone(),
         weights: body.weights.clone(),
+        prefer_local: machine.addition::<PreferLocal>(None, Realm::Cluster, id).is_some(),
         engine: machine.addition::<EngineServiceState>(None, Realm::Cluster, id).unwrap_or_default().bounded(),
     };
     Some(service_edits::merge(machine, service))
@@ -118,6 +121,15 @@ fn write_service_entries(machine: &mut ClusterState, now: Now, id: Id, service: 
     machine.write_addition(now, (None, Realm::Cluster, id), further);
     let engine = service.map(|s| s.engine.clone()).filter(|engine| *engine != EngineServiceState::default());
     machine.write_addition(now, (None, Realm::Cluster, id), engine);
+    machine.write_addition(now, (None, Realm::Cluster, id), service.filter(|s| s.prefer_local).map(|_| PreferLocal {}));
+}
+
+/// The extension has the service's id. It needs no edit: an update of other things leaves it alone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct PreferLocal {}
+
+impl ExtensionContent for PreferLocal {
+    const KIND: u16 = 42;
 }
 
 impl ExtensionContent for EngineServiceState {
@@ -208,7 +220,7 @@ pub(super) fn overflow_ports(machine: &ClusterState, owner: Option<NodeId>, real
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::cluster::extensions::body;
+    use crate::core::cluster::extensions::{body, read};
     use crate::core::tables::Protocol;
 
     #[test]
@@ -218,6 +230,9 @@ mod tests {
         let ports = OverflowPorts { ranges: vec![PortRange { first, count: 2000 }] };
         assert_eq!(body(&ports), EntryBody::Extension(vec![1, 1, 0xb0, 0xea, 1, 80, 1, 0, 0, 0xd0, 15]));
         let engine = EngineServiceState { is_dormant: true, stopping: [[7; 8]].into(), ..Default::default() };
-        assert_eq!(body(&engine), EntryBody::Extension(vec![1, 0, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7]));
+        let of_0_3 = [1, 0, 0, 1, 7, 7, 7, 7, 7, 7, 7, 7];
+        assert_eq!(read(&of_0_3), Some(engine.clone()));
+        let engine = EngineServiceState { swarm: "s".to_owned(), ..engine };
+        assert_eq!(body(&engine), EntryBody::Extension([&of_0_3[..], &[1, b's']].concat()));
     }
 }

@@ -134,9 +134,7 @@ impl NodeState {
 
     /// The names of members that were downgraded to a version without rules.
     pub fn members_without_rules(&self) -> Vec<String> {
-        let replica = self.machine.replica();
-        let nodes = replica.members().filter_map(|id| replica.node(&id));
-        nodes.filter(|node| Release::of(&node.program) < Release::WITH_POLICY).map(|node| node.name.clone()).collect()
+        self.members_before(Release::WITH_POLICY)
     }
 
     /// Writes what was staged for an endpoint. Call this first, so that its labels are sent before its own entry.

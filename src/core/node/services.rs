@@ -71,6 +71,44 @@ impl ServiceUpdate {
     }
 }
 
+/// A change of a service, with the settings that version 0.4 has added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ServiceUpdateDetails {
+    /// What daemons of all versions take.
+    #[serde(flatten)]
+    pub update: ServiceUpdate,
+    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefer_local: Option<bool>,
+}
+
+impl From<ServiceUpdate> for ServiceUpdateDetails {
+    fn from(update: ServiceUpdate) -> ServiceUpdateDetails {
+        ServiceUpdateDetails { update, prefer_local: None }
+    }
+}
+
+impl ServiceUpdateDetails {
+    /// The refusal for a service of Swarm, with the command that has a lasting effect.
+    fn refusal_for_swarm(&self, service: &str) -> Refusal {
+        let ServiceUpdate { scheduler, affinity, drain, .. } = &self.update;
+        let labels = [
+            scheduler.map(|scheduler| format!("scheduler={}", scheduler.name())),
+            affinity.map(|time| time.map_or("affinity=none".to_owned(), |time| format!("affinity=client-ip:{time}"))),
+            drain.map(|seconds| format!("drain={seconds}")),
+            self.prefer_local.map(|is_on| format!("prefer-local={is_on}")),
+        ];
+        let labels: String = labels.into_iter().flatten().map(|label| format!("--label-add vxmesh.{label} ")).collect();
+        Refusal::Conflict(format!(
+            "service {service} belongs to Docker's Swarm, which would undo the change: use `docker service update \
+             {labels}{service}` on a manager"
+        ))
+    }
+}
+
 /// Distinguishes `null` from a missing field.
 pub(in crate::core) fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Option<T>, D::Error> {
     T::deserialize(from).map(Some)
@@ -101,6 +139,7 @@ impl NodeState {
         check_list_lengths([("networks", service.networks.len()), ("aliases", service.aliases.len())])?;
         let mut service = service.clone();
         self.check_many_ports(&service.published)?;
+        self.check_prefer_local(service.prefer_local)?;
         self.tables.assign_ports(&service.id, &mut service.published)?;
         self.tables.check_service(&service)?;
         for network in &service.networks {
@@ -116,8 +155,24 @@ impl NodeState {
         networks: &ServiceNetworkChange,
         update: &ServiceUpdate,
     ) -> IpamResult<ServiceRecord> {
+        self.update_service_details(now, id, networks, &update.clone().into())
+    }
+
+    pub fn update_service_details(
+        &mut self,
+        now: Now,
+        id: &Id,
+        networks: &ServiceNetworkChange,
+        details: &ServiceUpdateDetails,
+    ) -> IpamResult<ServiceRecord> {
+        let ServiceUpdateDetails { update, prefer_local } = details;
         update.check_size()?;
         let mut service = self.tables.service(&id.to_string())?.clone();
+        if service.is_of_swarm() {
+            return Err(details.refusal_for_swarm(&service.name).into());
+        }
+        self.check_prefer_local(*prefer_local == Some(true))?;
+        service.prefer_local = prefer_local.unwrap_or(service.prefer_local);
         service.networks.retain(|id| !self.machine.replica().is_deleted(&EntryKey::Network(*id)));
         apply(self, &mut service, networks, update)?;
         self.check_many_ports(&service.published)?;
@@ -163,6 +218,11 @@ impl NodeState {
         self.check_not_removed()?;
         records::write_service(&mut self.machine, now, *id, None);
         Ok(())
+    }
+
+    /// Hosts of 0.2 and 0.3 only keep the setting, and go on balancing over all backends.
+    fn check_prefer_local(&self, is_on: bool) -> Result<(), Refusal> {
+        if is_on { self.machine.check_extension_support("--prefer-local").map_err(Refusal::Conflict) } else { Ok(()) }
     }
 
     /// Fails if there are too many published ports, or more than hosts of version 0.1 could read.

@@ -94,6 +94,7 @@ fn attachment(ifname: &str) -> Attachment {
         engine: false,
         engine_bridge: false,
         host_gateway: false,
+        resolvers: Vec::new(),
         rate: Default::default(),
         labels: Default::default(),
         origin: None,

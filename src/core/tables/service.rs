@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 pub use self::engine::EngineServiceState;
-pub use self::engine::MAX_NETWORK_ALIASES;
+pub use self::engine::{MAX_NETWORK_ALIASES, SWARM_SERVICE_ID_SUFFIX};
 use super::{Id, Published};
 use crate::core::balance::{BackendHealth, Scheduler};
 use crate::core::named;
@@ -40,6 +40,8 @@ pub struct ServiceRecord {
     /// Load-balancing weights that users have changed after the attach, by endpoint id. They override
     /// [`ServiceMembership::weight`].
     pub weights: BTreeMap<Id, u16>,
+    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    pub prefer_local: bool,
     /// Empty for vxmesh's own services.
     pub engine: EngineServiceState,
 }
@@ -75,6 +77,49 @@ pub struct ServiceCreate {
     pub published: Vec<Published>,
 }
 
+/// A service to create, with the settings that version 0.4 has added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ServiceCreateDetails {
+    /// What daemons of all versions take.
+    #[serde(flatten)]
+    pub service: ServiceCreate,
+    /// Whether each host gives new flows to its own backends, while one of them is ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub prefer_local: bool,
+}
+
+impl From<ServiceCreate> for ServiceCreateDetails {
+    fn from(service: ServiceCreate) -> ServiceCreateDetails {
+        ServiceCreateDetails { service, prefer_local: false }
+    }
+}
+
+impl ServiceCreateDetails {
+    /// As [`ServiceCreate::record`].
+    #[doc(hidden)]
+    pub fn record(self, id: Id, created: String, networks: Vec<Id>) -> ServiceRecord {
+        ServiceRecord { prefer_local: self.prefer_local, ..self.service.record(id, created, networks) }
+    }
+}
+
+/// The default timeout of session affinity, in seconds.
+const DEFAULT_AFFINITY_SECS: u32 = 10_800;
+
+/// Parses `client-ip` or `client-ip:600`, as seconds.
+pub fn parse_affinity(text: &str) -> Result<u32, String> {
+    let (what, seconds) = match text.split_once(':') {
+        Some((what, seconds)) => (what, seconds.parse().ok().filter(|n| (1..=86_400).contains(n))),
+        None => (text, Some(DEFAULT_AFFINITY_SECS)),
+    };
+    match seconds {
+        Some(seconds) if what == "client-ip" => Ok(seconds),
+        _ => Err("not an affinity: write client-ip, or client-ip:SECONDS with 1 to 86400".into()),
+    }
+}
+
 /// The default drain timeout, in seconds: as long as Docker waits between SIGTERM and SIGKILL.
 const DEFAULT_DRAIN_SECS: u32 = 10;
 
@@ -94,6 +139,7 @@ impl ServiceCreate {
             published: self.published,
             networks,
             weights: BTreeMap::new(),
+            prefer_local: false,
             engine: EngineServiceState::default(),
         }
     }
@@ -192,6 +238,25 @@ impl ServiceRecord {
     /// Whether the service is on a network.
     pub fn is_on(&self, network: &Id) -> bool {
         self.networks.contains(network)
+    }
+
+    /// Whether Swarm's leader writes the service.
+    pub fn is_of_swarm(&self) -> bool {
+        self.id.0.ends_with(&SWARM_SERVICE_ID_SUFFIX)
+    }
+
+    /// What to do about a service without backends, in the commands of its owner.
+    pub fn remedy_for_no_backend(&self) -> String {
+        match self.is_of_swarm() {
+            true => format!("`docker service ps {}` on a manager shows its tasks", self.name),
+            false => format!("attach one with --service {}", self.name),
+        }
+    }
+
+    /// The command that puts the service on a network.
+    pub fn command_to_join(&self, network: &str) -> String {
+        let owner = if self.is_of_swarm() { "docker" } else { "vxmesh" };
+        format!("`{owner} service update --network-add {network} {}`", self.name)
     }
 
     /// An endpoint's effective weight; 0 means no new flows.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::cache::ServiceZone;
-use super::{EndpointRecord, Id, Mode, NetworkRecord, ServiceRecord, Tables};
+use super::{EndpointLocation, EndpointRecord, Id, Mode, NetworkRecord, ServiceRecord, Tables};
 use crate::core::balance::{BackendHealth, Vip, VipBackend, VipSpec};
 use crate::core::compact::CollectBTree;
 use crate::core::dns::{self, DnsZone};
@@ -39,12 +39,13 @@ impl Tables {
     }
 
     fn service_zone(&self, network: &NetworkRecord, service: &ServiceRecord, vips: &[IpAddr]) -> DnsZone {
+        let is_ready = |e: &EndpointRecord| e.takes_flows(service) && self.is_reachable(e) && !self.is_drained(e);
         let named = dns::ZoneService {
             name: &service.name,
             aliases: service.aliases_on(&network.id),
             vips: (service.mode == Mode::Vip).then(|| vips.to_vec()),
-            tasks: self
-                .tasks(network, service, |e| e.takes_flows(service) && self.is_reachable(e) && !self.is_drained(e)),
+            tasks: self.tasks(network, service, is_ready),
+            preferred: self.tasks(network, service, |e| is_preferred(service, e) && is_ready(e)),
             running: self.tasks(network, service, is_running),
             ports: service.published.iter().map(|p| (p.target, p.protocol)).collect(),
         };
@@ -96,10 +97,19 @@ impl Tables {
         holders
     }
 
+    /// A service's virtual IPs on the networks where it has endpoints.
+    pub fn vips_with_backends(&self, service: &Id) -> BTreeMap<Id, BTreeSet<IpAddr>> {
+        let vips = |network| self.vips(service, network).copied().into_set();
+        let all = self.backends_of(service).map(|e| (e.network, vips(&e.network)));
+        all.filter(|(_, vips)| !vips.is_empty()).into_map()
+    }
+
     fn build_vips(&mut self, id: &Id) -> Vec<(Id, Arc<Vip>)> {
         let Some(service) = self.services.get(id) else { return Vec::new() };
         let mut built = Vec::new();
         for network in service.networks.iter().filter_map(|id| self.networks.get(id)) {
+            let preferred = self.backends_on(id, network.id).filter(|e| is_preferred(service, e));
+            let preferred = preferred.flat_map(|e| e.addresses.iter().copied()).into_set();
             let vips = self.vips.get(&(network.id, *id)).into_iter().flatten();
             for ip in valid_vips(network, vips) {
                 self.cache.vip_version += 1;
@@ -110,7 +120,7 @@ impl Tables {
                     affinity: service.affinity.map(|s| Duration::from_secs(s.into())),
                     backends: self.backends_at(service, &network.id, ip.is_ipv4()),
                 };
-                built.push((network.id, Arc::new(Vip::new(spec))));
+                built.push((network.id, Arc::new(Vip::preferring(spec, &preferred))));
             }
         }
         built
@@ -132,6 +142,10 @@ impl Tables {
         };
         self.endpoints.of_service(&service.id).filter(here).filter_map(backend).collect()
     }
+}
+
+fn is_preferred(service: &ServiceRecord, backend: &EndpointRecord) -> bool {
+    service.prefer_local && backend.holder == EndpointLocation::Here
 }
 
 /// Whether a backend's container runs and is not being stopped, whatever its health.

@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use crate::core::compact::CollectBTree;
+use crate::core::dns::forward;
 use crate::core::plan::{Egress, EgressDenyList, IngressTarget, PortId, UdpSourcePorts};
-use crate::core::tables::{InterfaceAddress, PublishedPortState};
+use crate::core::tables::{InterfaceAddress, Protocol, PublishedPortState};
 use crate::daemon::state::{DaemonShared, DaemonState};
 use crate::host::interface::gso_max_size;
 use crate::host::netlink::{InterfaceSetup, usable};
@@ -64,18 +66,27 @@ fn rules(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>) -> Egress
     let data = |ip| SocketAddr::new(ip, shared.options.data_port);
     let mut underlay: Vec<_> = state.nodes().flat_map(|node| [node.control, data(node.vtep)]).collect();
     underlay.extend(state.host.tables.all_foreign().map(data));
+    let resolvers = shared.dns.host_resolvers().into_iter().filter(|ip| own.contains(ip));
+    let resolvers = resolvers.flat_map(|ip| [Protocol::Tcp, Protocol::Udp].map(|p| (forward::at(ip), p.number())));
+    let host_ports = own.iter().flat_map(|ip| state.engine_ports.at(*ip)).chain(resolvers).into_set();
     let (mut host_clients, mut undecided) = (BTreeSet::new(), BTreeSet::new());
-    for (id, attachment) in state.host.attachments.iter().filter(|(_, attachment)| attachment.engine) {
+    let mut container_resolvers = BTreeSet::new();
+    for (id, attachment) in &state.host.attachments {
         let Some(endpoint) = state.host.tables.get_endpoint(id) else { continue };
         if attachment.host_gateway {
             host_clients.extend(endpoint.addresses.iter().copied());
-        } else if endpoint.container.is_none() && !attachment.engine_bridge {
+        } else if attachment.engine && endpoint.container.is_none() && !attachment.engine_bridge {
             undecided.extend(endpoint.addresses.iter().copied());
+        }
+        for resolver in attachment.resolvers.iter().filter(|ip| own.contains(ip)) {
+            container_resolvers.extend(endpoint.addresses.iter().map(|ip| (*ip, forward::at(*resolver))));
         }
     }
     EgressDenyList {
         host_clients,
         undecided,
+        host_ports,
+        container_resolvers,
         subnets: state.host.tables.subnets().to_vec(),
         underlay,
         own,

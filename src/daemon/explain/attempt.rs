@@ -139,10 +139,11 @@ impl AttemptPlanner<'_> {
             NextHop::Elsewhere => return Ok(Vec::new()),
             NextHop::Service(service, network, vip) => (service, network, vip),
         };
-        let (name, mut all) = backends::of_service(self.control, self.state, &service);
+        let Some(service) = self.state.host.tables.get_service(&service) else { return Ok(Vec::new()) };
+        let mut all = backends::of_service(self.control, self.state, service);
         let network = self.state.host.tables.get_network(&network).map_or("", |network| &network.name);
         all.retain(|backend| backend.network == network);
-        backends::report(steps, (&name, network), &all)?;
+        backends::report(steps, (service, network), &all)?;
         // Containers from before the network's second family have no address of it.
         let has_family = |ip: &IpAddr| vip.ip().is_unspecified() || ip.is_ipv4() == vip.is_ipv4();
         all.retain(|backend| backend.reason.is_none() && backend.addresses.iter().any(has_family));

@@ -6,21 +6,20 @@ use super::route::TraceTarget;
 use super::steps::{StepFailed, StepLog};
 use crate::api::{self, StepResult};
 use crate::core::node::NodeState;
-use crate::core::tables::{Id, listed};
+use crate::core::tables::{ServiceRecord, listed};
 use crate::daemon::Control;
 use crate::daemon::service::view::ServiceIndex;
 use crate::daemon::state::DaemonState;
 
-/// A service's name and backends, as `service inspect` has them.
-pub(super) fn of_service(control: &Control, state: &DaemonState, service: &Id) -> (String, Vec<api::Backend>) {
-    let shown = state.host.tables.get_service(service).map(|it| ServiceIndex::new(control, state).show(it));
-    shown.map(|it| (it.name, it.backends)).unwrap_or_default()
+/// A service's backends, as `service inspect` has them.
+pub(super) fn of_service(control: &Control, state: &DaemonState, service: &ServiceRecord) -> Vec<api::Backend> {
+    ServiceIndex::new(control, state).show(service).backends
 }
 
 /// Reports how many backends take connections. Fails if none does.
 pub(super) fn report(
     steps: &mut StepLog,
-    (service, network): (&str, &str),
+    (record, network): (&ServiceRecord, &str),
     backends: &[api::Backend],
 ) -> Result<(), StepFailed> {
     let ready: Vec<&String> = backends.iter().filter(|it| it.reason.is_none()).map(|it| &it.name).collect();
@@ -29,12 +28,13 @@ pub(super) fn report(
         steps.ok("backend", format!("{found}: {}", listed(ready)));
         return Ok(());
     }
+    let service = &record.name;
     let problem = match backends.iter().find_map(|backend| Some((&backend.name, backend.reason.as_ref()?))) {
         Some((name, reason)) => format!(
             "no backend of service {service} takes connections ({name}: {reason}): \
              `vxmesh service inspect {service}` shows all"
         ),
-        None => format!("service {service} has no backend on network {network}: attach one with --service {service}"),
+        None => format!("service {service} has no backend on network {network}: {}", record.remedy_for_no_backend()),
     };
     Err(steps.fail("backend", found, problem))
 }

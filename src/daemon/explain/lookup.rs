@@ -80,7 +80,9 @@ pub(super) async fn resolve(
 
 async fn look_up_in(control: &Arc<Control>, source: &TraceSource, name: &str) -> Result<ContainerLookup, Error> {
     let (control, place, name) = (control.clone(), source.attachment.clone(), name.to_owned());
-    let is_of_engine = place.engine || place.origin.is_some();
+    // netavark's plug-in tells no origin, only the container's id.
+    let has_container_id = source.interfaces.iter().any(|(endpoint, _)| endpoint.container.is_some());
+    let is_of_engine = place.engine || place.origin.is_some() || has_container_id;
     let lookup = blocking(move || {
         let namespace = control.namespace_of(&place)?;
         let files = ResolverFiles::of(&place, is_of_engine);

@@ -9,7 +9,7 @@ use super::steps::{StepFailed, StepLog};
 use crate::api::{self, StepResult};
 use crate::core::policy::is_public;
 use crate::core::probe::MAX_PROBE_TARGETS;
-use crate::core::tables::{EndpointRecord, PortRange, Published, listed};
+use crate::core::tables::{EndpointRecord, PortRange, Published, ServiceRecord, listed};
 use crate::daemon::Control;
 use crate::wire::protocol::Protocol;
 
@@ -36,10 +36,10 @@ pub(super) fn find(
     for service in tables.services() {
         let Some(published) = service.published.iter().find(is_it) else { continue };
         steps.ok("route", format!("service {} publishes {published}", service.name));
-        let (name, all) = backends::of_service(control, &state, &service.id);
+        let all = backends::of_service(control, &state, service);
         let networks = listed(service.networks.iter().filter_map(|id| Some(&tables.get_network(id)?.name)));
         // The hosts are asked all the same: each has its own view of the backends.
-        let _ = backends::report(steps, (&name, &networks), &all);
+        let _ = backends::report(steps, (service, &networks), &all);
         found.spreads_one_client |= service.affinity.is_none();
         found.of_services.push((all, published.target));
     }
@@ -56,6 +56,9 @@ pub(super) fn find(
     // People give the container's port, or forget /udp.
     let alike = PortRange::join(all.filter(|it| it.published == Some(port) || it.target == port).cloned());
     let remedy = match alike.is_empty() {
+        true if tables.services().any(ServiceRecord::is_of_swarm) => {
+            "publish it with `docker service update --publish-add` in the context vxmesh".to_owned()
+        }
         true => "publish it with `vxmesh service update --publish-add` or `vxmesh attach --publish`".to_owned(),
         false => format!("clients must call the left port of {}", listed(alike.iter().map(ToString::to_string))),
     };

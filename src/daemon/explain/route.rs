@@ -88,7 +88,7 @@ impl RouteLookup<'_> {
             return self.within(steps, network, behind, &via);
         }
         let mut sources = interfaces.iter().flat_map(|(endpoint, _)| &endpoint.addresses);
-        if !sources.any(|from| egress.rules.allow_from(*from, to)) {
+        if !sources.any(|from| egress.rules.allow_from(*from, to, protocol.number())) {
             return Err(steps.fail("route", format!("{ip} is closed to containers"), closed(steps, &egress.rules, to)));
         }
         steps.ok("route", format!("{ip} is outside, and open to containers"));

@@ -336,7 +336,7 @@ fn egress_obstacle(state: &DaemonState, own: &EndpointRecord, attempt: &Attempt<
         (closed.own, closed.allowed) = (vec![vtep], Vec::new());
     }
     let to = SocketAddr::new(ip, attempt.port);
-    if closed.allow_from(source_for(own, ip).unwrap_or(ip), to) {
+    if closed.allow_from(source_for(own, ip).unwrap_or(ip), to, attempt.protocol) {
         return None;
     }
     let is_inside = closed.is_inside(ip);

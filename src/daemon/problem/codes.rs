@@ -197,9 +197,14 @@ problems! {
             {seconds} s, so {harm}: see whether `docker ps` answers";
         swarm_strangers(hosts) => "hosts of Docker's swarm are not in this cluster, so their containers are on no \
             network of vxmesh: {hosts}; run there what `vxmesh install docker` prints here";
+        several_swarms(swarms) => "this cluster has hosts of several swarms, whose subnets, names and ports can clash: \
+            {swarms}; join all hosts to one swarm, or run `vxmesh cluster leave` on the hosts of the others";
+        swarm_network_full[network](used, all) => "network {network} uses {used} of its {all} addresses, and Swarm \
+            leaves tasks without one in the state New: move services with `docker service update --network-add` to a \
+            network with a larger --subnet";
         swarm_network_refused[network](why) => "network {network} of Docker carries no containers: {why}";
         swarm_network_misnamed[network](why) => "network {network} of Docker has another name here: {why}";
-        swarm_network_stays(why) => "a network that Docker has removed keeps its subnet: {why}";
+        swarm_network_stays[network](why) => "network {network}, which Docker has removed, keeps its subnet: {why}";
         /// The service is not balanced, has ports that stay closed, or has a wrong label.
         swarm_service_fault[service](fault) => "service {service} of Docker {fault}";
         swarm_service_stays[service](why) => "service {service}, which Docker has removed, keeps its ports and \
@@ -207,6 +212,9 @@ problems! {
         overlay_left_behind[network]() => "network {network} still has Docker's own overlay driver, though its stack \
             was deployed in the context vxmesh: give the network another `name:` in the stack's file, and deploy it \
             again";
+        overlay_without_ip_vs[network](services) => "virtual IPs on network {network} do not answer, because it has \
+            Docker's own overlay driver, and this kernel has no ip_vs: move {services} to a network of vxmesh with \
+            `docker service update --network-add NEW --network-rm {network}`";
         network_created_twice[network]() => "network {network} of this host's Docker is not the network {network} of \
             other hosts, which was created at the same moment: remove its containers here, and start them again";
         network_label_wrong[network](why) => "network {network}: {why}";
@@ -227,6 +235,8 @@ problems! {
             widen the network's rules: give the container a label of its own, or take this one out of the image";
         label_without_network[container](key) => "container {container} is on no network of vxmesh, so its label {key} \
             does nothing: run it with --network";
+        label_of_podman[container](key) => "container {container} has the label {key}, which works with Podman only: \
+            use `docker service create`, or `vxmesh attach --service`";
         /// A program that embeds the daemon has reported it.
         engine_reported(sentence) => "{sentence}";
     }
@@ -407,6 +417,8 @@ problems! {
     }
     "service" {
         services_idle[services](names) => "no endpoint of {names} takes traffic: `vxmesh service inspect` says why";
+        prefer_local_unknown(nodes) => "prefer-local is ignored on {nodes}, because vxmesh is too old there: \
+            upgrade it";
         service_namesakes[service](id, other) => "services {id} and {other} are both called {service}: remove one of \
             them by its id";
         vip_taken[service](address, network, holder) => "virtual IP {address} of service {service} on network \

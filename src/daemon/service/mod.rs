@@ -24,32 +24,36 @@ use crate::host::error::Error;
 impl Control {
     /// All services, by name.
     pub fn services(&self) -> Vec<api::Service> {
+        self.all_service_details().into_iter().map(|details| details.service).collect()
+    }
+
+    pub(crate) fn all_service_details(&self) -> Vec<api::ServiceDetails> {
         let state = self.lock();
         let survey = ServiceIndex::new(self, &state);
         let shown = state.host.tables.shown_services();
-        let mut all: Vec<_> = shown.map(|s| survey.show(s)).collect();
-        all.order_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+        let mut all: Vec<_> = shown.map(|s| survey.details(s)).collect();
+        all.order_by(|a, b| (&a.service.name, &a.service.id).cmp(&(&b.service.name, &b.service.id)));
         all
     }
 
     /// Looks up a service by name, id or id prefix.
-    pub fn service(&self, reference: &str) -> Result<api::Service, Error> {
+    pub(crate) fn service_details(&self, reference: &str) -> Result<api::ServiceDetails, Error> {
         let (state, service) = self.find_service(reference, None)?;
-        Ok(ServiceIndex::new(self, &state).show(&service))
+        Ok(ServiceIndex::new(self, &state).details(&service))
     }
 
-    pub fn create_service(&self, request: &api::ServiceCreate) -> Result<api::Service, Error> {
-        let created = self.create_services(&[request])?.pop();
-        let service = created.ok_or_else(|| Error::Failed(format!("service {} was not created", request.name)))?;
-        Ok(ServiceIndex::new(self, &self.lock()).show(&service))
+    pub(crate) fn add_service(&self, request: &api::ServiceCreateDetails) -> Result<api::ServiceDetails, Error> {
+        let missing = || Error::Failed(format!("service {} was not created", request.service.name));
+        let service = self.create_services(&[request])?.pop().ok_or_else(missing)?;
+        Ok(ServiceIndex::new(self, &self.lock()).details(&service))
     }
 
     /// In one change, unless another host must give addresses. They are not checked against each other.
-    pub(super) fn create_services(&self, requests: &[&api::ServiceCreate]) -> Result<Vec<ServiceRecord>, Error> {
+    pub(super) fn create_services(&self, requests: &[&api::ServiceCreateDetails]) -> Result<Vec<ServiceRecord>, Error> {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let (mut wanted, mut created) = (Vec::new(), Vec::new());
         for request in requests {
-            let networks = self.network_ids(&request.networks)?;
+            let networks = self.network_ids(&request.service.networks)?;
             if networks.is_empty() {
                 return Err(Error::invalid("a service is on at least one network: name one with --network"));
             }
@@ -66,25 +70,36 @@ impl Control {
         Ok(created)
     }
 
-    pub fn update_service(&self, reference: &str, request: &api::ServiceUpdate) -> Result<api::Service, Error> {
+    pub(crate) fn change_service(
+        &self,
+        reference: &str,
+        details: &api::ServiceUpdateDetails,
+    ) -> Result<api::ServiceDetails, Error> {
+        let request = &details.update;
         request.check_size()?;
         let id = self.latest_service(reference)?;
         let networks = ServiceNetworkChange {
             add: self.network_ids(&request.networks_add)?,
             rm: self.network_ids(&request.networks_rm)?,
         };
-        let service = self.decide(|host, now| host.update_service(now, &id, &networks, request))?;
+        let service = self.decide(|host, now| host.update_service_details(now, &id, &networks, details))?;
         self.edge.reconcile();
         tracing::info!(service = service.name, "service changed");
-        Ok(ServiceIndex::new(self, &self.lock()).show(&service))
+        Ok(ServiceIndex::new(self, &self.lock()).details(&service))
     }
 
     /// Removes a service. The service's endpoints stay attached.
     pub fn remove_service(&self, reference: &str) -> Result<(), Error> {
         let service = self.find_service(reference, None)?.1;
-        self.change(|state| Ok(state.host.remove_service(self.now(), &service.id)?))?;
+        self.lock().host.check_no_swarm_has("service", &service.name, Some(&service.engine.swarm))?;
+        self.drop_service(&service.id, &service.name)
+    }
+
+    /// Also removes a service of Swarm.
+    pub(crate) fn drop_service(&self, id: &Id, name: &str) -> Result<(), Error> {
+        self.change(|state| Ok(state.host.remove_service(self.now(), id)?))?;
         self.edge.reconcile();
-        tracing::info!(service = service.name, "service removed");
+        tracing::info!(service = name, "service removed");
         Ok(())
     }
 

@@ -8,6 +8,7 @@ use crate::core::Now;
 use crate::core::balance::BackendHealth;
 use crate::core::cluster::entry::{EndpointBody, NodeId};
 use crate::core::compact::{CollectBTree, OrderBy};
+use crate::core::release::Release;
 use crate::core::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceRecord, UnreachableReason, listed,
 };
@@ -55,6 +56,10 @@ impl<'a> ServiceIndex<'a> {
         ServiceIndex { control, state, away, names, vips, taken }
     }
 
+    pub(super) fn details(&self, service: &ServiceRecord) -> api::ServiceDetails {
+        api::ServiceDetails { service: self.show(service), prefer_local: service.prefer_local }
+    }
+
     pub(in crate::daemon) fn show(&self, service: &ServiceRecord) -> api::Service {
         let tables = &self.state.host.tables;
         let here = tables.backends_of(&service.id).filter_map(|e| self.backend(service, e));
@@ -99,11 +104,9 @@ impl<'a> ServiceIndex<'a> {
         let network = host.tables.network_of(endpoint).map_or("", |n| &n.name);
         let (state, reason) = match membership.standing {
             _ if !service.is_on(&endpoint.network) => {
-                let reason = format!(
-                    "service {0} is not on network {network}: `vxmesh service update --network-add {network} {0}` \
-                     brings it back there",
-                    service.name
-                );
+                let command = service.command_to_join(network);
+                let reason =
+                    format!("service {} is not on network {network}: {command} brings it back there", service.name);
                 (api::BackendState::OffNetwork, Some(reason))
             }
             _ if !host.tables.is_made(endpoint) => {
@@ -154,7 +157,7 @@ impl<'a> ServiceIndex<'a> {
             if state.host.tables.backends_of(&service.id).next().is_some() {
                 return format!("no endpoint of service {name} takes traffic");
             }
-            format!("service {name} has no endpoint within reach: attach some with --service {name}")
+            format!("service {name} has no endpoint within reach: {}", service.remedy_for_no_backend())
         });
         idle.into_iter().chain(self.conflicts(service).into_iter().map(|conflict| conflict.what)).collect()
     }
@@ -198,6 +201,7 @@ fn why_unused(service: &ServiceRecord, standing: BackendHealth, weight: u16) -> 
     });
     let check = check.unwrap_or_default();
     match standing {
+        BackendHealth::Ready if weight == 0 && service.is_of_swarm() => Some("Swarm is about to stop it".to_owned()),
         BackendHealth::Ready if weight == 0 => Some("its weight is 0".to_owned()),
         BackendHealth::Ready => None,
         BackendHealth::Starting => Some(format!("its first health check{check} has not ended")),
@@ -243,7 +247,11 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &DaemonState) ->
     let services = if idle.len() == 1 { "service" } else { "services" };
     let idle =
         (!idle.is_empty()).then(|| codes::services_idle(idle.join(","), format!("{services} {}", listed(&idle))));
-    idle.into_iter().chain(state.host.tables.services().flat_map(|service| survey.conflicts(service))).collect()
+    let is_preferred = state.host.tables.services().any(|service| service.prefer_local);
+    let old = is_preferred.then(|| state.host.members_before(Release::WITH_PREFER_LOCAL));
+    let old = old.filter(|old| !old.is_empty()).map(|old| codes::prefer_local_unknown(listed(old)));
+    let conflicts = state.host.tables.services().flat_map(|service| survey.conflicts(service));
+    idle.into_iter().chain(old).chain(conflicts).collect()
 }
 
 /// The services that have, or ever had, an endpoint on any node, even one that is down.

@@ -50,6 +50,7 @@ use crate::dataplane::{Dataplane, NoWaiting};
 use crate::host::config::{DaemonOptions, LogLevel};
 use crate::host::descriptors;
 use crate::host::dns::DnsServer;
+use crate::host::engine_ports::EnginePorts;
 use crate::host::error::Error;
 use crate::host::netns::Namespace;
 use crate::host::store::{self, Store};
@@ -120,6 +121,7 @@ pub(super) struct DaemonState {
     pub(super) allow_egress: Vec<IpNet>,
     /// The same for `allow-privileged-ports`.
     pub(super) allow_privileged_ports: Vec<IpNet>,
+    pub(super) engine_ports: EnginePorts,
     /// The same for `log-level`.
     pub(super) log_level: LogLevel,
     /// The same for `uplink`.
@@ -226,6 +228,7 @@ impl DaemonShared {
             released: 0,
             allow_egress: options.allow_egress.clone(),
             allow_privileged_ports: options.allow_privileged_ports.clone(),
+            engine_ports: if options.docker.is_some() { EnginePorts::load(&store)? } else { EnginePorts::default() },
             log_level: options.log_level,
             uplink: options.uplink,
             cut_off: Vec::new(),

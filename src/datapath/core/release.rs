@@ -40,6 +40,10 @@ impl Release {
     /// The first release whose nodes obey lists of keys instead of tombstones, give each member a share of the
     /// tables, and compare tables by buckets.
     pub const WITH_KEY_LISTS: Release = Release(0, 3);
+    /// The first release whose nodes prefer the local backends of a service that asks for it.
+    pub const WITH_PREFER_LOCAL: Release = Release(0, 4);
+    /// The first release whose nodes announce the swarm that they manage.
+    pub const WITH_SWARM_IDS: Release = Release(0, 4);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

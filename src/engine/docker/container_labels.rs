@@ -13,7 +13,7 @@ use crate::core::limits::abridge::abridge;
 use crate::core::tables::Id;
 use crate::daemon::problem::{ActiveProblem, codes};
 use crate::engine::labels;
-use crate::engine::settings::{EngineSettings, SettingSource, first_setting, pairs};
+use crate::engine::settings::{EngineSettings, SERVICE_LABEL, SettingSource, first_setting, pairs};
 use crate::host::error::blocking;
 
 #[derive(Deserialize)]
@@ -51,6 +51,9 @@ impl DockerDriver {
     ) -> Result<Option<ActiveProblem>, String> {
         let name = container.name.trim_start_matches('/');
         let (mut all, mut note) = (container.config.labels.clone(), None);
+        if all.contains_key(SERVICE_LABEL) {
+            note = Some(codes::label_of_podman(name, SERVICE_LABEL));
+        }
         if all.keys().any(|key| labels::is_allow(key)) && self.control.network_has_rules(&network) {
             let image = self.image_labels(&container.image).await.map_err(|e| e.to_string())?;
             for key in labels::allowed_by_image(&container.config.labels, &image) {

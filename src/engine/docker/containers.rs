@@ -45,17 +45,11 @@ impl DockerDriver {
         let mut events = DockerEvents::new(self.api.open(Method::GET, DOCKER_EVENTS_PATH, "", Bytes::new()).await?);
         self.sync_containers().await?;
         self.changed.notify_one();
-        let docker = self.clone();
-        let revival = tokio::spawn(async move {
-            if let Err(e) = docker.revive().await {
-                tracing::warn!("cannot restart the containers that dockerd failed to start: {e}");
-            }
-        });
+        self.host_ports_changed.notify_one();
+        self.reconnected.notify_one();
         while let Some(event) = events.next().await {
             self.take_event(event).await;
         }
-        revival.abort();
-        self.known().stopped_containers.clear();
         Ok(())
     }
 
@@ -69,6 +63,9 @@ impl DockerDriver {
 
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
         let DockerEventActor { id, attributes } = event.actor;
+        if matches!(event.action.as_str(), "start" | "die" | "connect" | "disconnect") {
+            self.host_ports_changed.notify_one();
+        }
         match (event.kind.as_str(), event.action.as_str()) {
             ("container", "kill") => {
                 if let Some(signal) = attributes.get("signal").and_then(|s| signal_number(s))
@@ -122,11 +119,10 @@ impl DockerDriver {
             let told =
                 ContainerDescription { name: name.to_owned(), aliases, container: container.id.clone(), service };
             let (control, endpoint) = (self.control.clone(), ids::endpoint(&joined.endpoint));
+            let resolvers = container.resolvers();
             let described = blocking(move || {
                 // First: once a container is described, its packets to a closed host are rejected.
-                if names_host {
-                    control.open_host_to(&endpoint)?;
-                }
+                control.open_host_to(&endpoint, names_host, &resolvers)?;
                 control.restore_rules(&endpoint, &told.container)?;
                 control.describe(&endpoint, &told)
             });

@@ -4,15 +4,12 @@
 use blake2::{Blake2s256, Digest};
 use data_encoding::HEXLOWER;
 
-use crate::core::tables::Id;
+use crate::core::tables::{Id, SWARM_SERVICE_ID_SUFFIX};
 
 /// The name of the managed plug-in, which is also the network driver's name in Swarm.
 pub const SWARM_DRIVER: &str = "vxmesh:swarm";
 /// The name of the network driver and of the IPAM driver without Swarm.
 pub(super) const STANDALONE_DRIVER: &str = "vxmesh";
-
-/// The suffix that marks the id of a Swarm service.
-const SERVICE_ID_SUFFIX: [u8; 6] = *b"docker";
 
 /// The seed of a network's id.
 pub(super) fn network(id: &str) -> [u8; 32] {
@@ -26,13 +23,8 @@ pub(super) fn networks(id: &str) -> [Id; 2] {
 
 pub(super) fn service(id: &str) -> Id {
     let mut bytes: [u8; 32] = Blake2s256::digest(format!("docker service {id}")).into();
-    bytes[32 - SERVICE_ID_SUFFIX.len()..].copy_from_slice(&SERVICE_ID_SUFFIX);
+    bytes[32 - SWARM_SERVICE_ID_SUFFIX.len()..].copy_from_slice(&SWARM_SERVICE_ID_SUFFIX);
     Id(bytes)
-}
-
-/// Whether a service is one of Docker's.
-pub(super) fn is_service(id: &Id) -> bool {
-    id.0.ends_with(&SERVICE_ID_SUFFIX)
 }
 
 /// Docker's endpoint ids are 32 bytes in hex, like ours, and are used as they are.
@@ -52,7 +44,7 @@ mod tests {
         let docker = "59830d795420ce92ae27fd82f6074a1086a74ba1462de399358288e36a331c4d";
         assert_eq!(endpoint(docker).to_string(), docker);
         assert_ne!(endpoint("short"), endpoint("other"));
-        assert!(is_service(&service("a")) && !is_service(&endpoint(docker)));
+        assert!(service("a").0.ends_with(b"docker"));
         assert_ne!(service("a"), service("b"));
     }
 }

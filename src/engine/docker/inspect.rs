@@ -1,6 +1,7 @@
 //! The parts of `docker container inspect` that vxmesh reads.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -10,12 +11,13 @@ use super::ids;
 use super::paths::is_same_socket;
 use super::state::DockerDriver;
 use crate::core::balance::BackendHealth;
+use crate::core::dns::stub::MAX_STUB_SERVERS;
 use crate::engine::containers::nullable;
 
 /// Restart policies by which a container runs whenever dockerd does.
 const PERSISTENT_RESTART_POLICIES: [&str; 2] = ["always", "unless-stopped"];
 /// The label with the id of a container's Swarm service.
-const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
+pub(super) const SERVICE_ID_LABEL: &str = "com.docker.swarm.service.id";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -80,6 +82,7 @@ struct ContainerHostConfig {
     restart_policy: RestartPolicy,
     /// `NAME:ADDRESS`, for /etc/hosts.
     extra_hosts: Option<Vec<String>>,
+    dns: Option<Vec<String>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -118,10 +121,15 @@ impl ContainerInspect {
         self.network_settings.networks.values().map(|joined| joined.network.as_str())
     }
 
-    /// Whether the restart policy asks for the container to run, but dockerd failed to start it.
-    pub(super) fn failed_to_restart(&self) -> bool {
-        let policy = self.host_config.restart_policy.name.as_str();
-        PERSISTENT_RESTART_POLICIES.contains(&policy) && !self.state.error.is_empty()
+    /// Why dockerd has failed to start the container, if its restart policy asks for it to run.
+    pub(super) fn restart_failure(&self) -> Option<&str> {
+        let is_wanted = PERSISTENT_RESTART_POLICIES.contains(&self.host_config.restart_policy.name.as_str());
+        Some(self.state.error.as_str()).filter(|why| is_wanted && !self.state.running && !why.is_empty())
+    }
+
+    /// The resolvers of `--dns`. Docker asks them from within the container.
+    pub(super) fn resolvers(&self) -> Vec<IpAddr> {
+        self.host_config.dns.iter().flatten().filter_map(|text| text.parse().ok()).take(MAX_STUB_SERVERS).collect()
     }
 
     /// Whether the user has given the container a name for its host, as in `host.docker.internal:host-gateway`.

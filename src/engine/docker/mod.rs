@@ -21,13 +21,13 @@
 //! | `events` | reads dockerd's event stream |
 //! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
 //! | `inspect` | what dockerd reports about one container |
-//! | `revive` | restarts containers that dockerd failed to restore |
+//! | `revive` | restarts containers that dockerd has given up |
 //! | `swarm_role` | whether this host is a Swarm manager, or the leader |
-//! | `swarm` | mirrors Swarm's services into the cluster |
-//! | `networks` | mirrors Swarm's networks into the cluster |
+//! | `swarm` | mirrors Swarm's networks and services into the cluster |
+//! | `host_ports` | opens the ports that Docker's bridges publish to our containers |
 //! | `problems` | what is wrong between dockerd and the daemon |
 //! | `user_chain` | firewall rules in DOCKER-USER that miss our ports |
-//! | `old_overlays` | networks of stacks that stay on Docker's own driver |
+//! | `old_overlays` | networks of services that stay on Docker's own driver |
 //!
 //! dockerd holds locks during many plug-in calls, and answers no API request about the container meanwhile. A handler
 //! therefore never calls dockerd's API. Background tasks fetch the missing details afterwards.
@@ -37,13 +37,13 @@ mod container_labels;
 mod containers;
 pub(crate) mod context_socket;
 mod events;
+mod host_ports;
 mod ids;
 mod inspect;
 pub mod install;
 mod ipam;
 mod labelled;
 mod messages;
-mod networks;
 mod old_overlays;
 mod options;
 mod paths;
@@ -80,6 +80,8 @@ fn start_jobs(docker: Arc<DockerDriver>) {
     tokio::spawn(labelled::run(docker.clone()));
     tokio::spawn(standalone::run(docker.clone()));
     tokio::spawn(problems::run(docker.clone()));
+    tokio::spawn(host_ports::run(docker.clone()));
+    tokio::spawn(revive::run(docker.clone()));
     tokio::spawn(swarm::run(docker));
 }
 
@@ -96,7 +98,7 @@ mod tests {
         let (control, _events) = crate::daemon::tests::control(dir.path());
         start_jobs(Arc::new(DockerDriver::new(control.clone(), &dir.path().join("docker.sock")).unwrap()));
         tokio::task::yield_now().await;
-        for (fault, count) in [(JobFault::Fails, 5), (JobFault::Hangs, 3)] {
+        for (fault, count) in [(JobFault::Fails, 7), (JobFault::Hangs, 5)] {
             let jobs = control.supervisor.watched_for(fault);
             assert_eq!(jobs.len(), count, "{jobs:?}");
             control.supervisor.check_named(fault, &jobs, || control.supervisor.troubled()).await;

@@ -1,18 +1,24 @@
-//! Finds networks that stay on Docker's overlay driver although their stack was deployed in the context `vxmesh`.
-//! `docker stack deploy` creates only missing networks, and the context shows both drivers as `overlay`.
+//! Finds networks that stay on Docker's overlay driver although their stack was deployed in the context `vxmesh`, or
+//! although their virtual IPs cannot work. `docker stack deploy` creates only missing networks, and the context shows
+//! both drivers as `overlay`.
 
-use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::api::{DockerApi, DockerApiError};
 use super::proxy::stacks::CONTEXT_LABEL;
-use crate::core::compact::CollectBTree;
+use crate::core::tables::listed;
 use crate::daemon::problem::{ActiveProblem, codes};
+use crate::host::error::blocking;
 
 /// Networks of Docker's own driver: `{"driver":["overlay"]}`.
 const OVERLAY_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22overlay%22%5D%7D";
+
+/// Exists once the kernel's IPVS is loaded. Docker's own virtual IPs and routing mesh need it.
+pub(super) const IP_VS: &str = "/proc/net/ip_vs";
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -30,13 +36,47 @@ pub(super) async fn problems(api: &DockerApi) -> Result<Vec<ActiveProblem>, Dock
     if networks.is_empty() {
         return Ok(Vec::new());
     }
-    let path = format!("/services?filters=%7B%22label%22%3A%5B%22{CONTEXT_LABEL}%22%5D%7D");
-    let services: Vec<Value> = api.get(&path).await?;
-    // Older clients write the networks beside the template.
-    let lists = services.iter().flat_map(|s| [&s["Spec"]["TaskTemplate"]["Networks"], &s["Spec"]["Networks"]]);
-    let used: BTreeSet<&str> =
-        lists.filter_map(Value::as_array).flatten().filter_map(|to| to["Target"].as_str()).into_set();
-    let names: BTreeSet<String> =
-        networks.into_iter().filter(|n| used.contains(n.id.as_str())).map(|n| n.name).into_set();
-    Ok(names.into_iter().map(codes::overlay_left_behind).collect())
+    let services: Vec<Value> = api.get("/services").await?;
+    let has_ip_vs = blocking(|| Ok(can_have_ip_vs())).await.unwrap_or(true);
+    Ok(networks.iter().filter_map(|network| problem(network, &services, has_ip_vs)).collect())
+}
+
+fn problem(network: &OverlayNetwork, services: &[Value], has_ip_vs: bool) -> Option<ActiveProblem> {
+    let names = |list: &Value, key: &str| list.as_array().into_iter().flatten().any(|item| item[key] == network.id);
+    let is_left_behind = |spec: &Value| {
+        // Older clients write the networks beside the template.
+        let is_on = names(&spec["TaskTemplate"]["Networks"], "Target") || names(&spec["Networks"], "Target");
+        is_on && spec["Labels"].get(CONTEXT_LABEL).is_some()
+    };
+    if services.iter().any(|service| is_left_behind(&service["Spec"])) {
+        return Some(codes::overlay_left_behind(&network.name));
+    }
+    let dead = services.iter().filter(|service| !has_ip_vs && names(&service["Endpoint"]["VirtualIPs"], "NetworkID"));
+    let dead: Vec<&str> = dead.filter_map(|service| service["Spec"]["Name"].as_str()).collect();
+    (!dead.is_empty()).then(|| codes::overlay_without_ip_vs(&network.name, listed(dead)))
+}
+
+/// dockerd loads the module only for the first task on this host. Blocks.
+fn can_have_ip_vs() -> bool {
+    let modules = || {
+        let release = fs::read_to_string("/proc/sys/kernel/osrelease").ok()?;
+        fs::read_to_string(format!("/lib/modules/{}/modules.dep", release.trim())).ok()
+    };
+    Path::new(IP_VS).exists() || modules().is_some_and(|list| list.contains("/ip_vs.ko"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_virtual_ip_on_dockers_overlay_is_a_problem_without_ip_vs() {
+        let network = OverlayNetwork { name: "public".to_owned(), id: "n1".to_owned(), ingress: false };
+        let service = |name: &str, vips: Value| json!({"Spec": {"Name": name}, "Endpoint": {"VirtualIPs": vips}});
+        let services = [service("db", json!([{"NetworkID": "n1"}])), service("peers", Value::Null)];
+        assert_eq!(problem(&network, &services, false), Some(codes::overlay_without_ip_vs("public", "db")));
+        assert_eq!([problem(&network, &services, true), problem(&network, &services[1..], false)], [None, None]);
+    }
 }

@@ -92,7 +92,7 @@ impl DockerDriver {
     }
 
     fn free_network(&self, network: &messages::DriverNetworkRequest) -> Result<(), Error> {
-        // First of all: `drop_if_freed` looks for networks that come back later.
+        // First of all: `provide_listed_network` looks for networks that come back later.
         self.known().freed.insert(network.id.clone());
         if let Some(id) = self.find_network(&network.id) {
             self.control.drop_network(&id)?;

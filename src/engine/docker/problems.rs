@@ -141,7 +141,7 @@ impl DockerDriver {
     /// The problems that the other tasks have met.
     fn noted_problems(&self) -> Vec<ActiveProblem> {
         let known = self.known();
-        let of_swarm = known.network_problems.iter().chain(&known.service_problems);
+        let of_swarm = known.swarm_problems.iter();
         let of_labels =
             known.label_problems.values().map(|(_, problem)| problem).chain(known.unreached_labels.values());
         of_swarm.chain(of_labels).chain(known.stopped_containers.values()).cloned().collect()

@@ -1,64 +1,166 @@
-//! Restarts containers that dockerd failed to restore at its start. dockerd tries once, and gives up if vxmesh is down
-//! or the swarm is slow to come up.
+//! Restarts containers that dockerd has given up. At its own start, and after a container has ended, dockerd tries only
+//! once. That fails if vxmesh is down, or Swarm's managers are out of reach.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use hyper::Method;
 use hyper::body::Bytes;
-use tokio::time::sleep;
+use serde::Deserialize;
 
 use super::api::DockerApiError;
-use super::inspect::ContainerListItem;
+use super::inspect::SERVICE_ID_LABEL;
 use super::state::DockerDriver;
-use crate::daemon::problem::{ActiveProblem, codes};
-use crate::daemon::supervisor::Backoff;
+use crate::core::compact::{CollectBTree, OrderBy};
+use crate::daemon::problem::codes;
+use crate::daemon::supervisor::{Backoff, Job};
+use crate::engine::containers::nullable;
 
+const REVIVAL_JOB: Job =
+    Job::of_docker("docker-revive", Duration::from_secs(5), "containers that dockerd has given up stay stopped");
 /// All stopped containers: `{"status":["exited"]}`.
 const EXITED_CONTAINERS_PATH: &str = "/containers/json?all=true&filters=%7B%22status%22%3A%5B%22exited%22%5D%7D";
 /// As that of Docker's own restart policies.
 const REVIVAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+/// How often a container is inspected that is meant to be stopped. A host can have thousands.
+const STOPPED_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// They run at once, because an attachment to a Swarm network takes 20 seconds to fail.
+const MAX_REVIVALS_PER_ROUND: usize = 32;
 
-impl DockerDriver {
-    /// Starts the containers on our networks that dockerd was to start, and could not. Goes on for as long as one lacks
-    /// its network: after an attachment to a Swarm network has timed out, dockerd always fails the next one too.
-    pub(super) async fn revive(&self) -> Result<(), DockerApiError> {
-        let exited = self.api.get::<Vec<ContainerListItem>>(EXITED_CONTAINERS_PATH).await?;
-        let mut stopped: Vec<String> = exited.into_iter().map(|container| container.id).collect();
-        let mut backoff = REVIVAL_BACKOFF;
-        loop {
-            for id in std::mem::take(&mut stopped) {
-                match self.start_given_up(&id).await {
-                    Ok(()) => drop(self.known().stopped_containers.remove(&id)),
-                    Err(problem) => {
-                        self.known().stopped_containers.insert(id.clone(), problem);
-                        stopped.push(id);
-                    }
-                }
-            }
-            if stopped.is_empty() {
-                return Ok(());
-            }
-            sleep(backoff.fail()).await;
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct ExitedContainer {
+    id: String,
+    #[serde(default, deserialize_with = "nullable")]
+    labels: BTreeMap<String, String>,
+}
+
+/// When each exited container is looked at next, by id.
+#[derive(Default)]
+struct RevivalSchedule(BTreeMap<String, (Instant, Backoff)>);
+
+/// Runs until the runtime shuts down.
+pub(super) async fn run(docker: Arc<DockerDriver>) {
+    let (mut job, mut schedule) = (docker.control.supervisor.runner(REVIVAL_JOB), RevivalSchedule::default());
+    loop {
+        tokio::select! {
+            () = docker.reconnected.notified() => schedule.0.clear(),
+            () = job.pause() => {}
+        }
+        job.run(async { schedule.round(&docker, Instant::now()).await.or_else(DockerApiError::unless_away) }).await;
+        if let Some(due) = schedule.next() {
+            job.run_within(due.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)));
         }
     }
+}
 
-    /// Starts a container if dockerd has given it up. Fails, with the problem, if it cannot get its network.
-    async fn start_given_up(&self, id: &str) -> Result<(), ActiveProblem> {
-        // Others may remove or start a container meanwhile.
-        let Ok(container) = self.container(id).await else { return Ok(()) };
-        let ours = container.networks().any(|id| self.find_network(id).is_some());
-        if !ours || !container.failed_to_restart() {
-            return Ok(());
-        }
+impl RevivalSchedule {
+    fn next(&self) -> Option<Instant> {
+        self.0.values().map(|(due, _)| *due).min()
+    }
+
+    async fn round(&mut self, docker: &DockerDriver, now: Instant) -> Result<(), DockerApiError> {
+        let exited: Vec<ExitedContainer> = docker.api.get(EXITED_CONTAINERS_PATH).await?;
+        // Swarm replaces its tasks itself.
+        let exited = exited.into_iter().filter(|container| !container.labels.contains_key(SERVICE_ID_LABEL));
+        let times = |id: &String| self.0.get(id).copied().unwrap_or((now, REVIVAL_BACKOFF));
+        self.0 = exited.map(|container| (container.id.clone(), times(&container.id))).into_map();
+        docker.known().stopped_containers.retain(|id, _| self.0.contains_key(id));
+        let mut due: Vec<_> = self.0.iter_mut().filter(|(_, (due, _))| *due <= now).collect();
+        due.order_by_key(|(_, (due, _))| *due);
+        let attempts = due.into_iter().take(MAX_REVIVALS_PER_ROUND).map(async |(id, (due, backoff))| {
+            // After a failed inspection the container stays due, and the job is a problem if that lasts.
+            *due = now + if docker.start_if_given_up(id).await? { backoff.fail() } else { STOPPED_RECHECK_INTERVAL };
+            Ok(())
+        });
+        join_all(attempts.collect::<Vec<_>>()).await.into_iter().collect()
+    }
+}
+
+impl DockerDriver {
+    /// Tries to start a container of our networks, and returns true, if dockerd has given it up. Why it fails does not
+    /// matter: Docker has no error codes, and any cause may pass.
+    async fn start_if_given_up(&self, id: &str) -> Result<bool, DockerApiError> {
+        let container = match self.container(id).await {
+            Err(DockerApiError::Refused(404, _)) => return Ok(false),
+            inspected => inspected?,
+        };
+        let is_ours = container.networks().any(|id| self.find_network(id).is_some());
+        let Some(why) = container.restart_failure().filter(|_| is_ours) else {
+            self.known().stopped_containers.remove(id);
+            return Ok(false);
+        };
         let name = container.name.trim_start_matches('/');
+        self.known().stopped_containers.insert(id.to_owned(), codes::container_stopped(name, why));
         match self.api.ask(Method::POST, &format!("/containers/{id}/start"), "", Bytes::new()).await {
-            Ok(_) => tracing::info!("container {name} runs again; Docker could not start it before"),
-            // Docker has no error codes. All its errors of attachments, endpoints and drivers have this word.
-            Err(DockerApiError::Refused(_, why)) if !why.contains("network") => {
-                tracing::warn!("container {name} stays stopped; start it by hand: Docker says: {why}");
+            Ok(_) => {
+                tracing::info!("container {name} runs again; Docker could not start it before");
+                self.known().stopped_containers.remove(id)
             }
-            Err(e) => return Err(codes::container_stopped(name, e)),
+            Err(e) => self.known().stopped_containers.insert(id.to_owned(), codes::container_stopped(name, e)),
+        };
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use axum::Router;
+    use axum::http::{StatusCode, Uri};
+    use serde_json::json;
+
+    use super::*;
+    use crate::core::tables::NewNetwork;
+    use crate::engine::docker::state::provide_network;
+
+    /// Has the containers `proxy`, which it has given up, and `job`. It fails the first request of each kind.
+    fn flaky_dockerd(asked: Arc<Mutex<Vec<String>>>) -> Router {
+        Router::new().fallback(async move |uri: Uri| {
+            let path = uri.path().rsplit("/containers/").next().unwrap().to_owned();
+            let mut asked = asked.lock().unwrap();
+            let is_first = !asked.contains(&path);
+            asked.push(path.clone());
+            let inspected = |error: &str| {
+                json!({
+                    "Id": "", "Name": "/proxy", "State": {"Running": false, "Error": error}, "Config": {},
+                    "HostConfig": {"RestartPolicy": {"Name": "always"}},
+                    "NetworkSettings": {"Networks": {"blue": {"NetworkID": "n1", "EndpointID": ""}}},
+                })
+            };
+            let answer = match path.as_str() {
+                "json" => json!([{"Id": "proxy"}, {"Id": "job"}]),
+                "job/json" => inspected(""),
+                "proxy/json" | "proxy/start" if is_first => return (StatusCode::INTERNAL_SERVER_ERROR, "busy".into()),
+                _ => inspected("context deadline exceeded"),
+            };
+            (StatusCode::OK, answer.to_string())
+        })
+    }
+
+    #[tokio::test]
+    async fn a_container_is_tried_until_it_runs_whatever_dockerd_says() {
+        let (dir, asked) = (tempfile::tempdir().unwrap(), Arc::default());
+        let (control, _events) = crate::daemon::tests::control(dir.path());
+        let blue =
+            NewNetwork { name: "blue".into(), subnets: vec!["10.77.0.0/24".parse().unwrap()], ..Default::default() };
+        let creator = control.clone();
+        crate::host::error::blocking(move || provide_network(&creator, "n1", blue)).await.unwrap();
+        let socket = dir.path().join("docker.sock");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let dockerd = flaky_dockerd(Arc::clone(&asked));
+        tokio::spawn(crate::host::unix_http::serve(listener, dockerd, 1024, std::future::pending()));
+        let (docker, mut schedule) = (DockerDriver::new(control, &socket).unwrap(), RevivalSchedule::default());
+        let mut now = Instant::now();
+        for (is_ok, problems) in [(false, 0), (true, 1), (true, 0)] {
+            assert_eq!(schedule.round(&docker, now).await.is_ok(), is_ok);
+            assert_eq!(docker.known().stopped_containers.len(), problems);
+            now = schedule.next().unwrap();
         }
-        Ok(())
+        let count = |path: &str| asked.lock().unwrap().iter().filter(|asked| *asked == path).count();
+        assert_eq!(["proxy/start", "job/json", "job/start"].map(count), [2, 1, 0]);
     }
 }

@@ -27,6 +27,10 @@ pub(super) struct DockerDriver {
     pub(super) changed: Notify,
     /// Wakes the task that reconciles networks with a standalone dockerd.
     pub(super) networks_changed: Notify,
+    /// Wakes the task that follows the ports of Docker's bridges.
+    pub(super) host_ports_changed: Notify,
+    /// Wakes the task that restarts containers, when dockerd answers again.
+    pub(super) reconnected: Notify,
     /// Held while [`DockerDriverState::labelled`] is stored, so that an older state cannot overtake a newer one.
     pub(super) storing_labelled: tokio::sync::Mutex<()>,
 }
@@ -43,10 +47,8 @@ pub(super) struct DockerDriverState {
     pub(super) subnets: Vec<(IpNet, Option<IpNet>)>,
     /// Why the cluster has refused networks that containers here need, by Docker's ids.
     pub(super) refused: BTreeMap<String, String>,
-    /// On the Swarm leader: a problem for each network that the cluster has refused.
-    pub(super) network_problems: Vec<ActiveProblem>,
-    /// The same for services.
-    pub(super) service_problems: Vec<ActiveProblem>,
+    /// On the Swarm leader: the problems of its networks and services.
+    pub(super) swarm_problems: Vec<ActiveProblem>,
     /// Names that mean different networks here and on other hosts.
     pub(super) conflicting_names: BTreeSet<String>,
     /// The cluster's network that is being created in dockerd.
@@ -92,6 +94,8 @@ impl DockerDriver {
             known: Mutex::new(DockerDriverState { networks, labelled, ..DockerDriverState::default() }),
             changed: Notify::new(),
             networks_changed: Notify::new(),
+            host_ports_changed: Notify::new(),
+            reconnected: Notify::new(),
             storing_labelled: tokio::sync::Mutex::default(),
             control,
         })

@@ -20,6 +20,14 @@ pub(super) struct SwarmInfo {
     pub(super) local_node_state: String,
     /// Whether the host is a manager.
     pub(super) control_available: bool,
+    /// Only a manager knows it, and only while the swarm has a leader.
+    pub(super) cluster: Option<SwarmIdentity>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct SwarmIdentity {
+    #[serde(rename = "ID", default)]
+    pub(super) id: String,
 }
 
 #[derive(Deserialize)]
@@ -41,11 +49,8 @@ impl DockerDriver {
         Ok(self.api.get::<DockerInfo>("/info").await?.swarm)
     }
 
-    pub(super) async fn is_leader(&self) -> Result<bool, DockerApiError> {
-        let swarm = self.swarm().await?;
-        if !swarm.control_available {
-            return Ok(false);
-        }
+    /// Call this on a manager only.
+    pub(super) async fn is_leader(&self, swarm: &SwarmInfo) -> Result<bool, DockerApiError> {
         let node: SwarmNodeRole = self.api.get(&format!("/nodes/{}", swarm.node)).await?;
         Ok(node.manager_status.is_some_and(|status| status.leader))
     }

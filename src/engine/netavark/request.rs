@@ -15,8 +15,9 @@ use crate::engine::typos;
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
-/// An option of a container on a network, beside its rules and rates.
+/// The options of a container on a network, beside its rules and rates.
 const ALLOW_ADDRESS_OPTION: &str = "allow-address";
+const SERVICE_OPTION: &str = "service";
 
 /// Podman's network definition. `create` returns it with all fields that came in, and with the subnets filled in.
 #[derive(Debug, Deserialize, Serialize)]
@@ -172,9 +173,9 @@ impl NetavarkExec {
         let ports = ports.collect::<anyhow::Result<Vec<_>>>()?;
         let keys =
             options.options.iter().flat_map(BTreeMap::keys).filter(|key| SettingSource::Option.setting(key).is_none());
-        typos::check("option", keys, &[ALLOW_ADDRESS_OPTION]).map_err(anyhow::Error::msg)?;
-        let allowed = options.options.as_ref().and_then(|options| options.get(ALLOW_ADDRESS_OPTION));
-        let allowed = allowed.map_or(Ok(Vec::new()), |text| containers::allowed(text));
+        typos::check("option", keys, &[ALLOW_ADDRESS_OPTION, SERVICE_OPTION]).map_err(anyhow::Error::msg)?;
+        let option = |key: &str| options.options.as_ref()?.get(key);
+        let allowed = option(ALLOW_ADDRESS_OPTION).map_or(Ok(Vec::new()), |text| containers::allowed(text));
         Ok(api::Attach {
             network: self.network.name.clone(),
             sandbox: Sandbox::Netns(netns.to_owned()),
@@ -184,6 +185,7 @@ impl NetavarkExec {
             mac: options.static_mac,
             aliases: options.aliases.clone().unwrap_or_default(),
             allowed: allowed.map_err(anyhow::Error::msg)?,
+            service: option(SERVICE_OPTION).cloned(),
             container: Some(self.container_id.clone()),
             published: ports.concat(),
             ..Default::default()

@@ -95,6 +95,8 @@ pub(crate) struct DnsServer {
     ports: ArcSwap<DnsClientsByPort>,
     /// The configured resolvers; the host's if empty.
     resolvers: ArcSwap<Vec<SocketAddr>>,
+    /// See [`host_resolvers`].
+    of_host: ArcSwap<Vec<IpAddr>>,
     /// The sandboxes whose first queries wait for their labels: an answer from before the rules would open nothing.
     paused: watch::Sender<BTreeSet<NamespaceId>>,
 }
@@ -132,6 +134,7 @@ impl DnsServer {
             early: Mutex::default(),
             ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
+            of_host: ArcSwap::default(),
             paused: watch::Sender::default(),
         };
         names.set_resolvers(resolvers);
@@ -143,6 +146,11 @@ impl DnsServer {
         self.resolvers.load().iter().map(SocketAddr::ip).collect()
     }
 
+    /// The resolvers that the host's resolv.conf has named last. Docker gives them to its containers.
+    pub(crate) fn host_resolvers(&self) -> Vec<IpAddr> {
+        self.of_host.load().to_vec()
+    }
+
     /// Replaces the configured resolvers.
     pub(crate) fn set_resolvers(&self, resolvers: &[IpAddr]) {
         self.resolvers.store(Arc::new(resolvers.iter().copied().map(forward::at).collect()));
@@ -151,6 +159,7 @@ impl DnsServer {
 
     /// Applies the configured resolvers, or else rereads the host's resolv.conf.
     pub(crate) fn follow_host(&self) {
+        self.of_host.store(Arc::new(host_resolvers()));
         self.service.set_upstreams(match &self.resolvers.load()[..] {
             [] => resolv::of_host(),
             given => given.to_vec(),
@@ -207,6 +216,10 @@ impl DnsServer {
         self.ports.store(Arc::new(ports));
         self.service.gates.publish(host);
         self.service.publish(views);
+        // Docker's own resolver asks those of its containers.
+        let own = host.attachments.values().filter(|a| !a.engine && !a.resolvers.is_empty());
+        let resolvers = |a: &node::Attachment| a.resolvers.iter().copied().map(forward::at).collect();
+        self.service.set_own_resolvers(own.map(|a| (DnsClient::Sandbox(a.namespace), resolvers(a))).into_map());
         self.follow_pauses(host);
     }
 

@@ -24,6 +24,8 @@ use crate::core::dns::{self, DnsTransport, DnsVerdict, DnsView};
 #[derive(Debug)]
 pub(crate) struct DnsResponder {
     views: ArcSwap<BTreeMap<DnsClient, DnsView>>,
+    /// The clients that have upstream resolvers of their own.
+    own_resolvers: ArcSwap<BTreeMap<DnsClient, Vec<SocketAddr>>>,
     pub(crate) gates: NameGates,
     /// Locked only briefly.
     forwarder: Mutex<DnsForwarder<DnsClient>>,
@@ -44,6 +46,7 @@ impl Default for DnsResponder {
     fn default() -> DnsResponder {
         DnsResponder {
             views: ArcSwap::default(),
+            own_resolvers: ArcSwap::default(),
             gates: NameGates::default(),
             forwarder: Mutex::default(),
             bridges: Mutex::default(),
@@ -69,6 +72,10 @@ impl DnsResponder {
     /// Replaces the upstream resolvers.
     pub(crate) fn set_upstreams(&self, upstreams: Vec<SocketAddr>) {
         self.forwarder().set_upstreams(upstreams);
+    }
+
+    pub(super) fn set_own_resolvers(&self, resolvers: BTreeMap<DnsClient, Vec<SocketAddr>>) {
+        self.own_resolvers.store(resolvers.into());
     }
 
     /// The counters, with their names in `status`.
@@ -190,7 +197,8 @@ impl DnsResponder {
             self.over_limit.fetch_add(u64::from(!refusal.is_empty()), Ordering::Relaxed);
             self.unanswered.fetch_add(1, Ordering::Relaxed);
         }
-        begun.map(|query| PendingUpstreamQuery { service: self, query, for_bridges })
+        let own = self.own_resolvers.load().get(&client).cloned().unwrap_or_default();
+        begun.map(|query| PendingUpstreamQuery { service: self, query: query.with_resolvers(own), for_bridges })
     }
 
     fn forwarder(&self) -> MutexGuard<'_, DnsForwarder<DnsClient>> {
@@ -271,6 +279,8 @@ impl PendingUpstreamQuery<'_> {
         service.unanswered.fetch_add(1, Ordering::Relaxed);
         // A name without a dot is one of the cluster that does not exist, whatever the resolvers do.
         let is_lost = is_silent && !self.query.is_single_label();
+        // `status` would blame the host's resolvers.
+        let is_lost = is_lost && !service.own_resolvers.load().contains_key(self.query.client());
         service.upstream_silent.fetch_add(u64::from(is_lost), Ordering::Relaxed);
         self.query.give_up()
     }

@@ -80,6 +80,31 @@ fn services_get_their_ports_and_names_and_no_others() {
     eventually(a, "vxmesh status | tr -s '\\n ' ' ' | grep 'twin of Docker has ports that stay closed: port 8084/tcp'");
     eventually(a, "vxmesh status | tr -s '\\n ' ' ' | grep 'galera of Docker has no ports in its label'");
     eventually(a, "docker exec private get twin | grep 10.71.0");
+
+    labels_choose_the_balancing(a);
+    a_second_swarm_is_named_and_harms_nothing(&swarm);
+}
+
+fn labels_choose_the_balancing(host: &Host) {
+    let labels = "--label vxmesh.affinity=client-ip --label vxmesh.sheduler=maglev";
+    host.run(&format!("{DOCKER} {CREATE} --name sticky --network blue --replicas 2 {labels} busybox web"));
+    eventually(host, "vxmesh service ls | grep ' sticky  *2/2 '");
+    let call_all = "for ip in $(nslookup tasks.sticky | grep -o 10.71.*); do get $ip; done";
+    eventually(host, &format!("docker exec private sh -c '{call_all}' | grep -c . | grep -x 2"));
+    let pages = host.run("docker exec private sh -c 'for i in $(seq 50); do get sticky; done' | uniq -c");
+    assert!(pages.trim_start().starts_with("50 "), "{pages}");
+    host.refuses("vxmesh service rm sticky", "`docker service rm sticky`");
+    host.refuses("vxmesh service update sticky --prefer-local", "--label-add vxmesh.prefer-local=true sticky`");
+    eventually(host, "vxmesh status | tr -s '\\n ' ' ' | grep 'sticky of Docker ignores .* write vxmesh.scheduler'");
+}
+
+fn a_second_swarm_is_named_and_harms_nothing(Swarm { underlay, a, b }: &Swarm) {
+    b.run(&format!("docker swarm leave; docker swarm init --advertise-addr {}", b.address()));
+    // Its leader has compared its lists with the tables by the time that it knows this name.
+    b.run("docker network create -d vxmesh:swarm --subnet 10.73.0.0/24 other");
+    eventually(a, "vxmesh network inspect other");
+    eventually(a, "vxmesh status | tr -s '\\n ' ' ' | grep 'several swarms.*managed by host-2'");
+    answers(underlay, a, 8082, "shop");
 }
 
 fn the_ingress_network_carries_published_ports_only(swarm: &Swarm) {

@@ -83,6 +83,7 @@ pub(super) fn new(id: Id, network: Id) -> ServiceRecord {
         published: Vec::new(),
         networks: vec![network],
         weights: BTreeMap::new(),
+        prefer_local: false,
         engine: Default::default(),
     }
 }

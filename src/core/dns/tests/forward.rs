@@ -42,6 +42,14 @@ fn reply(edit: impl FnOnce(&mut Message)) -> Vec<u8> {
 }
 
 #[test]
+fn a_client_with_resolvers_of_its_own_asks_no_others() {
+    let mut f = forwarder(2);
+    let own = [8, 9].map(|n| at(IpAddr::from([192, 0, 2, n])));
+    let mut query = f.begin(ms(0), 1, message()).unwrap().with_resolvers(own.to_vec());
+    assert_eq!(Vec::from_iter(std::iter::from_fn(|| asked(&mut f, ms(0), &mut query))), [8, 9, 8, 9]);
+}
+
+#[test]
 fn an_answer_comes_back_under_the_clients_id_and_letters() {
     let mut f = forwarder(1);
     let mut query = f.begin(ms(0), 1, message()).unwrap();

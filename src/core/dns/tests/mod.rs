@@ -118,6 +118,7 @@ fn a_name_is_looked_up_in_the_askers_domain_first() {
         aliases: &[],
         vips: Some(vec![ip("10.1.0.100")]),
         tasks: vec![ZoneTask { name: "other", addresses: &ips[3], weight: 1 }],
+        preferred: Vec::new(),
         running: Vec::new(),
         ports: Vec::new(),
     };

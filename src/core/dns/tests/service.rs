@@ -22,6 +22,7 @@ fn services() -> DnsView {
         aliases,
         vips: vips.map(|vips| vips.iter().map(|v| ip(v)).collect()),
         tasks,
+        preferred: Vec::new(),
         running: Vec::new(),
         ports: vec![(80, Protocol::Tcp), (53, Protocol::Udp)],
     };
@@ -162,6 +163,7 @@ fn long_answers_fit_their_transport() {
             aliases: &[],
             vips: None,
             tasks: names[..count].iter().map(String::as_str).map(task).collect(),
+            preferred: Vec::new(),
             running: Vec::new(),
             ports: vec![(80, Protocol::Tcp)],
         };

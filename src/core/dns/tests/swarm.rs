@@ -9,7 +9,8 @@ fn with_db(network: &str, subnet: u8, role: ZoneRole, alias: &str) -> Arc<DnsZon
     let aliases = [alias.to_owned()];
     let endpoints = tasks.map(|task| ZoneEndpoint { name: task.name, aliases: &aliases, addresses: task.addresses });
     let (vips, running, tasks) = (Some(ips[2].to_vec()), tasks.to_vec(), tasks[..1].to_vec());
-    let service = ZoneService { name: "db", aliases: &["store".to_owned()], vips, tasks, running, ports: Vec::new() };
+    let (ports, preferred) = Default::default();
+    let service = ZoneService { name: "db", aliases: &["store".to_owned()], vips, tasks, preferred, running, ports };
     Arc::new(DnsZone::new(network, false, endpoints, [service]).with_role(role))
 }
 
@@ -39,13 +40,22 @@ fn all_has_the_tasks_that_are_not_healthy_too_and_takes_nobodys_name() {
 }
 
 #[test]
-fn docker_answers_for_swarm_except_for_all() {
-    let view = view_of(&[with_db("blue", 1, ZoneRole::Swarm, "member")]).of_engine();
-    for name in ["db.", "db.blue.", "tasks.db.", "tasks.db.blue.", "db.1.", "2.1.0.10.in-addr.arpa."] {
-        assert_eq!(said(&view, name), "Refused", "{name}");
+fn docker_is_asked_only_for_names_without_addresses() {
+    // The tasks have the service's alias as their hostname.
+    let view = view_of(&[with_db("blue", 1, ZoneRole::Swarm, "store")]).of_engine();
+    for (names, answer) in [
+        (&["db.", "db.blue.", "store."][..], "10.0.1.100"),
+        (&["tasks.db.", "tasks.db.blue.", "db.1."], "10.0.1.2"),
+        (&["all.store."], "10.0.1.2 10.0.1.3"),
+        (&["2.1.0.10.in-addr.arpa."], "db.1.blue."),
+        (&["new.", "new.blue."], "Refused"),
+    ] {
+        names.iter().for_each(|name| assert_eq!(said(&view, name), answer, "{name}"));
     }
-    assert_eq!(said(&view, "all.store."), "10.0.1.2 10.0.1.3");
-    assert_eq!(said(&view.with_swarm_names(), "db."), "10.0.1.100");
+    let (tasks, preferred, running, ports) = Default::default();
+    let idle = ZoneService { name: "db", aliases: &[], vips: None, tasks, preferred, running, ports };
+    let view = view_of(&[Arc::new(DnsZone::new("blue", false, [], [idle]).with_role(ZoneRole::Swarm))]).of_engine();
+    assert_eq!([said(&view, "db."), said(&view, "db.blue.")], ["Refused"; 2]);
 }
 
 #[test]

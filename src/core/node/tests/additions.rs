@@ -93,6 +93,7 @@ fn with_ports(count: u16, network: Id) -> ServiceRecord {
         published: ports,
         networks: vec![network],
         weights: BTreeMap::new(),
+        prefer_local: false,
         engine: Default::default(),
     }
 }

@@ -8,6 +8,8 @@ use crate::core::tables::Id;
 
 /// The most aliases of a service on one network.
 pub const MAX_NETWORK_ALIASES: usize = 64;
+/// The end of the id of each service of Swarm.
+pub const SWARM_SERVICE_ID_SUFFIX: [u8; 6] = *b"docker";
 
 /// Only Swarm's leader writes this. The fields are an extension's content, so new ones go at the end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +23,8 @@ pub struct EngineServiceState {
     /// Endpoints that are about to stop, and for which the entry has no weight left. Whole ids would take four times
     /// the room.
     pub stopping: BTreeSet<[u8; 8]>,
+    /// The id of the swarm that has the service. Empty if a leader before version 0.4 has written it.
+    pub swarm: String,
 }
 
 impl EngineServiceState {

@@ -24,6 +24,7 @@ pub(super) fn service(n: u8, name: &str) -> ServiceRecord {
         published: Vec::new(),
         networks: vec![id(1)],
         weights: BTreeMap::new(),
+        prefer_local: false,
         engine: Default::default(),
     }
 }
@@ -90,6 +91,20 @@ fn a_virtual_ip_follows_its_endpoints_and_its_service() {
     assert!(tables.remove_service(&id(2)) && !tables.remove_service(&id(2)));
     assert_eq!(resolve(&mut tables, "shop"), None);
     assert_eq!(tables.backends_of(&id(2)).count(), 1, "it may be heard of later");
+}
+
+#[test]
+fn with_prefer_local_a_name_has_this_hosts_backends_while_one_is_ready() {
+    let mut tables = web();
+    let shop = ServiceRecord { mode: Mode::Dnsrr, prefer_local: true, ..service(2, "shop") };
+    put(&mut tables, shop.clone(), &[]);
+    join(&mut tables, 10, 2);
+    tables.put_endpoint(EndpointRecord { service: Some(of(2)), ..remote(1, 11, "far", &["10.1.0.11"], "192.0.2.2") });
+    let [near, far] = [ip("10.1.0.10"), ip("10.1.0.11")];
+    assert_eq!(resolve(&mut tables, "shop"), Some(vec![near]));
+    assert_eq!(resolve(&mut tables, "tasks.shop"), Some(vec![near, far]));
+    put(&mut tables, ServiceRecord { weights: [(id(10), 0)].into(), ..shop }, &[]);
+    assert_eq!(resolve(&mut tables, "shop"), Some(vec![far]));
 }
 
 #[test]

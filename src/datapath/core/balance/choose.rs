@@ -72,7 +72,9 @@ impl Balancer {
             Some(vip) => self.search_start(vip, opening, now),
             None => (Some(to.ip()), 0),
         };
-        let others = service.into_iter().flat_map(|vip| vip.around(place).take(MAX_SCHEDULING_TRIES));
+        let others = service.into_iter().flat_map(|vip| {
+            vip.around(place).take(MAX_SCHEDULING_TRIES).chain(vip.around_fallback(place).take(MAX_SCHEDULING_TRIES))
+        });
         let (mut clash, mut last, mut avoided) = (false, None, Vec::new());
         for ip in first.into_iter().chain(others.map(|b| b.ip)) {
             if last.replace(ip) == Some(ip) || refused.contains(&ip) {

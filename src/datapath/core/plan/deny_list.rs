@@ -33,6 +33,11 @@ pub struct EgressDenyList {
     pub host_clients: BTreeSet<IpAddr>,
     /// The addresses of containers for which that is not known yet: dockerd tells it only after their start.
     pub undecided: BTreeSet<IpAddr>,
+    /// The ports at `own` that all containers may reach, each with its IP protocol: the host's resolver, and those that
+    /// an engine publishes.
+    pub host_ports: BTreeSet<(SocketAddr, u8)>,
+    /// The addresses of containers, each with a resolver that the container's user has named.
+    pub container_resolvers: BTreeSet<(IpAddr, SocketAddr)>,
 }
 
 impl EgressDenyList {
@@ -52,8 +57,13 @@ impl EgressDenyList {
     }
 
     /// As [`EgressDenyList::allow`], for the container with the address `from`.
-    pub fn allow_from(&self, from: IpAddr, to: SocketAddr) -> bool {
-        self.allow(to) || self.host_clients.contains(&from) && self.is_host_service(to)
+    pub fn allow_from(&self, from: IpAddr, to: SocketAddr, protocol: u8) -> bool {
+        let is_opened = || {
+            self.host_clients.contains(&from)
+                || self.host_ports.contains(&(to, protocol))
+                || self.container_resolvers.contains(&(from, to))
+        };
+        self.allow(to) || is_opened() && self.is_host_service(to)
     }
 
     /// Whether a container may be allowed to reach an address in a moment.
@@ -120,11 +130,26 @@ mod tests {
         rules.own.extend(["172.17.0.1", "127.0.0.1", "fe80::1"].map(ip));
         rules.underlay.push("192.0.2.1:4790".parse().unwrap());
         rules.metrics.push("192.0.2.1:9105".parse().unwrap());
-        let allowed = |from, to: &str| rules.allow_from(ip(from), to.parse().unwrap());
+        let allowed = |from, to: &str| rules.allow_from(ip(from), to.parse().unwrap(), 6);
         assert!(allowed("10.0.0.2", "172.17.0.1:5432") && !allowed("10.0.0.3", "172.17.0.1:5432"));
         for to in ["172.17.0.1:4790", "172.17.0.1:9105", "127.0.0.1:80", "[fe80::1]:80", "192.0.2.2:9105"] {
             assert!(!allowed("10.0.0.2", to), "{to}");
         }
+    }
+
+    #[test]
+    fn an_opened_port_of_the_host_opens_nothing_else() {
+        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let [client, other] = [2, 3].map(|n| IpAddr::from([10, 0, 0, n]));
+        let mut rules = rules();
+        rules.own.push([127, 0, 0, 1].into());
+        rules.host_ports = ["192.0.2.1:5432", "127.0.0.1:5432"].map(|to| (at(to), 6)).into();
+        rules.container_resolvers = ["192.0.2.1:53", "[fe80::1]:53"].map(|to| (client, at(to))).into();
+        assert!(rules.allow_from(other, at("192.0.2.1:5432"), 6) && rules.allow_from(client, at("192.0.2.1:53"), 17));
+        for to in ["192.0.2.1:22", "127.0.0.1:5432", "[fe80::1]:53"] {
+            assert!(!rules.allow_from(client, at(to), 6), "{to}");
+        }
+        assert!(!rules.allow_from(other, at("192.0.2.1:5432"), 17) && !rules.allow_from(other, at("192.0.2.1:53"), 17));
     }
 
     #[test]

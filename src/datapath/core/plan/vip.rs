@@ -1,5 +1,6 @@
 //! A virtual IP and its backends. Immutable, since it is part of the plan.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ pub struct Vip {
     pub backends: Vec<VipBackend>,
     /// Indexes in `backends` of backends that take new flows, in the scheduler's order.
     table: Box<[u16]>,
+    /// The same for those that get only the flows which all of `table` refuse.
+    fallback: Box<[u16]>,
 }
 
 impl VipBackend {
@@ -46,16 +49,24 @@ impl Vip {
     /// Sorts the backends, and makes the scheduler's table. If several backends have one address,
     /// the first counts. Only the first 65,536 backends take new flows.
     pub fn new(spec: VipSpec) -> Vip {
+        Vip::preferring(spec, &BTreeSet::new())
+    }
+
+    /// As [`Vip::new`]. While one of the `preferred` backends takes new flows, the others are only a fallback.
+    pub fn preferring(spec: VipSpec, preferred: &BTreeSet<IpAddr>) -> Vip {
         let VipSpec { ip, version, scheduler, affinity, mut backends } = spec;
         backends.sort_by_key(|b| b.ip);
         backends.dedup_by_key(|b| b.ip);
-        let usable: Vec<u16> = (0..=u16::MAX).zip(&backends).filter(|(_, b)| b.is_usable()).map(|(at, _)| at).collect();
-        let table = match scheduler {
+        let usable = (0..=u16::MAX).zip(&backends).filter(|(_, b)| b.is_usable()).map(|(at, _)| at);
+        let (first, others): (Vec<u16>, _) = usable.partition(|at| preferred.contains(&backends[usize::from(*at)].ip));
+        let tiers = if first.is_empty() { [others, first] } else { [first, others] };
+        let [table, fallback] = tiers.map(|usable| match scheduler {
+            _ if usable.is_empty() => Box::default(),
             Scheduler::RoundRobin => schedule::round_robin_table(&backends, &usable),
             Scheduler::Maglev => schedule::maglev(ip, &backends, &usable),
             Scheduler::LeastConn => usable.into(),
-        };
-        Vip { ip, version, scheduler, affinity, backends, table }
+        });
+        Vip { ip, version, scheduler, affinity, backends, table, fallback }
     }
 
     /// Whether no backend takes new flows.
@@ -69,8 +80,17 @@ impl Vip {
 
     /// Iterates once over the scheduler's table, from a position and wrapping around. A backend may come several times.
     pub(in crate::core) fn around(&self, place: u64) -> impl Iterator<Item = &VipBackend> {
-        let start = place.checked_rem(self.table.len() as u64).unwrap_or(0) as usize;
-        let (before, from) = self.table.split_at(start);
+        self.walk(&self.table, place)
+    }
+
+    /// The same for the fallback.
+    pub(in crate::core) fn around_fallback(&self, place: u64) -> impl Iterator<Item = &VipBackend> {
+        self.walk(&self.fallback, place)
+    }
+
+    fn walk<'a>(&'a self, table: &'a [u16], place: u64) -> impl Iterator<Item = &'a VipBackend> {
+        let start = place.checked_rem(table.len() as u64).unwrap_or(0) as usize;
+        let (before, from) = table.split_at(start);
         from.iter().chain(before).map(|at| &self.backends[usize::from(*at)])
     }
 }
@@ -89,6 +109,22 @@ mod tests {
         let backends = backends.iter().map(backend).collect();
         let ip = IpAddr::from([10, 0, 0, 99]);
         Vip::new(VipSpec { ip, version: 1, scheduler, affinity: None, backends })
+    }
+
+    #[test]
+    fn other_backends_are_a_fallback_while_a_preferred_one_is_ready() {
+        use BackendHealth::{Draining, Ready};
+        let ip = |n| IpAddr::from([10, 0, 0, n]);
+        for scheduler in [Scheduler::RoundRobin, Scheduler::Maglev, Scheduler::LeastConn] {
+            for (standing, first, fallback) in [(Ready, &[2][..], &[1, 3][..]), (Draining, &[1, 3], &[])] {
+                let backends = vip(scheduler, &[(1, 1, Ready), (2, 1, standing), (3, 1, Ready)]).backends;
+                let spec = VipSpec { ip: ip(99), version: 1, scheduler, affinity: None, backends };
+                let vip = Vip::preferring(spec, &[ip(2)].into());
+                let set = |all: &[u8]| BTreeSet::from_iter(all.iter().copied().map(ip));
+                assert_eq!(BTreeSet::from_iter(vip.around(5).map(|b| b.ip)), set(first));
+                assert_eq!(BTreeSet::from_iter(vip.around_fallback(5).map(|b| b.ip)), set(fallback));
+            }
+        }
     }
 
     #[test]

@@ -1,16 +1,43 @@
-//! The parts of Swarm's services and tasks that vxmesh reads.
+//! The parts of Swarm's networks, services and tasks that vxmesh reads.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::core::tables::{PortRange, Protocol, PublishMode, Published};
+use crate::core::tables::{AddressAllocator, NetworkRecord, NewNetwork, PortRange, Protocol, PublishMode, Published};
+use crate::engine::containers::nullable;
+use crate::engine::docker::ids::SWARM_DRIVER;
 use crate::engine::docker::proxy::{self, PUBLISH_LABEL};
 
-/// If the kernel has IPVS, dockerd's own routing mesh opens the ports of services.
-const IP_VS: &str = "/proc/net/ip_vs";
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct SwarmNetwork {
+    pub(super) name: String,
+    pub(super) id: String,
+    created: String,
+    driver: String,
+    internal: bool,
+    labels: Option<BTreeMap<String, String>>,
+    options: Option<BTreeMap<String, String>>,
+    #[serde(rename = "IPAM")]
+    ipam: SwarmIpam,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SwarmIpam {
+    config: Option<Vec<SwarmIpamConfig>>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SwarmIpamConfig {
+    subnet: IpNet,
+    #[serde(default)]
+    gateway: String,
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -35,12 +62,28 @@ pub(super) struct SwarmUpdateStatus {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct SwarmServiceSpec {
     pub(super) name: String,
-    pub(super) labels: Option<BTreeMap<String, String>>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) labels: BTreeMap<String, String>,
     pub(super) task_template: SwarmTaskTemplate,
+    #[serde(default, deserialize_with = "nullable")]
+    endpoint_spec: SwarmEndpointSpec,
     #[serde(default)]
     mode: SwarmServiceMode,
     /// Older clients write the networks here.
     networks: Option<Vec<SwarmNetworkAttachment>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct SwarmEndpointSpec {
+    mode: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct SwarmContainerSpec {
+    #[serde(deserialize_with = "nullable")]
+    pub(super) labels: BTreeMap<String, String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -69,6 +112,8 @@ struct SwarmRestartPolicy {
 pub(super) struct SwarmTaskTemplate {
     networks: Option<Vec<SwarmNetworkAttachment>>,
     restart_policy: Option<SwarmRestartPolicy>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) container_spec: SwarmContainerSpec,
 }
 
 #[derive(Deserialize)]
@@ -131,7 +176,42 @@ pub(super) struct SwarmContainerStatus {
     pub(super) container: String,
 }
 
+impl SwarmNetwork {
+    /// Whether Swarm has told our driver of the network. Before that, subnets have no gateways.
+    pub(super) fn is_allocated(&self) -> bool {
+        let mut subnets = self.ipam.config.iter().flatten();
+        self.driver == SWARM_DRIVER && subnets.next().is_some_and(|config| !config.gateway.is_empty())
+    }
+
+    pub(super) fn as_new(&self) -> NewNetwork {
+        let subnets = || self.ipam.config.iter().flatten();
+        // Docker writes some gateways with a prefix length.
+        let address = |text: &str| text.split('/').next()?.parse().ok();
+        NewNetwork {
+            name: self.name.clone(),
+            subnets: subnets().map(|config| config.subnet).collect(),
+            gateways: subnets().filter_map(|config| address(&config.gateway)).collect(),
+            internal: self.internal,
+            options: self.options.clone().unwrap_or_default(),
+            allocator: AddressAllocator::Engine,
+            ..NewNetwork::default()
+        }
+    }
+
+    /// Copies what the plug-in's calls do not carry.
+    pub(super) fn revise(&self, record: &mut NetworkRecord) {
+        record.name.clone_from(&self.name);
+        record.created.clone_from(&self.created);
+        record.internal = self.internal;
+        record.labels = self.labels.clone().unwrap_or_default();
+    }
+}
+
 impl SwarmService {
+    pub(super) fn is_dnsrr(&self) -> bool {
+        self.spec.endpoint_spec.mode == "dnsrr"
+    }
+
     pub(super) fn is_changing(&self) -> bool {
         self.update_status
             .as_ref()
@@ -157,9 +237,10 @@ impl SwarmService {
             && stopped.iter().max_by_key(|task| &task.created_at).is_some_and(|task| task.status.state == "complete")
     }
 
-    /// The routing mesh's ports, which all hosts open. Ports of mode `host` belong to endpoints.
-    pub(super) fn published(&self) -> Vec<Published> {
-        let ports = self.endpoint.ports.iter().flatten().filter(|_| !Path::new(IP_VS).exists());
+    /// The routing mesh's ports, which all hosts open. Ports of mode `host` belong to endpoints. With IPVS, dockerd
+    /// opens those of the specification itself.
+    pub(super) fn published(&self, has_ip_vs: bool) -> Vec<Published> {
+        let ports = self.endpoint.ports.iter().flatten().filter(|_| !has_ip_vs);
         let everywhere = ports.filter(|port| port.publish_mode == PublishMode::Ingress);
         let of_spec = everywhere.map(|port| {
             let published = Some(port.published_port).filter(|number| *number != 0);
@@ -178,7 +259,7 @@ impl SwarmService {
     }
 
     fn label(&self) -> Option<&str> {
-        self.spec.labels.as_ref()?.get(PUBLISH_LABEL).map(String::as_str)
+        self.spec.labels.get(PUBLISH_LABEL).map(String::as_str)
     }
 }
 

@@ -156,7 +156,7 @@ impl Nat<'_> {
     fn open(&mut self, packet: &OutboundPacket, frame: &mut [u8]) -> FrameVerdict {
         let OutboundPacket { arrival, egress, flow_key, segment } = *packet;
         let published = egress.binding(flow_key.outside, flow_key.protocol).is_some();
-        if !published && !egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside) {
+        if !published && !egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside, flow_key.protocol) {
             if segment.is_none_or(|segment| segment.opens()) {
                 self.outside.flows.refuse(&flow_key);
             }
@@ -247,7 +247,7 @@ impl Nat<'_> {
             return self.inside.replies.error(arrival, frame, IcmpError::Prohibited);
         }
         let flow_key = outbound_key(arrival.network.vni, view, (u16::from_be_bytes(identifier), 0));
-        if !egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside) {
+        if !egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside, flow_key.protocol) {
             return self.forbid(arrival, frame, egress);
         }
         let known = self.outside.flows.find(&flow_key);

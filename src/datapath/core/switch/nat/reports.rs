@@ -92,7 +92,9 @@ impl Nat<'_> {
     /// the server's port yet.
     fn known_container(&mut self, flow: EdgeFlowId, flow_key: FlowKey) {
         let egress = self.plan.network(flow_key.vni).and_then(with_exit);
-        let allowed = egress.is_some_and(|(_, egress)| egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside));
+        let allowed = egress.is_some_and(|(_, egress)| {
+            egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside, flow_key.protocol)
+        });
         match flow.0 < FIRST_INGRESS_FLOW || allowed {
             true => self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open),
             false => self.outside.orders.push(EdgeOrder::End { flow }),

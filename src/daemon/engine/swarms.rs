@@ -1,0 +1,44 @@
+//! What Swarm's managers read and write beyond networks and services, and the problems of swarms.
+
+use crate::core::Now;
+use crate::core::limits::abridge::abridge;
+use crate::core::node::NodeState;
+use crate::core::tables::{AddressAllocator, Id, NetworkRecord, Tables, listed};
+use crate::daemon::Control;
+use crate::daemon::problem::{ActiveProblem, codes};
+use crate::host::error::Error;
+
+/// The share of a network's addresses from which on it is a problem. A rolling update needs spare ones.
+const NEARLY_FULL_PERCENT: u128 = 90;
+
+impl Control {
+    /// Calls `read` under the state's lock.
+    pub(crate) fn read_node<T>(&self, read: impl FnOnce(&NodeState, Now) -> T) -> T {
+        read(&self.lock().host, self.now())
+    }
+
+    pub(crate) fn set_managed_swarm(&self, swarm: Option<String>) -> Result<(), Error> {
+        self.change(|state| Ok(state.host.set_managed_swarm(self.now(), swarm)?))
+    }
+
+    pub(crate) fn set_swarm_of_network(&self, id: &Id, swarm: &str) -> Result<(), Error> {
+        self.change(|state| Ok(state.host.set_swarm_of_network(self.now(), id, swarm)?))
+    }
+}
+
+pub(in crate::daemon) fn problems(host: &NodeState) -> Vec<ActiveProblem> {
+    let managers = host.swarm_managers();
+    let swarms = managers.iter().map(|(swarm, names)| format!("{} (managed by {})", abridge(swarm), listed(names)));
+    let several = (managers.len() > 1).then(|| codes::several_swarms(listed(swarms)));
+    let networks = host.tables.networks().filter(|network| network.allocator == AddressAllocator::Engine);
+    networks.filter_map(|network| nearly_full(&host.tables, network)).chain(several).collect()
+}
+
+/// Swarm's allocator gives no reason why a task waits. vxmesh's own refuses the attach.
+fn nearly_full(tables: &Tables, network: &NetworkRecord) -> Option<ActiveProblem> {
+    let pools = network.pools.iter().filter(|pool| pool.gateway.is_ipv4());
+    // Without the subnet's own address, the broadcast address and the gateway.
+    let all: u128 = pools.map(|pool| (1u128 << (32 - pool.net.prefix_len().min(32))).saturating_sub(3)).sum();
+    let used = (tables.endpoints_of(&network.id).count() + tables.vip_holders(&network.id).len()) as u128;
+    (all > 0 && used * 100 >= all * NEARLY_FULL_PERCENT).then(|| codes::swarm_network_full(&network.name, used, all))
+}

@@ -1,0 +1,31 @@
+//! The problems of Swarm's networks and of services.
+
+use std::net::IpAddr;
+
+use super::control;
+use crate::core::cluster::entry::NodeBody;
+use crate::core::tables::{AddressAllocator, Id, NewNetwork, ServiceCreate, ServiceRecord};
+use crate::host::error::blocking;
+
+#[tokio::test]
+async fn status_names_a_full_network_and_hosts_that_ignore_prefer_local() {
+    let dir = tempfile::tempdir().unwrap();
+    let (control, _events) = control(dir.path());
+    let says = |words: &str| control.status().problems.iter().any(|problem| problem.what.contains(words));
+    let (subnets, allocator) = (vec!["10.44.0.0/29".parse().unwrap()], AddressAllocator::Engine);
+    let new = NewNetwork { name: "tiny".into(), subnets, allocator, ..Default::default() };
+    let creator = control.clone();
+    let network = blocking(move || creator.provide_network(&new, [1; 32])).await.unwrap().id;
+    for n in 2..7 {
+        assert!(!says("network tiny uses"));
+        let request = ServiceCreate { name: format!("web{n}"), ..Default::default() };
+        let service = ServiceRecord { prefer_local: true, ..request.record(Id([n; 32]), String::new(), vec![network]) };
+        control.provide_service(&service, &[(network, [IpAddr::from([10, 44, 0, n])].into())].into()).unwrap();
+    }
+    assert!(says("network tiny uses 5 of its 5 addresses") && !says("prefer-local"));
+    control.change_nowait(|state| {
+        let machine = &mut state.host.machine;
+        machine.describe(NodeBody { program: "0.3.0".into(), ..machine.own().clone() });
+    });
+    assert!(says("prefer-local is ignored on n1"));
+}

@@ -1,0 +1,188 @@
+//! The record that a service of Swarm should have in the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::balancing;
+use super::objects::{SwarmService, SwarmTask};
+use crate::core::balance::BackendHealth;
+use crate::core::compact::CollectBTree;
+use crate::core::limits::abridge::abridge;
+use crate::core::node::NodeState;
+use crate::core::release::Release;
+use crate::core::tables::{
+    EndpointRecord, EngineServiceState, Id, MAX_NETWORK_ALIASES, Mode, NetworkRecord, Published, ServiceCreate,
+    ServiceRecord, Tables,
+};
+use crate::engine::docker::ids;
+use crate::engine::docker::proxy::PUBLISH_LABEL;
+use crate::engine::settings;
+
+/// The most weights in a service's own entry, the only ones that hosts before version 0.3 know.
+const MAX_DRAINING_IN_ENTRY: usize = 64;
+/// The most further endpoints that drain. They take three quarters of their extension, and aliases the rest.
+const MAX_DRAINING_IN_EXTENSION: usize = 1500;
+
+/// Virtual IPs by network.
+pub(super) type ServiceVips = BTreeMap<Id, BTreeSet<IpAddr>>;
+
+/// A service as it should be.
+#[derive(Clone, Debug)]
+pub(super) struct WantedService {
+    pub(super) record: ServiceRecord,
+    pub(super) vips: ServiceVips,
+}
+
+/// Our network for one of Swarm's, if the cluster knows it.
+pub(super) fn find_network<'a>(tables: &'a Tables, id: &str) -> Option<&'a NetworkRecord> {
+    ids::networks(id).iter().find_map(|id| tables.get_network(id))
+}
+
+impl WantedService {
+    /// `stopping` are the service's tasks that are to stop, or have stopped. Also returns what is wrong with the
+    /// service, as the ends of sentences. `None` for a service that has never had a network of ours.
+    pub(super) fn of(
+        host: &NodeState,
+        (swarm, has_ip_vs): (&str, bool),
+        listed: &SwarmService,
+        stopping: &[&SwarmTask],
+    ) -> (Option<WantedService>, Vec<String>) {
+        let tables = &host.tables;
+        let mut wanted = WantedService::on_networks(tables, listed, listed.published(has_ip_vs));
+        let service = &mut wanted.record;
+        let mut faults = balancing::apply(listed, service);
+        faults.extend(settings::check_service_labels(listed.spec.labels.keys()).err());
+        if service.networks.is_empty() {
+            if tables.get_service(&service.id).is_none() {
+                return (None, faults);
+            }
+            // The service may join a network again, and a removed record never comes back.
+            service.published.clear();
+        }
+        faults.extend(listed.malformed_label().map(|label| {
+            let label = abridge(label);
+            format!("has no ports in its label {PUBLISH_LABEL}={label}: write it as in {PUBLISH_LABEL}=8080:80/tcp")
+        }));
+        service.engine.is_dormant = listed.needs_no_tasks()
+            || listed.has_completed(stopping) && tables.backends_of(&service.id).next().is_none();
+        let drained = drained_backends(tables, &service.id, stopping);
+        faults.extend(drain(service, &drained));
+        if service.engine.aliases.values().any(|aliases| aliases.len() > MAX_NETWORK_ALIASES) {
+            faults.push(format!("has all.ALIAS for {MAX_NETWORK_ALIASES} aliases on a network only: give it fewer"));
+        }
+        service.engine = EngineServiceState { swarm: swarm.to_owned(), ..service.engine.clone().bounded() };
+        // Extensions are held back, so each poll would find that the tables differ.
+        if host.machine.level() < Release::WITH_EXTENSIONS {
+            service.engine = EngineServiceState::default();
+            let is_asked = std::mem::take(&mut service.prefer_local);
+            faults.extend(is_asked.then(|| "ignores vxmesh.prefer-local: upgrade the hosts of 0.1".to_owned()));
+        }
+        (Some(wanted), faults)
+    }
+
+    fn on_networks(tables: &Tables, listed: &SwarmService, published: Vec<Published>) -> WantedService {
+        let find = |id: &str| find_network(tables, id).map(|network| network.id);
+        let (mut networks, mut engine) = (Vec::new(), EngineServiceState::default());
+        for attachment in listed.networks() {
+            let Some(network) = find(&attachment.target) else {
+                engine.has_foreign_networks = true;
+                continue;
+            };
+            networks.push(network);
+            let aliases = attachment.aliases.clone().filter(|aliases| !aliases.is_empty());
+            engine.aliases.extend(aliases.map(|aliases| (network, aliases)));
+        }
+        let mut vips = ServiceVips::new();
+        for vip in listed.endpoint.vips.iter().flatten() {
+            let network = find(&vip.network).filter(|id| networks.contains(id));
+            if let (Some(id), Ok(net)) = (network, vip.addr.parse::<IpNet>()) {
+                vips.entry(id).or_default().insert(net.addr());
+            }
+        }
+        let id = ids::service(&listed.id);
+        if !published.is_empty() {
+            // Swarm moves a service to another network at once, and its containers one by one.
+            for (network, old) in tables.vips_with_backends(&id) {
+                if !networks.contains(&network) {
+                    networks.push(network);
+                    vips.insert(network, old);
+                }
+            }
+        }
+        let request = ServiceCreate {
+            name: listed.spec.name.clone(),
+            mode: if vips.is_empty() { Mode::Dnsrr } else { Mode::Vip },
+            published,
+            ..Default::default()
+        };
+        let record = ServiceRecord { engine, ..request.record(id, listed.created_at.clone(), networks) };
+        WantedService { record, vips }
+    }
+
+    /// The tables may have further virtual IPs: only an earlier leader can delete those that it has written.
+    pub(super) fn is_in(&self, tables: &Tables) -> bool {
+        let has = |network: &Id, ip: &IpAddr| tables.vips(&self.record.id, network).any(|known| known == ip);
+        tables.get_service(&self.record.id) == Some(&self.record)
+            && self.vips.iter().all(|(network, vips)| vips.iter().all(|ip| has(network, ip)))
+    }
+
+    /// The service with only those ports that it has already. `None` if it wants no others.
+    pub(super) fn without_new_ports(&self, tables: &Tables) -> Option<WantedService> {
+        let open: BTreeSet<&Published> =
+            tables.get_service(&self.record.id).iter().flat_map(|s| &s.published).into_set();
+        let mut fewer = self.clone();
+        fewer.record.published.retain(|port| open.contains(port));
+        (fewer.record.published.len() < self.record.published.len()).then_some(fewer)
+    }
+}
+
+/// The backends of the `stopping` tasks, unless no other one is ready. Swarm also gives up the tasks of a node that has
+/// only missed its heartbeats, and may have no other node for them. A task that does stop is drained by its signal.
+fn drained_backends(tables: &Tables, service: &Id, stopping: &[&SwarmTask]) -> Vec<Id> {
+    let containers = stopping.iter().filter_map(|task| task.running_container()).into_set();
+    let is_stopping = |e: &&EndpointRecord| e.container.as_deref().is_some_and(|id| containers.contains(id));
+    let is_ready = |e: &&EndpointRecord| {
+        let is_healthy = e.service.as_ref().is_some_and(|membership| membership.standing == BackendHealth::Ready);
+        is_healthy && tables.unreachable(e).is_none() && !tables.is_drained(e)
+    };
+    let (stopping, staying): (Vec<_>, Vec<_>) = tables.backends_of(service).partition(is_stopping);
+    if staying.iter().any(is_ready) { stopping.iter().map(|e| e.id).collect() } else { Vec::new() }
+}
+
+/// Gives the endpoints of tasks that are about to stop weight 0, and so no new connections. Returns the fault if they
+/// are too many.
+fn drain(service: &mut ServiceRecord, endpoints: &[Id]) -> Option<String> {
+    let mut endpoints = endpoints.iter();
+    service.weights = endpoints.by_ref().take(MAX_DRAINING_IN_ENTRY).map(|endpoint| (*endpoint, 0)).into_map();
+    service.engine.stopping =
+        endpoints.by_ref().take(MAX_DRAINING_IN_EXTENSION).map(EngineServiceState::key).into_set();
+    let most = MAX_DRAINING_IN_ENTRY + MAX_DRAINING_IN_EXTENSION;
+    endpoints.next().map(|_| {
+        format!("stops over {most} endpoints at once, and the others get connections until their signal: stop fewer")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::cluster::entry::EntryBody;
+    use crate::core::cluster::extensions::body;
+    use crate::core::cluster::replica::MAX_ENTRY_LEN;
+    use crate::core::tables::ServiceMembership;
+
+    #[test]
+    fn hundreds_of_tasks_drain_at_once_and_more_are_a_problem() {
+        let endpoints: Vec<Id> = (0..2000).map(|n| ids::endpoint(&n.to_string())).collect();
+        let request = ServiceCreate { name: "web".to_owned(), ..Default::default() };
+        let mut service = request.record(ids::service("web"), String::new(), Vec::new());
+        let ready = ServiceMembership { service: service.id, weight: 1, standing: BackendHealth::Ready };
+        assert_eq!(drain(&mut service, &endpoints[..1500]), None);
+        assert_eq!(service.entry().check(), Ok(()));
+        assert!(endpoints.iter().enumerate().all(|(n, id)| service.can_use(id, &ready) == (n >= 1500)));
+        assert!(drain(&mut service, &endpoints).unwrap().contains("over 1564 endpoints"));
+        let EntryBody::Extension(bytes) = body(&service.engine) else { panic!("an extension has bytes") };
+        assert!(bytes.len() < MAX_ENTRY_LEN * 3 / 4, "{}", bytes.len());
+    }
+}

@@ -1,0 +1,154 @@
+//! Real nodes without a network between them, which carry out the reconciler's commands.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, SystemTime};
+
+use crate::core::Now;
+use crate::core::balance::BackendHealth;
+use crate::core::cluster::entry::{EntryVersion, NodeBody, SignedEntry};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::identity::NodeIdentity;
+use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use crate::core::node::{Allocation, AllocationStep, Attachment, IpamResult, NamespaceId, NodeState, Sandbox, TapKind};
+use crate::core::tables::{
+    EndpointRecord, Id, LocalUnderlay, NetworkRecord, NewEndpoint, NewNetwork, ServiceMembership, Tables,
+};
+use crate::engine::docker::ids;
+use crate::engine::docker::swarm::reconcile::SwarmCommand;
+use crate::engine::docker::swarm::services::find_network;
+
+/// The nodes' own time stands still, so that none takes another for down.
+pub(super) const NODE_TIME: Now = Duration::from_secs(100);
+
+pub(super) struct Cluster {
+    pub(super) nodes: Vec<NodeState>,
+}
+
+fn start(n: u8, entries: Vec<SignedEntry>) -> NodeState {
+    let control = SocketAddr::from(([192, 0, 2, n], 7946));
+    let node = NodeBody {
+        name: format!("n{n}"),
+        vtep: control.ip(),
+        control,
+        mtu: 1500,
+        program: env!("CARGO_PKG_VERSION").into(),
+        floor: EntryVersion(0),
+        exchange: [0; 32],
+        start: 0,
+        leaving: false,
+        settled: 0,
+        vote: None,
+        vouches: Default::default(),
+    };
+    let identity = NodeIdentity::from_seed(&[n; 32]);
+    let start = ClusterStart { identity, origin: IdentityOrigin::Made, node, generation: 1, entries };
+    let tables = Tables::new(7, LocalUnderlay { vtep: control.ip(), mtu: 1500 });
+    let mut host = NodeState::new(ClusterState::new(NODE_TIME, start, [n; 32], [n; 16]), tables, Default::default());
+    host.rebuild_tables(NODE_TIME);
+    host
+}
+
+impl Cluster {
+    pub(super) fn new(size: u8) -> Cluster {
+        let mut first = start(1, Vec::new());
+        for n in 2..=size {
+            let identity = NodeIdentity::from_seed(&[n; 32]);
+            let request = RpcRequest::to_join(&identity, start(n, Vec::new()).machine.own());
+            assert!(matches!(first.machine.admit(NODE_TIME, identity.id(), request), RpcResponse::Entries(_)));
+        }
+        let entries: Vec<_> = first.machine.replica().entries().cloned().collect();
+        let others = (2..=size).map(|n| start(n, entries.clone()));
+        let mut cluster = Cluster { nodes: [first].into_iter().chain(others).collect() };
+        cluster.gossip();
+        cluster
+    }
+
+    /// Passes changed entries on until all nodes have them.
+    pub(super) fn gossip(&mut self) {
+        let mut is_quiet = false;
+        while !std::mem::replace(&mut is_quiet, true) {
+            for from in 0..self.nodes.len() {
+                let (changed, machine) = (self.nodes[from].follow(NODE_TIME).entries, &self.nodes[from].machine);
+                let entries: Vec<_> = changed.iter().filter_map(|key| machine.replica().entry(key)).cloned().collect();
+                let me = machine.me();
+                for node in self.nodes.iter_mut().filter(|node| node.machine.me() != me && !entries.is_empty()) {
+                    node.machine.merge_entries(NODE_TIME, me, RpcResponse::Entries(entries.clone())).unwrap();
+                    is_quiet = false;
+                }
+            }
+        }
+    }
+
+    /// Runs a command that may need address ranges of other nodes.
+    pub(super) fn decide<T>(&mut self, host: usize, decide: impl FnMut(&mut NodeState, Now) -> IpamResult<T>) -> T {
+        let (mut allocation, me) = (Allocation::new(decide), self.nodes[host].machine.me());
+        loop {
+            let step = allocation.next(&mut self.nodes[host], NODE_TIME).unwrap();
+            self.gossip();
+            let rpc = match step {
+                AllocationStep::Done(made) => return made,
+                AllocationStep::Ask(rpc) => rpc,
+            };
+            let peer = self.nodes.iter_mut().find(|node| node.machine.own().control == rpc.at).unwrap();
+            let answer = peer.machine.request(NODE_TIME, me, rpc.request);
+            allocation.answered(&mut self.nodes[host], NODE_TIME, Ok(answer));
+        }
+    }
+
+    /// `id` is Docker's.
+    pub(super) fn create_network(&mut self, host: usize, id: &str, new: &NewNetwork) -> NetworkRecord {
+        self.decide(host, |node, now| node.create_network(now, new, ids::network(id), SystemTime::UNIX_EPOCH, &[]))
+    }
+
+    /// The container has the endpoint's id.
+    pub(super) fn attach(&mut self, host: usize, network: &Id, (id, ip): (Id, IpAddr), service: Option<Id>) {
+        let attachment = Attachment {
+            sandbox: Sandbox::Netns(id.short()),
+            namespace: NamespaceId { dev: 4, ino: 1 },
+            ifname: id.short(),
+            index: None,
+            guest: None,
+            kind: TapKind::Fast,
+            reason: None,
+            resolv_conf: None,
+            engine: true,
+            origin: None,
+            engine_bridge: false,
+            host_gateway: false,
+            resolvers: Vec::new(),
+            rate: Default::default(),
+            labels: Default::default(),
+        };
+        let new = NewEndpoint { default_name: Some(id.short()), ips: vec![ip], ..NewEndpoint::default() };
+        let node = &mut self.nodes[host];
+        let endpoint = node.attach(NODE_TIME, network, &new, &id, &attachment, SystemTime::UNIX_EPOCH).unwrap();
+        let service = service.map(|service| ServiceMembership { service, weight: 1, standing: BackendHealth::Ready });
+        node.finish_attach(NODE_TIME, &EndpointRecord { service, ..endpoint }, Some(id.to_string()), |_| {}).unwrap();
+        self.gossip();
+    }
+
+    pub(super) fn detach(&mut self, host: usize, id: &Id) {
+        let endpoint = self.nodes[host].tables.get_endpoint(id).unwrap().clone();
+        self.nodes[host].detach(NODE_TIME, &endpoint);
+        self.gossip();
+    }
+
+    pub(super) fn carry_out(&mut self, host: usize, command: SwarmCommand) {
+        let node = &mut self.nodes[host];
+        match command {
+            SwarmCommand::Announce(swarm) => node.set_managed_swarm(NODE_TIME, swarm),
+            SwarmCommand::RemoveService(id, _) => node.remove_service(NODE_TIME, &id),
+            SwarmCommand::DropNetwork(id, _) => node.withdraw_network(NODE_TIME, &id),
+            SwarmCommand::ProvideService(wanted) => node.provide_service(NODE_TIME, &wanted.record, &wanted.vips),
+            SwarmCommand::ProvideNetwork(listed, swarm) => {
+                let known = find_network(&node.tables, &listed.id).map(|network| network.id);
+                let id = known.unwrap_or_else(|| self.create_network(host, &listed.id, &listed.as_new()).id);
+                let node = &mut self.nodes[host];
+                node.set_swarm_of_network(NODE_TIME, &id, &swarm.unwrap()).unwrap();
+                node.revise_network(NODE_TIME, &id, |record| listed.revise(record))
+            }
+        }
+        .unwrap();
+        self.gossip();
+    }
+}
