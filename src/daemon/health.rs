@@ -79,7 +79,10 @@ impl HealthChecker {
             let state = self.shared.lock();
             let waits =
                 |b: &ServiceMembership| matches!(b.standing, BackendHealth::Starting | BackendHealth::Unhealthy);
-            let untested = |e: &EndpointRecord, b: &ServiceMembership| health_of(&state, e, b).is_none();
+            // Docker runs the HEALTHCHECK of its tasks itself.
+            let is_of_engine = |e: &EndpointRecord| state.host.attachments.get(&e.id).is_some_and(|a| a.engine);
+            let untested =
+                |e: &EndpointRecord, b: &ServiceMembership| health_of(&state, e, b).is_none() && !is_of_engine(e);
             let free = backends_here(&state).filter(|(e, b)| waits(b) && untested(e, b));
             free.map(|(e, _)| e.id).collect()
         };

@@ -1,6 +1,7 @@
 //! What Swarm's managers read and write beyond networks and services, and the problems of swarms.
 
 use crate::core::Now;
+use crate::core::balance::BackendHealth;
 use crate::core::limits::abridge::abridge;
 use crate::core::node::NodeState;
 use crate::core::tables::{AddressAllocator, Id, NetworkRecord, Tables, listed};
@@ -15,6 +16,17 @@ impl Control {
     /// Calls `read` under the state's lock.
     pub(crate) fn read_node<T>(&self, read: impl FnOnce(&NodeState, Now) -> T) -> T {
         read(&self.lock().host, self.now())
+    }
+
+    /// The ids of this host's tasks that Docker has not called healthy yet, or calls unhealthy.
+    pub(crate) fn unready_tasks(&self) -> Vec<String> {
+        let host = &self.lock().host;
+        let of_engine = host.attachments.iter().filter(|(_, attachment)| attachment.engine);
+        let unready = of_engine.filter_map(|(id, _)| host.tables.get_endpoint(id)).filter(|endpoint| {
+            let standing = endpoint.service.as_ref().map(|membership| membership.standing);
+            matches!(standing, Some(BackendHealth::Starting | BackendHealth::Unhealthy))
+        });
+        unready.filter_map(|endpoint| endpoint.container.clone()).collect()
     }
 
     pub(crate) fn set_managed_swarm(&self, swarm: Option<String>) -> Result<(), Error> {

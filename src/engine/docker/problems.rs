@@ -116,7 +116,10 @@ impl DockerDriver {
     /// Applies labels again that have failed, or have not come since the last call, which has left `paused`. Returns
     /// the problems that remain.
     async fn retry_labels(&self, paused: &mut BTreeMap<Id, String>) -> Vec<ActiveProblem> {
-        for container in self.containers_with_label_problems() {
+        let mut containers = self.containers_with_label_problems();
+        // The inspection after a task's only event of health may have failed.
+        containers.extend(self.control.unready_tasks());
+        for container in containers {
             self.sync_container(&container).await;
         }
         let undescribed = || {

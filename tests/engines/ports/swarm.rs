@@ -61,6 +61,7 @@ fn services_get_their_ports_and_names_and_no_others() {
         wait_until(name, || dig(a, &peer, name).len() == 2);
     }
     assert_eq!(dig(a, &peer, "tasks.galera"), [""; 0]);
+    a.run("vxmesh service ls | grep ' galera  *0/2 '");
 
     a.run("docker run -d --name private --network blue -p 127.0.0.1:5432:80 -p 5433:80 busybox web");
     eventually(b, "vxmesh endpoint inspect private | grep 5432");
