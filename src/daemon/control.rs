@@ -13,6 +13,7 @@ use super::state::DaemonShared;
 use crate::host::ciphers::CipherRanking;
 use crate::host::error::Error;
 use crate::host::netns_paths::NetnsPaths;
+use crate::host::user_dirs::UserDirs;
 
 /// The daemon as the API sees it. Its methods call the components, and never the reverse.
 #[derive(Debug)]
@@ -36,6 +37,7 @@ pub struct Control {
 impl Control {
     /// Creates the components, and loads the stored records into the tables.
     pub(super) fn new(shared: Arc<DaemonShared>, cipher_ranking: CipherRanking) -> Result<Control, Error> {
+        let runtime_dirs = UserDirs::find().map(|user| user.runtime).unwrap_or_default();
         let control = Control {
             edge: EdgeSupervisor::new(shared.clone()),
             container_dns: ContainerDns::new(shared.clone()),
@@ -43,7 +45,7 @@ impl Control {
             reattacher: Reattacher::open(shared.clone())?,
             drains: Drains::new(shared.clone()),
             observer: Arc::new(TrafficObserver::new(shared.clone())?),
-            netns_paths: NetnsPaths::open(&shared.options.data_dir, shared.own.id()),
+            netns_paths: NetnsPaths::open(&shared.options.data_dir, shared.own.id(), runtime_dirs),
             shared,
             cipher_ranking,
             verifying: Mutex::default(),

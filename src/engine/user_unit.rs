@@ -15,6 +15,10 @@ use crate::host::user_dirs::UserDirs;
 const USER_UNIT_NAME: &str = "vxmesh.service";
 const USER_UNIT_TEMPLATE: &str = include_str!("../../dist/vxmesh-user.service");
 const USER_UNIT_MARKER: &str = "# Written by `vxmesh install podman`";
+/// systemd stops units in the reverse order of their start, so the daemon is there to detach the containers.
+const QUADLET_DROP_IN_TEXT: &str = "# Written by `vxmesh install podman`.\n[Unit]\nAfter=vxmesh.service\n";
+/// The types of Quadlet's units that run containers.
+const QUADLET_UNIT_TYPES: [&str; 3] = ["container", "pod", "kube"];
 /// Where systemd finds programs for units by itself.
 const SYSTEMD_PROGRAM_DIRS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
 const DAEMON_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,6 +35,7 @@ pub(super) fn install(user: &UserDirs, daemon: &Client, steps: &InstallSteps<'_>
     }
     let program = std::env::current_exe().context("cannot find the path of the vxmesh binary")?;
     write(&unit_file(user), &unit_text(&program, search_path().as_deref()), USER_UNIT_MARKER, steps)?;
+    quadlet_drop_ins(user).iter().try_for_each(|file| write(file, QUADLET_DROP_IN_TEXT, USER_UNIT_MARKER, steps))?;
     if !steps.dry_run {
         systemctl(&["daemon-reload"])?;
     }
@@ -49,6 +54,8 @@ pub(super) fn uninstall(user: &UserDirs, steps: &InstallSteps<'_>) -> anyhow::Re
     }
     steps.take("the daemon is stopped", false, || systemctl(&["disable", "--now", USER_UNIT_NAME]))?;
     remove(&unit_file(user), steps)?;
+    let drop_ins = quadlet_drop_ins(user);
+    drop_ins.iter().filter(|file| has_mark(file, USER_UNIT_MARKER)).try_for_each(|file| remove(file, steps))?;
     if !steps.dry_run {
         systemctl(&["daemon-reload"])?;
     }
@@ -61,6 +68,11 @@ pub(super) fn is_installed(user: &UserDirs) -> bool {
 
 fn unit_file(user: &UserDirs) -> PathBuf {
     user.config.join("systemd/user").join(USER_UNIT_NAME)
+}
+
+/// Quadlet applies these to all units of a type (podman-systemd.unit(5)).
+fn quadlet_drop_ins(user: &UserDirs) -> [PathBuf; 3] {
+    QUADLET_UNIT_TYPES.map(|unit_type| user.config.join(format!("containers/systemd/{unit_type}.d/vxmesh.conf")))
 }
 
 fn start(user: &UserDirs) -> anyhow::Result<()> {

@@ -22,7 +22,8 @@ pub(crate) fn open(binding: ListenSocket, names_holder: bool) -> Result<Socket, 
             None => "another program has it".to_owned(),
         },
         ErrorKind::PermissionDenied if binding.at.port() < 1024 => {
-            "ports below 1024 need root or CAP_NET_BIND_SERVICE: publish a higher one, or lower the sysctl \
+            "ports below 1024 need root or CAP_NET_BIND_SERVICE: publish it only at the address of a host with root, \
+             as in `--publish SERVER:443:80`, publish a higher one, or lower the sysctl \
              net.ipv4.ip_unprivileged_port_start"
                 .to_owned()
         }

@@ -34,11 +34,13 @@ struct SeenNetnsPaths {
 pub(crate) struct NetnsPaths {
     file: PathBuf,
     record: ArcSwap<SeenNetnsPaths>,
+    /// The runtime directories of the daemon's user. Each login mounts a new one, without the old namespaces.
+    runtime_dirs: Vec<PathBuf>,
 }
 
 impl NetnsPaths {
     /// Loads the file of the data directory. `own` is the daemon's namespace.
-    pub(crate) fn open(data_dir: &Path, own: NamespaceId) -> NetnsPaths {
+    pub(crate) fn open(data_dir: &Path, own: NamespaceId, runtime_dirs: Vec<PathBuf>) -> NetnsPaths {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let boot = format!("{} {}", boot_id.trim(), own.ino);
         let file = data_dir.join(NETNS_PATHS_FILE);
@@ -46,7 +48,7 @@ impl NetnsPaths {
         // No namespace outlives a boot.
         let record = stored.filter(|stored: &SeenNetnsPaths| stored.boot == boot);
         let record = record.unwrap_or(SeenNetnsPaths { boot, devices: BTreeMap::new() });
-        NetnsPaths { file, record: ArcSwap::from_pointee(record) }
+        NetnsPaths { file, record: ArcSwap::from_pointee(record), runtime_dirs }
     }
 
     /// Notes the paths of these sandboxes, and forgets all others. May wait for the disk.
@@ -79,6 +81,7 @@ impl NetnsPaths {
             return None;
         }
         let seen_on = self.record.load().devices.get(&path).copied();
+        let seen_on = seen_on.filter(|_| !self.runtime_dirs.iter().any(|directory| path.starts_with(directory)));
         let is_elsewhere = seen_on.is_some_and(|device| device_of(&path) != Some(device));
         let of_init = Path::new("/proc/1/root").join(path.strip_prefix("/").ok()?);
         let directory = path.parent()?.display();
@@ -119,8 +122,8 @@ mod tests {
         fs::write(&path, "").unwrap();
         let (sandbox, id) = (Sandbox::Netns(path.display().to_string()), netns::id_at(&path).unwrap());
         let own = NamespaceId { dev: 1, ino: 1 };
-        NetnsPaths::open(dir.path(), own).update(&[(sandbox.clone(), id)]).unwrap();
-        let unseen = |own| NetnsPaths::open(dir.path(), own).why_unseen(&sandbox, id);
+        NetnsPaths::open(dir.path(), own, Vec::new()).update(&[(sandbox.clone(), id)]).unwrap();
+        let unseen = |own| NetnsPaths::open(dir.path(), own, Vec::new()).why_unseen(&sandbox, id);
         assert_eq!(unseen(own), None);
 
         fs::remove_file(&path).unwrap();
@@ -130,5 +133,6 @@ mod tests {
         symlink("/proc", &run).unwrap();
         assert!(unseen(own).unwrap().contains("cannot see"));
         assert_eq!(unseen(NamespaceId { ino: 2, ..own }), None, "another boot");
+        assert_eq!(NetnsPaths::open(dir.path(), own, vec![run]).why_unseen(&sandbox, id), None, "another login");
     }
 }

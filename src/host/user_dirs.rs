@@ -21,7 +21,7 @@ pub(crate) struct UserDirs {
     pub(crate) data: PathBuf,
     state: PathBuf,
     /// Those that exist and belong to the user, the preferred one first.
-    runtime: Vec<PathBuf>,
+    pub(crate) runtime: Vec<PathBuf>,
 }
 
 impl UserDirs {
