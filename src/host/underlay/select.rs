@@ -107,6 +107,16 @@ impl VtepSelection<'_> {
     }
 }
 
+/// The remedy if `text` looks like a DNS name. A VLAN's name has a dot too, but ends with a number.
+fn dns_name_remedy(text: &str, flag: &str) -> Option<String> {
+    let (_, last) = text.rsplit_once('.')?;
+    (last.starts_with(|c: char| c.is_ascii_alphabetic()) && !text.contains([':', '/'])).then(|| {
+        format!(
+            "{flag} takes no DNS name, so give it an address or an interface, and the name to the other hosts' join"
+        )
+    })
+}
+
 /// Returns the address if `text` is one. Fails if no host can ever have an address or an interface like that.
 fn check_named(text: &str, AddressOption { flag, purpose }: AddressOption) -> Result<Option<IpAddr>, Error> {
     if let Ok(ip) = text.parse::<IpAddr>() {
@@ -123,9 +133,9 @@ fn check_named(text: &str, AddressOption { flag, purpose }: AddressOption) -> Re
         && !text.contains(|c: char| c == '/' || c == ':' || c.is_whitespace())
         && !text.chars().all(|c| c.is_ascii_digit() || c == '.');
     if !is_name {
+        let remedy = dns_name_remedy(text, flag).unwrap_or_else(|| format!("give {flag} one like 192.0.2.1 or eth0"));
         return Err(Error::invalid(format!(
-            "{text:?} {purpose} is neither an address nor the name of an interface: \
-             give {flag} one like 192.0.2.1 or eth0"
+            "{text:?} {purpose} is neither an address nor the name of an interface: {remedy}"
         )));
     }
     Ok(None)
@@ -192,10 +202,9 @@ impl InterfaceSnapshot {
         let AddressOption { flag, purpose } = selection.option();
         // The sentence lists no interfaces: it would change with each container of Docker's bridge.
         let Some(link) = self.links.iter().find(|l| l.name == name) else {
-            return Err(Error::conflict(format!(
-                "this host has no interface {name} {purpose}: \
-                 bring it up, or give {flag} another one of `ip link`"
-            )));
+            let remedy = dns_name_remedy(name, flag)
+                .unwrap_or_else(|| format!("bring it up, or give {flag} another one of `ip link`"));
+            return Err(Error::conflict(format!("this host has no interface {name} {purpose}: {remedy}")));
         };
         let stable = self.stable_address(link.index, selection.needs_ipv6(), selection);
         let last = || self.last_address(selection).filter(|a| a.index == link.index);

@@ -117,6 +117,14 @@ fn an_address_or_an_interface_can_be_advertised() {
 }
 
 #[test]
+fn a_dns_name_is_not_taken_for_an_interface() {
+    assert!(host().vtep(Some("server.example"), None, &[]).contains("--advertise takes no DNS name"));
+    assert!(host().vtep(Some("eth0.100"), None, &[]).contains("bring it up"));
+    let refusal = HostUnderlay::awaited(Some("server.example.org"), None).unwrap_err();
+    assert!(refusal.to_string().contains("--advertise takes no DNS name"), "{refusal}");
+}
+
+#[test]
 fn a_daemon_waits_only_for_what_can_appear() {
     let last = HostUnderlay::absent(ip("10.8.0.2"), 1420);
     assert_eq!(HostUnderlay::awaited(Some("wg0"), Some(&last)).unwrap(), last);
