@@ -5,6 +5,7 @@ use clap::{Args, Subcommand};
 use super::{cluster, output, parse};
 use crate::api;
 use crate::client::{Client, path};
+use crate::engine::behind_nat;
 use crate::engine::cni::install as cni;
 use crate::engine::docker::install::{self, DockerInstallTarget};
 use crate::engine::podman;
@@ -32,12 +33,13 @@ pub(super) enum InstallCommand {
 Examples:
   vxmesh install podman
   vxmesh install podman web
+  vxmesh install podman web --behind-nat
   vxmesh install podman web --dry-run")]
     Podman {
         /// The network's name; created if there is none. Podman up to 4.4 needs one
         network: Option<String>,
         #[command(flatten)]
-        how: DryRunArg,
+        how: EngineArgs,
     },
     /// Make a network available to containerd, cri-o, Nomad and Podman 4
     ///
@@ -58,7 +60,7 @@ Examples:
         #[arg(long, value_name = "NETWORK")]
         allow: Vec<String>,
         #[command(flatten)]
-        how: DryRunArg,
+        how: EngineArgs,
     },
     /// Add the containers of all hosts to Wireshark's list of interfaces
     ///
@@ -120,7 +122,7 @@ Examples:
   vxmesh install docker --join 192.0.2.1:7947 --token -")]
 pub(super) struct InstallDockerArgs {
     #[command(flatten)]
-    how: DryRunArg,
+    how: EngineArgs,
     /// Make a Docker context, vxmesh, in which `-d overlay` means vxmesh
     #[arg(long)]
     overlay: bool,
@@ -153,6 +155,27 @@ impl DryRunArg {
     }
 }
 
+/// The options of all engines.
+#[derive(Debug, Args)]
+pub(super) struct EngineArgs {
+    #[command(flatten)]
+    dry_run: DryRunArg,
+    /// This host is behind a NAT router: set behind-nat in the daemon's configuration, and restart its unit
+    #[arg(long)]
+    behind_nat: bool,
+}
+
+impl EngineArgs {
+    /// Takes the steps that concern the daemon, and returns the means for the others.
+    fn prepare(&self, daemon: &Client) -> anyhow::Result<InstallSteps<'static>> {
+        let steps = self.dry_run.steps();
+        if self.behind_nat {
+            behind_nat::install(daemon, &steps)?;
+        }
+        Ok(steps)
+    }
+}
+
 impl InstallCommand {
     pub(super) fn run(self, client: &Client) -> anyhow::Result<()> {
         match self {
@@ -162,9 +185,13 @@ impl InstallCommand {
                 )
             }
             InstallCommand::Docker(verb) => verb.run(client),
-            InstallCommand::Podman { network, how } => podman::install(client, network.as_deref(), &how.steps()),
+            InstallCommand::Podman { network, how } => {
+                podman::install(client, network.as_deref(), &how.prepare(client)?)
+            }
             InstallCommand::Wireshark(how) => wireshark::install(&how.steps()),
-            InstallCommand::Cni { network, allow, how } => cni::install(client, &network, &allow, &how.steps()),
+            InstallCommand::Cni { network, allow, how } => {
+                cni::install(client, &network, &allow, &how.prepare(client)?)
+            }
         }
     }
 }
@@ -186,16 +213,21 @@ impl InstallDockerArgs {
             Some((host, token)) => Some(api::ClusterJoin { token: cluster::token(token)?, hosts: vec![host] }),
             None => None,
         };
-        install::install(&host(client), join.as_ref(), self.overlay, &self.how.steps())?;
-        if self.how.dry_run {
+        let steps = self.how.prepare(client)?;
+        install::install(&host(client), join.as_ref(), self.overlay, &steps)?;
+        if steps.dry_run {
             return Ok(());
         }
         let status: api::Status = client.get(&path(&["status"]))?;
-        if status.underlay.behind_nat.is_some() && status.cluster.nodes == 1 {
+        let token: api::Token = client.get(&path(&["cluster", "token"]))?;
+        if status.underlay.behind_nat.is_some() && token.address == status.cluster.control {
             let command = "vxmesh install docker --join HOST --token -";
-            return output::print(&format!("\nThis host is behind NAT. Join a public one:\n\n    {command}\n"));
+            return output::print(&format!(
+                "\nThis host is behind NAT. Join a public one, or see `vxmesh cluster invite --help`:\n\n    \
+                 {command}\n"
+            ));
         }
-        output::print(&next(&client.get(&path(&["cluster", "token"]))?, self.overlay))
+        output::print(&next(&token, self.overlay))
     }
 }
 

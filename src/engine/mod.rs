@@ -1,6 +1,7 @@
 //! Container engine integration: the Docker network and IPAM drivers, the CNI plug-in, and Podman's netavark plug-in.
 //! Each translates its engine's requests into commands of [`crate::daemon`].
 
+pub(crate) mod behind_nat;
 pub mod cni;
 mod containers;
 pub mod docker;

@@ -69,6 +69,8 @@ fn two_users_without_root_follow_the_page() {
     assert!(!a.run("vxmesh install podman web").contains("done"));
     a.run("test -S /run/user/4711/vxmesh/vxmesh.sock -a -f .local/state/vxmesh/state.redb");
 
+    a.run("grep -x After=vxmesh.service .config/containers/systemd/container.d/vxmesh.conf");
+
     a.run(&page.next());
     let shop = a.run("podman inspect --format '{{.State.Pid}}' shop >shop.pid; podman exec shop hostname");
     b.await_success("vxmesh endpoint inspect shop");
@@ -99,11 +101,12 @@ fn two_users_without_root_follow_the_page() {
 
     a.run("vxmesh policy deny --ingress shop any");
     await_problem(a, "opens port 8080 of container shop on this host past its ingress rules");
+    a.run("vxmesh install podman --behind-nat; vxmesh status --format json | grep behind_nat");
     let uninstall = page.next();
     a.refuses(&uninstall, "containers would lose their network");
     a.run(&format!("podman rm --force --time 0 shop\n{uninstall}"));
     a.refuses("vxmesh status", "does not answer at /run/user/4711/vxmesh/vxmesh.sock");
-    assert_eq!(a.run("find .config .local/share/vxmesh -name 'vxmesh*' ! -type d"), "");
+    assert_eq!(a.run("find .config .local/share/vxmesh -name 'vxmesh*' ! -type d ! -name '*.toml'"), "");
 }
 
 fn pings_leave_where_the_host_allows_it(underlay: &Underlay, user: &User<'_>) {
@@ -123,6 +126,10 @@ fn pings_leave_where_the_host_allows_it(underlay: &Underlay, user: &User<'_>) {
 }
 
 fn what_needs_root_says_so(user: &User<'_>) {
+    user.run("podman run -d --name tls --network none nginx");
+    user.run("vxmesh attach web --name tls --pid $(podman inspect --format '{{.State.Pid}}' tls) --publish 443:80");
+    await_problem(user, "--publish SERVER:443:80");
+    user.run("vxmesh detach tls; podman rm --force --time 0 tls");
     user.refuses("vxmesh network verify web", "needs root");
     user.refuses("vxmesh attach web --tap tap0", "needs root");
     user.refuses("vxmesh attach web --pid 1", "only what runs in its user namespace");
