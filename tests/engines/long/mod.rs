@@ -1,5 +1,6 @@
 //! Tests that only `tests/long` runs.
 
+mod life;
 mod losses;
 mod restarts;
 mod tools;
