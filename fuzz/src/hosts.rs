@@ -72,6 +72,7 @@ impl Hosts {
                 node: NodeId([other as u8; 32]),
                 public: public(other),
                 vtep: vtep(other),
+                listen: None,
                 wanted: true,
             }],
             keys: BTreeMap::from([(7, ClusterSecret([42; 32]))]),

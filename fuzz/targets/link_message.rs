@@ -31,7 +31,7 @@ fuzz_target!(|input: &[u8]| {
     let mut now = Duration::from_secs(1000);
     let offer = CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
     let mut seal = Seal::new(now, false, offer, 1, [1; 32]);
-    let peer = |n: u8, vtep| SealPeer { node: NodeId([n; 32]), public: [n; 32], vtep, wanted: false };
+    let peer = |n: u8, vtep| SealPeer { node: NodeId([n; 32]), public: [n; 32], vtep, listen: None, wanted: false };
     let (peers, own) = (vec![peer(1, public), peer(2, name(2))], is_hidden.then(|| name(3)));
     let keys = Default::default();
     let config = SealConfig { private: [9; 32].into(), peers, keys, primary: 1, port: 4789, name: own };

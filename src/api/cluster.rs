@@ -39,6 +39,23 @@ impl std::fmt::Debug for ClusterJoin {
     }
 }
 
+/// A public host to admit, whose daemon waits with the cluster's token.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClusterInvite {
+    /// `HOST[:PORT]`.
+    pub host: String,
+}
+
+impl ClusterInvite {
+    /// An invitation of `HOST[:PORT]`.
+    pub fn new(host: String) -> ClusterInvite {
+        ClusterInvite { host }
+    }
+}
+
 /// Options for leaving the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -56,7 +73,7 @@ pub struct ClusterLeave {
 pub struct Token {
     /// The secret, as text.
     pub token: String,
-    /// Where this host can be joined: `HOST:PORT`.
+    /// Where this host can be joined: `HOST:PORT`. A placeholder if all members are behind NAT.
     pub address: SocketAddr,
 }
 

@@ -68,6 +68,7 @@
 //! | POST /v1/cluster/token/rotate | – | [`Token`] |
 //! | POST /v1/cluster/key/rotate | – | [`Cluster`] |
 //! | POST /v1/cluster/join | [`ClusterJoin`] | [`Joined`] |
+//! | POST /v1/cluster/invite | [`ClusterInvite`] | [`Joined`] |
 //! | POST /v1/cluster/leave | [`ClusterLeave`] | 204 |
 //! | POST /v1/cluster/recover | – | names of the removed nodes |
 //! | GET /v1/nodes | – | list of [`Node`] |
@@ -118,8 +119,8 @@ use std::net::IpAddr;
 
 pub use capture::{Capture, CaptureBatch, CaptureOptions, CapturePoll, CaptureRequest, CapturedFrame, CapturedPacket};
 pub use cluster::{
-    Capacity, Cluster, ClusterInit, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node, NodeDrain,
-    NodeState, NodeUpdate, Refused, Share, Token,
+    Capacity, Cluster, ClusterInit, ClusterInvite, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node,
+    NodeDrain, NodeState, NodeUpdate, Refused, Share, Token,
 };
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use explain::{Destination, Explain, ExplainIngress, Explanation, Step, StepResult};

@@ -171,6 +171,7 @@ fn add_routes(api: &mut OpenApi) {
     api.add("POST /v1/cluster/token/rotate", "Replace the join token").returns::<Token>();
     api.add("POST /v1/cluster/key/rotate", "Replace the key of control traffic").returns::<Cluster>();
     api.add("POST /v1/cluster/join", "Join a cluster").takes::<ClusterJoin>().returns::<Joined>();
+    api.add("POST /v1/cluster/invite", "Admit a host that waits").takes::<ClusterInvite>().returns::<Joined>();
     api.add("POST /v1/cluster/leave", "Leave the cluster").takes::<ClusterLeave>().returns_nothing();
     api.add("POST /v1/cluster/recover", "Remove all silent nodes without a quorum; returns their names")
         .returns::<Vec<String>>();

@@ -1,4 +1,4 @@
-//! `vxmesh cluster`: init, token, rotate-key, join, leave, recover, inspect.
+//! `vxmesh cluster`: init, token, rotate-key, join, invite, leave, recover, inspect.
 
 use std::fmt;
 use std::io::{self, BufRead, IsTerminal, Write};
@@ -15,6 +15,7 @@ use super::parse;
 use crate::api;
 use crate::client::{Client, path};
 use crate::core::cluster::secret::token::{ClusterTag, JoinToken as Secret, TokenError};
+use crate::core::hidden::{FIRST_HIDDEN_PORT, is_in_name_range};
 use crate::host::text;
 
 /// Set up, join and leave a cluster
@@ -40,6 +41,22 @@ Examples:
   vxmesh cluster rotate-key")]
     RotateKey(FormatArg),
     Join(ClusterJoinArgs),
+    /// Admit a public host by calling it
+    ///
+    /// For clusters that a new host cannot call, because all members that answer are behind NAT. The host's daemon must
+    /// wait with the cluster's token: save what `vxmesh cluster token --quiet` prints in a file there, and name that
+    /// file with --token-file.
+    #[command(after_help = "\
+Examples:
+  vxmesh cluster invite 203.0.113.7
+  vxmesh cluster invite server.example:7946")]
+    Invite {
+        /// The name or address of the host that waits
+        #[arg(value_name = "HOST[:PORT]", value_parser = parse::host)]
+        host: String,
+        #[command(flatten)]
+        output: FormatArg,
+    },
     /// Leave the cluster
     ///
     /// Another node takes over this host's ranges of addresses, subnets and VNIs. This host is then a
@@ -60,7 +77,7 @@ Examples:
     ///
     /// Up to seven nodes vote on removals, and more than half of them must agree. If half of the voters or
     /// more are lost, `vxmesh node rm` cannot remove them. `vxmesh cluster recover` removes all nodes that do
-    /// not answer. Networks, services and the endpoints of this host stay.
+    /// not answer, but spares intermittent ones beside others. Networks, services and this host's endpoints stay.
     ///
     /// Run the command on each node that is left, one after the other. Never run it while the other nodes are only
     /// unreachable: both partitions would go on (split brain), and could allocate the same addresses. Removed nodes
@@ -124,7 +141,8 @@ pub(super) struct ClusterTokenArgs {
 /// Join a cluster
 ///
 /// The host joins through the first member that answers. `vxmesh cluster token` on a member prints the whole command. A
-/// host that is a member already stays one.
+/// host that is a member already stays one, and learns the others' new addresses. Names are kept, and looked up again
+/// while no public member answers.
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
@@ -156,6 +174,7 @@ impl ClusterCommand {
             ClusterCommand::Token(verb) => verb.run(client),
             ClusterCommand::RotateKey(output) => rotate_key(client, &output),
             ClusterCommand::Join(verb) => verb.run(client),
+            ClusterCommand::Invite { host, output } => invite(client, host, &output),
             ClusterCommand::Leave { force, output } => leave(client, force, &output),
             ClusterCommand::Recover(output) => recover(client, &output),
             ClusterCommand::Inspect(output) => inspect(client, &output),
@@ -188,6 +207,15 @@ impl ClusterInitArgs {
 
 /// The command by which other hosts join.
 fn invitation(token: &api::Token) -> String {
+    // A hidden host's control port is a random one. Some sites use 240.0.0.0/4 for real, with the usual ports.
+    if is_in_name_range(token.address.ip()) && token.address.port() >= FIRST_HIDDEN_PORT {
+        return format!(
+            "All members are behind NAT, so nobody can join this host. To add a public host, save this token in a file \
+             there, and start its daemon with --token-file:\n\n    {}\n\nThen run here:\n\n    vxmesh cluster invite \
+             HOST\n",
+            token.token
+        );
+    }
     let command = format!("vxmesh cluster join --token - {}", for_shell(token.address));
     format!("To add a host to this cluster, run there:\n\n{}", with_token(&command, token))
 }
@@ -248,6 +276,14 @@ impl ClusterJoinArgs {
         let sentence = format!("This host is in cluster {id} now, one of {nodes} nodes.");
         self.output.line(&joined, &sentence)
     }
+}
+
+fn invite(client: &Client, host: String, output: &FormatArg) -> anyhow::Result<()> {
+    let (what, request) = (format!("Inviting {host}"), api::ClusterInvite::new(host));
+    let joined: api::Joined = output::with_progress(&what, || client.post(&path(&["cluster", "invite"]), &request))?;
+    joined.warnings.iter().for_each(|warning| output::print_error(&format!("warning: {warning}")));
+    let (id, nodes) = (&joined.cluster.id, joined.cluster.nodes.len());
+    output.line(&joined, &format!("{} is in cluster {id} now, one of {nodes} nodes.", request.host))
 }
 
 /// The token that an option gives, or stdin if the option is `-`.

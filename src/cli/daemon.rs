@@ -29,6 +29,7 @@ Examples:
   vxmesh daemon --advertise 192.0.2.1 --name host-a
   vxmesh daemon --advertise 203.0.113.7 --listen eth0
   vxmesh daemon --behind-nat
+  vxmesh daemon --behind-nat --intermittent
   vxmesh daemon --config /etc/vxmesh/vxmesh.toml -v
   vxmesh daemon --log-format json 2>vxmesh.log")]
 pub(super) struct DaemonArgs {
@@ -56,6 +57,8 @@ impl DaemonArgs {
         let options = settings.and_then(|settings| settings.resolve().map_err(Error::of_setup));
         let ended = options.and_then(|options| {
             sources.log_file();
+            let options =
+                DaemonOptions { config_file: sources.config.clone().unwrap_or_else(default_config), ..options };
             let reload = move || sources.reload().inspect(|new| level.set(new.log_level.name()));
             lifecycle::run_reloadable(options, Arc::new(reload), engine::start)
         });

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::state::{DaemonShared, DaemonState, Journal, JournalBatch, JournalProgress, JournalUndo, locked, random};
 use super::supervisor::Job;
 use crate::core::cluster::entry::EntryKey;
+use crate::core::cluster::extensions::NodeProfile;
 use crate::host::error::Error;
 
 /// How long an outgoing message waits for the disk. Equal to the time that peers wait for a response.
@@ -92,7 +93,9 @@ impl DaemonShared {
                 "entry applied"
             );
         }
-        let of_peers = |key: &EntryKey| matches!(key, EntryKey::Member(_) | EntryKey::Secret(_) | EntryKey::Node(_));
+        let of_peers = |key: &EntryKey| {
+            matches!(key, EntryKey::Member(_) | EntryKey::Secret(_) | EntryKey::Node(_)) || NodeProfile::is_key(key)
+        };
         // The most frequent change concerns neither the edge process nor encrypted sessions.
         let me = state.host.machine.me();
         let is_plain = |key: &EntryKey| match key {

@@ -5,7 +5,7 @@ use std::thread;
 
 use tokio::sync::mpsc::Receiver;
 
-use super::cluster::{diagnose, parking};
+use super::cluster::{diagnose, parking, rejoin};
 use super::problem::{ProblemSource, codes};
 use super::supervisor::Job;
 use super::{Control, losses, policy_events, watchdog};
@@ -43,11 +43,13 @@ pub(super) fn start(control: &Arc<Control>, events: Receiver<DataplaneEvent>) ->
     supervisor.spawn_thread(Job::CHECKPOINT, Box::new(move || checkpoint(&owner, &mut checkpointer)))?;
     supervisor.spawn_inline(Job::CLOCK, fallible(Control::follow_clock));
     supervisor.spawn_inline(Job::ABSENCE, infallible(Control::remove_absent));
+    supervisor.spawn_inline(Job::RANGES, infallible(Control::rebalance));
     supervisor.spawn_inline(Job::PROBLEMS, infallible(Control::follow_problems));
     watchdog::start(&control.shared);
     losses::start(control);
     diagnose::start(control);
     tokio::spawn(parking::run(control.clone()));
+    tokio::spawn(rejoin::run(control.clone()));
     tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
 
     // The store is closed in good order only when the last reference is gone, and this thread waits to the end.

@@ -19,6 +19,8 @@ use crate::host::peer_rpc::{RpcClientConnection, RpcProof};
 
 /// The time between attempts at two relays.
 const RELAY_ATTEMPT_DELAY: Duration = Duration::from_millis(400);
+/// The head start of a member's public address over its private one (RFC 8305 section 5).
+const LAN_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 impl DaemonShared {
     /// The cluster's join token.
@@ -48,9 +50,32 @@ impl DaemonShared {
             (Some(node), slack) if is_hidden(&node, at.ip()) => {
                 self.connect_through_relays(&identity, proof, node, at, slack).await?
             }
-            (_, slack) => RpcClientConnection::connect(&identity, proof, at, slack).await?,
+            (node, slack) => self.connect_directly(&identity, proof, node, at, slack).await?,
         };
         connection.ask(request).await
+    }
+
+    /// Connects to a public member. A hidden host also tries the member's private address, since they may be behind one
+    /// router without hairpinning. In another LAN, whoever has that address fails the handshake.
+    async fn connect_directly(
+        &self,
+        me: &NodeIdentity,
+        proof: RpcProof<'_>,
+        node: Option<NodeId>,
+        at: SocketAddr,
+        slack: Duration,
+    ) -> io::Result<RpcClientConnection> {
+        let private = node.and_then(|node| self.lock().host.machine.lan_address_of(&node));
+        let attempt = |(delay, at): (Duration, SocketAddr)| {
+            Box::pin(async move {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                RpcClientConnection::connect(me, proof, at, slack).await
+            })
+        };
+        let places = [(Duration::ZERO, at)].into_iter().chain(private.map(|at| (LAN_ATTEMPT_DELAY, at)));
+        Ok(select_ok(places.map(attempt)).await?.0)
     }
 
     /// As [`DaemonShared::ask`], with a time limit that holds within a LAN, and grows with the round-trip time.
@@ -129,7 +154,8 @@ impl DaemonShared {
         };
         let (exchange, at) = contact.ok_or(io::ErrorKind::NotFound)?;
         let slack = slack.max(self.node_and_slack(&exchange).1);
-        let connection = RpcClientConnection::connect(&identity, RpcProof::Member(tag, &exchange), at, slack).await?;
+        let connection =
+            self.connect_directly(&identity, RpcProof::Member(tag, &exchange), Some(*relay), at, slack).await?;
         connection.hand_to_relay(request).await
     }
 }

@@ -112,6 +112,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/cluster/token/rotate", post(whole(|c| c.cluster_token(true))))
         .route("/v1/cluster/key/rotate", post(whole(Control::cluster_rotate_key)))
         .route("/v1/cluster/join", post(join))
+        .route("/v1/cluster/invite", post(invite))
         .route("/v1/cluster/leave", post(leave))
         .route("/v1/cluster/recover", post(whole(Control::cluster_recover)))
         .route("/v1/nodes", get(whole(|c| Ok(c.cluster().nodes))))
@@ -324,6 +325,10 @@ async fn cluster_init(State(control): ControlState, Json(request): Json<api::Clu
 
 async fn join(State(control): ControlState, Json(request): Json<api::ClusterJoin>) -> ApiResult {
     answer(StatusCode::OK, move || control.join_and_diagnose(request)).await
+}
+
+async fn invite(State(control): ControlState, Json(request): Json<api::ClusterInvite>) -> ApiResult {
+    answer(StatusCode::OK, move || control.cluster_invite(&request)).await
 }
 
 async fn leave(State(control): ControlState, Json(request): Json<api::ClusterLeave>) -> ApiResult {

@@ -55,7 +55,7 @@ const MAX_CONTAINER_METRICS: usize = 5000;
 /// Auto-join: the cluster that a host joins or bootstraps at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AutoJoinConfig {
-    /// Names or addresses of hosts, the same list on all of them.
+    /// Names or addresses of hosts, the same list on all of them. Empty if this host waits for an invitation.
     pub join: Vec<String>,
     /// The file with the cluster's token.
     pub token_file: PathBuf,
@@ -64,6 +64,8 @@ pub struct AutoJoinConfig {
 /// The effective configuration, with defaults filled in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DaemonOptions {
+    /// The configuration file, for advice. It need not exist.
+    pub config_file: PathBuf,
     pub data_dir: PathBuf,
     /// The socket of the API.
     pub socket: PathBuf,
@@ -75,6 +77,8 @@ pub struct DaemonOptions {
     pub listen: Option<String>,
     /// Whether this host is hidden: it accepts nothing unasked, and its VTEP is a name.
     pub behind_nat: bool,
+    /// Whether this host is often away.
+    pub intermittent: bool,
     /// The VXLAN port, here and at every peer.
     pub data_port: u16,
     /// The port of this host for gossip and RPCs, UDP and TCP.
@@ -142,6 +146,7 @@ impl DaemonOptions {
     pub(crate) fn keys_needing_restart(&self, new: &DaemonOptions) -> Vec<&'static str> {
         // Name each field, so that a new one cannot be forgotten here.
         let DaemonOptions {
+            config_file: _,
             allow_egress: _,
             allow_privileged_ports: _,
             dns: _,
@@ -153,6 +158,7 @@ impl DaemonOptions {
             advertise,
             listen,
             behind_nat,
+            intermittent,
             data_port,
             gossip_port,
             offload,
@@ -180,6 +186,7 @@ impl DaemonOptions {
             ("advertise", *advertise != self.advertise),
             ("listen", *listen != self.listen),
             ("behind-nat", *behind_nat != self.behind_nat),
+            ("intermittent", *intermittent != self.intermittent),
             ("data-port", *data_port != self.data_port),
             ("gossip-port", *gossip_port != self.gossip_port),
             ("offload", *offload != self.offload),
@@ -242,13 +249,19 @@ impl DaemonSettings {
         if let Some(listen) = &self.listen {
             check_listen(listen, self.advertise.as_deref())?;
         }
+        let fleet = fleet(self.join.unwrap_or_default(), self.token_file)?;
+        if behind_nat && fleet.as_ref().is_some_and(|fleet| fleet.join.is_empty()) {
+            return Err(Error::invalid("no member can invite a host behind NAT: give join as well as token-file"));
+        }
         Ok(DaemonOptions {
+            config_file: DEFAULT_CONFIG.into(),
             data_dir: self.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
             socket: self.socket.unwrap_or_else(|| DEFAULT_SOCKET.into()),
             name,
             advertise: self.advertise,
             listen: self.listen,
             behind_nat,
+            intermittent: self.intermittent.unwrap_or_default(),
             data_port,
             gossip_port,
             offload: self.offload.unwrap_or_default(),
@@ -271,7 +284,7 @@ impl DaemonSettings {
                 .map_err(|why| Error::invalid(format!("relay-limit: {why}")))?,
             uplink: (self.uplink.as_deref().map(str::parse).transpose())
                 .map_err(|why| Error::invalid(format!("uplink: {why}")))?,
-            fleet: fleet(self.join.unwrap_or_default(), self.token_file)?,
+            fleet,
             forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,
         })
     }
@@ -325,12 +338,9 @@ fn metrics_address(text: &str) -> Result<SocketAddr, Error> {
 fn fleet(join: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<AutoJoinConfig>, Error> {
     match (join.is_empty(), token_file) {
         (true, None) => Ok(None),
-        (false, Some(token_file)) => Ok(Some(AutoJoinConfig { join, token_file })),
+        (_, Some(token_file)) => Ok(Some(AutoJoinConfig { join, token_file })),
         (false, None) => {
             Err(Error::invalid("this host is to join a cluster without its token: give token-file as well as join"))
-        }
-        (true, Some(_)) => {
-            Err(Error::invalid("there is a token file and no host to join by: give join as well as token-file"))
         }
     }
 }
@@ -442,7 +452,8 @@ mod tests {
         assert_eq!(both.unwrap(), Some(AutoJoinConfig { join, token_file: "/t".into() }));
         assert_eq!(fleet("").unwrap(), None);
         assert!(fleet("join = [\"a\"]").unwrap_err().to_string().contains("token-file"));
-        assert!(fleet("token-file = \"/t\"").unwrap_err().to_string().contains("join"));
+        assert!(fleet("token-file = '/t'").unwrap().unwrap().join.is_empty());
+        assert!(fleet("token-file = '/t'\nbehind-nat = true").unwrap_err().to_string().contains("give join"));
     }
 
     #[test]

@@ -49,6 +49,8 @@ pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
 pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_policy");
 /// [`DepartedEndpoint`](crate::core::node::DepartedEndpoint) by endpoint id.
 pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
+/// The cluster's tag, and the hosts that `vxmesh cluster join` was given for it, under `hosts`.
+pub(crate) const JOIN_HOSTS: StoreTable = TableDefinition::new("join_hosts");
 /// This host's identity, under `self`.
 pub const NODE: StoreTable = TableDefinition::new("node");
 /// The format of the state, under `state`, the first version that reads the format, under `reader`, and the number of
@@ -125,7 +127,7 @@ impl Store {
             for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, ENGINE_STATE, FOLLOWED, NODE] {
                 changes.0.open_table(table).map_err(write_error)?;
             }
-            for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED] {
+            for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS] {
                 changes.0.open_table(table).map_err(write_error)?;
             }
             changes.0.open_table(ENTRIES).map_err(write_error)?;

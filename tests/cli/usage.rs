@@ -13,6 +13,7 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["cluster", "token"],
     &["cluster", "rotate-key"],
     &["cluster", "join"],
+    &["cluster", "invite"],
     &["cluster", "leave"],
     &["cluster", "recover"],
     &["cluster", "inspect"],

@@ -28,6 +28,7 @@ pub(super) fn config(me: usize, primary: u32) -> seal::SealConfig {
             node: NodeId([other as u8; 32]),
             public: identity(other).x25519_public(),
             vtep: VTEPS[other].parse().unwrap(),
+            listen: None,
             wanted: true,
         }],
         keys: BTreeMap::from([primary.saturating_sub(1), primary, primary + 1].map(key)),

@@ -318,7 +318,9 @@ fn a_cluster_is_recovered_by_the_last_that_is_left() {
     assert!(says(&hosts[0], &format!("`vxmesh node rm {third}`")));
     hosts[1].kill_9();
     wait_down(&hosts[0], &hosts[1]);
-    wait_until("status names the command that works", || says(&hosts[0], "remove it with `vxmesh cluster recover`"));
+    wait_until("status names the command that works", || {
+        says(&hosts[0], "`vxmesh cluster recover` on each remaining host, which removes ")
+    });
     assert!(!says(&hosts[0], "node rm"));
     let output = hosts[0].try_line(&format!("node rm {second} {third}"));
     refused(&output, &["voters must agree", "cluster recover"]);

@@ -75,13 +75,20 @@ fn hidden_hosts_of_both_versions_reach_each_other(version: &str) {
     let internet = Internet::new(Family::V4);
     let server = Host::start_program(&program, internet.site(1), internet.address(1, 2), &[], None);
     let routers = [2, 3].map(|site| internet.router(site, NatKind::Home));
-    let [mut old, new] = routers.each_ref().map(|router| router.hidden_member(2, &server));
+    let [mut old, mut new] = routers.each_ref().map(|router| router.hidden_member(2, &server));
     old.terminate();
     old.program = program;
     old.restart();
     wait_members(&[&server, &old, &new]);
     new.ok("network create app");
     wait_network("app", &[&server, &old]);
-    let [public, old, new] = [&server, &old, &new].map(|host| container(host, "app", ""));
-    all_ping(&[&public, &old, &new]);
+    let containers = [&server, &old, &new].map(|host| container(host, "app", ""));
+    all_ping(&containers.each_ref());
+
+    assert!(new.try_line(&format!("cluster invite {}", server.vtep)).err.contains("upgrade it"));
+    new.terminate();
+    new.arguments.push("--intermittent".to_owned());
+    new.restart();
+    wait_named(&new, "--intermittent needs vxmesh 0.4 on all hosts of the cluster: upgrade ");
+    wait_members(&[&server, &old, &new]);
 }

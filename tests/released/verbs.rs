@@ -169,6 +169,7 @@ impl Talk {
         assert_eq!(self.json("status", "")["networks"], 3);
         self.run("status", "--all");
         self.run_newer("version", "");
+        self.run_newer("cluster invite", &self.other.vtep.to_string());
         self.run_newer("export", "");
         let manifest = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&manifest, "[networks.plain]").unwrap();

@@ -5,6 +5,8 @@
 //!
 //! `core::node::records` lists all kinds, and has the types that the cluster itself does not read.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -29,6 +31,30 @@ pub struct AllowedAddresses {
 
 impl ExtensionContent for AllowedAddresses {
     const KIND: u16 = 1;
+}
+
+/// What a node says of itself beyond its frozen entry. The extension has the node as its owner and its id. A node with
+/// the default has none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeProfile {
+    /// The host is often away, as a laptop is.
+    pub intermittent: bool,
+    /// The bound address, if a router forwards the advertised one to it.
+    pub listen: Option<IpAddr>,
+}
+
+impl ExtensionContent for NodeProfile {
+    const KIND: u16 = 45;
+}
+
+impl NodeProfile {
+    pub fn key(node: NodeId) -> EntryKey {
+        key::<NodeProfile>(Some(node), Realm::Cluster, node.id())
+    }
+
+    pub fn is_key(key: &EntryKey) -> bool {
+        matches!(key, EntryKey::Extension(ExtensionKey { kind: NodeProfile::KIND, .. }))
+    }
 }
 
 /// The kinds of the extensions with rules. Their author gossips them to more members than other entries.
@@ -90,5 +116,7 @@ mod tests {
         let allowed = AllowedAddresses { prefixes: vec!["10.0.0.0/24".parse().unwrap()] };
         assert_eq!(bytes(&allowed), [1, 0, 10, 0, 0, 0, 24]);
         assert_eq!(read::<AllowedAddresses>(&[200, 1, 9]), None);
+        let profile = NodeProfile { intermittent: true, listen: Some([10, 0, 0, 2].into()) };
+        assert_eq!(bytes(&profile), [1, 1, 0, 10, 0, 0, 2]);
     }
 }

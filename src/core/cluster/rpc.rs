@@ -167,6 +167,11 @@ pub enum RpcRequest {
     /// Asks a relay for a parked connection of a hidden host. After [`RpcResponse::Done`], the relay copies bytes
     /// between the two connections. From version 0.3 on.
     Through { node: NodeId, port: u16 },
+    /// From a member that connects with the token, to a host that waits with it. The response has the entries of the
+    /// host's [`RpcRequest::Join`], or is [`RpcResponse::Done`] if it is a member already. From version 0.4 on.
+    Invite,
+    /// Follows [`RpcRequest::Invite`], with the response to that [`RpcRequest::Join`].
+    Welcome(Vec<SignedEntry>),
 }
 
 impl RpcRequest {
@@ -191,6 +196,8 @@ impl RpcRequest {
             RpcRequest::Question(_) => "a question about traffic",
             RpcRequest::Park { .. } => "a request to park a connection",
             RpcRequest::Through { .. } => "a request for a parked connection",
+            RpcRequest::Invite => "an invitation",
+            RpcRequest::Welcome(_) => "the entries for an invited host",
         }
     }
 

@@ -22,6 +22,9 @@ const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How a member's refusal begins if its call back has failed. The newcomer may know the cause better.
 pub(super) const UNREACHED: &str = "it cannot reach the advertised address";
 
+/// A part of the refusals of another address family, also of those of version 0.3.
+pub(super) const ONE_FAMILY: &str = "the hosts of a cluster need addresses of one family";
+
 /// On the member `own`: fails if it cannot reach the address that a newcomer advertises, who connects from `source`.
 pub(super) async fn check_newcomer(
     own: &NodeBody,
@@ -40,6 +43,18 @@ pub(super) async fn check_newcomer(
     })
 }
 
+/// As [`check_newcomer`], on a member that has reached the host at `called`.
+pub(super) async fn check_invited(own: &NodeBody, new: (&NodeId, &NodeBody), called: IpAddr) -> Result<(), String> {
+    let vtep = new.1.vtep;
+    check_newcomer(own, new, called).await.map_err(|_| match vtep.is_ipv4() == own.vtep.is_ipv4() {
+        true => format!(
+            "it answers at {called}, but not at {vtep}, which it advertises: start its daemon with --advertise \
+             {called}, and with --listen {vtep} if a cloud or a router forwards that address"
+        ),
+        false => format!("it advertises {vtep}, but {ONE_FAMILY}: start its daemon with another --advertise"),
+    })
+}
+
 /// Fails if a newcomer's address and a member's are of different families.
 pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), String> {
     if newcomer.is_ipv4() == member.is_ipv4() {
@@ -47,9 +62,21 @@ pub(super) fn check_family(newcomer: IpAddr, member: IpAddr) -> Result<(), Strin
     }
     let family = if member.is_ipv4() { "IPv4" } else { "IPv6" };
     Err(format!(
-        "this host advertises {newcomer} and the member {member}, but the hosts of a cluster need addresses of one \
-         family: start this daemon with an {family} address for --advertise"
+        "this host advertises {newcomer} and the member {member}, but {ONE_FAMILY}: start this daemon with an {family} \
+         address for --advertise"
     ))
+}
+
+/// On a hidden newcomer: what to do if its family is not the cluster's. It takes the family by which it calls, so only
+/// a translator such as NAT64 lets it call a member of the other.
+pub(super) fn no_common_family(needs_ipv4: bool) -> &'static str {
+    match needs_ipv4 {
+        true => {
+            "the cluster uses IPv4, which this host lacks: on an IPv6-only network with NAT64, run a CLAT (464XLAT) \
+             such as clatd, and join by the member's IPv4 address"
+        }
+        false => "the cluster uses IPv6, which this host lacks: get it from the provider, or by a tunnel",
+    }
 }
 
 /// On a hidden newcomer: why a member that does not know the question about the underlay cannot admit it.

@@ -8,6 +8,7 @@ use crate::core::cluster::entry::{IpamResource, NodeId};
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::{Allocation, AllocationStep, IpamResult, NodeState};
+use crate::daemon::state::profile;
 use crate::host::error::Error;
 
 /// The pause after a peer has not answered. One that hundreds ask at once closes connections, and gossip tells
@@ -36,6 +37,21 @@ impl Control {
                 let (node, resource) = describe(&self.lock().host.machine, &from, resource);
                 tracing::debug!(node, "got a share of the {resource}");
             }
+        }
+    }
+
+    /// Tells the others of this host's profile, and transfers the ranges that they should have.
+    pub(in crate::daemon) fn rebalance(&self) {
+        let (profile, is_due) = {
+            let state = self.lock();
+            let (machine, profile) = (&state.host.machine, profile(&self.options, &state.underlay));
+            (profile, machine.is_profile_due(profile) || machine.is_rebalance_due())
+        };
+        if is_due {
+            self.with_machine(|machine, now| {
+                machine.set_profile(now, profile);
+                machine.rebalance(now);
+            });
         }
     }
 

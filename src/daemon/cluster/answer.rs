@@ -8,6 +8,7 @@ use crate::core::cluster::entry::{EntryBody, NodeId, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::daemon::Control;
 use crate::daemon::rpc::reveals_no_entries;
+use crate::host::error::Error;
 use crate::host::peer_rpc;
 
 impl Control {
@@ -51,10 +52,19 @@ impl Control {
     }
 
     /// Answers a host that has shown the token.
-    pub(super) async fn admit(&self, exchange: [u8; 32], source: IpAddr, request: RpcRequest) -> RpcResponse {
-        if request == RpcRequest::Ping {
-            return self.lock().host.machine.greet();
-        }
+    pub(super) async fn admit(
+        self: &Arc<Self>,
+        exchange: [u8; 32],
+        source: IpAddr,
+        request: RpcRequest,
+    ) -> RpcResponse {
+        let refused = |e: Error| RpcResponse::Refused(e.to_string());
+        let request = match request {
+            RpcRequest::Ping => return self.lock().host.machine.greet(),
+            RpcRequest::Invite => return self.answer_invitation().unwrap_or_else(refused),
+            RpcRequest::Welcome(entries) => return self.accept_welcome(entries).await.unwrap_or_else(refused),
+            request => request,
+        };
         if let RpcRequest::Question(query) = &request
             && let Some(answer) = self.answer_newcomer(query, source)
         {

@@ -135,6 +135,9 @@ fn is_own(listed: &str, at: SocketAddr, name: &str, control: SocketAddr) -> bool
 
 /// Why the hosts of the list are no cluster yet, and what to do.
 fn reason(hosts: &[String], port: u16, answers: &[Result<BootstrapAnswer, String>]) -> String {
+    if hosts.is_empty() {
+        return "this host waits for its cluster: run `vxmesh cluster invite` with its address on a member".to_owned();
+    }
     let silent: Vec<&str> = answers.iter().filter_map(|a| a.as_ref().err()).map(|w| &**w).collect();
     if silent.is_empty() {
         let first = hosts.first().map_or("", |host| host);
@@ -199,6 +202,12 @@ impl Control {
 
     /// Founds the configured cluster, with this host as its first member. The host keeps its networks.
     pub(super) fn found_cluster(&self) -> Result<(), Error> {
+        if self.options.fleet.as_ref().is_some_and(|fleet| fleet.join.is_empty()) {
+            return Err(Error::conflict(
+                "this host has the token of a cluster that may exist, and must not set up a second one: run `vxmesh \
+                 cluster invite` on a member, or restart the daemon without token-file",
+            ));
+        }
         // No undo after a disk error: the host admits no members until the state is written.
         self.change_without_rollback(|state| {
             let cluster = &mut state.cluster;

@@ -3,10 +3,12 @@
 
 use std::fmt::Display;
 use std::net::IpAddr;
+use std::path::Path;
 
 use crate::core::cluster::entry::{NodeBody, NodeId};
 use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::{DaemonState, UnreachableCause};
+use crate::host::config::DaemonOptions;
 
 /// What is known to be wrong with a member. [`UnreachableCause::None`] also while the tests have not ended.
 pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
@@ -34,18 +36,23 @@ pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
 }
 
 /// The problem for a cause. `None` if no cause is known.
-pub(super) fn problem(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody, port: u16) -> Option<ActiveProblem> {
+pub(super) fn problem(
+    cause: &UnreachableCause,
+    own: &NodeBody,
+    peer: &NodeBody,
+    options: &DaemonOptions,
+) -> Option<ActiveProblem> {
     use UnreachableCause as Cause;
-    let (me, name) = (&own.name, &peer.name);
+    let (me, name, port, file) = (&own.name, &peer.name, options.data_port, &options.config_file);
     Some(match cause {
         Cause::None | Cause::NoAnswer => return None,
         Cause::OtherInterface(interface) => codes::unreached_other_interface(name, interface, own.vtep),
         Cause::OtherFamily => codes::unreached_other_family(name, peer.vtep, own.vtep),
         Cause::CallsFrom(source) => codes::unreached_at_its_address(name, peer.vtep, remedy(peer, *source)),
         Cause::NoCallBack(source) => codes::unreached_at_own_address(name, own.vtep, remedy(own, *source)),
-        Cause::Translated { local, seen } => codes::unreached_translated(name, translated(own, *local, *seen)),
+        Cause::Translated { local, seen } => codes::unreached_translated(name, translated(own, *local, *seen, file)),
         Cause::MaybeTranslated => {
-            let remedy = nat_remedy("this", "PUBLIC-ADDRESS", own.vtep);
+            let remedy = nat_remedy("this", file.display(), "PUBLIC-ADDRESS", own.vtep);
             codes::unreached_maybe_translated(name, own.vtep, remedy, own.control.port())
         }
         Cause::GossipBlocked => {
@@ -61,10 +68,10 @@ pub(super) fn problem(cause: &UnreachableCause, own: &NodeBody, peer: &NodeBody,
 }
 
 /// What a member does that sees this host's `local` address as `seen`, and the remedy. Follows the member's name.
-pub(super) fn translated(own: &NodeBody, local: IpAddr, seen: IpAddr) -> String {
+pub(super) fn translated(own: &NodeBody, local: IpAddr, seen: IpAddr, config_file: &Path) -> String {
     let advertised = own.vtep;
     if advertised == local {
-        let remedy = nat_remedy("this", seen, local);
+        let remedy = nat_remedy("this", config_file.display(), seen, local);
         return format!("sees this host at {seen} instead of {advertised}, so this host is behind NAT: {remedy}");
     }
     let remedy = match seen == local {
@@ -75,10 +82,10 @@ pub(super) fn translated(own: &NodeBody, local: IpAddr, seen: IpAddr) -> String 
 }
 
 /// The options for a host behind NAT. `whose` daemon it is: "this" or "its".
-fn nat_remedy(whose: &str, public: impl Display, local: IpAddr) -> String {
+fn nat_remedy(whose: &str, file: impl Display, public: impl Display, local: IpAddr) -> String {
     format!(
-        "start {whose} daemon with --behind-nat, or with --advertise {public} --listen {local} if the ports are \
-         forwarded to it"
+        "start {whose} daemon with --behind-nat (`behind-nat = true` in {file}), or with --advertise {public} --listen \
+         {local} (the keys `advertise` and `listen`) if the ports are forwarded to it"
     )
 }
 
@@ -91,7 +98,7 @@ pub(super) fn remedy(node: &NodeBody, source: IpAddr) -> String {
         false => format!(
             "{name} connects from {source}, so start its daemon with --advertise {source} if that is its address; \
              if it is behind NAT, {}; or else {open}",
-            nat_remedy("its", source, node.vtep)
+            nat_remedy("its", "its vxmesh.toml", source, node.vtep)
         ),
     }
 }

@@ -118,20 +118,24 @@ impl Control {
         request: api::ClusterJoin,
     ) -> Result<api::Joined, Error> {
         let before = self.lock().host.rules_snapshot();
-        let cluster = self.cluster_join(request)?;
-        let mut warnings = self.lock().host.opened_since(&before);
+        let mut warnings = Vec::from_iter(self.join(&request)?);
+        let cluster = self.cluster();
+        warnings.extend(self.lock().host.opened_since(&before));
         let admitter = {
             let machine = &self.lock().host.machine;
             let admitter = machine.replica().admission(machine.me()).nth(1);
             admitter.filter(|id| machine.replica().is_member(id) && machine.takes_part())
         };
-        let Some(id) = admitter else { return Ok(api::Joined { cluster, warnings }) };
+        warnings.extend(admitter.and_then(|id| self.test_path(id)));
+        Ok(api::Joined { cluster, warnings })
+    }
+
+    /// What is wrong between this host and a member, in a sentence. Blocks.
+    pub(super) fn test_path(self: &Arc<Self>, id: NodeId) -> Option<String> {
         self.runtime.block_on(self.diagnose(id));
         let state = self.lock();
         let (machine, cause) = (&state.host.machine, causes::of(&state, &id));
-        let sentence = |peer| Some(causes::problem(&cause, machine.own(), peer, self.options.data_port)?.what);
-        warnings.extend(machine.replica().node(&id).and_then(sentence));
-        Ok(api::Joined { cluster, warnings })
+        Some(causes::problem(&cause, machine.own(), machine.replica().node(&id)?, &self.options)?.what)
     }
 
     /// Tests a member, and keeps the result for `status`.

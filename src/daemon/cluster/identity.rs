@@ -8,7 +8,9 @@ use zeroize::Zeroizing;
 use crate::core::cluster::entry::SignedEntry;
 use crate::core::cluster::state::IdentityOrigin;
 use crate::daemon::Control;
-use crate::daemon::state::{ClusterRuntime, DaemonState, StoredIdentity, describe, generation, is_unused, random};
+use crate::daemon::state::{
+    ClusterRuntime, DaemonState, StoredIdentity, describe, generation, is_unused, profile, random,
+};
 use crate::host::error::Error;
 
 /// How long a command waits for clone detection to finish.
@@ -25,7 +27,9 @@ impl Control {
         entries: Vec<SignedEntry>,
     ) -> Result<(), Error> {
         let node = describe(&self.options, &state.underlay)?;
-        let started = ClusterRuntime::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
+        let mut started = ClusterRuntime::start(stored_identity, IdentityOrigin::Made, entries, node, self.now())?;
+        // At once, or the voters of a young cluster would give an intermittent host a seat first.
+        started.1.set_profile(self.now(), profile(&self.options, &state.underlay));
         state.replace_cluster(started);
         state.host.rebuild_tables(self.now());
         Ok(())

@@ -16,7 +16,9 @@ use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
-use crate::host::{peer_rpc, underlay};
+use crate::host::{peer_rpc, store, underlay};
+
+const MAX_KEPT_NAMES: usize = 8;
 
 impl Control {
     /// This host's bound address, if a connection to `to` has left from it, and has arrived from `seen` instead of the
@@ -27,9 +29,14 @@ impl Control {
         (source == state.underlay.vtep && seen != state.vtep()).then_some(source)
     }
 
-    /// Joins a cluster, or does nothing if this host belongs to the cluster already. Fails if this
-    /// host has networks.
+    /// Joins a cluster. A member of that cluster only calls the hosts, which may have new addresses. Fails if this host
+    /// has networks.
     pub fn cluster_join(&self, request: api::ClusterJoin) -> Result<api::Cluster, Error> {
+        self.join(&request).map(|_| self.cluster())
+    }
+
+    /// As [`Control::cluster_join`]. Returns a warning if a member has called in vain, but does not miss the hosts.
+    pub(super) fn join(&self, request: &api::ClusterJoin) -> Result<Option<String>, Error> {
         let token = JoinToken::parse(request.token.trim()).map_err(|e| Error::invalid(e.to_string()))?;
         if request.hosts.is_empty() {
             return Err(Error::invalid("no member is named to join by: give a HOST"));
@@ -40,23 +47,25 @@ impl Control {
                 let machine = &state.host.machine;
                 let is_lost = machine.replica().members().count() > 1 && machine.up().is_empty();
                 // The named host will say whether this one was removed.
-                let is_lost = is_lost || machine.disowners().next().is_some();
+                let is_lost = is_lost || machine.is_cut_off() || machine.disowners().next().is_some();
                 drop(state);
-                if is_lost {
-                    self.rejoin(&request.hosts, &token)?;
-                }
-                return Ok(self.cluster());
+                return match self.rejoin(&request.hosts, &token) {
+                    // Provisioning repeats its commands, also after the token was rotated.
+                    Err(e) if !is_lost => Ok(Some(format!("this host is a member already, and {e}"))),
+                    called => called.map(|()| None),
+                };
             }
             check_alone(&state)?;
             state.cluster.newcomer()?.clone()
         };
         let entries = self.ask_to_join(&request.hosts, &token, &newcomer.identity())?;
         self.become_member(&token, newcomer, entries)?;
-        Ok(self.cluster())
+        Ok(self.keep_join_hosts(&request.hosts).err().map(|e| e.to_string()))
     }
 
-    /// Lets members know this host again: they were away when it was admitted, and have changed the token since.
-    fn rejoin(&self, hosts: &[String], token: &JoinToken) -> Result<(), Error> {
+    /// Learns the members' addresses from one of the hosts, and lets that one know this host: it may have been away
+    /// when this one was admitted.
+    pub(super) fn rejoin(&self, hosts: &[String], token: &JoinToken) -> Result<(), Error> {
         let (identity, query) = {
             let state = self.lock();
             (state.cluster.identity.clone(), state.host.machine.join_request())
@@ -65,7 +74,27 @@ impl Control {
         let me = self.lock().host.machine.me();
         // Entries are never refused.
         let _ = self.with_machine(|machine, now| machine.merge_entries(now, me, RpcResponse::Entries(entries)));
-        Ok(())
+        self.keep_join_hosts(hosts)
+    }
+
+    /// The DNS names by which this host has called members of its cluster, the latest first. Blocks.
+    pub(super) fn join_hosts(&self) -> Result<Vec<String>, Error> {
+        let stored: Option<(String, ([u8; 5], Vec<String>))> = self.store.all(store::JOIN_HOSTS)?.pop();
+        let own = self.lock().cluster.tag.0;
+        Ok(stored.filter(|(_, (tag, _))| *tag == own).map(|(_, (_, hosts))| hosts).unwrap_or_default())
+    }
+
+    /// Adds the names among `hosts` to [`Control::join_hosts`]. Blocks.
+    pub(super) fn keep_join_hosts(&self, hosts: &[String]) -> Result<(), Error> {
+        let is_name = |host: &&String| host.parse::<IpAddr>().is_err() && host.parse::<SocketAddr>().is_err();
+        let mut names: Vec<String> = hosts.iter().filter(is_name).cloned().collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        names.extend(self.join_hosts()?.into_iter().filter(|name| !hosts.contains(name)));
+        names.truncate(MAX_KEPT_NAMES);
+        let record = (self.lock().cluster.tag.0, names);
+        self.store.commit(|changes| changes.put(store::JOIN_HOSTS, "hosts", &record))
     }
 
     /// Asks one host after the other to admit a new node. Returns the entries for its start.
@@ -135,11 +164,16 @@ impl Control {
                 };
                 match answer {
                     Ok(RpcResponse::Entries(entries)) => return Ok(entries),
+                    Ok(RpcResponse::Refused(why)) if is_hidden && why.contains(admission::ONE_FAMILY) => {
+                        // With DNS64 and a CLAT, the name's other address works.
+                        problem = Some(admission::no_common_family(at.is_ipv6()).to_owned());
+                    }
                     Ok(RpcResponse::Refused(why)) => {
                         let seen = seen.filter(|_| why.starts_with(admission::UNREACHED));
                         let own = self.lock().host.machine.own().clone();
                         let nat = seen.and_then(|seen| Some((self.translated_address(at, seen)?, seen)));
-                        let nat = nat.map(|(local, seen)| format!("it {}", causes::translated(&own, local, seen)));
+                        let finding = |(local, seen)| causes::translated(&own, local, seen, &self.options.config_file);
+                        let nat = nat.map(|nat| format!("it {}", finding(nat)));
                         return Err(refused(nat.unwrap_or(why)));
                     }
                     Ok(RpcResponse::Removed(_)) => {
@@ -170,6 +204,9 @@ impl Control {
                 "{ip} is an address of this host itself: if the member has it too, as all machines of Vagrant do, \
                  start each daemon with --advertise and the interface that leads to the others"
             ),
+            Err(e) if e.kind() == ErrorKind::NetworkUnreachable && self.options.behind_nat && ip.is_ipv4() => {
+                format!("{at} cannot be reached ({e}): if this host is online, {}", admission::no_common_family(true))
+            }
             // A member closes the connection without an answer if the token is wrong.
             Err(e) if is_hang_up(&e) => format!(
                 "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints \
@@ -241,7 +278,7 @@ fn is_member_of(state: &DaemonState, token: &JoinToken) -> Result<bool, Error> {
 }
 
 /// Fails if this host is in another cluster, or has networks that joining would lose.
-fn check_alone(state: &DaemonState) -> Result<(), Error> {
+pub(super) fn check_alone(state: &DaemonState) -> Result<(), Error> {
     state.host.check_not_removed()?;
     let members = state.host.machine.replica().members().count();
     if members > 1 {

@@ -15,6 +15,8 @@
 //! | `duplicates` | duplicate identities, addresses and names, and the response to clones |
 //! | `absence` | removes long-absent hosts, and rejoins |
 //! | `join` | joins a cluster by its token |
+//! | `invite` | lets a waiting host join that cannot call a member |
+//! | `rejoin` | finds members with new addresses by their names |
 //! | `admission` | refuses a join whose addresses or ports do not fit |
 //! | `bootstrap` | automatic bootstrap from the configuration |
 //! | `verbs` | the API's operations: init, leave, token, nodes |
@@ -36,6 +38,7 @@ pub(super) mod diagnose;
 pub(super) mod driver;
 mod duplicates;
 mod identity;
+mod invite;
 mod join;
 pub(super) mod nat;
 mod one_way;
@@ -44,6 +47,7 @@ mod peer_queries;
 mod ping;
 pub(super) mod problems;
 mod quorum;
+pub(super) mod rejoin;
 mod relay;
 mod routes;
 pub(super) mod verbs;

@@ -6,7 +6,7 @@ use super::{causes, duplicates, nat, quorum};
 use crate::api;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryKey, NodeId};
-use crate::core::cluster::state::{ClusterState, DataPathState};
+use crate::core::cluster::state::{ClusterState, DataPathState, RemovalAdvice};
 use crate::core::compact::CollectBTree;
 use crate::core::pmtu::PathStatus;
 use crate::core::release::Release;
@@ -14,6 +14,7 @@ use crate::core::tables::{self, Id};
 use crate::daemon::Control;
 use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::{DaemonState, UnreachableCause};
+use crate::host::config::DaemonOptions;
 
 /// How many nodes or containers one sentence names.
 const MAX_NAMES_PER_PROBLEM: usize = 10;
@@ -40,8 +41,12 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
     problems.extend(machine.replica().room_warnings().map(codes::tables_nearly_full));
     let too_old = |id| codes::node_too_old(machine.name_of(&id), machine.release_of(&id), machine.level());
     problems.extend(machine.too_old().map(too_old));
+    if control.options.intermittent {
+        let obeyed = machine.check_level(Release::WITH_INTERMITTENT_HOSTS, "--intermittent");
+        problems.extend(obeyed.err().map(codes::intermittent_ignored));
+    }
     problems.extend(nat::problems(control, state));
-    problems.extend(machine.replica().others().filter_map(|id| unreached(state, now, &id, data_port)));
+    problems.extend(machine.replica().others().filter_map(|id| unreached(state, now, &id, &control.options)));
     problems.extend(quorum::warning(state, now));
     problems.extend(unsettled(state, now));
     problems.extend(machine.has_missed_history().then(codes::history_missed));
@@ -58,15 +63,16 @@ pub(in crate::daemon) fn find(control: &Control, state: &DaemonState) -> Vec<Act
 }
 
 /// The problem with a member that is out of reach for a known cause, or down without one.
-fn unreached(state: &DaemonState, now: Now, id: &NodeId, data_port: u16) -> Option<ActiveProblem> {
+fn unreached(state: &DaemonState, now: Now, id: &NodeId, options: &DaemonOptions) -> Option<ActiveProblem> {
     let machine = &state.host.machine;
     let (peer, cause) = (machine.replica().node(id), causes::of(state, id));
     if !matches!(cause, UnreachableCause::None | UnreachableCause::NoAnswer) {
-        return causes::problem(&cause, machine.own(), peer?, data_port);
+        return causes::problem(&cause, machine.own(), peer?, options);
     }
-    let name = (!machine.is_up(id)).then(|| machine.name_of(id))?;
+    let name = (!machine.is_up(id) && !machine.is_excused(id)).then(|| machine.name_of(id))?;
     let removal = |node: &str| quorum::removal_command(machine, now, node);
     let has_relay = || machine.public_members().any(|id| id == machine.me() || machine.is_up(&id));
+    let port = peer.unwrap_or(machine.own()).control.port();
     Some(match at_same_address(machine, id) {
         Some(new) if is_replaced(machine, id, &new) => {
             let old = format!("{id:?}");
@@ -76,16 +82,23 @@ fn unreached(state: &DaemonState, now: Now, id: &NodeId, data_port: u16) -> Opti
         // A description that has not arrived cannot be tested.
         None if cause == UnreachableCause::None && peer.is_some() => codes::silent_untested(name),
         None if machine.is_hidden(id) && !has_relay() => codes::silent_without_relay(name),
-        None if machine.is_hidden(id) => codes::silent_hidden(&name, removal(&name)),
+        None if machine.is_hidden(id) => codes::silent_hidden(&name, removal(&reference(state, id))),
+        None if machine.removal_advice(now) == RemovalAdvice::Invite => codes::silent_last_relay(name, port),
         None => {
             // If this host has another address, too, neither finds the other.
             let moved = match machine.up().is_empty() {
                 true => ", run `vxmesh cluster join` with its new address if it has one",
                 false => "",
             };
-            codes::silent_public(&name, moved, peer.unwrap_or(machine.own()).control.port(), removal(&name))
+            codes::silent_public(&name, moved, port, removal(&reference(state, id)))
         }
     })
+}
+
+/// What a command takes for a node: its name, or its id if the host that replaces it has the same name.
+fn reference(state: &DaemonState, id: &NodeId) -> String {
+    let name = state.host.machine.name_of(id);
+    if state.nodes().filter(|node| node.name == name).count() > 1 { format!("{id:?}") } else { name }
 }
 
 /// Another node that is up at a silent node's address.
@@ -121,7 +134,7 @@ fn lost_containers(machine: &ClusterState, id: &NodeId, new: NodeId) -> String {
 fn unsettled(state: &DaemonState, now: Now) -> Option<ActiveProblem> {
     let machine = &state.host.machine;
     let mut waits = machine.unsettled();
-    waits.retain(|id| *id != machine.me() && !machine.is_up(id));
+    waits.retain(|id| *id != machine.me() && !machine.is_up(id) && !machine.is_excused(id));
     waits.retain(|id| causes::of(state, id) == UnreachableCause::NoAnswer);
     let names: Vec<String> = waits.iter().take(MAX_NAMES_PER_PROBLEM).map(|id| machine.name_of(id)).collect();
     // Hosts that have left in good order leave nothing to reclaim.

@@ -3,7 +3,7 @@
 use super::causes;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
-use crate::core::cluster::state::ClusterState;
+use crate::core::cluster::state::{ClusterState, RemovalAdvice};
 use crate::core::cluster::voting::is_majority;
 use crate::core::tables::listed;
 use crate::daemon::problem::{ActiveProblem, codes};
@@ -11,9 +11,14 @@ use crate::daemon::state::{DaemonState, UnreachableCause};
 
 /// The command that removes a node that does not answer. Without a quorum, `node rm` is refused.
 pub(super) fn removal_command(machine: &ClusterState, now: Now, node: &str) -> String {
-    match machine.can_decide(now) {
-        true => format!("`vxmesh node rm {node}`"),
-        false => "`vxmesh cluster recover`, which removes all hosts that do not answer".to_owned(),
+    match machine.removal_advice(now) {
+        RemovalAdvice::Remove => format!("`vxmesh node rm {node}`"),
+        RemovalAdvice::Invite => format!("`vxmesh node rm {node}`, after `vxmesh cluster invite` of a new public host"),
+        RemovalAdvice::Recover(lost) => format!(
+            "`vxmesh cluster recover` on each remaining host, which removes {} for good, and splits the cluster if \
+             this host is only cut off",
+            listed(lost.iter().map(|id| machine.name_of(id)))
+        ),
     }
 }
 
@@ -22,7 +27,7 @@ pub(super) fn removal_command(machine: &ClusterState, now: Now, node: &str) -> S
 pub(super) fn warning(state: &DaemonState, now: Now) -> Option<ActiveProblem> {
     let machine = &state.host.machine;
     let voters = machine.voters();
-    let (here, away): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|id| machine.is_visible(now, id));
+    let (here, away): (Vec<NodeId>, Vec<NodeId>) = voters.iter().partition(|id| machine.can_call(now, id));
     if !is_majority(here.len(), &voters) || is_majority(here.len() - 1, &voters) {
         return None;
     }

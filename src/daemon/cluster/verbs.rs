@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::thread;
+use std::time::Duration;
 
 use super::view;
 use crate::api;
@@ -14,6 +15,10 @@ use crate::daemon::seal::view::SessionViews;
 use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::peer_rpc;
+
+/// Without a relay, another host's recovery comes by gossip, once a second.
+const REPEATED_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+const REPEATED_REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Control {
     /// Chooses the default address pools of a cluster that has no networks yet.
@@ -62,13 +67,8 @@ impl Control {
             return Ok(api::Token { token, address: machine.own().control });
         }
         let relay = machine.relays_for(self.now(), state.vtep()).first().and_then(|relay| machine.contact(relay));
-        let (_, address) = relay.ok_or_else(|| {
-            Error::conflict(
-                "nobody can join this host, because it is behind NAT: run `vxmesh cluster token` on a host with a \
-                 public address, and join from here",
-            )
-        })?;
-        Ok(api::Token { token, address })
+        // Without a public member, the token is for an invitation, and the address a placeholder.
+        Ok(api::Token { token, address: relay.map_or(machine.own().control, |(_, address)| address) })
     }
 
     /// Gives the cluster a new key for its control traffic.
@@ -122,6 +122,10 @@ impl Control {
         // Another host may have recovered the cluster already.
         self.with_machine(|machine, _| machine.follow_recovery(true));
         drop(self.lock_caught_up(|_| false));
+        let until = self.now() + REPEATED_REMOVAL_TIMEOUT;
+        while self.now() < until && self.lock().host.machine.member_ahead(self.now()).is_some() {
+            thread::sleep(REPEATED_REMOVAL_POLL_INTERVAL);
+        }
         let lost = self.change_without_rollback(|state| {
             state.host.machine.follow_recovery(false);
             let recovered = state.host.machine.recover(self.now());

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use self::history::LossHistory;
 use super::control::Control;
-use super::problem::ProblemSource;
+use super::problem::{ProblemSource, codes};
 use super::state::DaemonShared;
 use super::supervisor::Job;
 use crate::core::cluster::replica::EntryRefusal;
@@ -33,8 +33,12 @@ pub(super) fn start(control: &Arc<Control>) {
             let owner = tables.port_owner(shared.dataplane.take_dropping_port(reason)?)?;
             Some(tables.get_endpoint(owner)?.name.clone())
         };
-        let losses = sample.losses(container);
-        state.problems.report(ProblemSource::Counters, history.add(losses));
+        let mut problems = history.add(sample.losses(container));
+        // The counter does not tell the peers apart. A missing session with any other is a problem of that node.
+        let machine = &state.host.machine;
+        let is_excused = || machine.replica().others().any(|id| machine.is_excused(&id));
+        problems.retain(|problem| problem.code != codes::frames_without_session().code || !is_excused());
+        state.problems.report(ProblemSource::Counters, problems);
         before = now;
         Ok(())
     };

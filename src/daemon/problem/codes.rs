@@ -98,7 +98,10 @@ problems! {
         records_left_out(count, kind, refusal) => "this version left out {count} stored records, one of them among the \
             {kind} ({refusal}): create them again with shorter names and labels, or report this";
         no_public_member() => "all members are behind NAT, so none reaches another: start one that the others can \
-            reach without --behind-nat, and run `vxmesh cluster join` with its address on the others";
+            reach without --behind-nat, and run `vxmesh cluster join` with its address on the others, or bring in a \
+            new public host with `vxmesh cluster invite HOST`";
+        /// Until then, this host may get a vote, and earlier versions report its absence.
+        intermittent_ignored(why) => "{why}";
         voters_away(voters, away) => "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove \
             hosts: bring back {away}, or have another host in the cluster to vote instead";
         voters_new(voters, new) => "if one of the voters {voters} is lost, only `vxmesh cluster recover` can remove \
@@ -308,6 +311,11 @@ problems! {
         silent_hidden[node](command) => "node {node} does not answer, and its containers are out of reach: start its \
             daemon, and see that it reaches the public members; only if the host is lost for good, remove it with \
             {command}";
+        // This host may be offline itself, so no removal is advised yet.
+        silent_last_relay[node](port) => "node {node} does not answer, and its containers are out of reach: no public \
+            member does, so see that this host is online, start the daemon there, and open TCP and UDP {port}, or run \
+            `vxmesh cluster join` with its new address; only if the host is lost for good, replace it with `vxmesh \
+            cluster invite HOST`";
         // Its silence says nothing about the host, so no removal is advised.
         silent_without_relay[node]() => "node {node} does not answer, and its containers are out of reach: it is \
             behind NAT, and no public member answers that could relay";

@@ -48,7 +48,8 @@ fn config(machine: &ClusterState, tables: &Tables, port: u16) -> SealConfig {
     let others = replica.others().filter(|id| machine.holds_its_vtep(id));
     let peers = others.filter_map(|node| {
         let (vtep, public) = (replica.node(&node)?.vtep, replica.x25519_key_of(&node)?);
-        Some(SealPeer { node, public, vtep, wanted: wanted.contains(&vtep) })
+        let listen = machine.lan_address_of(&node).map(|at| at.ip());
+        Some(SealPeer { node, public, vtep, listen, wanted: wanted.contains(&vtep) })
     });
     SealConfig {
         private: replica.identity().x25519_private(),

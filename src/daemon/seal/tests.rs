@@ -122,8 +122,13 @@ fn all_other_members_are_told_with_their_keys() {
     );
     assert_eq!((config.primary, config.port), (1, 4789));
     assert!(config.keys.contains_key(&1));
-    let expected =
-        |n| SealPeer { node: identity(n).id(), public: identity(n).x25519_public(), vtep: vtep(n), wanted: false };
+    let expected = |n| SealPeer {
+        node: identity(n).id(),
+        public: identity(n).x25519_public(),
+        vtep: vtep(n),
+        listen: None,
+        wanted: false,
+    };
     let mut peers = config.peers;
     peers.sort_by_key(|p| p.vtep);
     assert_eq!(peers, [expected(2), expected(3)]);

@@ -15,10 +15,11 @@ use super::cluster_log::LoggedCluster;
 use super::diagnoses::PeerDiagnoses;
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeBody, NodeId, SignedEntry};
+use crate::core::cluster::extensions::NodeProfile;
 use crate::core::cluster::secret::identity::NodeIdentity;
 use crate::core::cluster::secret::token::ClusterTag;
 use crate::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
-use crate::core::hidden::is_hidden;
+use crate::core::hidden::{FIRST_HIDDEN_PORT, is_hidden};
 use crate::core::node::Attachment;
 use crate::core::stats::traffic::TrafficTotals;
 use crate::daemon::problem::ActiveProblem;
@@ -26,9 +27,6 @@ use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
 use crate::host::store::{self, Store};
 use crate::host::underlay::HostUnderlay;
-
-/// Above the ports that vxmesh and Swarm use, so that nobody takes a hidden host's for one of those.
-const FIRST_HIDDEN_PORT: u16 = 10_000;
 
 /// This host's identity, and the callers that wait for other hosts. Under the state's lock.
 #[derive(Debug)]
@@ -255,6 +253,11 @@ pub(in crate::daemon) fn describe(options: &DaemonOptions, underlay: &HostUnderl
         vote: None,
         vouches: Default::default(),
     })
+}
+
+pub(in crate::daemon) fn profile(options: &DaemonOptions, underlay: &HostUnderlay) -> NodeProfile {
+    let listen = options.public_address().map(|_| underlay.vtep);
+    NodeProfile { intermittent: options.intermittent, listen }
 }
 
 /// A container that has lost its endpoint.

@@ -29,7 +29,7 @@ use ipnet::IpNet;
 use tokio::sync::Notify;
 
 pub(super) use self::cluster::{
-    ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, random,
+    ClusterRuntime, CutOffContainer, StoredIdentity, describe, generation, is_unused, profile, random,
 };
 pub(super) use self::diagnoses::{PeerDiagnosis, UnreachableCause};
 pub(super) use self::journal::{Journal, JournalBatch, JournalProgress, JournalUndo, JournalWriter};

@@ -70,6 +70,9 @@ impl Job {
     pub(in crate::daemon) const WORKERS: Job = Job::new("workers", "a stalled worker goes unnoticed");
     pub(in crate::daemon) const CLOCK: Job = Job::new("clock", "a clone of this machine may have its keys");
     pub(in crate::daemon) const ABSENCE: Job = Job::new("absence", "hosts that are gone stay members");
+    pub(in crate::daemon) const RANGES: Job = Job::new("ranges", "hosts may lack addresses while others are away");
+    pub(in crate::daemon) const REJOIN: Job = Job::new("rejoin", "members with new addresses are not found by name")
+        .may_hang("it waits for DNS and for silent hosts, which `status` names");
     pub(in crate::daemon) const PARKING: Job = Job::new("parking", "hosts behind NAT may get no requests");
 
     // These work in network namespaces.

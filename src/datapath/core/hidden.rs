@@ -4,7 +4,7 @@
 //! address that follows from the node's id. Tables are keyed by it, and no packet has it as its address.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::node_id::NodeId;
 use crate::wire::sealed::{HEADROOM, TAG};
@@ -13,6 +13,9 @@ use crate::wire::sealed::{HEADROOM, TAG};
 const NAME_PREFIX_V4: u32 = 0xf000_0000;
 /// 100::/64 is discard-only (RFC 6666).
 const NAME_PREFIX_V6: u128 = 0x100 << 112;
+
+/// Above the ports that vxmesh and Swarm use, so that nobody takes a hidden host's for one of those.
+pub const FIRST_HIDDEN_PORT: u16 = 10_000;
 
 /// Bytes that a link adds to a gossip datagram: the seal, and the kind of the message.
 pub const LINK_GOSSIP_OVERHEAD: usize = HEADROOM + 1 + TAG;
@@ -30,6 +33,17 @@ pub fn is_in_name_range(address: IpAddr) -> bool {
         IpAddr::V4(ip) => ip.to_bits() >= NAME_PREFIX_V4,
         IpAddr::V6(ip) => ip.to_bits() >> 64 == NAME_PREFIX_V6 >> 64,
     }
+}
+
+/// Whether another host can be at an address. A member must not make this host send to its own services.
+pub fn is_candidate(address: SocketAddr) -> bool {
+    let ip = address.ip();
+    let is_special = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
+    };
+    !(is_special || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_in_name_range(ip))
+        && address.port() != 0
 }
 
 /// Who is hidden, as one host sees its cluster.

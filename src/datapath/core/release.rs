@@ -44,6 +44,10 @@ impl Release {
     pub const WITH_PREFER_LOCAL: Release = Release(0, 4);
     /// The first release whose nodes announce the swarm that they manage.
     pub const WITH_SWARM_IDS: Release = Release(0, 4);
+    /// The first release whose nodes take a range that has arrived before its network.
+    pub const WITH_UNASKED_TRANSFERS: Release = Release(0, 4);
+    /// The first release whose voters give intermittent members no seat.
+    pub const WITH_INTERMITTENT_HOSTS: Release = Release(0, 4);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

@@ -89,7 +89,7 @@ fn own_value(key: &str, value: &str) -> Option<String> {
 /// Whether a line stands for a setting that the daemon takes.
 fn is_right(line: &str) -> bool {
     let settings = toml::from_str::<DaemonSettings>(line);
-    // `join` and `token-file` require each other, `listen` requires `advertise`, and a single line has only one key.
+    // `join` requires `token-file`, `listen` requires `advertise`, and a single line has only one key.
     let alone = |settings| DaemonSettings { join: None, token_file: None, listen: None, ..settings };
     settings.is_ok_and(|settings| settings != DaemonSettings::default() && alone(settings).resolve().is_ok())
 }

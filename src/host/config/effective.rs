@@ -13,12 +13,14 @@ impl DaemonOptions {
     pub(crate) fn by_key(&self) -> BTreeMap<String, Value> {
         // Name each field, so that a new one cannot be forgotten here.
         let DaemonOptions {
+            config_file: _,
             data_dir,
             socket,
             name,
             advertise,
             listen,
             behind_nat,
+            intermittent,
             data_port,
             gossip_port,
             offload,
@@ -49,6 +51,7 @@ impl DaemonOptions {
             ("advertise", json!(advertise)),
             ("listen", json!(listen)),
             ("behind-nat", json!(behind_nat)),
+            ("intermittent", json!(intermittent)),
             ("data-port", json!(data_port)),
             ("gossip-port", json!(gossip_port)),
             ("offload", word(offload)),

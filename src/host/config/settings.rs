@@ -35,6 +35,11 @@ pub struct DaemonSettings {
     #[arg(long, value_name = "BOOL", hide_possible_values = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub behind_nat: Option<bool>,
+    /// This host is often away, as a laptop is: it does not vote, keeps few free addresses, and its absence is no
+    /// problem on other hosts
+    #[arg(long, value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub intermittent: Option<bool>,
     /// The UDP port of VXLAN, here and at every peer [default: 4789]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub data_port: Option<u16>,
@@ -107,7 +112,8 @@ pub struct DaemonSettings {
     /// The first host of the list sets the cluster up once more than half of the list answers
     #[arg(long, value_name = "HOST[:PORT]", value_parser = host)]
     pub join: Option<Vec<String>>,
-    /// The file with the token to join with, from `vxmesh cluster token --new`
+    /// The file with the token to join with, from `vxmesh cluster token --new`. Without --join, this host waits for
+    /// `vxmesh cluster invite` on a member
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Remove hosts from the cluster that stay away for this long, such as 24h [default: never].
@@ -126,6 +132,7 @@ impl DaemonSettings {
             advertise: self.advertise.or(below.advertise),
             listen: self.listen.or(below.listen),
             behind_nat: self.behind_nat.or(below.behind_nat),
+            intermittent: self.intermittent.or(below.intermittent),
             data_port: self.data_port.or(below.data_port),
             gossip_port: self.gossip_port.or(below.gossip_port),
             offload: self.offload.or(below.offload),

@@ -2,6 +2,7 @@
 
 mod forwarded;
 mod hidden;
+mod household;
 mod long;
 mod relayed;
 

@@ -55,6 +55,8 @@ fn requests() -> Vec<Sample> {
         BucketKeys: Request::BucketKeys { buckets: [1, 4095].into(), behind: None },
         Park: Request::Park { port: 40_000 },
         Through: Request::Through { node: signed().author, port: 40_000 },
+        Invite: Request::Invite,
+        Welcome: Request::Welcome(entries()),
         Question: Request::Question("\"traffic\"".to_owned()),
     })
 }

@@ -255,6 +255,7 @@ fn routes_fields_and_metrics_of_released_versions_are_still_there() {
     call(&hosts[0], "POST /v1/cluster/init", &[], &pools, &mut lines);
     let join = json!({ "token": hosts[0].token(), "hosts": ["10.99.0.1"] });
     call(&hosts[1], "POST /v1/cluster/join", &[], &join, &mut lines);
+    call(&hosts[0], "POST /v1/cluster/invite", &[], &json!({ "host": "10.99.0.2" }), &mut lines);
     let sandboxes = [0, 1].map(|_| Netns::new("box"));
     create(&hosts, &sandboxes, &mut lines);
     sandboxes[0].ping([10, 1, 0, 101]);

@@ -138,6 +138,7 @@ impl NatWorld {
             node: identity.id(),
             public: identity.x25519_public(),
             vtep: *vtep,
+            listen: None,
             wanted: false,
         });
         let (peers, host) = (peers.collect(), &mut self.hosts[at]);

@@ -14,7 +14,7 @@ use ipnet::IpNet;
 
 use super::entry::{IpamResource, NodeId};
 use super::owned::{self, NumberRange, OwnedRanges, RangeRequest, RangeSet};
-use crate::core::compact::OrderBy;
+use crate::core::compact::{CollectBTree, OrderBy};
 use crate::core::ipam::{self, IpamPool};
 use crate::core::tables::{FIRST_VNI, Refusal, listed};
 use crate::wire::vxlan::Vni;
@@ -134,11 +134,9 @@ impl IpamView {
         }
         let mine = self.owned_ranges.get(&self.me).map(|h| &h.ranges);
         let missing = mine.map_or_else(|| all.clone(), |mine| all.subtract(mine));
-        let owners: Vec<(NodeId, RangeSet)> = self
-            .others()
-            .map(|(node, h)| (node, h.ranges.intersect(&missing)))
-            .filter(|(_, part)| !part.is_empty())
-            .collect();
+        let others = self.holdings().into_iter().filter(|(node, _)| *node != self.me);
+        let owners: Vec<(NodeId, RangeSet)> =
+            others.map(|(node, held)| (node, held.intersect(&missing))).filter(|(_, part)| !part.is_empty()).collect();
         let nowhere = owners.iter().fold(missing, |rest, (_, part)| rest.subtract(part));
         if !nowhere.is_empty() {
             return Err(Refusal::Conflict(self.ownerless_error(&nowhere, what)).into());
@@ -212,24 +210,14 @@ impl IpamView {
         IpamError::Share(Box::new(RangeShortage { resource: self.resource, nodes: nodes.into(), want }))
     }
 
-    /// Returns the nodes to ask for free blocks of `part`, those with most of them first. A range in transfer counts as
-    /// its taker's. Among nodes with about as many, each node has another order, so that they do not all ask one.
+    /// Returns the nodes to ask for free blocks of `part`, those with most of them first. Among nodes with about as
+    /// many, each node has another order, so that they do not all ask one.
     fn holders(&self, part: NumberRange, size: u128) -> Vec<NodeId> {
         let unused = RangeSet::from(part).subtract(&self.used);
-        let mut blocks: BTreeMap<NodeId, u128> = BTreeMap::new();
-        let mut add = |node, ranges: &RangeSet| {
-            let sum = blocks.entry(node).or_default();
-            *sum = sum.saturating_add(ranges.intersect(&unused).blocks(size));
-        };
-        for (giver, owned) in &self.owned_ranges {
-            add(*giver, &owned.ranges);
-            let taken = |to: &NodeId| self.owned_ranges.get(to).and_then(|taker| taker.taken.get(giver)).copied();
-            let under_way = owned.given.iter().filter(|transfer| taken(&transfer.to) < Some(transfer.number));
-            under_way.for_each(|transfer| add(transfer.to, &transfer.range.into()));
-        }
-        blocks.retain(|node, blocks| *blocks > 0 && *node != self.me && self.reaches(*node));
+        let blocks = self.holdings().into_iter().map(|(node, held)| (node, held.intersect(&unused).blocks(size)));
+        let blocks = blocks.filter(|(node, blocks)| *blocks > 0 && *node != self.me && self.reaches(*node));
         let distance = |node: &NodeId| -> [u8; 32] { std::array::from_fn(|at| node.0[at] ^ self.me.0[at]) };
-        let mut holders: Vec<(NodeId, u128)> = blocks.into_iter().collect();
+        let mut holders: Vec<(NodeId, u128)> = blocks.collect();
         holders.sort_by_cached_key(|(node, blocks)| (Reverse(blocks.ilog2()), distance(node)));
         holders.into_iter().map(|(node, _)| node).collect()
     }
@@ -267,8 +255,16 @@ impl IpamView {
         owned.ranges.intersect(parts).subtract(&self.used)
     }
 
-    fn others(&self) -> impl Iterator<Item = (NodeId, &OwnedRanges)> {
-        self.owned_ranges.iter().map(|(node, h)| (*node, h)).filter(|(node, _)| *node != self.me)
+    /// What each node can be asked for. A range in transfer counts as its taker's, who gets the transfer with the
+    /// request.
+    fn holdings(&self) -> BTreeMap<NodeId, RangeSet> {
+        let mut holdings = self.owned_ranges.iter().map(|(node, owned)| (*node, owned.ranges.clone())).into_map();
+        for (giver, owned) in &self.owned_ranges {
+            let taken = |to: &NodeId| self.owned_ranges.get(to).and_then(|taker| taker.taken.get(giver)).copied();
+            let under_way = owned.given.iter().filter(|transfer| taken(&transfer.to) < Some(transfer.number));
+            under_way.for_each(|transfer| holdings.entry(transfer.to).or_default().add(transfer.range));
+        }
+        holdings
     }
 
     fn reaches(&self, node: NodeId) -> bool {

@@ -197,7 +197,9 @@ fn what_is_asked_for_is_had_from_its_owner() {
 
     let c = view.owned_ranges.get_mut(&C).unwrap();
     c.grant(B, RangeRequest::Exactly(r(22, 23)), &RangeSet::default()).unwrap();
-    assert!(why(exactly(&view, r(23, 23))).contains("on its way from c to b"));
+    c.grant(view.me, RangeRequest::Exactly(r(25, 25)), &RangeSet::default()).unwrap();
+    assert_eq!(exactly(&view, r(23, 23)), ask(&[B], RangeRequest::Exactly(r(23, 23))), "from its taker");
+    assert!(why(exactly(&view, r(25, 25))).contains("on its way from c to "));
 }
 
 #[test]

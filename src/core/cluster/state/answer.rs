@@ -3,6 +3,7 @@
 use super::{ClusterState, reclaim};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, MemberBody, NodeBody, NodeId, SignedEntry};
+use crate::core::cluster::extensions::NodeProfile;
 use crate::core::cluster::owned::{OwnedRanges, RangeRequest};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::voting::RemovalReason;
@@ -77,6 +78,7 @@ impl ClusterState {
             RpcRequest::Question(_) | RpcRequest::Ping => {}
             // The caller has the connections.
             RpcRequest::Park { .. } | RpcRequest::Through { .. } => {}
+            RpcRequest::Invite | RpcRequest::Welcome(_) => return Err("this host is a member already".into()),
         }
         Ok(RpcResponse::Done)
     }
@@ -183,7 +185,11 @@ impl ClusterState {
         }
         self.learn(now, newcomer, own);
         self.drain_membership(now);
-        Ok(RpcResponse::Entries(self.local.replica.entries_for_newcomer()))
+        // A hidden host in this one's LAN may reach it at no other address than the profile's.
+        let profile = self.local.replica.entry(&NodeProfile::key(self.me())).filter(|entry| entry.body.is_some());
+        let mut entries = self.local.replica.entries_for_newcomer();
+        entries.extend(profile.cloned());
+        Ok(RpcResponse::Entries(entries))
     }
 
     /// Fails if a newcomer cannot have its address or name. A clone of a member may keep the member's name, because it

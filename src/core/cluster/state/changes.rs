@@ -8,6 +8,7 @@ use std::time::Duration;
 use super::{ClusterState, upkeep};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, EntryVersion, NodeId, SignedEntry};
+use crate::core::cluster::extensions::NodeProfile;
 use crate::core::cluster::replica::ReplacedEntries;
 use crate::core::cluster::rpc::RpcResponse;
 
@@ -57,6 +58,10 @@ impl ClusterState {
             self.reclaim.entries_changed(&changed);
             self.local.replica.forget_history(&changed);
             self.review_level(&changed);
+            self.may_be_unbalanced |= changed.iter().any(|key| {
+                matches!(key, EntryKey::Node(_) | EntryKey::Network(_) | EntryKey::OwnedRanges(..))
+                    || NodeProfile::is_key(key)
+            });
             if changed.iter().any(|k| matches!(k, EntryKey::Secret(_))) {
                 self.local.keys.learn(&self.local.replica, now);
             }

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::proposal::ProposerStep;
-use super::{CallPurpose, ClusterState, reclaim, seats, vote};
+use super::proposal::{NO_RELAY_ADVICE, ProposerStep};
+use super::{CallPurpose, ClusterState, GossipPacket, RemovalAdvice, reclaim, seats, vote};
 use crate::core::Now;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
+use crate::core::cluster::membership::MAX_GOSSIP_PAYLOAD;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::core::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalReason, is_majority};
 use crate::core::compact::CollectBTree;
@@ -42,7 +43,7 @@ impl ClusterState {
         absent.retain(|id| !self.disowners.contains(id));
         let voters = self.voters();
         let here = voters.iter().filter(|id| **id == me || up.contains(id)).count();
-        if !absent.is_empty() && is_majority(here, &voters) {
+        if !absent.is_empty() && is_majority(here, &voters) && self.local.has_relay(now) {
             // If another removal is under way, the next call tries again.
             let _ = self.begin_removal(now, absent, RemovalReason::Absent);
         }
@@ -92,6 +93,7 @@ impl ClusterState {
         if !self.proposer.begin_review(&mut self.local, now) {
             return;
         }
+        self.repeat_removal(now);
         self.seats.review_setup(&self.local, now);
         if vote::vouch(&mut self.local, now, &mut self.seats) {
             self.after_changes(now);
@@ -109,18 +111,54 @@ impl ClusterState {
         self.voters().into_iter().find(|id| *id == self.me() || self.is_up(id)) == Some(self.me())
     }
 
-    /// Whether the voters that answer can remove a node. If not, only [`ClusterState::recover`] can.
+    /// Whether a request can reach a member.
+    pub fn can_call(&self, now: Now, id: &NodeId) -> bool {
+        self.local.can_call(now, id)
+    }
+
+    /// Whether the voters that a request can reach can remove a node.
     pub fn can_decide(&self, now: Now) -> bool {
         let voters = self.voters();
-        let here = voters.iter().filter(|id| self.is_visible(now, id)).count();
+        let here = voters.iter().filter(|id| self.can_call(now, id)).count();
         is_majority(here, &voters) && !vote::is_blocked(&self.local, now)
+    }
+
+    /// The next step for a user who wants to remove a silent member.
+    pub fn removal_advice(&self, now: Now) -> RemovalAdvice {
+        // Even a sole voter would have to invite a host afterwards.
+        if !self.local.has_relay(now) {
+            return RemovalAdvice::Invite;
+        }
+        if self.can_decide(now) { RemovalAdvice::Remove } else { RemovalAdvice::Recover(self.local.lost_members(now)) }
+    }
+
+    /// Without a relay there is no anti-entropy, and a member takes a recovery only while its user says so. The latest
+    /// removal is therefore sent again and again to those that lack it.
+    fn repeat_removal(&mut self, now: Now) {
+        if self.local.has_relay(now) {
+            return;
+        }
+        let replica = &self.local.replica;
+        let Some((number, _)) = replica.latest_removal() else { return };
+        let news = GossipPacket::News(replica.entry(&EntryKey::Decision(number)).cloned().into_iter().collect());
+        let behind = self.up().into_iter().filter(|id| replica.settled_by(id) < number);
+        let behind: Vec<_> = behind.filter_map(|id| self.local.control_of(&id)).collect();
+        if news.encode().len() <= MAX_GOSSIP_PAYLOAD {
+            behind.into_iter().for_each(|to| self.local.send(to, &news));
+        }
+    }
+
+    /// A member that knows a later removal than this node, and cannot be asked for it.
+    pub fn member_ahead(&self, now: Now) -> Option<NodeId> {
+        let next = self.local.replica.next_decision();
+        self.up().into_iter().find(|id| self.local.replica.settled_by(id) >= next && !self.can_call(now, id))
     }
 
     /// The members that have been up for a while, and do not vote.
     pub fn on_probation(&self, now: Now) -> Vec<NodeId> {
         let (me, voters) = (self.me(), self.voters());
         let mut waiting = seats::candidates(&self.local, &voters);
-        waiting.extend((!voters.contains(&me)).then_some(me));
+        waiting.extend((!voters.contains(&me) && !self.local.abstains(&me)).then_some(me));
         waiting.retain(|id| {
             now >= *self.local.admitted.get(id).unwrap_or(&self.local.started) + seats::VOTE_EXPECTED_WITHIN
         });
@@ -222,7 +260,7 @@ impl ClusterState {
         self.local.replica.follow_recovery(follow);
     }
 
-    /// Recovers from the loss of quorum: removes all members that do not answer, by this node's vote alone. Returns the
+    /// Recovers from the loss of quorum: removes the members that do not answer, by this node's vote alone. Returns the
     /// removed members. Call this only if the user says that the members are lost for good.
     pub fn recover(&mut self, now: Now) -> Result<BTreeSet<NodeId>, String> {
         self.local.check_disk()?;
@@ -234,8 +272,7 @@ impl ClusterState {
             );
         }
         let me = self.me();
-        let is_lost = |id: &NodeId| !self.is_visible(now, id);
-        let removed: BTreeSet<NodeId> = self.local.replica.members().filter(is_lost).into_set();
+        let removed = self.local.lost_members(now);
         if removed.is_empty() {
             return Err("all other nodes answer, so there is nothing to recover from".to_owned());
         }
@@ -243,6 +280,14 @@ impl ClusterState {
             return Err(
                 "more than half of the voters answer: remove the nodes that are lost with `vxmesh node rm`".to_owned()
             );
+        }
+        // Two recoveries would both claim the lost members' addresses.
+        if let Some(ahead) = self.member_ahead(now) {
+            let name = self.name_of(&ahead);
+            return Err(format!("{name} has removed nodes already, and this host has not heard which: try again"));
+        }
+        if self.voters().iter().all(|id| self.is_visible(now, id)) && !vote::is_blocked(&self.local, now) {
+            return Err(format!("all voters answer, but {}", NO_RELAY_ADVICE));
         }
         let number = self.local.replica.next_decision();
         let ballot = Ballot { round: u32::MAX, by: me, nonce: 0 };

@@ -7,7 +7,7 @@ use super::{ClusterState, reclaim};
 use crate::core::Now;
 use crate::core::cluster::allocate;
 use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
-use crate::core::cluster::owned::RangeSet;
+use crate::core::cluster::owned::{OwnedRanges, RangeSet};
 use crate::core::cluster::replica::MAX_ENTRY_LEN;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::release::Release;
@@ -40,19 +40,24 @@ impl ClusterState {
         if self.check_not_cloned().is_err() || self.local.store_failed || !self.local.replica.is_member(&heir) {
             return;
         }
-        for (resource, mut owned) in reclaim::own_ranges(&self.local) {
+        for (resource, owned) in reclaim::own_ranges(&self.local) {
             let mut kept = self.used(resource);
             if is_informed {
                 kept = kept.subtract(&self.uses_in_digest(resource));
             }
-            let fits = owned.grant_all(heir, &kept)
-                && postcard::experimental::serialized_size(&owned).is_ok_and(|n| n + ENTRY_HEADER_LEN <= MAX_ENTRY_LEN);
-            if fits {
-                let key = EntryKey::OwnedRanges(self.me(), resource);
-                self.local.replica.write(key, Some(EntryBody::OwnedRanges(owned)));
-            }
+            self.give_all(resource, owned, heir, &kept);
         }
         self.after_changes(now);
+    }
+
+    /// Transfers all of `owned` but `kept`, unless the entry would be too long.
+    pub(super) fn give_all(&mut self, resource: IpamResource, mut owned: OwnedRanges, to: NodeId, kept: &RangeSet) {
+        let fits = owned.grant_all(to, kept)
+            && postcard::experimental::serialized_size(&owned).is_ok_and(|n| n + ENTRY_HEADER_LEN <= MAX_ENTRY_LEN);
+        if fits {
+            let key = EntryKey::OwnedRanges(self.me(), resource);
+            self.local.replica.write(key, Some(EntryBody::OwnedRanges(owned)));
+        }
     }
 
     /// The numbers that networks and virtual IPs use. The digest does not cover endpoints.

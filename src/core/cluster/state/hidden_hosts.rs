@@ -1,24 +1,40 @@
 //! Which members are [hidden](crate::core::hidden), and which public members relay requests to them.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::ClusterState;
 use crate::core::Now;
 use crate::core::cluster::entry::NodeId;
 use crate::core::compact::OrderBy;
-use crate::core::hidden::{is_hidden, rank_relays};
+use crate::core::hidden::{is_candidate, rank_relays};
 
 impl ClusterState {
     /// Whether a member is behind NAT. Of this node, the running daemon's description counts.
     pub fn is_hidden(&self, id: &NodeId) -> bool {
-        let node = if *id == self.me() { Some(self.own()) } else { self.local.replica.node(id) };
-        node.is_some_and(|node| is_hidden(id, node.vtep))
+        self.local.is_hidden(id)
     }
 
     /// The members that accept connections, with this one if it does.
     pub fn public_members(&self) -> impl Iterator<Item = NodeId> {
         let replica = &self.local.replica;
         replica.members().filter(move |id| replica.node(id).is_some() && !self.is_hidden(id))
+    }
+
+    /// Whether this host depends on a public member, and none answers. One may have a new address.
+    pub fn is_cut_off(&self) -> bool {
+        let needs_one = match self.is_hidden(&self.me()) {
+            true => self.local.replica.others().next().is_some(),
+            false => self.public_members().any(|id| id != self.me()),
+        };
+        needs_one && self.removed_by().is_none() && !self.public_members().any(|id| self.is_up(&id))
+    }
+
+    /// Where this hidden host may reach a public member's control port if both are behind the member's router.
+    pub fn lan_address_of(&self, id: &NodeId) -> Option<SocketAddr> {
+        let applies = self.is_hidden(&self.me()) && !self.is_hidden(id);
+        let public = self.local.replica.node(id).filter(|_| applies)?.control;
+        let private = SocketAddr::new(self.local.profile_of(id).listen?, public.port());
+        (private != public && private.is_ipv4() == public.is_ipv4() && is_candidate(private)).then_some(private)
     }
 
     /// All public members, in the order in which they relay for the host with this name. Those that are down come last.

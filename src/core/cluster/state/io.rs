@@ -1,5 +1,6 @@
 //! The state machine's configuration, outputs and RPC bookkeeping.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::core::cluster::entry::{ClusterSecret, EntryKey, NodeBody, NodeId, SignedEntry};
@@ -96,6 +97,18 @@ pub enum ClusterOutput {
         /// The size in bytes. `None` if no more frames are exchanged with the VTEP.
         mtu: Option<u16>,
     },
+}
+
+/// What a user must do next to remove a member that is lost for good.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RemovalAdvice {
+    /// `vxmesh node rm`: a quorum answers.
+    Remove,
+    /// `vxmesh cluster invite`: no public member answers. This host can ask no voter, and cannot tell whether silent
+    /// hidden members run.
+    Invite,
+    /// `vxmesh cluster recover`, which removes all these members.
+    Recover(BTreeSet<NodeId>),
 }
 
 /// Why an RPC was made, which determines how its response is handled.

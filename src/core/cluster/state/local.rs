@@ -11,11 +11,14 @@ use super::keys::KeyRingState;
 use super::{CallId, CallPurpose, ClusterOutput, ClusterStart, GossipPacket, SyncProgress};
 use crate::core::Now;
 use crate::core::cluster::entry::{ClusterSecret, EntryBody, EntryKey, NodeBody, NodeId};
+use crate::core::cluster::extensions::{self, NodeProfile};
 use crate::core::cluster::membership::{Membership, SwimPeer};
 use crate::core::cluster::replica::Replica;
 use crate::core::cluster::rpc::RpcRequest;
 use crate::core::cluster::secret::envelope::EnvelopeSealer;
 use crate::core::compact::CollectBTree;
+use crate::core::hidden::is_hidden;
+use crate::core::release::Release;
 
 /// The limit of outstanding RPCs. Those for votes, reclaiming ranges and clone detection are exempt.
 const MAX_PENDING_RPCS: usize = 16;
@@ -127,6 +130,42 @@ impl ClusterContext {
         let early = !self.until_known(now).is_zero();
         let me = *id == self.me();
         me || self.membership.is_up(id) || (early && !self.down.contains_key(id))
+    }
+
+    /// Of this node, the running daemon's description counts.
+    pub(super) fn is_hidden(&self, id: &NodeId) -> bool {
+        let node = if *id == self.me() { Some(&self.own) } else { self.replica.node(id) };
+        node.is_some_and(|node| is_hidden(id, node.vtep))
+    }
+
+    /// Whether a public member answers, or this one is public.
+    pub(super) fn has_relay(&self, now: Now) -> bool {
+        let relays = |id: NodeId| self.is_visible(now, &id) && !self.is_hidden(&id);
+        relays(self.me()) || self.replica.others().any(relays)
+    }
+
+    /// Whether a request can reach a member. Two hidden hosts gossip on their direct path, but call through a relay.
+    pub(super) fn can_call(&self, now: Now, id: &NodeId) -> bool {
+        *id == self.me() || self.is_visible(now, id) && self.has_relay(now)
+    }
+
+    pub(super) fn profile_of(&self, id: &NodeId) -> NodeProfile {
+        let bytes: Option<&Vec<u8>> = self.replica.content(&NodeProfile::key(*id));
+        bytes.and_then(|bytes| extensions::read(bytes)).unwrap_or_default()
+    }
+
+    /// Whether a member is to have no seat. A voter of an earlier release would give it back again and again.
+    pub(super) fn abstains(&self, id: &NodeId) -> bool {
+        let obeys = |node: &NodeBody| Release::of(&node.program) >= Release::WITH_INTERMITTENT_HOSTS;
+        self.profile_of(id).intermittent && self.replica.members().all(|id| self.replica.node(&id).is_none_or(obeys))
+    }
+
+    /// The members that a recovery removes: the silent ones. The silence of an intermittent host says nothing, so it
+    /// stays if there are others.
+    pub(super) fn lost_members(&self, now: Now) -> BTreeSet<NodeId> {
+        let silent: BTreeSet<NodeId> = self.replica.members().filter(|id| !self.is_visible(now, id)).into_set();
+        let steady: BTreeSet<NodeId> = silent.iter().copied().filter(|id| !self.profile_of(id).intermittent).into_set();
+        if steady.is_empty() { silent } else { steady }
     }
 
     /// Fails if the last write to disk has failed.

@@ -117,6 +117,7 @@ impl ClusterState {
 
     /// One datagram can bring dozens of members up, and the caller reviews all nodes for each output.
     fn report_visible(&mut self) {
+        self.may_be_unbalanced = true;
         if !self.local.outputs.contains(&ClusterOutput::Visible) {
             self.local.outputs.push_back(ClusterOutput::Visible);
         }

@@ -23,10 +23,12 @@
 //! | `run` | the start, datagrams, responses and timers |
 //! | `answer` | the server side of RPCs |
 //! | `history` | forgets old decisions, and the nodes that they have removed |
+//! | `rebalance` | transfers free addresses before anybody asks |
 //! | `handover` | transfers the ranges of this node before it leaves |
 //! | `decisions` | Paxos decisions: removals, and changes of voters |
 //! | `key_rotation` | rotation of keys, and the join token |
 //! | `own` | entries that this node writes: itself, networks, virtual IPs, ranges |
+//! | `profile` | what members say of themselves: intermittent, or behind forwarded ports |
 //! | `extensions` | typed extensions |
 //! | `changes` | reactions to changed entries; rollback |
 //! | `members` | new, lost and removed members |
@@ -76,7 +78,9 @@ mod own;
 mod packet;
 mod path_check;
 mod probes;
+mod profile;
 mod proposal;
+mod rebalance;
 mod reclaim;
 mod rtt;
 mod run;
@@ -97,7 +101,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng, SeedableRng};
 
 use self::clone_detection::CloneDetector;
-pub use self::io::{CallId, ClusterOutput, ClusterStart, IdentityOrigin};
+pub use self::io::{CallId, ClusterOutput, ClusterStart, IdentityOrigin, RemovalAdvice};
 use self::io::{CallPurpose, SyncProgress};
 use self::local::{ClusterContext, random_bytes};
 pub use self::packet::GossipPacket;
@@ -137,6 +141,8 @@ pub struct ClusterState {
     proposer: PaxosProposer,
     seats: VoterSeats,
     reclaim: RangeReclaim,
+    /// Whether members or ranges have changed since the last [`ClusterState::rebalance`].
+    may_be_unbalanced: bool,
     next_history_review: Now,
     /// A floor of the history that all members have allowed, and since when.
     allowed_floor: Option<(u64, Now)>,

@@ -26,6 +26,9 @@ const VOTER_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 const VOTER_CHANGE_BACKOFF: Duration = Duration::from_secs(30);
 /// The limit of entries that accompany an accept request as evidence.
 const MAX_BALLOT_ENTRIES: usize = 64;
+/// Why a hidden host cannot ask the voters, and the remedy.
+pub(super) const NO_RELAY_ADVICE: &str = "no public member answers that could relay a request to the voters: bring one \
+    back, or a new one with `vxmesh cluster invite HOST`, and repeat `vxmesh node rm`";
 
 /// This node's state as a proposer.
 #[derive(Debug, Default)]
@@ -278,15 +281,24 @@ impl PaxosProposer {
         if next < proposal.end && !hopeless {
             return;
         }
+        let lost = local.lost_members(now);
+        let recovery = match lost.is_empty() {
+            true => "run `vxmesh cluster recover` if they are lost for good".to_owned(),
+            false => format!(
+                "run `vxmesh cluster recover`, which removes {}, if all these are lost for good",
+                local.names_of(&lost)
+            ),
+        };
         let why = match attempt.refusal().filter(|_| !hopeless) {
             Some(why) if vote::is_blocked(local, now) => format!(
                 "{why}, but an earlier removal of it may have been decided by voters that cannot be reached now: bring \
-                 them back, or run `vxmesh cluster recover` if they are lost for good"
+                 them back, or {recovery}"
             ),
             Some(why) => why,
+            None if !local.has_relay(now) => NO_RELAY_ADVICE.to_owned(),
             None => format!(
                 "more than half of the cluster's {} voters must agree, and {} cannot be reached: bring enough of them \
-                 back, or run `vxmesh cluster recover` if they are lost for good",
+                 back, or {recovery}",
                 voters.len(),
                 local.names_of(&silent)
             ),

@@ -30,6 +30,7 @@ impl ClusterState {
             seats: VoterSeats::default(),
             reclaim: RangeReclaim::default(),
             tombstones: TombstoneCollector::default(),
+            may_be_unbalanced: true,
             next_history_review: now,
             allowed_floor: None,
             opener: EnvelopeOpener::default(),

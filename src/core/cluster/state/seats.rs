@@ -92,8 +92,8 @@ pub(super) fn fill_vacancies(local: &ClusterContext, voters: &BTreeSet<NodeId>) 
     voters.iter().all(|id| release(id).is_some_and(|release| release >= Release::WITH_STAND_INS))
 }
 
-/// The other members that are up, do not vote, and mean to stay.
+/// The other members that are up, do not vote, and mean to stay and to vote.
 pub(super) fn candidates(local: &ClusterContext, voters: &BTreeSet<NodeId>) -> Vec<NodeId> {
     let stays = |id: &NodeId| local.replica.node(id).is_some_and(|node| !node.leaving);
-    local.up().into_iter().filter(|id| !voters.contains(id) && stays(id)).collect()
+    local.up().into_iter().filter(|id| !voters.contains(id) && stays(id) && !local.abstains(id)).collect()
 }

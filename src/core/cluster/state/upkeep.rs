@@ -24,6 +24,7 @@ pub(super) fn reconcile_ranges(replica: &mut Replica, changed: &BTreeSet<EntryKe
                 let on_network = replica.own_vip_places().filter(|(network, _)| network == id).collect();
                 free_vips(replica, on_network);
             }
+            EntryKey::Network(id) => complete_early_transfers(replica, *id),
             EntryKey::Service(id) => free_vips(replica, places_to_review(replica, *id)),
             EntryKey::Vips(node, network, service) if *node != replica.me() => {
                 follow_engine(replica, *node, *network, *service);
@@ -56,6 +57,17 @@ fn complete_transfers(replica: &mut Replica, other: NodeId, resource: IpamResour
     if settled {
         // Nodes that see the settled transfer must also see the receiver's new ranges.
         replica.gossip_again(EntryKey::OwnedRanges(other, resource));
+    }
+}
+
+/// Takes the transfers that have arrived before their network, as those that a new member gets unasked.
+fn complete_early_transfers(replica: &mut Replica, network: Id) {
+    let pools = replica.content::<NetworkBody>(&EntryKey::Network(network)).map_or(0, |body| body.pools.len());
+    for resource in (0..pools).map(|index| IpamResource::Pool(network, index as u8)) {
+        let me = replica.me();
+        let givers = replica.owned_ranges(resource).filter(|(_, owned)| owned.given.iter().any(|t| t.to == me));
+        let givers: Vec<NodeId> = givers.map(|(giver, _)| giver).collect();
+        givers.into_iter().for_each(|giver| complete_transfers(replica, giver, resource));
     }
 }
 

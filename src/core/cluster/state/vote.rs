@@ -81,7 +81,8 @@ fn veto_reason(local: &ClusterContext, now: Now, change: &MembershipChange) -> O
         return Some(format!("{} still hears from {}", local.name_of(&me), local.name_of(up)));
     }
     let before = local.voters();
-    let dropped = before.difference(&change.voters).find(|id| !change.removed.contains(id) && is_here(id));
+    let keeps_seat = |id: &NodeId| !change.removed.contains(id) && is_here(id) && !local.abstains(id);
+    let dropped = before.difference(&change.voters).find(|id| keeps_seat(id));
     // If all voters go, somebody else must vote.
     let is_last = before.is_subset(&change.removed) && change.voters == [change.successor].into();
     let added = change.voters.difference(&before).find(|id| !is_last && !may_vote(local, id));
@@ -117,7 +118,7 @@ pub(super) fn vouch(local: &mut ClusterContext, now: Now, seats: &mut VoterSeats
     };
     let earlier = &node.vouches - &seats.stand_ins;
     let new = local.up().into_iter().filter(|id| !earlier.contains(id) && seats.has_passed_probation(local, now, id));
-    let is_candidate = |id: &NodeId| local.replica.is_member(id) && !voters.contains(id);
+    let is_candidate = |id: &NodeId| local.replica.is_member(id) && !voters.contains(id) && !local.abstains(id);
     let mut proven: Vec<NodeId> = earlier.iter().copied().chain(new).filter(is_candidate).collect();
     // Dead members must not fill the list.
     proven.order_by_key(|id| !local.is_up(id));
@@ -135,7 +136,13 @@ pub(super) fn vouch(local: &mut ClusterContext, now: Now, seats: &mut VoterSeats
 /// stand-in gets its seat by a second decision, so that it can never be added beside the voter that it replaces.
 pub(super) fn next_voters(local: &ClusterContext, now: Now) -> BTreeSet<NodeId> {
     let mut voters = local.voters();
-    let is_fit = |id: &NodeId| !voters.contains(id) && local.is_up(id) && may_vote(local, id);
+    // Intermittent voters give up their seats only to a rest that can decide. A founder may have to vote others in.
+    let steady: BTreeSet<NodeId> = voters.iter().copied().filter(|id| !local.abstains(id)).into_set();
+    let here = steady.iter().filter(|id| **id == local.me() || local.is_up(id));
+    if steady != voters && is_majority(here.count(), &steady) {
+        return steady;
+    }
+    let is_fit = |id: &NodeId| !voters.contains(id) && local.is_up(id) && may_vote(local, id) && !local.abstains(id);
     let others: Vec<NodeId> = local.replica.members().filter(is_fit).collect();
     // A voter that was lost before this node's start has never gone down here.
     let silence = |id: &NodeId| now.saturating_sub(*local.down.get(id).unwrap_or(&local.started));

@@ -100,6 +100,8 @@ pub(super) struct NatPath {
     pub(super) kind: LinkKind,
     /// The peer's VTEP and port.
     pub(super) home: SocketAddr,
+    /// Where a public peer is within its own LAN.
+    pub(super) listen: Option<SocketAddr>,
     direct: Option<SocketAddr>,
     /// It stays while the path is direct, and when no other relay is there.
     pub(super) relay: Option<IpAddr>,
@@ -133,6 +135,7 @@ impl NatPath {
         NatPath {
             kind,
             home,
+            listen: None,
             direct: if kind == LinkKind::ToPublic { Some(home) } else { direct },
             relay: None,
             has_relay: false,
@@ -162,7 +165,9 @@ impl NatPath {
     /// Where an initiation goes. Every other one takes the way that does not depend on a NAT mapping.
     pub(super) fn handshake_target(&self, attempts: u32) -> Option<LinkPath> {
         let last = self.direct.map(LinkPath::Direct);
-        let sure = if self.kind == LinkKind::ToPublic { Some(LinkPath::Direct(self.home)) } else { self.relayed() };
+        // Without hairpinning (RFC 4787 section 6), the VTEP does not answer within the peer's own LAN.
+        let public = self.listen.filter(|_| self.direct == Some(self.home)).unwrap_or(self.home);
+        let sure = if self.kind == LinkKind::ToPublic { Some(LinkPath::Direct(public)) } else { self.relayed() };
         if attempts.is_multiple_of(2) { last.or(sure) } else { sure.or(last) }
     }
 

@@ -64,6 +64,8 @@ pub struct SealPeer {
     /// The node's X25519 public key.
     pub public: [u8; 32],
     pub vtep: IpAddr,
+    /// The private address of a public peer behind forwarded ports. A hidden host tries it while the VTEP is silent.
+    pub listen: Option<IpAddr>,
     /// Whether a session is needed, because both hosts have endpoints on one encrypted network, or one is hidden.
     pub wanted: bool,
 }
@@ -196,6 +198,9 @@ impl PeerSessions {
                 self.route = home;
             }
             self.home = home;
+        }
+        if let Some(path) = &mut self.nat {
+            path.listen = peer.listen.map(|ip| SocketAddr::new(ip, home.port()));
         }
         let wanted = peer.wanted;
         self.peer = peer;

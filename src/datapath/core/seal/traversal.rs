@@ -12,8 +12,7 @@ use super::peer::{PeerSessions, SealPeer};
 use super::punch::{PunchStep, RelayReason};
 use super::seeds::SeedRatchet;
 use crate::core::Now;
-use crate::core::hidden::is_in_name_range;
-use crate::core::hidden::{RELAYS_PER_HOST, is_hidden, relay_rank};
+use crate::core::hidden::{RELAYS_PER_HOST, is_candidate, is_hidden, relay_rank};
 use crate::core::node_id::NodeId;
 use crate::wire::sealed;
 
@@ -284,15 +283,4 @@ fn send_gossip(now: Now, links: &mut Links<'_>, vtep: IpAddr, datagram: &[u8], i
 
 fn seen_addresses(links: &[PeerSessions]) -> impl Iterator<Item = SocketAddr> {
     links.iter().filter(|link| link.can_relay()).filter_map(|link| link.nat.as_ref()?.seen)
-}
-
-/// Whether another host can be at an address. A member must not make this host send to its own services.
-fn is_candidate(address: SocketAddr) -> bool {
-    let ip = address.ip();
-    let is_special = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.to_ipv4_mapped().is_some(),
-    };
-    !(is_special || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_in_name_range(ip))
-        && address.port() != 0
 }

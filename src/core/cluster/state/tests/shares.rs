@@ -62,3 +62,16 @@ fn a_share_is_given_once_and_not_lost_with_its_answer() {
     let RpcResponse::Refused(why) = ask(&mut mesh, 2) else { panic!() };
     assert!(why.contains("no free part"), "{why}");
 }
+
+#[test]
+fn a_transfer_that_overtakes_its_network_is_taken() {
+    let mut mesh = Mesh::new(2);
+    let now = mesh.now;
+    mesh.hosts[0].publish_network(now, &network(1));
+    mesh.hosts[0].request(now, id(1), share(POOL, RangeRequest::Exactly(addresses(64, 95))));
+    for key in [EntryKey::OwnedRanges(id(0), POOL), EntryKey::Network(network(1).id)] {
+        let entry = mesh.hosts[0].replica().entry(&key).unwrap().clone();
+        mesh.hosts[1].learn(now, id(0), vec![entry]);
+    }
+    assert_eq!(mesh.owned(1, 1, POOL).map(|owned| owned.ranges.count()), Some(32));
+}

@@ -61,7 +61,7 @@ fn public(n: u8) -> [u8; 32] {
 }
 
 fn peer(n: u8) -> SealPeer {
-    SealPeer { node: node(n), public: public(n), vtep: address(n).ip(), wanted: true }
+    SealPeer { node: node(n), public: public(n), vtep: address(n).ip(), listen: None, wanted: true }
 }
 
 fn offer(backend: CipherBackend) -> CipherOffer {

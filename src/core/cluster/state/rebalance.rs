@@ -1,0 +1,133 @@
+//! Moves free addresses before anybody asks, because their owner may be away by then.
+//!
+//! In a small cluster, each member gets its first range of each pool at once. A hidden or intermittent host keeps few
+//! free addresses, and gives the rest to a steady one. These are ordinary transfers.
+
+use super::{ClusterState, reclaim};
+use crate::core::Now;
+use crate::core::cluster::allocate::CLUSTER_RESOURCES;
+use crate::core::cluster::entry::{EntryBody, EntryKey, IpamResource, NodeId};
+use crate::core::cluster::owned::{NumberRange, OwnedRanges, RangeRequest, RangeSet};
+use crate::core::release::Release;
+use crate::core::tables::NetworkBody;
+
+/// A first range is up to an eighth of its pool, so with more members little would be left for those that need it.
+const MAX_MEMBERS_WITH_FIRST_RANGES: usize = 7;
+/// Each first range is an entry, which all members store.
+const MAX_REBALANCED_NETWORKS: usize = 256;
+/// The last free addresses of a node move only on demand.
+const MIN_FREE_TO_GIVE: u128 = 8;
+/// The most free addresses that a host keeps of each pool: if it is hidden, and if it is intermittent.
+const HIDDEN_RESERVE: u128 = 256;
+const INTERMITTENT_RESERVE: u128 = 16;
+
+impl ClusterState {
+    /// Whether [`ClusterState::rebalance`] may have work.
+    pub fn is_rebalance_due(&self) -> bool {
+        // Before its first sync, a host with a restored disk may count ranges as its own that it has given away.
+        self.may_be_unbalanced
+            && self.counters.syncs > 0
+            && !self.local.store_failed
+            && self.check_not_cloned().is_ok()
+            && self.removed_by().is_none()
+    }
+
+    /// Transfers the ranges that others should have. Call this about once a second.
+    pub fn rebalance(&mut self, now: Now) {
+        if !self.is_rebalance_due() {
+            return;
+        }
+        self.may_be_unbalanced = false;
+        let stays = |id: &NodeId| self.local.replica.node(id).is_some_and(|node| !node.leaving);
+        let me = self.me();
+        let is_small = self.local.replica.members().count() <= MAX_MEMBERS_WITH_FIRST_RANGES;
+        let is_intermittent = self.profile_of(&me).intermittent;
+        let is_steady = !is_intermittent && !self.is_hidden(&me);
+        if is_steady && !is_small || !stays(&me) || self.networks().nth(MAX_REBALANCED_NETWORKS).is_some() {
+            return;
+        }
+        // An earlier release would never take a transfer that has overtaken its network.
+        let takes = |id: &NodeId| stays(id) && self.release_of(id) >= Release::WITH_UNASKED_TRANSFERS;
+        let others: Vec<NodeId> = self.heirs().into_iter().filter(takes).collect();
+        let steady = || others.iter().copied().filter(|id| !self.profile_of(id).intermittent);
+        let public = steady().find(|id| !self.is_hidden(id)).filter(|_| !is_steady);
+        let keeper = public.or_else(|| steady().next().filter(|_| is_intermittent));
+        for (resource, mut owned) in reclaim::own_ranges(&self.local) {
+            let Some(part) = self.allocatable(resource) else { continue };
+            let is_pool = matches!(resource, IpamResource::Pool(..));
+            if is_small && is_pool {
+                self.give_first_ranges((resource, part), &mut owned, &others);
+            }
+            let reserve = match (is_pool, is_intermittent) {
+                (true, true) => (part.count() / 8).clamp(1, INTERMITTENT_RESERVE),
+                (true, false) => (part.count() / 8).clamp(1, HIDDEN_RESERVE),
+                // A founder has all VNIs and subnets. A smaller share is about to be used.
+                (false, true) if owned.ranges.count() > part.count() / 2 => 0,
+                (false, _) => continue,
+            };
+            if let Some(keeper) = keeper {
+                self.give_surplus((resource, part), owned, keeper, reserve);
+            }
+        }
+        self.after_changes(now);
+    }
+
+    /// The numbers of a resource that are chosen without being asked for.
+    fn allocatable(&self, resource: IpamResource) -> Option<NumberRange> {
+        let IpamResource::Pool(network, index) = resource else {
+            return CLUSTER_RESOURCES.iter().find(|(of, _)| *of == resource).map(|(_, all)| *all);
+        };
+        let network: &NetworkBody = self.local.replica.content(&EntryKey::Network(network))?;
+        Some(network.pools.get(usize::from(index))?.part().into())
+    }
+
+    /// Gives a range to each member that has never had one, unless a richer member will.
+    fn give_first_ranges(
+        &mut self,
+        (resource, part): (IpamResource, NumberRange),
+        owned: &mut OwnedRanges,
+        members: &[NodeId],
+    ) {
+        let is_served = |id: &NodeId| {
+            let mut all = self.owned_ranges(resource);
+            all.any(|(owner, ranges)| owner == *id || ranges.given.iter().any(|transfer| transfer.to == *id))
+        };
+        let takers: Vec<NodeId> = members.iter().copied().filter(|id| !is_served(id)).collect();
+        if takers.is_empty() {
+            return;
+        }
+        let used = self.used(resource);
+        let free = |ranges: &OwnedRanges| ranges.free(&used).intersect(&part.into()).count();
+        let givers = self.owned_ranges(resource).filter(|(id, _)| *id == self.me() || members.contains(id));
+        if givers.max_by_key(|(id, ranges)| (free(ranges), *id)).map(|(id, _)| id) != Some(self.me()) {
+            return;
+        }
+        let before = owned.last_transfer;
+        for taker in takers {
+            if free(owned) >= MIN_FREE_TO_GIVE {
+                owned.grant(taker, RangeRequest::Within(part, 0), &used);
+            }
+        }
+        if owned.last_transfer != before {
+            let key = EntryKey::OwnedRanges(self.me(), resource);
+            self.local.replica.write(key, Some(EntryBody::OwnedRanges(owned.clone())));
+        }
+    }
+
+    /// Gives away all free numbers but the lowest `reserve`.
+    fn give_surplus(
+        &mut self,
+        (resource, part): (IpamResource, NumberRange),
+        owned: OwnedRanges,
+        keeper: NodeId,
+        reserve: u128,
+    ) {
+        let used = self.used(resource);
+        let free = owned.free(&used).intersect(&part.into());
+        // With some slack, so that not each detach causes a transfer.
+        if free.count() > reserve + reserve / 2 {
+            let kept: RangeSet = free.iter_blocks(1).take(reserve as usize).collect();
+            self.give_all(resource, owned, keeper, &kept.union(&used));
+        }
+    }
+}

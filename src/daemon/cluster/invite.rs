@@ -1,0 +1,153 @@
+//! `vxmesh cluster invite`: a join in which the member calls, because it may be behind NAT.
+//!
+//! Both requests come over connections that the token authenticates, so each side proves what it proves in a join. The
+//! first fetches the host's request to join, and the second brings the answer.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::admission;
+use super::join::{check_alone, is_hang_up, resolve};
+use crate::api;
+use crate::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
+use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::core::cluster::secret::token::JoinToken;
+use crate::core::compact::OrderBy;
+use crate::core::hidden::is_hidden;
+use crate::daemon::Control;
+use crate::daemon::peer_query::PeerQuery;
+use crate::daemon::state::{DaemonState, StoredIdentity};
+use crate::host::error::{Error, blocking};
+use crate::host::peer_rpc;
+
+impl Control {
+    /// Admits a public host that waits with the cluster's token. Blocks.
+    pub(in crate::daemon) fn cluster_invite(
+        self: &Arc<Self>,
+        request: &api::ClusterInvite,
+    ) -> Result<api::Joined, Error> {
+        let host = &request.host;
+        let (token, vtep) = {
+            let state = self.lock();
+            state.host.check_not_removed()?;
+            let token = state.token().filter(|_| !state.host.machine.is_waiting());
+            let why = "this host waits for its cluster itself: run the command on a member";
+            (token.ok_or_else(|| Error::conflict(why))?, state.vtep())
+        };
+        let failure = |why: String| Error::conflict(format!("{host} was not invited: {why}"));
+        let mut addresses = resolve(host, self.options.gossip_port).map_err(failure)?;
+        addresses.order_by_key(|at| at.is_ipv4() != vtep.is_ipv4());
+        let mut unreached = None;
+        for at in addresses {
+            let why = match self.runtime.block_on(peer_rpc::join(&self.identity(), &token, at, &RpcRequest::Invite)) {
+                Ok(RpcResponse::Entries(entries)) => {
+                    let id = self.runtime.block_on(self.admit_invited(&token, at, entries)).map_err(failure)?;
+                    self.keep_join_hosts(std::slice::from_ref(host))?;
+                    return Ok(api::Joined { warnings: Vec::from_iter(self.test_path(id)), cluster: self.cluster() });
+                }
+                // Another member has invited it, and this one may not have heard of that.
+                Ok(RpcResponse::Done) => {
+                    self.rejoin(std::slice::from_ref(host), &token)?;
+                    return Ok(api::Joined { cluster: self.cluster(), warnings: Vec::new() });
+                }
+                Ok(answer) => return Err(failure(refusal(answer))),
+                Err(e) if is_hang_up(&e) => format!(
+                    "{at} does not have this cluster's token: save what `vxmesh cluster token --quiet` prints in a \
+                     file there, and restart its daemon with `token-file` in vxmesh.toml"
+                ),
+                Err(e) => format!(
+                    "{at} cannot be reached ({e}): is its daemon running without --behind-nat, and is TCP port {} \
+                     open?",
+                    at.port()
+                ),
+            };
+            unreached.get_or_insert(why);
+        }
+        Err(failure(unreached.unwrap_or_else(|| "it has no address".to_owned())))
+    }
+
+    /// Checks and admits the host at `at`, which has described itself in `entries`, and tells it so.
+    async fn admit_invited(
+        &self,
+        token: &JoinToken,
+        at: SocketAddr,
+        entries: Vec<SignedEntry>,
+    ) -> Result<NodeId, String> {
+        let (id, new) = match &entries[..] {
+            [SignedEntry { author, body: Some(EntryBody::Node(new)), .. }] if !is_hidden(author, new.vtep) => {
+                (*author, new.clone())
+            }
+            _ => return Err("it has not described itself as a public host".to_owned()),
+        };
+        let (identity, own) = (self.identity(), self.lock().host.machine.own().clone());
+        // The handshake was with the host's present key, and has not proven the new one.
+        if self.peer_by_x25519_key(&new.exchange).is_some_and(|holder| holder != id) {
+            return Err("it claims the key of another node".to_owned());
+        }
+        let underlay = peer_rpc::join(&identity, token, at, &PeerQuery::underlay(false)).await;
+        admission::check_data_port(self.options.data_port, at, &underlay.map_err(|e| e.to_string())?)?;
+        admission::check_invited(&own, (&id, &new), at.ip()).await?;
+        let request = RpcRequest::Join { exchange: new.exchange, entries };
+        let entries = match self.with_machine(|machine, now| machine.admit(now, id, request)) {
+            RpcResponse::Entries(entries) => entries,
+            answer => return Err(refusal(answer)),
+        };
+        self.stored().await.map_err(|e| e.to_string())?;
+        let why = match peer_rpc::join(&identity, token, at, &RpcRequest::Welcome(entries)).await {
+            Ok(RpcResponse::Done) => return Ok(id),
+            Ok(answer) => refusal(answer),
+            Err(e) => e.to_string(),
+        };
+        Err(format!("it is admitted as node {id:?}, but has not confirmed that ({why}): repeat the command"))
+    }
+
+    /// Answers [`RpcRequest::Invite`].
+    pub(super) fn answer_invitation(&self) -> Result<RpcResponse, Error> {
+        let mut state = self.lock();
+        state.host.check_not_removed()?;
+        if state.host.machine.replica().others().next().is_some() {
+            return Ok(RpcResponse::Done);
+        }
+        self.check_invitable(&state)?;
+        let identity = state.cluster.newcomer()?.identity();
+        match RpcRequest::to_join(&identity, state.host.machine.own()) {
+            RpcRequest::Join { entries, .. } => Ok(RpcResponse::Entries(entries)),
+            _ => Err(Error::Failed("the host cannot describe itself".to_owned())),
+        }
+    }
+
+    /// Answers [`RpcRequest::Welcome`].
+    pub(super) async fn accept_welcome(self: &Arc<Self>, entries: Vec<SignedEntry>) -> Result<RpcResponse, Error> {
+        let control = self.clone();
+        let become_member = move |state: &mut DaemonState, control: &Control| {
+            control.check_invitable(state)?;
+            let is_admitted =
+                |new: &StoredIdentity| entries.iter().any(|e| e.key == EntryKey::Member(new.identity().id()));
+            let newcomer = state.cluster.newcomer.clone().filter(is_admitted);
+            let newcomer = newcomer.ok_or_else(|| Error::conflict("its daemon has restarted meanwhile"))?;
+            control.restart_cluster_state(state, StoredIdentity { tag: state.cluster.tag.0, ..newcomer }, entries)
+        };
+        blocking(move || control.change(|state| become_member(state, &control))).await?;
+        tracing::info!("joined a cluster by invitation");
+        Ok(RpcResponse::Done)
+    }
+
+    /// Fails unless the configuration has given this host its token, and joining loses nothing. The host need not wait:
+    /// a replaced server that is alone on its own `join` list has taken itself for the first of a new cluster.
+    fn check_invitable(&self, state: &DaemonState) -> Result<(), Error> {
+        if self.options.fleet.is_none() {
+            return Err(Error::conflict("its daemon waits for no cluster: start it with --token-file"));
+        }
+        if let Some(problem) = state.address_problem() {
+            return Err(Error::conflict(format!("it says: {}", problem.what)));
+        }
+        check_alone(state).map_err(|why| Error::conflict(format!("it says: {why}")))
+    }
+}
+
+fn refusal(answer: RpcResponse) -> String {
+    match answer {
+        RpcResponse::Refused(why) => why,
+        _ => "it sent an unexpected response".to_owned(),
+    }
+}
