@@ -108,6 +108,20 @@ fn hosts_of_one_configuration_become_exactly_one_cluster() {
     }
 }
 
+/// The first eight seeds have each combination of servers, `--intermittent` and direct paths.
+#[test]
+fn the_advice_of_status_heals_a_server_a_home_and_a_laptop() {
+    let first = number("VXMESH_SIM_SEED").unwrap_or(0);
+    for seed in first..first + number("VXMESH_SIM_SEEDS").unwrap_or(SEEDS.min(16)) {
+        sim::household::run(seed).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    }
+}
+
+#[test]
+fn hidden_hosts_without_a_relay_make_one_recovery() {
+    sim::household::recovery_without_a_relay(1).unwrap();
+}
+
 #[test]
 fn hosts_that_leave_beside_a_dead_one_take_no_address_along() {
     for seed in 0..if cfg!(debug_assertions) { 1 } else { 3 } {

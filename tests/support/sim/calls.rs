@@ -84,7 +84,7 @@ impl World {
         self.hosts[from].commands += usize::from(caller.is_command());
         let life = self.hosts[from].life;
         let exchange = self.hosts[from].exchange();
-        let target = self.at(at).filter(|to| self.open(from, *to));
+        let target = self.at(at).filter(|to| self.open(from, *to) && self.is_callable(from, *to));
         let way: Option<Duration> = (0..LEGS).map(|_| self.network.segment(&mut self.dice)).sum();
         match (target, way) {
             (Some(to), Some(delay)) => {

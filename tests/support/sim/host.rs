@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use vxmesh::core::Now;
 use vxmesh::core::cluster::entry::{EntryKey, EntryVersion, NodeBody, NodeId, SignedEntry};
+use vxmesh::core::cluster::extensions::NodeProfile;
 use vxmesh::core::cluster::secret::identity::NodeIdentity;
 use vxmesh::core::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
+use vxmesh::core::hidden::hidden_name;
 use vxmesh::core::node::{self, Attachment, DirtyRecords, LeaveAttempt};
 use vxmesh::core::tables::{Id, LocalUnderlay, Tables};
 
@@ -65,7 +67,11 @@ pub struct Host {
     /// Rises with each start and each end of the machine. Answers to an earlier machine are
     /// dropped.
     pub life: u64,
+    /// From the start of a hidden host on, its placeholder.
     pub address: SocketAddr,
+    /// The host's options from the next start on.
+    pub is_hidden: bool,
+    pub profile: NodeProfile,
     name: String,
     /// The version of the host's program from the next start on.
     pub program: &'static str,
@@ -103,6 +109,8 @@ impl Host {
             joined: false,
             life: 0,
             address: SocketAddr::new(ip, 7946),
+            is_hidden: false,
+            profile: NodeProfile::default(),
             name: format!("host-{index}"),
             program: "0.1.0",
             epoch: Now::ZERO,
@@ -165,6 +173,9 @@ impl Host {
         (self.calls, self.commands) = (0, 0);
         self.departure = None;
         self.unsaved = DirtyRecords::default();
+        if self.is_hidden {
+            self.address.set_ip(hidden_name(&self.id(), self.address.ip()));
+        }
         let node = NodeBody {
             name: self.name.clone(),
             vtep: self.address.ip(),
@@ -189,6 +200,7 @@ impl Host {
         let clock = self.clock(now);
         let mut machine = ClusterState::new(clock, start, dice.bytes(), dice.bytes());
         machine.stored(clock, EntryVersion::default());
+        machine.set_profile(clock, self.profile);
         let underlay = LocalUnderlay { vtep: self.address.ip(), mtu: 1500 };
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
         let mut node = node::NodeState::new(machine, tables, self.attachments.clone());

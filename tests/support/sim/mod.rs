@@ -9,6 +9,7 @@
 //! | `calls` | requests between hosts; joining and leaving |
 //! | `fleet` | hosts that join or found a cluster by their configuration |
 //! | `churn` | fleets whose hosts come and go |
+//! | `household` | a server, a home and a laptop, whose user follows the advice of `status` |
 //! | `work` | the users' commands: networks and endpoints come and go |
 //! | `services` | the users' commands for services |
 //! | `faults` | random faults |
@@ -24,6 +25,7 @@ pub mod deletions;
 mod faults;
 pub mod fleet;
 mod host;
+pub mod household;
 pub mod measure;
 
 pub mod network;

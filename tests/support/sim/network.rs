@@ -70,6 +70,8 @@ pub struct Network {
     pub mtu: Option<usize>,
     /// Added to the latency of each packet.
     pub queue: Duration,
+    /// Whether hidden hosts exchange datagrams without a relay.
+    pub has_direct_paths: bool,
 }
 
 const LATENCY: Duration = Duration::from_micros(300);

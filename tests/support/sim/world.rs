@@ -11,6 +11,7 @@ use vxmesh::core::Now;
 use vxmesh::core::cluster::entry::{EntryKey, NodeId, Realm};
 use vxmesh::core::cluster::rpc::RpcResponse;
 use vxmesh::core::cluster::state::{ClusterOutput, ClusterState};
+use vxmesh::core::hidden::is_in_name_range;
 use vxmesh::core::node;
 use vxmesh::core::tables::{Id, Refusal};
 
@@ -196,6 +197,14 @@ impl World {
     }
 
     fn save(&mut self, host: usize) {
+        // The daemon's job has the same interval.
+        let profile = self.hosts[host].profile;
+        if self.hosts[host].machine().is_some_and(|m| m.is_profile_due(profile) || m.is_rebalance_due()) {
+            self.with(host, |machine, clock| {
+                machine.set_profile(clock, profile);
+                machine.rebalance(clock);
+            });
+        }
         let clock = self.hosts[host].clock(self.now);
         if let Some(stored) = self.hosts[host].save(clock) {
             self.stored(host, &stored);
@@ -375,11 +384,34 @@ impl World {
         load.datagrams += 1;
         load.datagram_bytes += bytes.len() as u64;
         let Some(target) = self.at(to) else { return };
-        if !self.network.passes(host, target) {
+        if !self.network.passes(host, target) || !self.is_linked(host, target) {
             return;
         }
         for (delay, copy) in self.network.carry(&mut self.dice, bytes) {
             self.after(target, delay, What::Datagram(copy));
+        }
+    }
+
+    /// Whether a public member runs, and `host` knows its present address.
+    fn finds(&self, host: usize, public: usize) -> bool {
+        let there = &self.hosts[public];
+        let known = self.hosts[host].machine().and_then(|machine| machine.contact(&there.id()));
+        let is_public_member = !there.is_hidden && there.joined && there.is_up();
+        is_public_member && self.network.passes(host, public) && known.is_some_and(|(_, at)| at == there.address)
+    }
+
+    /// Whether NAT lets a request pass. A hidden host takes it only through a public member that both hosts find.
+    pub(super) fn is_callable(&self, from: usize, to: usize) -> bool {
+        let relays = |relay: usize| self.finds(to, relay) && (relay == from || self.finds(from, relay));
+        !self.hosts[to].is_hidden || (0..self.hosts.len()).any(relays)
+    }
+
+    /// Whether NAT lets a datagram pass.
+    fn is_linked(&self, from: usize, to: usize) -> bool {
+        match (self.hosts[from].is_hidden, self.hosts[to].is_hidden) {
+            (_, false) => true,
+            (false, true) => self.finds(to, from),
+            (true, true) => self.network.has_direct_paths || self.is_callable(from, to),
         }
     }
 
@@ -390,6 +422,9 @@ impl World {
 
     /// Returns the host with this address.
     pub fn at(&self, address: SocketAddr) -> Option<usize> {
+        if is_in_name_range(address.ip()) {
+            return self.hosts.iter().position(|host| host.address == address);
+        }
         let IpAddr::V4(ip) = address.ip() else { return None };
         let [_, _, high, low] = ip.octets();
         let index = usize::from(high) << 8 | usize::from(low);
