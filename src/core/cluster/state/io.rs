@@ -118,7 +118,7 @@ pub(super) enum CallPurpose {
     Digests(SyncProgress),
     /// The second half: entries. The progress is the one for the next round.
     Exchange(SyncProgress),
-    /// A request to a silent member that may not know this node.
+    /// A request to a silent member that may not know this node, or to one whose address may be new.
     Join,
     /// Entries too long for a datagram.
     Push,

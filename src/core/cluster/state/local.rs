@@ -241,6 +241,22 @@ impl ClusterContext {
         self.call(to, CallPurpose::Digests(at), request);
     }
 
+    /// Asks a public member for its entry at the address that SWIM has heard, if the known entry has another. A hidden
+    /// host that has missed the move gets no sync, and a direct neighbour's indirect probes keep the member up.
+    pub(super) fn follow_moved_member(&mut self) {
+        if !self.is_hidden(&self.me()) || self.removed_by().is_some() || self.calls.len() >= MAX_PENDING_RPCS {
+            return;
+        }
+        let has_moved = |peer: &&SwimPeer| {
+            !self.is_hidden(&peer.id) && self.replica.node(&peer.id).is_some_and(|node| node.control != peer.control)
+        };
+        let Some(peer) = self.membership.up().find(has_moved).copied() else { return };
+        if let Some(exchange) = self.replica.x25519_key_of(&peer.id) {
+            let request = RpcRequest::Exchange { entries: Vec::new(), want: vec![EntryKey::Node(peer.id)] };
+            self.call_at(peer.id, exchange, peer.control, CallPurpose::Join, request);
+        }
+    }
+
     pub(super) fn send(&mut self, to: SocketAddr, packet: &GossipPacket) {
         let bytes = self.seal(packet);
         self.outputs.extend(bytes.map(|bytes| ClusterOutput::Datagram { to, bytes }));

@@ -190,6 +190,7 @@ impl ClusterState {
         }
         if now >= self.next_sync {
             self.sync_with_someone();
+            self.local.follow_moved_member();
             // Sync with new members in quick succession, because some may not answer.
             let soon = !self.sync_soon.is_empty();
             self.next_sync = now + self.local.jittered(if soon { GOSSIP_INTERVAL } else { ANTI_ENTROPY_INTERVAL });
