@@ -63,7 +63,7 @@ fn restart_within(host: &mut Host, ulimit: &str) {
     host.terminate();
     let narrow = host.socket().with_file_name("narrow");
     let run = format!("exec setpriv --bounding-set=-sys_resource {} \"$@\"", binary());
-    fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} 48\n{run}\n")).unwrap();
+    fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} 56\n{run}\n")).unwrap();
     fs::set_permissions(&narrow, fs::Permissions::from_mode(0o755)).unwrap();
     host.program = narrow;
     host.restart();

@@ -94,6 +94,7 @@ pub(super) struct Outbox {
     queue: Vec<QueuedFrame>,
     /// Empty between batches, and kept to avoid allocations.
     ready: Vec<ReadyDatagram>,
+    undiverted: Vec<IpAddr>,
     too_big: Vec<OversizedFrame>,
 }
 
@@ -158,6 +159,7 @@ impl Outbox {
             gso_batches: Vec::new(),
             queue: Vec::with_capacity(MAX_OUTBOX_FRAMES),
             ready: Vec::new(),
+            undiverted: Vec::new(),
             too_big: Vec::new(),
         }
     }
@@ -208,10 +210,13 @@ impl Outbox {
         if self.uplink.hosts.is_none() {
             return self.send_now(plan, now, out, to);
         }
-        let others: Vec<IpAddr> = to.iter().copied().filter(|vtep| !self.divert(plan, out, *vtep)).collect();
+        let mut others = std::mem::take(&mut self.undiverted);
+        others.extend(to.iter().filter(|vtep| !self.divert(plan, out, **vtep)));
         if !others.is_empty() {
             self.send_now(plan, now, out, &others);
         }
+        others.clear();
+        self.undiverted = others;
     }
 
     /// Copies the frame in the slot for the uplink's queues, if they take this VTEP's frames. A super-frame is
@@ -230,7 +235,7 @@ impl Outbox {
             let target = UplinkTarget::Frame { tunnel, sender, port, fragments: needs_fragments(view, bytes.len()) };
             let (user, ecn) = (port.map_or(UplinkUser::Ingress, UplinkUser::Port), Ecn::from_tos(view.tos));
             let wire_len = outer_headers(host) + head + bytes.len() + tail;
-            self.uplink.packets.push((host, QueuedPacket { user, flow, ecn, bytes, wire_len, target }));
+            self.uplink.packets.push(QueuedPacket { user, host, flow, ecn, bytes, wire_len, target });
         };
         let takes_partial = plan.takes_partial_checksums(out.vni, vtep);
         match offload.gso.map(|gso| Split::new(frame, view, gso)) {

@@ -21,7 +21,7 @@ use crate::wire::ecn::Ecn;
 /// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.
 const MAX_UDP_GSO_SEGMENTS: usize = 64;
 /// The longest UDP payload over IPv4.
-const MAX_UDP_GSO_BYTES: usize = 65_507;
+pub(super) const MAX_UDP_GSO_BYTES: usize = 65_507;
 
 #[derive(Default)]
 struct TransmitOutcome {
@@ -43,6 +43,8 @@ pub(super) struct UnderlaySender {
     watch: Box<BacklogWatch>,
     /// Until the end of the batch.
     pub(super) backlogs: Vec<StandingBacklog>,
+    /// The longest UDP_SEGMENT message. It is shorter while the uplink's queues send.
+    pub(super) message_bytes: usize,
 }
 
 impl UnderlaySender {
@@ -53,7 +55,8 @@ impl UnderlaySender {
         paths: GsoPaths,
         counters: Arc<Counters>,
     ) -> UnderlaySender {
-        UnderlaySender { sockets, receiver, port, paths, counters, watch: Box::default(), backlogs: Vec::new() }
+        let (watch, backlogs, message_bytes) = (Box::default(), Vec::new(), MAX_UDP_GSO_BYTES);
+        UnderlaySender { sockets, receiver, port, paths, counters, watch, backlogs, message_bytes }
     }
 
     pub(super) fn rebind(&mut self, receiver: Arc<Socket>, sockets: Arc<SourcePorts>) {
@@ -96,7 +99,7 @@ impl UnderlaySender {
 
     /// The most datagrams of `size` bytes in one message to this VTEP.
     pub(super) fn max_segments(&mut self, to: IpAddr, size: usize, now: Now) -> usize {
-        if self.paths.segments(to, now) { (MAX_UDP_GSO_BYTES / size.max(1)).clamp(1, MAX_UDP_GSO_SEGMENTS) } else { 1 }
+        if self.paths.segments(to, now) { (self.message_bytes / size.max(1)).clamp(1, MAX_UDP_GSO_SEGMENTS) } else { 1 }
     }
 
     /// The largest inner IP packet that reaches a VTEP.

@@ -49,8 +49,7 @@ pub(super) struct StandingBacklog {
 }
 
 pub(super) enum UplinkMessage {
-    /// Each with the address that its datagram goes to.
-    Packets(Vec<(IpAddr, QueuedPacket)>),
+    Packets(Vec<QueuedPacket>),
     Backlog(StandingBacklog),
     Limit(Option<UplinkLimit>),
 }
@@ -76,7 +75,7 @@ pub(super) struct SharedUplink {
 #[derive(Default)]
 pub(super) struct UplinkIntake {
     pub(super) hosts: Option<Arc<QueuedHosts>>,
-    pub(super) packets: Vec<(IpAddr, QueuedPacket)>,
+    pub(super) packets: Vec<QueuedPacket>,
 }
 
 impl QueuedHosts {
@@ -95,7 +94,7 @@ impl SharedUplink {
     /// Returns `false`, and drops the message, if the common shard is too far behind. The caller wakes that shard.
     pub(super) fn put(&self, message: UplinkMessage) -> bool {
         let bytes = match &message {
-            UplinkMessage::Packets(packets) => packets.iter().map(|(_, packet)| packet.memory()).sum(),
+            UplinkMessage::Packets(packets) => packets.iter().map(QueuedPacket::memory).sum(),
             UplinkMessage::Backlog(_) => size_of::<UplinkMessage>(),
             UplinkMessage::Limit(_) => 0,
         };

@@ -1,6 +1,7 @@
 //! FQ-CoDel (RFC 8290) in two levels: senders take turns, and within a sender its flows do.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::core::Now;
@@ -19,7 +20,7 @@ const DRR_QUANTUM: isize = 1600;
 const FLOW_BUCKETS: u64 = 1024;
 pub(super) const MAX_QUEUE_BYTES: usize = 4 << 20;
 /// Charged to each packet beyond its length, for its place in the queue.
-const PACKET_OVERHEAD: usize = 160;
+const PACKET_OVERHEAD: usize = 176;
 
 /// Who gets a share of a full uplink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +36,8 @@ pub enum UplinkUser {
 #[derive(Debug)]
 pub(crate) struct UplinkPacket<T> {
     pub(crate) user: UplinkUser,
+    /// Where its datagram goes: to a VTEP, or to that one's NAT or relay.
+    pub(crate) host: IpAddr,
     /// A keyed hash.
     pub(crate) flow: u64,
     pub(crate) ecn: Ecn,

@@ -27,14 +27,25 @@ use self::window::{KernelDelay, SocketWindow};
 use crate::core::Now;
 use crate::core::limits::bandwidth::BitRate;
 
-/// Further hosts share the sockets.
-pub(crate) const UPLINK_SOCKETS: usize = 8;
+pub(crate) const UPLINK_SOCKETS: usize = 16;
+/// Further hosts share these sockets, since each one lengthens the kernel's queue. The rest are for hosts that must be
+/// parted from a slow one.
+const USUAL_SOCKETS: usize = 8;
+/// Sockets behind one FIFO send their windows equally often. One that takes this much longer has a dead or slow host.
+const SLOW_SOCKET_FACTOR: f64 = 2.0;
+/// After so many epochs, the hosts of a slow socket are parted, and those of a sound one may share another.
+const EPOCHS_UNTIL_SPLIT: u32 = 3;
+const EPOCHS_UNTIL_MERGE: u32 = 30;
 const MAX_QUEUED_HOSTS: usize = 4096;
 const UPLINK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A queue in which nothing has waited for so long is closed.
 const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A socket whose backlog stands still for so long gets one more datagram: the kernel repeats ARP only for a new one.
-const STUCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// A backlog that stands still for so long waits for ARP, and not for the line.
+const STUCK_BACKLOG_TIME: Duration = Duration::from_millis(100);
+/// The kernel drops what waits for a neighbour after three requests, a second apart.
+const ARP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The kernel sends a UDP_SEGMENT message as a whole, so none may take longer than this.
+const MAX_MESSAGE_TIME: Duration = Duration::from_micros(250);
 /// A thread that comes late may make up for this much of `--uplink`.
 const SHAPED_BURST: Duration = Duration::from_millis(4);
 pub const UPLINK_REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +96,14 @@ struct SocketQueue<T> {
     waited_at: Now,
     /// The kernel's backlog at the last look, and since when it has that size.
     backlog: (usize, Now),
+    /// The part of the backlog that is stuck, and when that was found.
+    stuck: (usize, Now),
     is_waiting: bool,
+    /// Whether packets have waited all through this epoch.
+    is_backlogged: bool,
+    /// For how many such epochs in a row it has been slow, or has not.
+    slow_epochs: u32,
+    sound_epochs: u32,
 }
 
 /// What a call has decided about packets.
@@ -112,10 +130,25 @@ pub(crate) struct UplinkScheduler<T> {
     pub(crate) output: UplinkOutput<T>,
 }
 
+impl UplinkSocket {
+    fn is_own(self) -> bool {
+        matches!(self, UplinkSocket::Own(_))
+    }
+}
+
 impl<T> SocketQueue<T> {
     fn new(now: Now, rate: f64) -> SocketQueue<T> {
-        let (packets, window) = (FqCodel::new(), SocketWindow::new(rate));
-        SocketQueue { packets, window, waited_at: now, backlog: (0, now), is_waiting: false }
+        SocketQueue {
+            packets: FqCodel::new(),
+            window: SocketWindow::new(rate),
+            waited_at: now,
+            backlog: (0, now),
+            stuck: (0, now),
+            is_waiting: false,
+            is_backlogged: false,
+            slow_epochs: 0,
+            sound_epochs: 0,
+        }
     }
 
     /// How many bytes to give the kernel, which has `backlog`.
@@ -123,8 +156,11 @@ impl<T> SocketQueue<T> {
         if backlog == 0 && self.is_waiting {
             delay.starved();
         }
-        let is_stuck = backlog == self.backlog.0 && now >= self.backlog.1 + STUCK_RETRY_INTERVAL;
-        let budget = self.window.bytes(delay).saturating_sub(backlog).max(is_stuck.into());
+        if backlog == self.backlog.0 && now >= self.backlog.1 + STUCK_BACKLOG_TIME && self.is_waiting {
+            self.stuck = (backlog, now);
+        }
+        self.stuck.0 = if now < self.stuck.1 + ARP_TIMEOUT { self.stuck.0.min(backlog) } else { 0 };
+        let budget = self.window.bytes(delay).saturating_sub(backlog - self.stuck.0);
         if backlog != self.backlog.0 || budget > 0 {
             self.backlog = (backlog, now);
         }
@@ -162,20 +198,34 @@ impl<T> UplinkScheduler<T> {
         if self.hosts.contains_key(&host) || self.hosts.len() >= MAX_QUEUED_HOSTS {
             return;
         }
-        let mut own = (0..UPLINK_SOCKETS).map(UplinkSocket::Own);
-        let free = own.find(|socket| !self.queues.contains_key(socket));
-        let shared = UplinkSocket::Own(self.hosts.len() % UPLINK_SOCKETS);
-        let socket = if is_behind_nat { UplinkSocket::VxlanPort } else { free.unwrap_or(shared) };
+        let is_sound = |(socket, queue): &(&UplinkSocket, &SocketQueue<T>)| socket.is_own() && queue.slow_epochs == 0;
+        let sound: Vec<UplinkSocket> = self.queues.iter().filter(is_sound).map(|(socket, _)| *socket).collect();
+        let socket = match self.free_sockets().next() {
+            _ if is_behind_nat => UplinkSocket::VxlanPort,
+            Some(free) if sound.len() < USUAL_SOCKETS => free,
+            _ => sound.get(self.hosts.len() % sound.len().max(1)).copied().unwrap_or(UplinkSocket::Own(0)),
+        };
         self.hosts.insert(host, socket);
         self.queues.entry(socket).or_insert_with(|| SocketQueue::new(now, rate));
     }
 
-    /// Queues a packet to a host. `is_shaped`: `--uplink` applies to that host.
-    pub(crate) fn push(&mut self, now: Now, host: IpAddr, is_shaped: bool, packet: UplinkPacket<T>) {
-        let socket = if is_shaped { Some(UplinkSocket::Shaped) } else { self.hosts.get(&host).copied() };
+    fn free_sockets(&self) -> impl Iterator<Item = UplinkSocket> {
+        (0..UPLINK_SOCKETS).map(UplinkSocket::Own).filter(|socket| !self.queues.contains_key(socket))
+    }
+
+    /// Queues a packet. `is_shaped`: `--uplink` applies to its host.
+    pub(crate) fn push(&mut self, now: Now, is_shaped: bool, packet: UplinkPacket<T>) {
+        let socket = if is_shaped { Some(UplinkSocket::Shaped) } else { self.hosts.get(&packet.host).copied() };
         let Some(socket) = socket else { return self.output.sent.push((None, packet)) };
         let queue = self.queues.entry(socket).or_insert_with(|| SocketQueue::new(now, 0.0));
         queue.packets.push(now, packet, &mut self.output.dropped);
+    }
+
+    /// The most bytes of its packets that should leave as one message.
+    pub(crate) fn message_bytes(&self) -> usize {
+        let shaped = self.limit.map_or(0.0, |limit| limit.bits_per_second() as f64 / 8.0);
+        let rate = shaped.max(self.queues.values().map(|queue| queue.window.rate).sum());
+        (rate * MAX_MESSAGE_TIME.as_secs_f64()) as usize
     }
 
     /// Takes from each queue what the kernel has room for. `backlog` says how many bytes of a socket it holds.
@@ -199,6 +249,7 @@ impl<T> UplinkScheduler<T> {
                 sent.push((Some(*socket), packet));
             }
             queue.is_waiting = queue.packets.memory() > 0;
+            queue.is_backlogged &= queue.is_waiting;
             queue.waited_at = if queue.is_waiting { now } else { queue.waited_at };
             if *socket == UplinkSocket::Shaped {
                 self.shaped_until += Duration::from_secs_f64(bytes as f64 / rate);
@@ -207,18 +258,56 @@ impl<T> UplinkScheduler<T> {
                 is_backlogged |= queue.is_waiting;
             }
         }
-        dropped.iter().for_each(|packet| self.tally.users.entry(packet.user).or_default().1 += 1);
         self.delay.is_backlogged &= is_backlogged;
-        self.adapt_windows(now);
-        self.close_idle(now);
+        if self.delay.is_epoch_over(now, self.queues.values().map(|queue| queue.window.sent).sum()) {
+            self.regroup_hosts(now);
+            self.adapt_windows(now);
+        }
+        self.output.dropped.iter().for_each(|packet| self.tally.users.entry(packet.user).or_default().1 += 1);
+        self.close_idle(now, backlog);
         let since = std::mem::replace(&mut self.served_at, now);
         self.report(now, if has_waited { now - since } else { Duration::ZERO })
     }
 
-    fn adapt_windows(&mut self, now: Now) {
-        if !self.delay.is_epoch_over(now, self.queues.values().map(|queue| queue.window.sent).sum()) {
-            return;
+    /// A socket's backlog does not say whose datagrams stand. So the hosts of a slow socket move to two others, until
+    /// the one that is to blame has its own. While few sockets are in use, the slow one may have none to compare with.
+    fn regroup_hosts(&mut self, now: Now) {
+        let turnover = |queue: &SocketQueue<T>| queue.window.sent as f64 / queue.window.bytes(&self.delay) as f64;
+        let best = self.queues.values().map(turnover).fold(0.0, f64::max);
+        let (has_few, mut suspects, mut sound) = (self.queues.len() < USUAL_SOCKETS, Vec::new(), Vec::new());
+        for (socket, queue) in self.queues.iter_mut().filter(|(socket, _)| socket.is_own()) {
+            let is_backlogged = std::mem::replace(&mut queue.is_backlogged, true);
+            let is_slow = SLOW_SOCKET_FACTOR * turnover(queue) < best;
+            queue.slow_epochs = if is_backlogged && is_slow { queue.slow_epochs.saturating_add(1) } else { 0 };
+            queue.sound_epochs = if is_backlogged && !is_slow { queue.sound_epochs.saturating_add(1) } else { 0 };
+            suspects.extend((queue.slow_epochs >= EPOCHS_UNTIL_SPLIT || is_backlogged && has_few).then_some(*socket));
+            sound.extend((queue.sound_epochs >= EPOCHS_UNTIL_MERGE).then_some(*socket));
         }
+        if let Some((usual, [.., spare])) = sound.split_at_checked(USUAL_SOCKETS) {
+            self.move_hosts(now, *spare, usual);
+        }
+        for old in suspects {
+            let free: Vec<UplinkSocket> = self.free_sockets().take(2).collect();
+            if free.len() == 2 && self.hosts.values().filter(|socket| **socket == old).count() > 1 {
+                self.move_hosts(now, old, &free);
+            }
+        }
+    }
+
+    /// Spreads a socket's hosts over others, with their packets.
+    fn move_hosts(&mut self, now: Now, old: UplinkSocket, new: &[UplinkSocket]) {
+        let Some(mut queue) = self.queues.remove(&old) else { return };
+        for (socket, new) in self.hosts.values_mut().filter(|socket| **socket == old).zip(new.iter().cycle()) {
+            *socket = *new;
+            self.queues.entry(*new).or_insert_with(|| SocketQueue::new(now, queue.window.rate));
+        }
+        while let Some(packet) = queue.packets.pop(now, &mut self.output.dropped) {
+            self.push(now, false, packet);
+        }
+        self.queues.insert(old, SocketQueue::new(now, 0.0));
+    }
+
+    fn adapt_windows(&mut self, now: Now) {
         // A user that waits in several queues has one share in all of them together.
         let mut counts: BTreeMap<UplinkUser, f64> = BTreeMap::new();
         let queues = self.queues.iter_mut().filter(|(socket, _)| **socket != UplinkSocket::Shaped);
@@ -231,10 +320,16 @@ impl<T> UplinkScheduler<T> {
         self.delay.adapt(now, &mut with_users.collect::<Vec<_>>());
     }
 
-    /// Closes the queues that are not needed any more, and sets the timer for the others.
-    fn close_idle(&mut self, now: Now) {
+    /// Closes the queues that are not needed any more, and sets the timer for the others. No other host gets a socket
+    /// whose datagrams are stuck.
+    fn close_idle(&mut self, now: Now, mut backlog: impl FnMut(UplinkSocket) -> usize) {
         let before = self.queues.len();
-        self.queues.retain(|_, queue| now < queue.waited_at + QUEUE_IDLE_TIMEOUT);
+        self.queues.retain(|socket, queue| {
+            if now >= queue.waited_at + QUEUE_IDLE_TIMEOUT && socket.is_own() && backlog(*socket) > 0 {
+                queue.waited_at = now;
+            }
+            now < queue.waited_at + QUEUE_IDLE_TIMEOUT
+        });
         if self.queues.len() < before {
             self.hosts.retain(|_, socket| self.queues.contains_key(socket));
         }

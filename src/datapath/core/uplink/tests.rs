@@ -79,6 +79,7 @@ struct Lab {
     jitter: Duration,
     /// How many of 1,000 waits take 30 ms longer.
     stalls: u32,
+    is_behind_nat: bool,
     report: Option<UplinkReport>,
 }
 
@@ -87,7 +88,8 @@ impl Lab {
         let line = |mbit| Line { rate: mbit * MBIT, ..Line::default() };
         let (lines, rng) = ([line(mbit), line(1.0), line(1e-6)], ChaCha8Rng::seed_from_u64(seed));
         let (scheduler, watch) = (UplinkScheduler::new(), BacklogWatch::default());
-        Lab { scheduler, watch, lines, rng, now: Now::from_secs(seed), jitter: 3 * STEP, stalls: 0, report: None }
+        let now = Now::from_secs(seed);
+        Lab { scheduler, watch, lines, rng, now, jitter: 3 * STEP, stalls: 0, is_behind_nat: false, report: None }
     }
 
     /// The kernel charges a socket more than a datagram's length.
@@ -145,17 +147,18 @@ impl Lab {
             && !self.scheduler.hosts.contains_key(&host)
             && let Some(rate) = self.watch.note(self.now, host, source.len, || Lab::backlog(&self.lines, None))
         {
-            self.scheduler.open(self.now, host, false, rate);
+            self.scheduler.open(self.now, host, self.is_behind_nat, rate);
         }
         let packet = UplinkPacket {
             user: UplinkUser::Port(PortId(source.port)),
+            host,
             flow: 100 * index as u64 + self.rng.next_u64() % source.flows,
             ecn: source.ecn,
             bytes: vec![0; source.len].into(),
             wire_len: source.len,
             target: (index, source.host, self.now),
         };
-        self.scheduler.push(self.now, host, is_shaped, packet);
+        self.scheduler.push(self.now, is_shaped, packet);
     }
 }
 
@@ -194,6 +197,40 @@ fn a_dead_or_slow_host_holds_up_no_other() {
         assert!(outcomes[1].mbit > 0.95 && outcomes[2].mbit > 97.0, "{} {}", outcomes[1].mbit, outcomes[2].mbit);
         assert!(outcomes[3].median_delay() < ms(5), "{:?}", outcomes[3].median_delay());
     }
+}
+
+#[test]
+#[ignore = "takes seconds"]
+fn hosts_that_share_a_socket_are_parted_from_a_dead_or_slow_one() {
+    for (seed, bad) in [(1, 200), (2, 100)] {
+        let mut lab = Lab::new(seed, 100.0);
+        let mut sources: Vec<Source> = (1..=30).map(|host| flood(host.into(), host, 8.0)).collect();
+        lab.run(ms(1500), &sources);
+        assert_eq!((lab.scheduler.hosts().len(), lab.scheduler.queues.len()), (30, USUAL_SOCKETS));
+        sources.push(flood(31, bad, 8.0));
+        lab.scheduler.open(lab.now, [192, 0, 2, bad].into(), false, 0.0);
+        let rates: Vec<f64> = lab.run(ms(2000), &sources)[..30].iter().map(|outcome| outcome.mbit).collect();
+        assert!(rates.iter().all(|mbit| *mbit > 2.0) && rates.iter().sum::<f64>() > 97.0, "{rates:.1?}");
+    }
+}
+
+#[test]
+fn handshakes_that_wait_for_arp_do_not_stop_the_vxlan_port() {
+    let mut lab = Lab::new(1, 20.0);
+    lab.is_behind_nat = true;
+    lab.run(ms(500), &[flood(1, 1, 40.0)]);
+    lab.lines[2].held.push_back((Some(UplinkSocket::VxlanPort), 30_000, lab.now + ARP_TIMEOUT));
+    let mbit = lab.run(ms(1000), &[flood(1, 1, 40.0)])[0].mbit;
+    assert!(mbit > 19.4, "{mbit}");
+}
+
+#[test]
+fn no_other_host_gets_the_socket_of_a_dead_one() {
+    let mut lab = Lab::new(1, 100.0);
+    lab.run(ms(100), &[flood(1, 200, 10.0)]);
+    lab.run(ms(8000), &[flood(1, 200, 0.0)]);
+    lab.scheduler.open(lab.now, [192, 0, 2, 1].into(), false, 0.0);
+    assert_eq!(Lab::backlog(&lab.lines, lab.scheduler.hosts.values().next().copied()), 0);
 }
 
 #[test]

@@ -35,7 +35,7 @@ const PROBE_RESULT_LIFETIME: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct SocketWindow {
     /// Bytes a second.
-    rate: f64,
+    pub(super) rate: f64,
     /// The rate that its users should get, as a part of `rate`.
     fair_factor: f64,
     /// Its users, as a multiple of the fewest that a socket has. On a slow line, only the minimum windows count.

@@ -64,7 +64,7 @@ impl ShardForwarder {
                 self.counters.relayed_datagrams.add(1);
                 self.counters.relayed_bytes.add(range.len());
                 match self.outbox.uplink.takes(to.ip()) {
-                    true => self.outbox.uplink.packets.push((to.ip(), self.relay.queued(from, to, ecn, datagram))),
+                    true => self.outbox.uplink.packets.push(self.relay.queued(from, to, ecn, datagram)),
                     false => self.relay.push(to, ecn, range),
                 }
                 Ok(None)

@@ -8,6 +8,7 @@ use crate::core::Now;
 use crate::core::plan::Plan;
 use crate::core::stats::drops::DropReason;
 use crate::core::uplink::{UplinkSocket, UplinkUser};
+use crate::dataplane::sender::MAX_UDP_GSO_BYTES;
 use crate::dataplane::udp::{VXLAN_PORT_SOCKET, flow_sockets};
 use crate::dataplane::uplink::{QueuedHosts, UplinkMessage, UplinkTarget};
 
@@ -21,7 +22,7 @@ impl ShardForwarder {
             let hosts = changed.as_ref().unwrap_or(&known);
             match message {
                 UplinkMessage::Packets(packets) => {
-                    packets.into_iter().for_each(|(to, packet)| scheduler.push(now, to, hosts.is_shaped(to), packet));
+                    packets.into_iter().for_each(|packet| scheduler.push(now, hosts.is_shaped(packet.host), packet));
                 }
                 UplinkMessage::Backlog(at) if hosts.is_shaped(at.host) => {}
                 UplinkMessage::Backlog(at) => scheduler.open(now, at.host, at.is_behind_nat, at.rate),
@@ -52,6 +53,7 @@ impl ShardForwarder {
                 _ => self.counters.dropped(DropReason::UplinkFull),
             }
         }
+        self.outbox.sender.message_bytes = self.uplink.message_bytes().min(MAX_UDP_GSO_BYTES);
         let (mut sent, mut relayed_end) = (mem::take(&mut self.uplink.output.sent), 0);
         for (socket, packet) in sent.drain(..) {
             let UplinkTarget::Relayed(to) = packet.target else {
@@ -69,5 +71,6 @@ impl ShardForwarder {
         }
         self.uplink.output.sent = sent;
         self.flush(plan, now);
+        self.outbox.sender.message_bytes = MAX_UDP_GSO_BYTES;
     }
 }
