@@ -20,7 +20,7 @@
 //! | [`dns`] | the embedded DNS server, resolv.conf, upstream resolvers |
 //! | `sockets` | sockets inside containers |
 //! | `probe`, `inspect`, `sock_diag` | for `explain`: calls from a container, and what its kernel has |
-//! | `tx_stats` | what a container's interface has sent and dropped |
+//! | `tx_stats`, `socket_count` | what a container's interface has sent and dropped; how many raw sockets it has |
 //! | [`ping`] | ICMP echo |
 //! | `progress` | a progress line on a terminal |
 //! | `http` | serves metrics, and the web UI |
@@ -61,6 +61,7 @@ pub(crate) mod probe;
 pub(crate) mod progress;
 pub mod restarted;
 mod sock_diag;
+pub(crate) mod socket_count;
 pub(crate) mod socket_file;
 pub(crate) mod sockets;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]

@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 use vxmesh::api::Endpoint;
 use vxmesh::host::netns::Namespace;
 use vxmesh::lab::noisy_neighbour::victim::Victim;
@@ -13,7 +14,7 @@ use vxmesh::lab::noisy_neighbour::{Attack, NoisyTenant, TenantContainer};
 
 use support::lab::{Family, Pair};
 use support::netns::Netns;
-use support::root;
+use support::{root, wait_until};
 
 /// An attacker needs about this long to fill the queues.
 const FILLING: Duration = Duration::from_secs(1);
@@ -98,9 +99,26 @@ fn syns_to_a_virtual_ip() {
     endures(Attack::SynFlood);
 }
 
+#[test]
+fn many_raw_sockets_get_a_thread_before_their_first_frame() {
+    need!(root());
+    let pair = Pair::start(Family::V4, &[], &[]);
+    pair.create("red", 21, "--subnet 10.1.0.0/24");
+    let kinds = [(Domain::IPV4, Type::DGRAM, 0), (Domain::PACKET, Type::RAW, 0), (Domain::IPV6, Type::RAW, 17)];
+    let containers = kinds.map(|(domain, kind, protocol)| {
+        let netns = Netns::new("sockets");
+        let open = |_| Socket::new(domain, kind, Some(protocol.into())).unwrap();
+        let sockets = netns.enter(|| Vec::from_iter((0..100).map(open)));
+        pair.on_a("red", &netns, "");
+        (netns, sockets)
+    });
+    let threaded = || pair.a.log().lines().filter(|line| line.contains("threaded NAPI")).collect::<String>();
+    wait_until("both are switched", || containers[1..].iter().all(|(netns, _)| threaded().contains(netns.name())));
+    assert_eq!(threaded().matches("switched").count(), 2, "{}", threaded());
+}
+
 mod long {
     use super::*;
-    use support::wait_until;
 
     /// Prints the silence at the first slow frame, before the kernel receives for the slow container in a thread.
     #[test]
@@ -108,23 +126,26 @@ mod long {
     fn the_first_slow_frame_sends_other_groups_to_another_worker() {
         need!(root());
         // The slow container is in group 5, and the victim in group 6 or 7.
-        for (place, workers, ip) in
-            [("one worker", "1", 34), ("the other worker", "2", 34), ("the same worker", "2", 35)]
-        {
+        let packet_sockets = Attack::PacketSockets { sockets: 3000, rate: 1 };
+        for (place, workers, ip, attack) in [
+            ("one worker", "1", 34, packet_sockets),
+            ("one worker", "1", 34, Attack::FilteredMulticast),
+            ("the other worker", "2", 34, Attack::FilteredMulticast),
+            ("the same worker", "2", 35, Attack::FilteredMulticast),
+        ] {
             let Lab { pair, mut victim, tenant, _containers } =
                 lab(&["--workers", workers], &format!("--ip 10.1.0.{ip}"));
             let moved = || pair.a.status().counters["groups_moved"];
-            let attack = Attack::PacketSockets { sockets: 3000, rate: 1 };
             let (before, mut silence) = (moved(), Duration::ZERO);
             std::thread::scope(|scope| {
-                let _running = scope.spawn(|| attack.start(&tenant).unwrap());
+                let running = scope.spawn(|| attack.start(&tenant).unwrap());
                 wait_until("the container counts as slow", || {
-                    let seen = victim.measure(MEASURED).unwrap();
-                    silence = silence.max(seen.silence);
-                    pair.a.log().contains("receives slowly")
+                    let has_begun = running.is_finished();
+                    silence = silence.max(victim.measure(MEASURED).unwrap().silence);
+                    has_begun && pair.a.log().contains("receives slowly")
                 });
             });
-            println!("a container on {place} hears nothing for {silence:.0?}");
+            println!("{attack:?}: a container on {place} hears nothing for {silence:.0?}");
             assert_eq!(moved() > before, workers == "2");
         }
     }

@@ -36,6 +36,8 @@ pub enum Attack {
     Broadcast,
     /// UDP datagrams to the virtual IP, each of a new flow. Needs CAP_NET_RAW.
     NewFlows,
+    /// 3,000 sockets of the receiver with slow filters have joined a multicast group, which gets a datagram a second.
+    FilteredMulticast,
 }
 
 impl Attack {
@@ -50,8 +52,12 @@ impl Attack {
                 floods::udp(&mut threads, sender, receiver.ip, AttackRate::PerSecond(rate))
             }
             Attack::Multicast { sockets, rate } => {
-                receivers::multicast(&mut threads, receiver, sockets)?;
+                receivers::multicast(&mut threads, receiver, sockets, None)?;
                 floods::udp(&mut threads, sender, receivers::ATTACK_MULTICAST_GROUP, AttackRate::PerSecond(rate))
+            }
+            Attack::FilteredMulticast => {
+                receivers::multicast(&mut threads, receiver, 3000, Some(receivers::slow_program()))?;
+                floods::udp(&mut threads, sender, receivers::ATTACK_MULTICAST_GROUP, AttackRate::PerSecond(1))
             }
             Attack::SlowFilter { segments } => {
                 receivers::slow_filter(&mut threads, receiver)?;

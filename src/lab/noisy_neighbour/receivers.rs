@@ -19,7 +19,7 @@ pub(super) const ATTACK_MULTICAST_GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 const SLOW_FILTER_DIVISIONS: usize = 4094;
 
 /// A classic BPF program that burns CPU time and then drops the packet.
-fn slow_program() -> Vec<SockFilter> {
+pub(super) fn slow_program() -> Vec<SockFilter> {
     let instruction = |class: u32, more: u32, k| SockFilter::new((class | more) as u16, 0, 0, k);
     // A large quotient takes the CPU longer than a small one.
     let load = instruction(libc::BPF_LD, libc::BPF_IMM, u32::MAX);
@@ -40,11 +40,17 @@ pub(super) fn packet_sockets(threads: &mut AttackThreads, at: &TenantContainer, 
 }
 
 /// UDP sockets that have joined [`ATTACK_MULTICAST_GROUP`].
-pub(super) fn multicast(threads: &mut AttackThreads, at: &TenantContainer, count: usize) -> io::Result<()> {
+pub(super) fn multicast(
+    threads: &mut AttackThreads,
+    at: &TenantContainer,
+    count: usize,
+    filter: Option<Vec<SockFilter>>,
+) -> io::Result<()> {
     let ip = at.ip;
     threads.hold(&at.namespace, count, move || {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
         socket.set_reuse_address(true)?;
+        filter.iter().try_for_each(|program| socket.attach_filter(program))?;
         // The kernel rounds this up to its minimum: full sockets cost as much as others, and no memory.
         socket.set_recv_buffer_size(0)?;
         socket.bind(&SocketAddrV4::new(ATTACK_MULTICAST_GROUP, ATTACK_PORT).into())?;
