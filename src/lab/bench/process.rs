@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::io;
+use std::time::Duration;
 
-use nix::unistd::{SysconfVar, sysconf};
+use nix::time::clock_getcpuclockid;
+use nix::unistd::{Pid, SysconfVar, sysconf};
 
 use crate::lab::host::LabHost;
 
@@ -24,39 +26,15 @@ fn children(pid: u32) -> impl Iterator<Item = u32> {
     lists.flat_map(|list| list.split_whitespace().flat_map(str::parse).collect::<Vec<_>>())
 }
 
-/// The CPU time of a process. Uses the kernel's count in nanoseconds (CONFIG_SCHED_INFO) if there is one, because the
-/// ticks of `stat` are ten milliseconds, and an idle daemon uses less.
+/// The process's CPU clock also counts threads that have ended, and is finer than the ticks of /proc/PID/stat.
 fn cpu_seconds_of(pid: u32) -> io::Result<f64> {
-    if let Ok(seconds) = scheduled_seconds(pid) {
-        return Ok(seconds);
-    }
-    let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    seconds(cpu_ticks(&text).ok_or(io::ErrorKind::InvalidData)?)
-}
-
-/// The running time of all threads. Threads that have exited are not counted, but a daemon starts no threads while it
-/// carries frames.
-fn scheduled_seconds(pid: u32) -> io::Result<f64> {
-    let mut nanoseconds = 0;
-    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-        let text = fs::read_to_string(thread?.path().join("schedstat"))?;
-        nanoseconds += running(&text).ok_or(io::ErrorKind::InvalidData)?;
-    }
-    Ok(nanoseconds as f64 / 1e9)
-}
-
-/// The first of the three numbers in a schedstat: nanoseconds on a CPU.
-fn running(schedstat: &str) -> Option<u64> {
-    schedstat.split_whitespace().next()?.parse().ok()
+    Ok(Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?).as_secs_f64())
 }
 
 /// Seconds that all cores together have been busy.
 pub(super) fn busy_seconds() -> io::Result<f64> {
     let text = fs::read_to_string("/proc/stat")?;
-    seconds(busy_ticks(&text).ok_or(io::ErrorKind::InvalidData)?)
-}
-
-fn seconds(ticks: u64) -> io::Result<f64> {
+    let ticks = busy_ticks(&text).ok_or(io::ErrorKind::InvalidData)?;
     Ok(ticks as f64 / sysconf(SysconfVar::CLK_TCK)?.unwrap_or(100) as f64)
 }
 
@@ -99,14 +77,6 @@ pub(super) fn slab_kib() -> io::Result<u64> {
     kib(&text, "Slab:").ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// utime and stime of a /proc/PID/stat. The `comm` field before them is in parentheses and may hold anything, also
-/// parentheses.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace().skip(11);
-    Some(fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?)
-}
-
 /// Bytes of the objects in use, of a line in /proc/slabinfo: name, objects in use, all objects,
 /// the size of one.
 fn used(cache: &str) -> Option<u64> {
@@ -127,11 +97,6 @@ mod tests {
 
     #[test]
     fn reads_what_proc_says() {
-        let stat = "77 (a) b) c) S 1 77 77 0 -1 4194560 1 2 3 4 250 17 0 0 20 0 1 0 5 6 7";
-        assert_eq!(cpu_ticks(stat), Some(267));
-        assert_eq!(cpu_ticks("77 (a) S 1"), None);
-        assert_eq!(running("123456 7 8\n"), Some(123_456));
-        assert_eq!(running(""), None);
         assert_eq!(kib("Name:\tx\nVmRSS:\t    1234 kB\n", "VmRSS:"), Some(1234));
         assert_eq!(kib("Name:\tx\n", "VmRSS:"), None);
         assert_eq!(used("TCP   100  130  2432  13  8 : tunables 0 0 0 : slabdata 10 10 0"), Some(243_200));
@@ -141,8 +106,14 @@ mod tests {
         assert_eq!(busy_ticks(stat), Some(132));
         assert_eq!(busy_ticks("cpu  1 2 3\n"), None);
         assert!(busy_seconds().unwrap() > 0.0);
-        let own = fs::read_to_string("/proc/self/stat").unwrap();
-        assert!(cpu_ticks(&own).is_some());
-        assert!(cpu_seconds_of(std::process::id()).unwrap() > 0.0);
+    }
+
+    #[test]
+    fn the_time_of_an_ended_thread_counts() {
+        let own = || cpu_seconds_of(std::process::id()).unwrap();
+        let thread_time = || Duration::from(nix::time::ClockId::CLOCK_THREAD_CPUTIME_ID.now().unwrap());
+        let before = own();
+        std::thread::spawn(move || while thread_time() < Duration::from_millis(30) {}).join().unwrap();
+        assert!(own() >= before + 0.02);
     }
 }
