@@ -103,6 +103,24 @@ fn compares_with_a_baseline_and_with_other_tunnels() {
 }
 
 #[test]
+fn a_slow_line_carries_no_more_than_its_rate() {
+    need!(root());
+    let directory = TempDir::new().unwrap();
+    let output = bench(&directory).args(["--quick", "--rounds", "1", "--format", "json", "--row", "uplink"]).output();
+    let output = output.unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    for lane in 0..2 {
+        let [stream, flood, share] = [0, 1, 2].map(|row| &report["rows"][row]["lanes"][lane]);
+        assert!(flood["value"]["median"].as_f64().unwrap() > 0.0, "{flood}");
+        // A reader that was late catches up, so the bound is loose. Without the line, it would be Gbit/s.
+        for (row, mbit) in [(stream, 100.0), (share, 20.0)] {
+            assert!((0.1..5.0 * mbit).contains(&row["details"]["goodput_mbit_per_second"].as_f64().unwrap()), "{row}");
+        }
+    }
+}
+
+#[test]
 fn a_signal_takes_everything_down() {
     need!(root());
     let directory = TempDir::new().unwrap();

@@ -24,7 +24,7 @@ use rtnetlink::packet_core::{
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, State};
-use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage};
+use rtnetlink::packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption};
 use rtnetlink::{Handle, LinkGetRequest, LinkUnspec};
 use tokio::runtime::Runtime;
 
@@ -218,12 +218,22 @@ impl Netlink {
     /// Sets the root qdisc to `noqueue`. A TAP's own ring holds the frames, and never stops the queue, so a qdisc would
     /// only cost memory and CPU time. Call this before the interface is up: the kernel then attaches no default qdisc.
     pub fn without_qdisc(&self, link: &KernelLink) {
+        // After a refusal the kernel uses its default, which works too.
+        let _ = self.add_qdisc(link, "noqueue", Vec::new());
+    }
+
+    /// Adds a root qdisc, with its options as the kernel encodes them.
+    pub(crate) fn add_qdisc(&self, link: &KernelLink, kind: &str, options: Vec<TcOption>) -> io::Result<()> {
         let mut message = TcMessage::with_index(link.index as i32);
         message.header.parent = TcHandle::ROOT;
-        message.attributes.push(TcAttribute::Kind("noqueue".to_owned()));
+        message.attributes.push(TcAttribute::Kind(kind.to_owned()));
+        message.attributes.extend((!options.is_empty()).then_some(TcAttribute::Options(options)));
         let request = RouteNetlinkMessage::NewQueueDiscipline(message);
-        // After a refusal the kernel uses its default, which works too.
-        let _ = self.ask(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE);
+        let replies = self.ask(request, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE).map_err(reason)?;
+        replies.into_iter().try_for_each(|reply| match reply.payload {
+            NetlinkPayload::Error(e) if e.code.is_some() => Err(e.to_io()),
+            _ => Ok(()),
+        })
     }
 
     /// Sets IFF_NOARP, because all frames go to the switch.

@@ -6,8 +6,10 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use rtnetlink::packet_core::DefaultNla;
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
+use rtnetlink::packet_route::tc::TcOption;
 use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, LinkWireguard, RouteMessageBuilder};
 
 use super::cleanup::until;
@@ -137,6 +139,29 @@ pub fn add_neighbour(namespace: &Namespace, ifname: &str, ip: IpAddr, mac: Mac) 
 pub fn set_mtu(namespace: &Namespace, ifname: &str, mtu: u32) -> io::Result<()> {
     let mtu = mtu.try_into().map_err(io::Error::other)?;
     with(namespace, ifname, |netlink, link| Ok(netlink.set_mtu(link, mtu)?))
+}
+
+/// Slows an interface down to so many Mbit/s, behind a FIFO of so many bytes (tc-tbf(8)). Fails with
+/// [`io::ErrorKind::Unsupported`] if the kernel has no such qdisc.
+pub(super) fn slow_down(namespace: &Namespace, ifname: &str, mbit: u32, queue_bytes: u32) -> io::Result<()> {
+    const TCA_TBF_PARMS: u16 = 1;
+    const TCA_TBF_BURST: u16 = 6;
+    const TC_LINKLAYER_ETHERNET: u8 = 1;
+    let rate = mbit * 125_000;
+    // struct tc_tbf_qopt: the rate and the peak rate have 12 bytes each, and the limit follows them.
+    let mut parameters = vec![0; 36];
+    parameters[1] = TC_LINKLAYER_ETHERNET;
+    parameters[8..12].copy_from_slice(&rate.to_ne_bytes());
+    parameters[24..28].copy_from_slice(&queue_bytes.to_ne_bytes());
+    // A millisecond, so that a late timer costs no throughput. The qdisc segments larger packets.
+    let burst = (rate / 1000 + 1600).to_ne_bytes().to_vec();
+    let options = [DefaultNla::new(TCA_TBF_PARMS, parameters), DefaultNla::new(TCA_TBF_BURST, burst)];
+    with(namespace, ifname, |netlink, link| match netlink.add_qdisc(link, "tbf", options.map(TcOption::Other).into()) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Err(io::Error::new(io::ErrorKind::Unsupported, "no qdisc tbf"))
+        }
+        added => added,
+    })
 }
 
 /// The names of a namespace's interfaces.

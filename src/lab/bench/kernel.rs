@@ -39,7 +39,7 @@ pub(super) fn veth(wire: UnderlayOffload) -> io::Result<BenchLane> {
     Ok(BenchLane::new(from, to, Vec::new()))
 }
 
-/// One container on the first host, two on the second.
+/// One container on the first host, two on the second, and a further pair.
 pub(super) fn vxlan(underlay: &LabUnderlay) -> io::Result<BenchLane> {
     let vteps = [Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)];
     for (n, site) in underlay.sites.iter().enumerate() {
@@ -51,7 +51,8 @@ pub(super) fn vxlan(underlay: &LabUnderlay) -> io::Result<BenchLane> {
     let [a, b] = [0, 1].map(|n: usize| &underlay.sites[n].namespace);
     let from = container(a, 11, INNER_MTU)?;
     let to = vec![container(b, 21, INNER_MTU)?, container(b, 22, INNER_MTU)?];
-    Ok(BenchLane::new(from.namespace.into(), to, vec![a.clone(), b.clone()]))
+    let pairs = vec![[container(a, 31, INNER_MTU)?, container(b, 32, INNER_MTU)?]];
+    Ok(BenchLane { pairs, ..BenchLane::new(from.namespace.into(), to, vec![a.clone(), b.clone()]) })
 }
 
 /// Three containers on one host's bridge.

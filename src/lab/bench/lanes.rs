@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use super::load::LoadEndpoint;
 use crate::host::netns::Namespace;
-use crate::lab::ethtool;
 use crate::lab::host::LabHost;
 use crate::lab::noisy_neighbour::NoisyTenant;
+use crate::lab::{ethtool, link};
 
 released_names!(lab_bench_lanes);
 
@@ -144,7 +144,7 @@ impl BenchLaneKind {
     }
 }
 
-/// Whether super-frames can cross the veth pair between the hosts.
+/// What the veth pair between the hosts lets through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UnderlayOffload {
@@ -152,6 +152,17 @@ pub enum UnderlayOffload {
     Whole,
     /// Nothing above the MTU crosses: the sender's kernel segments, as for a NIC without tunnel offload.
     Segmenting,
+    /// A line of 100 Mbit/s, with a FIFO of 1,000 full packets at each end.
+    Line100,
+    /// The same with 20 Mbit/s.
+    Line20,
+}
+
+impl UnderlayOffload {
+    /// Whether it is slower than the CPU.
+    pub(super) fn is_line(self) -> bool {
+        matches!(self, UnderlayOffload::Line100 | UnderlayOffload::Line20)
+    }
 }
 
 impl fmt::Display for UnderlayOffload {
@@ -159,6 +170,8 @@ impl fmt::Display for UnderlayOffload {
         f.write_str(match self {
             UnderlayOffload::Whole => "super-frames cross",
             UnderlayOffload::Segmenting => "underlay segments",
+            UnderlayOffload::Line100 => "100 Mbit/s",
+            UnderlayOffload::Line20 => "20 Mbit/s",
         })
     }
 }
@@ -182,6 +195,9 @@ const SEGMENTATION_FEATURES: [&str; 11] = [
 /// NICs have this feature on. A veth has it off, and UDP_GRO would then coalesce nothing at the receiver.
 const GRO_FEATURES: [&str; 1] = ["rx-gro"];
 
+/// The default txqueuelen.
+const LINE_FIFO_BYTES: u32 = 1000 * 1514;
+
 /// A built lane. A load only needs its two ends.
 pub(super) struct BenchLane {
     pub(super) from: Arc<Namespace>,
@@ -204,10 +220,12 @@ impl BenchLane {
     }
 }
 
-/// Sets the offload features of one end of a veth pair.
+/// Sets the offload features or the rate of one end of a veth pair.
 pub(super) fn set_offloads(namespace: &Namespace, ifname: &str, wire: UnderlayOffload) -> io::Result<()> {
     match wire {
         UnderlayOffload::Whole => Ok(()),
+        UnderlayOffload::Line100 => link::slow_down(namespace, ifname, 100, LINE_FIFO_BYTES),
+        UnderlayOffload::Line20 => link::slow_down(namespace, ifname, 20, LINE_FIFO_BYTES),
         UnderlayOffload::Segmenting => {
             ethtool::set_features(namespace, ifname, &SEGMENTATION_FEATURES, false)?;
             ethtool::set_features(namespace, ifname, &GRO_FEATURES, true)

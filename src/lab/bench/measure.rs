@@ -16,6 +16,7 @@ use super::queued;
 use super::rows::BenchLoad;
 use super::sample::BenchSample;
 use super::search::RateSearch;
+use super::uplink;
 use crate::lab::noisy_neighbour::Attack;
 
 /// Measures one load on one lane, and keeps state between the rounds.
@@ -63,6 +64,7 @@ impl LoadMeter {
                 let details = vec![("p99_us", pings.p99_us), ("stream_gbit_per_second", rate)];
                 Ok(BenchSample { value: pings.p50_us, details })
             }
+            BenchLoad::FullLine(load) => uplink::sample(lane, load, self.time),
             BenchLoad::EchoUdp => echo::udp(from, to, self.time).map(BenchSample::from),
             BenchLoad::EchoCrowd => {
                 many_pairs::echo(&many_pairs::connect(&lane.pairs)?, self.time).map(BenchSample::from)

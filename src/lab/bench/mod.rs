@@ -17,6 +17,7 @@
 //! | `idle` | the memory of idle connections |
 //! | `queued` | a daemon alone, with filled queues |
 //! | `noisy_neighbour` | a container's latency beside a noisy neighbour |
+//! | `uplink` | a container's latency and share on a line that its neighbour fills |
 //! | `search` | the highest packet rate with under 1 % loss |
 //! | `process` | CPU time and memory, of the daemons and of the machine |
 //! | [`stats`] | medians, spreads and ratios |
@@ -42,6 +43,7 @@ mod search;
 mod setup;
 pub mod stats;
 mod third_party;
+mod uplink;
 mod vpns;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -9,10 +9,11 @@ use super::lanes::BenchLaneKind::{
     VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
     VxmeshRelayed, VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
 };
-use super::lanes::UnderlayOffload::{self, Segmenting, Whole};
+use super::lanes::UnderlayOffload::{self, Line20, Line100, Segmenting, Whole};
 use super::load::connect::ConnectionPayload;
 use super::load::tcp::BulkStreams;
 use super::load::udp::DatagramShape;
+use super::uplink::LineLoad;
 use crate::lab::noisy_neighbour::Attack;
 
 released_names!(lab_bench_rows);
@@ -52,6 +53,8 @@ pub(super) enum BenchLoad {
     LongAnswers,
     /// The median round-trip time of pings beside one TCP stream.
     LoadedPing,
+    /// What a container gets of a line that its neighbour fills.
+    FullLine(LineLoad),
     /// Requests per second over UDP.
     EchoUdp,
     /// The same between all pairs of containers at once.
@@ -135,7 +138,8 @@ impl BenchRow {
             BenchLoad::EchoTcp | BenchLoad::LongAnswers | BenchLoad::EchoUdp | BenchLoad::EchoCrowd => {
                 ("thousand requests/s", 1e3)
             }
-            BenchLoad::LoadedPing => ("ms", 1e3),
+            BenchLoad::FullLine(LineLoad::EightStreams) => ("% of the line", 1.0),
+            BenchLoad::LoadedPing | BenchLoad::FullLine(_) => ("ms", 1e3),
             BenchLoad::Connections(_) => ("thousand connections/s", 1e3),
             BenchLoad::ConnectionChurn => ("times the first rate", 1.0),
             BenchLoad::IdleConnections => ("KiB", 1.0),
@@ -152,6 +156,10 @@ impl BenchRow {
     const fn neighbour(id: &'static str, title: &'static str, attack: Option<Attack>) -> BenchRow {
         let row = BenchRow::new(id, title, BenchLoad::Neighbour(attack)).on(&[VxmeshShared]);
         BenchRow { limits: NEIGHBOUR_LIMITS, ..row.at_most(20.0, 20.0) }
+    }
+
+    const fn full_line(id: &'static str, title: &'static str, wire: UnderlayOffload, load: LineLoad) -> BenchRow {
+        BenchRow { wire, ..BenchRow::new(id, title, BenchLoad::FullLine(load)).on(&[Vxlan, Vxmesh]) }
     }
 
     const fn on(mut self, kinds: &'static [BenchLaneKind]) -> BenchRow {
@@ -188,7 +196,7 @@ impl BenchRow {
     pub(super) fn reference(&self) -> Option<BenchLaneKind> {
         match self.kinds {
             // Ratios are for values of which more is better.
-            _ if matches!(self.load, BenchLoad::BulkCpu | BenchLoad::LoadedPing) => None,
+            _ if matches!(self.load, BenchLoad::BulkCpu | BenchLoad::LoadedPing | BenchLoad::FullLine(_)) => None,
             [first @ (Vxmesh | OneWorker | VxmeshEncrypted), _, ..] => Some(*first),
             kinds => kinds.iter().copied().find(|kind| !kind.is_ours() && *kind != Veth),
         }
@@ -256,6 +264,17 @@ pub static BENCH_ROWS: &[BenchRow] = &[
     )
     .on(&[Vxlan, Vxmesh])
     .at_most(1.0, 0.3),
+    BenchRow::full_line("uplink-tcp", "ping while a neighbour's TCP fills 100 Mbit/s", Line100, LineLoad::Stream)
+        .at_most(10.0, 2.0),
+    BenchRow::full_line("uplink-udp", "ping while a neighbour's UDP floods 100 Mbit/s", Line100, LineLoad::Flood)
+        .at_most(10.0, 2.0),
+    BenchRow::full_line(
+        "uplink-share",
+        "one TCP stream beside a neighbour's 8, 20 Mbit/s",
+        Line20,
+        LineLoad::EightStreams,
+    )
+    .at_least(40.0, 50.0),
     BenchRow::new("workers-queued", "UDP, 64 bytes, the daemon alone with 30 filled queues", BenchLoad::Queued)
         .on(WORKER_LANES)
         .ratio(1.4, 1.8),

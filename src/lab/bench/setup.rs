@@ -23,6 +23,9 @@ pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard
         BenchLaneKind::Veth => kernel::veth(wire).map_err(Into::into),
         BenchLaneKind::Vxlan => underlay(wire).and_then(|u| kernel::vxlan(&u)).map_err(Into::into),
         BenchLaneKind::Bridge => kernel::bridge().map_err(Into::into),
+        BenchLaneKind::Vxmesh if wire.is_line() => {
+            mesh::crowd(mesh::two_hosts(underlay(wire)?, &[], Plaintext, guard)?, 1)
+        }
         BenchLaneKind::Vxmesh => mesh::two_hosts(underlay(wire)?, &[], Plaintext, guard),
         BenchLaneKind::VxmeshPlain => mesh::two_hosts(underlay(wire)?, &["--offload", "off"], Plaintext, guard),
         BenchLaneKind::VxmeshAes => mesh::two_hosts(underlay(wire)?, &["--cipher", "aes-256-gcm"], Encrypted, guard),

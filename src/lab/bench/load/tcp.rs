@@ -54,28 +54,29 @@ pub(in crate::lab::bench) fn bulk(
     time: Duration,
     cpu: impl Fn() -> io::Result<f64>,
 ) -> io::Result<BulkThroughput> {
-    bulk_during(from, to, crowd, time / 4, cpu, || {
+    let wait = || {
         thread::sleep(time);
         Ok(())
-    })
+    };
+    Ok(bulk_during(from, to, crowd, time / 4, cpu, wait)?.1)
 }
 
 /// As [`bulk`], but measures for as long as `work` runs.
-pub(super) fn bulk_during(
+pub(in crate::lab::bench) fn bulk_during<T>(
     from: &Namespace,
     to: &LoadEndpoint,
     crowd: BulkStreams,
     warm_up: Duration,
     cpu: impl Fn() -> io::Result<f64>,
-    work: impl FnOnce() -> io::Result<()>,
-) -> io::Result<BulkThroughput> {
+    work: impl FnOnce() -> io::Result<T>,
+) -> io::Result<(T, BulkThroughput)> {
     let (stop, received) = (LoadStopFlag::default(), Arc::new(AtomicU64::new(0)));
     let ends = (0..crowd.threads)
         .map(|_| start(from, to, crowd, stop.flag(), received.clone()))
         .collect::<io::Result<Vec<_>>>()?;
     thread::sleep(warm_up);
     let (before, first, start) = (cpu()?, received.load(Ordering::Relaxed), Instant::now());
-    work()?;
+    let result = work()?;
     // On a busy machine, the first bytes may come after that time.
     until(LOAD_TIMEOUT, || (received.load(Ordering::Relaxed) > first).then_some(()));
     let (last, elapsed) = (received.load(Ordering::Relaxed), start.elapsed());
@@ -87,7 +88,7 @@ pub(super) fn bulk_during(
     }
     let (bytes, seconds) = ((last - first) as f64, elapsed.as_secs_f64());
     let gbit_per_second = bytes * 8.0 / seconds / 1e9;
-    Ok(BulkThroughput { gbit_per_second, cpu_s_per_gb: (after - before) / (bytes / 1e9) })
+    Ok((result, BulkThroughput { gbit_per_second, cpu_s_per_gb: (after - before) / (bytes / 1e9) }))
 }
 
 /// Connects some streams, and starts a sender and a receiver for all of them.
