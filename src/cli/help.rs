@@ -4,7 +4,7 @@ use clap::Command;
 
 /// Each verb that is not hidden, under its heading.
 const VERB_GROUPS: &[(&str, &[&str])] = &[
-    ("Common commands", &["demo", "daemon", "install", "attach", "detach", "status"]),
+    ("Common commands", &["demo", "run", "daemon", "install", "attach", "detach", "status"]),
     ("Management commands", &["cluster", "node", "network", "endpoint", "service", "policy", "vtep"]),
     ("Troubleshooting commands", &["explain", "ping", "top", "flows", "capture", "events", "ui", "doctor", "report"]),
     ("Other commands", &["apply", "export", "tap-socket", "uninstall", "bench", "completion", "version"]),

@@ -18,7 +18,7 @@
 //! | the others | the verb of that name |
 //!
 //! Exit status: 0 for success, 1 for a failure (a sentence on stderr says what), 2 for a usage error, 78 if the daemon
-//! cannot start until somebody changes its configuration or its state.
+//! cannot start until somebody changes its configuration or its state. `run` has the status of its command.
 
 mod apply;
 mod attach;
@@ -57,6 +57,7 @@ mod ping;
 mod policy;
 mod ports;
 mod report;
+mod run;
 mod seal;
 mod service;
 mod service_text;
@@ -120,6 +121,8 @@ enum CliCommand {
     Daemon(daemon::DaemonArgs),
     Edge(edge::EdgeArgs),
     Hold(hold::HoldArgs),
+    Run(run::RunArgs),
+    RunInit(run::InitArgs),
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     #[command(subcommand)]
@@ -191,6 +194,11 @@ fn parse() -> Cli {
         // The groups take time to render, so only a command line that has ended in help or an error gets them.
         let error = help::with_groups(Cli::command(), GLOBAL_OPTIONS_HEADING).try_get_matches().err().unwrap_or(error);
         let (whole, is_help) = (error.to_string(), error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
+        let lenient = Cli::command().ignore_errors(true).try_get_matches();
+        if error.use_stderr() && lenient.is_ok_and(|matches| matches.subcommand_name() == Some("run")) {
+            let sentence = whole.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+            run::fail(anyhow::Error::msg(sentence.replace('\n', "")));
+        }
         let short = abridge(&whole);
         if !error.use_stderr() || is_help || short == whole {
             error.exit();
@@ -224,6 +232,8 @@ impl Cli {
             CliCommand::Daemon(verb) => verb.run(self.socket, self.verbose),
             CliCommand::Edge(verb) => verb.run(self.socket, self.verbose),
             CliCommand::Hold(verb) => verb.run(),
+            CliCommand::Run(verb) => verb.run(self.socket),
+            CliCommand::RunInit(verb) => verb.run().map_err(|error| run::fail(error)),
             CliCommand::Cluster(verb) => verb.run(&client()?),
             CliCommand::Node(verb) => verb.run(&client()?),
             CliCommand::Network(verb) => verb.run(&client()?),

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`config`] | flags over the configuration file over defaults |
 //! | `user_dirs`, `podman_userns` | without root: the user's paths, and the namespaces of rootless Podman |
+//! | `privilege` | gets capabilities by a user namespace, or explains what is missing |
 //! | [`text`] | decodes UTF-8 and UTF-16 files |
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
@@ -57,6 +58,7 @@ pub(crate) mod netns_paths;
 pub mod peer_rpc;
 pub mod ping;
 pub(crate) mod podman_userns;
+pub(crate) mod privilege;
 pub(crate) mod probe;
 pub(crate) mod progress;
 pub mod restarted;

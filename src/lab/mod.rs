@@ -4,7 +4,7 @@
 //!
 //! | module | what it has |
 //! | --- | --- |
-//! | [`privilege`] | gets the needed capabilities, or explains what is missing |
+//! | [`privilege`] | gets the needed capabilities |
 //! | [`link`] | veth pairs, a bridge, a VXLAN device, addresses, routes |
 //! | [`ethtool`] | offload features of interfaces |
 //! | [`underlay`] | the hosts' namespaces, and the network between them |

@@ -1,21 +1,8 @@
-//! Obtains the capabilities that the lab needs, if necessary in a user namespace, or explains what is missing.
+//! Obtains the capabilities that the lab needs.
 
-use std::fs::{self, File};
-use std::io;
-
-use anyhow::{anyhow, bail};
-use nix::sched::{CloneFlags, unshare};
-use nix::unistd::{getegid, geteuid};
+use crate::host::privilege;
 
 released_names!(lab_privilege);
-
-/// For links and TAPs, raw sockets, and namespaces. The numbers are those of linux/capability.h.
-const LAB_CAPABILITIES: [u32; 3] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_SYS_ADMIN];
-const CAP_NET_ADMIN: u32 = 12;
-const CAP_NET_RAW: u32 = 13;
-const CAP_SYS_ADMIN: u32 = 21;
-
-const LAB_TUN_DEVICE: &str = "/dev/net/tun";
 
 /// How this process got its capabilities.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,85 +16,9 @@ pub enum LabPrivilege {
 /// Makes sure that this process can create namespaces, links and TAPs. If necessary, it enters a user namespace, which
 /// unshare(2) allows only while there is a single thread. An error says what is missing.
 pub fn obtain() -> anyhow::Result<LabPrivilege> {
-    tun_opens()?;
-    if has_capabilities()? {
+    privilege::check_tun()?;
+    if privilege::has_capabilities()? {
         return Ok(LabPrivilege::Root);
     }
-    enter_user_namespace().map_err(|e| match restriction() {
-        Some(why) => anyhow!(
-            "an unprivileged user namespace is not allowed here ({why}): run this as root, or change that setting"
-        ),
-        None => anyhow!("cannot create a user namespace ({e}): run this as root"),
-    })?;
-    Ok(LabPrivilege::UserNamespace)
-}
-
-fn tun_opens() -> anyhow::Result<()> {
-    let Err(e) = File::options().read(true).write(true).open(LAB_TUN_DEVICE) else { return Ok(()) };
-    match e.kind() {
-        io::ErrorKind::PermissionDenied if geteuid().is_root() => {
-            bail!("cannot open {LAB_TUN_DEVICE} ({e}): allow this container or service the device 10:200")
-        }
-        io::ErrorKind::PermissionDenied => bail!(
-            "this user may not open {LAB_TUN_DEVICE}: run this as root, or allow everyone to use the device with \
-             \"chmod 0666 {LAB_TUN_DEVICE}\""
-        ),
-        _ => bail!(
-            "the TUN driver is missing: {LAB_TUN_DEVICE} does not open ({e}); load it with \"modprobe tun\", or give \
-             this container the device"
-        ),
-    }
-}
-
-fn has_capabilities() -> io::Result<bool> {
-    let status = fs::read_to_string("/proc/thread-self/status")?;
-    Ok(effective(&status).is_some_and(|have| LAB_CAPABILITIES.iter().all(|bit| have >> bit & 1 == 1)))
-}
-
-/// The effective capabilities in the text of a `/proc/PID/status`.
-fn effective(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|l| l.strip_prefix("CapEff:"))?;
-    u64::from_str_radix(line.trim(), 16).ok()
-}
-
-/// Becomes root in a new user namespace that maps this user only.
-fn enter_user_namespace() -> io::Result<()> {
-    let (uid, gid) = (geteuid(), getegid());
-    unshare(CloneFlags::CLONE_NEWUSER)?;
-    // An unprivileged process may write gid_map only after it has denied setgroups(2); see user_namespaces(7).
-    fs::write("/proc/self/setgroups", "deny")?;
-    fs::write("/proc/self/uid_map", format!("0 {uid} 1"))?;
-    fs::write("/proc/self/gid_map", format!("0 {gid} 1"))
-}
-
-/// The sysctl that forbids unprivileged user namespaces, if one does.
-fn restriction() -> Option<&'static str> {
-    let is = |path: &str, value: &str| {
-        fs::read_to_string(format!("/proc/sys/{path}")).is_ok_and(|text| text.trim() == value)
-    };
-    [
-        ("user/max_user_namespaces", "0", "sysctl user.max_user_namespaces is 0"),
-        ("kernel/unprivileged_userns_clone", "0", "sysctl kernel.unprivileged_userns_clone is 0"),
-        (
-            "kernel/apparmor_restrict_unprivileged_userns",
-            "1",
-            "sysctl kernel.apparmor_restrict_unprivileged_userns is 1",
-        ),
-    ]
-    .into_iter()
-    .find_map(|(path, value, why)| is(path, value).then_some(why))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn reads_effective_capabilities() {
-        let status = "Name:\tx\nCapPrm:\t0000000000000000\nCapEff:\t0000000000203000\n";
-        let have = effective(status).unwrap();
-        assert!(LAB_CAPABILITIES.iter().all(|bit| have >> bit & 1 == 1));
-        assert_eq!(effective("CapEff:\t0000000000000000\n"), Some(0));
-        assert_eq!(effective("Name:\tx\n"), None);
-    }
+    privilege::enter_user_namespace(0, 0).map(|()| LabPrivilege::UserNamespace)
 }

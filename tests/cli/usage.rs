@@ -81,6 +81,7 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["doctor"],
     &["report"],
     &["demo"],
+    &["run"],
     &["bench"],
     &["completion"],
     &["man"],

@@ -256,6 +256,7 @@ pages_after_the_guide! {
     observability: "docs/features/observability.md",
     policy: "docs/features/policy.md",
     published_ports: "docs/features/published-ports.md",
+    run: "docs/features/run.md",
     apply: "docs/operate/apply.md",
     automatic_joining: "docs/operate/automatic-joining.md",
     monitoring: "docs/operate/monitoring.md",

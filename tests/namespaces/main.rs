@@ -161,6 +161,7 @@ mod resolv_conf;
 mod restarts;
 mod rolling;
 mod router;
+mod run;
 mod separation;
 mod services;
 mod sight;

@@ -29,6 +29,7 @@ const ELSEWHERE: &[&str] = &[
     "uninstall docker",
     "uninstall podman",
     "uninstall wireshark",
+    "run",
     "tap-socket",
 ];
 

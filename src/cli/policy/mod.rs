@@ -5,7 +5,7 @@ mod suggestions;
 
 use clap::{Args, Subcommand};
 
-pub(super) use self::flags::RuleFlags;
+pub(super) use self::flags::{RuleFlags, targets};
 use super::output::{self, CommandFailures, FormatArg, row};
 use crate::api::{self, Action, Direction};
 use crate::client::{Client, encode, path};

@@ -63,7 +63,7 @@ use engine_resolver::EngineDnsSockets;
 pub(crate) use lookup::{DnsLookupError, look_up};
 pub(crate) use query_log::{ClientAnswers, LoggedAnswer};
 use resolv::ResolvConfRecord;
-pub(crate) use resolv::{host_resolvers, resolv_conf_path};
+pub(crate) use resolv::{host_resolvers, resolv_conf_path, sandbox_resolv_conf};
 use service::DnsResponder;
 use sockets::DnsServerTask;
 pub(crate) use stub::{StubLookup, local_query, look_up_inside};

@@ -66,6 +66,11 @@ fn resolvers_in(text: &str) -> Vec<SocketAddr> {
         .collect()
 }
 
+/// The file for a sandbox that would otherwise have the host's.
+pub(crate) fn sandbox_resolv_conf() -> String {
+    text(&hosts_text())
+}
+
 /// The host's file, or nothing.
 fn hosts_text() -> String {
     File::open(HOST_RESOLV_CONF).and_then(nofollow::text).unwrap_or_default()

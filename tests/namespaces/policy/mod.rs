@@ -6,4 +6,4 @@ mod long;
 mod opened;
 mod resolver;
 mod server_names;
-mod sites;
+pub(crate) mod sites;

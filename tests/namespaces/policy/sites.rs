@@ -22,20 +22,26 @@ pub(super) struct Sites {
     pub(super) outside: Netns,
 }
 
+/// A host with a resolver at 127.0.0.1, and the namespace that has all sites.
+pub(crate) fn host_and_sites() -> (Netns, Netns, ZoneServer) {
+    let [ns, outside] = ["host", "outside"].map(Netns::new);
+    cable(&ns, &outside, "eth0");
+    for (own, router, length) in [(HOST, "198.51.100.2", 24), ("2001:db8:51::1", "2001:db8:51::2", 64)] {
+        ns.address(&format!("{own}/{length}"), "eth0");
+        outside.address(&format!("{router}/{length}"), "eth0");
+        ns.ip(&format!("route add default via {router}"));
+    }
+    for range in SITE_RANGES {
+        outside.ip(&format!("route add local {range} dev lo"));
+    }
+    let zone = ns.enter(ZoneServer::start);
+    (ns, outside, zone)
+}
+
 impl Sites {
     /// The container may reach `targets`. `arguments` are for the daemon.
     pub(super) fn allowing(targets: &str, arguments: &[&str]) -> Sites {
-        let [ns, outside, container] = ["host", "outside", "box"].map(Netns::new);
-        cable(&ns, &outside, "eth0");
-        for (own, router, length) in [(HOST, "198.51.100.2", 24), ("2001:db8:51::1", "2001:db8:51::2", 64)] {
-            ns.address(&format!("{own}/{length}"), "eth0");
-            outside.address(&format!("{router}/{length}"), "eth0");
-            ns.ip(&format!("route add default via {router}"));
-        }
-        for range in SITE_RANGES {
-            outside.ip(&format!("route add local {range} dev lo"));
-        }
-        let zone = ns.enter(ZoneServer::start);
+        let ((ns, outside, zone), container) = (host_and_sites(), Netns::new("box"));
         let host = Host::start(ns, HOST.parse::<IpAddr>().unwrap(), &[&["--dns", "127.0.0.1"], arguments].concat());
         host.ok("network create red --subnet 10.1.0.0/24 --subnet fd01::/64");
         host.ok(&format!("attach red --netns {} --name box", container.name()));

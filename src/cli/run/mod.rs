@@ -1,0 +1,205 @@
+//! `vxmesh run`: runs a command in a network namespace of its own, under rules.
+//!
+//! ```text
+//! vxmesh run                       user and mount namespaces, with a tmpfs for all state
+//!   +- init - vxmesh daemon - edge   a PID namespace; absent with --network
+//!   +- init - the command            PID, mount and network namespaces
+//! ```
+//!
+//! Each init exits when its socket to this process closes, and the kernel then ends its PID namespace. So nothing is
+//! left, however this process ends.
+//!
+//! | file | what it does |
+//! | --- | --- |
+//! | `capabilities` | gets them for the daemon and the inits, and keeps them from the command |
+//! | `child` | starts an init, passes signals to it, and waits |
+//! | `init` | the first process of a PID namespace |
+//! | `mounts` | the command's resolv.conf; covers unix sockets |
+//! | `own_daemon` | the daemon for this one command |
+//! | `host_ports` | `--host-port` |
+//! | `summary` | what was refused, and `--learn` |
+
+mod capabilities;
+mod child;
+mod host_ports;
+mod init;
+mod mounts;
+mod own_daemon;
+mod summary;
+
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use clap::Args;
+use nix::unistd::getegid;
+
+use self::child::InitChild;
+use self::host_ports::HostPorts;
+pub(super) use self::init::InitArgs;
+use self::own_daemon::{OWN_NETWORK, OwnDaemon};
+use super::output;
+use super::policy::targets;
+use crate::api::{self, Action, Direction, RuleSpec};
+use crate::client::{Client, path};
+use crate::host::netns::Namespace;
+use crate::host::user_dirs;
+
+/// The status for a failure of vxmesh itself, as env(1) and `docker run` have it.
+const RUN_FAILED: i32 = 125;
+/// How long connections may stand still after the command's end. A server need not close its side.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Run a command under an allowlist, or on a network
+///
+/// The rules hold for every program and protocol, and need neither root nor a daemon. The command keeps its user,
+/// terminal, signals and exit status. What was refused is listed on stderr at the end. Processes that the command leaves
+/// behind end with it.
+///
+/// This protects no files: the command can read and change all that you can. /run is hidden from it, and so are the unix
+/// sockets that listen when it starts, since Docker's or tmux's would lead around the rules.
+///
+/// The exit status is 125 if vxmesh fails, 126 if the program cannot be run, and 127 if it is not found.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  vxmesh run --allow pypi.org:443,files.pythonhosted.org:443 -- pip install requests
+  vxmesh run --learn -- npm ci
+  vxmesh run --allow api.example.com:443 --host-port 11434 -- agent
+  vxmesh run --allow github.com:22 --keep-socket \"$SSH_AUTH_SOCK\" -- git pull
+  sudo vxmesh run --network blue -- psql -h db")]
+pub(super) struct RunArgs {
+    /// Allow connections to these targets, and close all others; see `vxmesh policy allow --help`
+    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    allow: Vec<String>,
+    /// Refuse connections to these targets, such as `private`
+    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    deny: Vec<String>,
+    /// Refuse nothing, and print the --allow list that would let the command pass
+    #[arg(long, conflicts_with_all = ["allow", "deny"])]
+    learn: bool,
+    /// Attach the command to this network, by the host's daemon; needs root
+    #[arg(long)]
+    network: Option<String>,
+    /// Let the command reach this TCP port of the host's localhost; repeat for more
+    #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..))]
+    host_port: Vec<u16>,
+    /// Let the command use this unix socket, and all that its server can reach; repeat for more
+    #[arg(long, value_name = "PATH")]
+    keep_socket: Vec<PathBuf>,
+    /// The program, and its arguments
+    #[arg(trailing_var_arg = true)]
+    command: Vec<OsString>,
+}
+
+impl RunArgs {
+    /// Ends the process as the command has ended. `socket` is the global option.
+    pub(super) fn run(self, socket: Option<PathBuf>) -> ! {
+        match self.supervise(socket) {
+            Ok(status) => child::exit_as(status),
+            Err(error) => fail(error),
+        }
+    }
+
+    fn supervise(&self, socket: Option<PathBuf>) -> anyhow::Result<ExitStatus> {
+        let rules = self.rules()?;
+        let mut options: Vec<OsString> = vec!["--confine".into()];
+        for kept in &self.keep_socket {
+            if !fs::metadata(kept).is_ok_and(|found| found.file_type().is_socket()) {
+                bail!("{kept:?} is no unix socket: give --keep-socket the path of one");
+            }
+            options.extend(["--keep-socket".into(), std::path::absolute(kept)?.into()]);
+        }
+        let socket = socket.unwrap_or_else(user_dirs::default_socket);
+        capabilities::obtain(self.network.is_some())?;
+        let state = mounts::private_directory()?;
+        let signals = child::block_signals()?;
+        let namespace = Namespace::new().context("cannot create a network namespace")?;
+        // Lets ping work without a capability. A kernel without it has no such file.
+        _ = namespace.run_io(|| fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{0} {0}", getegid())));
+        let (netns, own_daemon, client) = match self.network {
+            Some(_) => (namespace.path(), None, Client::new(socket)?),
+            None => {
+                let netns = mounts::pin_namespace(&namespace, &state)?;
+                let (daemon, client) = OwnDaemon::start(&state)?;
+                (netns, Some(daemon), client)
+            }
+        };
+        let mut command = InitChild::spawn(&namespace, &state.join("command"), &options, &self.command, None)?;
+        let host_ports = HostPorts::listen(&namespace, &self.host_port)?;
+
+        let attach = api::Attach {
+            network: self.network.clone().unwrap_or_else(|| OWN_NETWORK.to_owned()),
+            sandbox: api::Sandbox::Netns(netns.display().to_string()),
+            // Unlike a process id, this is unique among hosts.
+            name: Some(format!("run-{:08x}", getrandom::u32()?)),
+            ..Default::default()
+        };
+        let request = api::AttachWithPolicy { rules, ..attach.into() };
+        let endpoint: api::Endpoint = client.post(&path(&["policy", "endpoints"]), &request)?;
+        output::report("warning", &endpoint.warnings);
+        let status = command.run(&signals);
+        drop(command);
+
+        let report = drain(&client, &endpoint.id, &host_ports).and_then(|()| match self.learn {
+            true => summary::learned(&client, &endpoint.id),
+            false => summary::refusals(&client, &endpoint.id),
+        });
+        match report {
+            Ok(lines) => lines.iter().for_each(|line| output::print_error(line)),
+            Err(error) => output::report_error(own_daemon.as_ref().and_then(OwnDaemon::failure).unwrap_or(error)),
+        }
+        if own_daemon.is_none() {
+            // The daemon releases the endpoint by itself too, a second after this process.
+            _ = client.delete(&path(&["endpoints", &endpoint.id]));
+        }
+        status
+    }
+
+    fn rules(&self) -> anyhow::Result<Vec<RuleSpec>> {
+        if self.command.is_empty() {
+            bail!("the command is missing: write it after --, as in `vxmesh run --allow pypi.org:443 -- make`");
+        }
+        let rule = |action| move |target: &String| RuleSpec::new(action, Direction::Egress, target);
+        let mut rules: Vec<RuleSpec> = self.allow.iter().map(rule(Action::Allow)).collect();
+        rules.extend(self.deny.iter().map(rule(Action::Deny)));
+        if rules.is_empty() && !self.learn && self.network.is_none() {
+            if self.host_port.is_empty() {
+                bail!("no rule is given: add --allow TARGET, or --learn to find the targets, or --network NETWORK");
+            }
+            // An allowlist that opens nothing, since nobody else is on that network.
+            rules.push(RuleSpec::new(Action::Allow, Direction::Egress, format!("network:{OWN_NETWORK}")));
+        }
+        Ok(rules)
+    }
+}
+
+/// Also for a usage error, since the command may have the status 2 as well.
+pub(super) fn fail(error: anyhow::Error) -> ! {
+    output::report_error(error);
+    std::process::exit(RUN_FAILED)
+}
+
+/// Waits until the command's last bytes have left. They would be lost with the namespace, or with the edge process.
+fn drain(client: &Client, endpoint: &str, host_ports: &HostPorts) -> anyhow::Result<()> {
+    let (mut sent, mut moved_at) = (0, Instant::now());
+    while moved_at.elapsed() < DRAIN_TIMEOUT {
+        let list: api::FlowList = client.get(&format!("{}?from={endpoint}&protocol=tcp", path(&["flows"])))?;
+        let open: Vec<u64> = list.flows.iter().filter(|it| it.flow.open).map(|it| it.flow.amounts.sent_bytes).collect();
+        if open.is_empty() && !host_ports.is_sending() {
+            break;
+        }
+        let now_sent = open.iter().sum();
+        if std::mem::replace(&mut sent, now_sent) != now_sent {
+            moved_at = Instant::now();
+        }
+        sleep(DRAIN_POLL_INTERVAL);
+    }
+    Ok(())
+}
