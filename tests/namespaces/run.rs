@@ -176,7 +176,8 @@ fn the_command_cannot_undo_its_confinement_or_use_the_hosts_sockets() {
     for uid in [USER, 0] {
         let script = format!(
             "exec 2>/dev/null; umount /run && echo unmounted; ip link set eth0 down && echo down
-            ls /proc/1/root/ && echo traced; ls -A /dev/shm | grep -x netns; {call}; all=(/proc/[0-9]*); echo ${{#all[@]}}"
+            ls /proc/1/root/ && echo traced; ls -A /dev/shm | grep -x netns; {call}
+            all=(/proc/[0-9]*); echo ${{#all[@]}}"
         );
         assert_eq!(lab.run(uid, "--allow good.test", &script).out, "2\n", "as {uid}");
         let kept = lab.run(uid, "--allow good.test --keep-socket /run/docker.sock --keep-socket tmux", call);

@@ -111,8 +111,8 @@ impl InitChild {
                 polled => polled?,
             };
             if ready[1].any() == Some(true) {
-                // The terminal's signals go to the whole process group, so the command has them already. A hangup may go
-                // to the session's leader only.
+                // The terminal's signals go to the whole process group, so the command has them already. A hangup may
+                // go to the session's leader only.
                 let signal = signals.read_signal()?.context("a signal is lost")?;
                 if signal.ssi_code != libc::SI_KERNEL || signal.ssi_signo == libc::SIGHUP as u32 {
                     self.send(signal.ssi_signo as u8);

@@ -59,11 +59,11 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Run a command under an allowlist, or on a network
 ///
 /// The rules hold for every program and protocol, and need neither root nor a daemon. The command keeps its user,
-/// terminal, signals and exit status. What was refused is listed on stderr at the end. Processes that the command leaves
-/// behind end with it.
+/// terminal, signals and exit status. What was refused is listed on stderr at the end. Processes that the command
+/// leaves behind end with it.
 ///
-/// This protects no files: the command can read and change all that you can. /run is hidden from it, and so are the unix
-/// sockets that listen when it starts, since Docker's or tmux's would lead around the rules.
+/// This protects no files: the command can read and change all that you can. /run is hidden from it, and so are the
+/// unix sockets that listen when it starts, since Docker's or tmux's would lead around the rules.
 ///
 /// The exit status is 125 if vxmesh fails, 126 if the program cannot be run, and 127 if it is not found.
 #[derive(Debug, Args)]

@@ -63,8 +63,8 @@ impl OwnDaemon {
         let gossip_port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
         // One cipher takes less time to measure than three, and none is used.
         let line = format!(
-            "/proc/self/exe daemon --name run --advertise 127.0.0.1 --data-port {data_port} --gossip-port {gossip_port} \
-             --workers 1 --cipher chacha20-poly1305 --log-level warn --data-dir {} --socket {}",
+            "/proc/self/exe daemon --name run --advertise 127.0.0.1 --data-port {data_port} --gossip-port \
+             {gossip_port} --workers 1 --cipher chacha20-poly1305 --log-level warn --data-dir {} --socket {}",
             directory.join("data").display(),
             socket.display()
         );

@@ -89,8 +89,8 @@ pub struct BenchLaneResult {
     pub ratio: Option<SampleSummary>,
     /// Medians of what else was measured: `p50_us`, `p99_us` (microseconds), `daemons_cpu_s_per_gb` (CPU seconds of all
     /// daemons per 10⁹ bytes), `daemon_cpu_us_per_packet`, `stream_gbit_per_second` (of the stream beside pings);
-    /// `goodput_mbit_per_second` (of a full line); `first_per_second` and `last_per_second` (of many short connections);
-    /// beside an attacker `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
+    /// `goodput_mbit_per_second` (of a full line); `first_per_second` and `last_per_second` (of many short
+    /// connections); beside an attacker `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
     /// `attack_per_second` (packets that the attacker sent).
     pub details: BTreeMap<&'static str, f64>,
 }
