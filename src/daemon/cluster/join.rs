@@ -79,7 +79,7 @@ impl Control {
 
     /// The DNS names by which this host has called members of its cluster, the latest first. Blocks.
     pub(super) fn join_hosts(&self) -> Result<Vec<String>, Error> {
-        let stored: Option<(String, ([u8; 5], Vec<String>))> = self.store.all(store::JOIN_HOSTS)?.pop();
+        let stored = self.store.all::<([u8; 5], Vec<String>)>(store::JOIN_HOSTS)?.pop();
         let own = self.lock().cluster.tag.0;
         Ok(stored.filter(|(_, (tag, _))| *tag == own).map(|(_, (_, hosts))| hosts).unwrap_or_default())
     }
