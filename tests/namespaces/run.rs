@@ -233,7 +233,7 @@ fn signals_and_input_reach_the_command_and_its_end_is_kept() {
     need!(can_run());
     let lab = Lab::new();
     let mut child =
-        lab.spawn("--allow any", "trap 'echo USR1; exit' USR1; echo; read line; echo $line; sleep 1000 & wait");
+        lab.spawn("--host-port 9", "trap 'echo USR1; exit' USR1; echo; read line; echo $line; sleep 1000 & wait");
     child.stdin.as_mut().unwrap().write_all(b"typed\n").unwrap();
     let mut line = [0; 6];
     child.stdout.as_mut().unwrap().read_exact(&mut line).unwrap();
@@ -241,6 +241,13 @@ fn signals_and_input_reach_the_command_and_its_end_is_kept() {
     assert_eq!((&line, &*child.wait_with_output().unwrap().stdout), (b"typed\n", &b"USR1\n"[..]));
     let mut child = lab.spawn("--allow any", "echo; exec sleep 1000");
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).unwrap();
+    assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
+
+    // The server never closes, and the user does not wait for that.
+    let _server = lab.outside.bind(|| TcpListener::bind("[::]:9"));
+    let mut child = lab.spawn("--allow any", "trap '' TERM; echo >/dev/tcp/203.0.113.5/9; echo");
+    let pid = Pid::from_raw(child.id().cast_signed());
+    wait_until("it ends", || kill(pid, Signal::SIGTERM).is_ok() && child.try_wait().unwrap().is_some());
     assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
 }
 

@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -50,11 +50,10 @@ pub(super) fn init_command() -> Command {
     command
 }
 
-/// Call this before the first thread starts, so that all threads inherit the mask.
-pub(super) fn block_signals() -> io::Result<SignalFd> {
+/// Keeps the signals that are meant for the command from the calling thread, and from those that it starts.
+pub(super) fn block_signals() -> nix::Result<SigSet> {
     let signals = SigSet::from_iter(PASSED_SIGNALS);
-    signals.thread_block()?;
-    Ok(SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC)?)
+    signals.thread_block().map(|()| signals)
 }
 
 impl InitChild {
@@ -100,8 +99,10 @@ impl InitChild {
     }
 
     /// Starts the program, and stands in for it until it ends: it gets this process's signals, and stops this process
-    /// when it stops.
-    pub(super) fn run(&mut self, signals: &SignalFd) -> anyhow::Result<ExitStatus> {
+    /// when it stops. Before and after that, Ctrl-C ends this process itself.
+    pub(super) fn run(&mut self) -> anyhow::Result<ExitStatus> {
+        let blocked = block_signals()?;
+        let signals = SignalFd::with_flags(&blocked, SfdFlags::SFD_CLOEXEC)?;
         let terminal = File::open("/dev/tty").ok().filter(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()));
         self.start();
         let status = loop {
@@ -135,6 +136,7 @@ impl InitChild {
         if let Some(terminal) = terminal.filter(is_abandoned) {
             _ = tcsetpgrp(terminal, getpgrp());
         }
+        blocked.thread_unblock()?;
         Ok(status)
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use socket2::SockRef;
 
+use super::child::block_signals;
 use crate::host::netns::Namespace;
 
 const LOCALHOST: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
@@ -46,6 +47,7 @@ impl HostPorts {
 }
 
 fn serve(listener: &TcpListener, port: u16, senders: &Arc<()>) {
+    _ = block_signals();
     let connections = Arc::new(());
     for client in listener.incoming() {
         let Ok(client) = client else {

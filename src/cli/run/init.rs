@@ -1,4 +1,6 @@
 //! `vxmesh run-init`: the first process of a PID namespace of `vxmesh run`. [`super::child`] has the protocol.
+//!
+//! It needs no care for the terminal's signals: the kernel ignores those to an init that has no handler for them.
 
 use std::ffi::OsString;
 use std::io::{ErrorKind, Read, Write};
@@ -10,7 +12,7 @@ use std::thread;
 use anyhow::Context;
 use clap::Args;
 use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::io::Errno;
 use rustix::process::{WaitOptions, wait};
@@ -54,8 +56,6 @@ impl InitArgs {
         anyhow::ensure!(std::process::id() == 1, "this is a part of `vxmesh run`: use that");
         let (name, arguments) = self.program.split_first().context("the program is missing")?;
         let control = UnixStream::connect(socket)?;
-        // The kernel ignores all signals to an init that has no handler for them.
-        SigSet::empty().thread_set_mask()?;
         prctl::set_dumpable(false)?;
         mounts::mount_own_proc()?;
         if self.confine {

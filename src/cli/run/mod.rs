@@ -119,7 +119,6 @@ impl RunArgs {
         let socket = socket.unwrap_or_else(user_dirs::default_socket);
         capabilities::obtain(self.network.is_some())?;
         let state = mounts::private_directory()?;
-        let signals = child::block_signals()?;
         let namespace = Namespace::new().context("cannot create a network namespace")?;
         // Lets ping work without a capability. A kernel without it has no such file.
         _ = namespace.run_io(|| fs::write("/proc/sys/net/ipv4/ping_group_range", format!("{0} {0}", getegid())));
@@ -144,7 +143,7 @@ impl RunArgs {
         let request = api::AttachWithPolicy { rules, ..attach.into() };
         let endpoint: api::Endpoint = client.post(&path(&["policy", "endpoints"]), &request)?;
         output::report("warning", &endpoint.warnings);
-        let status = command.run(&signals);
+        let status = command.run();
         drop(command);
 
         let report = drain(&client, &endpoint.id, &host_ports).and_then(|()| match self.learn {
