@@ -157,7 +157,12 @@ impl<'a> ServiceIndex<'a> {
             if state.host.tables.backends_of(&service.id).next().is_some() {
                 return format!("no endpoint of service {name} takes traffic");
             }
-            format!("service {name} has no endpoint within reach: {}", service.remedy_for_no_backend())
+            // Hosts of all versions show the same JSON for a service.
+            let remedy = match service.is_of_swarm() {
+                true => service.remedy_for_no_backend(),
+                false => format!("attach some with --service {name}"),
+            };
+            format!("service {name} has no endpoint within reach: {remedy}")
         });
         idle.into_iter().chain(self.conflicts(service).into_iter().map(|conflict| conflict.what)).collect()
     }
