@@ -30,7 +30,7 @@ groups:
           description: "`vxmesh status` on that host says what to do."
 
       - alert: VxmeshNodeUnreachable
-        expr: count by (job, peer) (vxmesh_peer_up == 0)
+        expr: count by (job, peer) (vxmesh_peer_up == 0 unless vxmesh_peer_excused == 1)
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -38,7 +38,8 @@ groups:
           description: "Run `vxmesh ping {{ $labels.peer }}`. If the host is gone for good, remove it with `vxmesh node rm`."
 
       - alert: VxmeshHalfOfClusterUnreachable
-        expr: 2 * vxmesh_nodes_up <= vxmesh_nodes
+        # Hosts before version 0.4 have no vxmesh_peer_excused.
+        expr: 2 * vxmesh_nodes_up <= vxmesh_nodes - (sum without (peer) (vxmesh_peer_excused) or 0 * vxmesh_nodes)
         for: 2m
         labels: { severity: critical }
         annotations:

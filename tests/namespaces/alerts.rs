@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use support::cluster::{container, wait_down};
+use support::cluster::{container, wait_agreement, wait_down};
 use support::lab::{Family, Pair};
 use support::netns::Output;
 use support::{root, tool, wait_until};
@@ -85,6 +85,15 @@ fn alerts_fire_on_faults_only_and_each_query_of_the_dashboard_has_a_result() {
         faulty.contains("vxmesh_service_backends_ready{service=\"web\"} 0") && faulty.contains("vxmesh_problems{")
     });
 
+    let Pair { a: server, b: mut laptop } = Pair::start(Family::V4, &[], &["--intermittent"]);
+    wait_agreement(&[&server, &laptop]);
+    laptop.kill_9();
+    let mut asleep = String::new();
+    wait_until("the laptop is away", || {
+        asleep = server.metrics();
+        asleep.contains("\nvxmesh_nodes_up 1") && asleep.contains("\nvxmesh_problems 0")
+    });
+
     let rules = fs::read_to_string(RULES).unwrap();
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let mut firing: Vec<Value> =
@@ -105,6 +114,7 @@ fn alerts_fire_on_faults_only_and_each_query_of_the_dashboard_has_a_result() {
     let silent = [has_result("ALERTS", false)];
     let tests = json!({ "rule_files": [RULES], "tests": [
         { "interval": "1m", "input_series": series(&healthy, 1, steady), "promql_expr_test": silent },
+        { "interval": "1m", "input_series": series(&asleep, 1, steady), "promql_expr_test": silent },
         { "interval": "1m", "input_series": series(&healthy, 1, rising), "promql_expr_test": shown },
         { "interval": "1m", "input_series": series(&faulty, 0, rising), "promql_expr_test": firing },
     ]});

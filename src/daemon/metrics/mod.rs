@@ -64,6 +64,7 @@ struct PeerMetrics {
     traffic: TrafficTotals,
     /// `None` for a foreign VTEP, which is never probed.
     up: Option<bool>,
+    is_excused: bool,
     /// The data path's round-trip time; `None` without a common network.
     round_trip: Option<Duration>,
     /// Time since the last handshake.
@@ -100,6 +101,7 @@ impl Control {
             label,
             traffic: machine.replica().node(id).map(|n| traffic_with(n.vtep)).unwrap_or_default(),
             up: Some(machine.is_up(id)),
+            is_excused: machine.is_excused(id),
             round_trip: machine.data_path(id).and_then(|path| path.standing.round_trip()),
             handshake: sessions.with(id).and_then(|s| s.handshake).map(Duration::from_secs),
         });
@@ -107,6 +109,7 @@ impl Control {
             label: vtep.to_string(),
             traffic: traffic_with(vtep),
             up: None,
+            is_excused: false,
             round_trip: None,
             handshake: None,
         });
@@ -194,6 +197,8 @@ fn peers(page: &mut MetricsPage, peers: &[PeerMetrics]) {
     let label = |peer: &PeerMetrics| labels(&[("peer", &peer.label)]);
     let up = peers.iter().filter_map(|peer| Some((label(peer), u8::from(peer.up?))));
     page.gauges("peer_up", "Whether another host answers (1) or not (0).", up);
+    let excused = peers.iter().filter(|peer| peer.up.is_some()).map(|peer| (label(peer), u8::from(peer.is_excused)));
+    page.gauges("peer_excused", "Whether another host is away and intermittent (1) or not (0).", excused);
     let time = |peer: &PeerMetrics| Some((label(peer), peer.round_trip?.as_secs_f64()));
     let help = "Round-trip time of a probe on the VXLAN port to another host.";
     page.gauges("peer_round_trip_seconds", help, peers.iter().filter_map(time));
