@@ -129,8 +129,8 @@ fn a_tutorial_runs_as_typed() {
     }
     eventually(a, "vxmesh network inspect secret | grep encrypted");
     a.run("docker network create -d vxmesh:swarm --attachable --ipv6 --subnet fd00:6::/64 six");
-    // Since Docker 29, Swarm itself fails at the subnet, before it asks a driver.
-    let is_asked = a.run("docker version --format '{{.Server.Version}}'").as_str() < "29";
+    // Since Docker 28.5, Swarm itself fails at the subnet, before it asks a driver.
+    let is_asked = a.run("docker version --format '{{.Server.Version}}'").as_str() < "28.5";
     let why = if is_asked { "create the network without --ipv6" } else { "attaching to network failed" };
     a.refuses("docker run --network six busybox true", why);
 
