@@ -62,6 +62,7 @@ pub(crate) const VERBS: &[&[&str]] = &[
     &["policy", "rm"],
     &["policy", "check"],
     &["policy", "suggest"],
+    &["policy", "presets"],
     &["vtep"],
     &["vtep", "add"],
     &["vtep", "rm"],

@@ -126,6 +126,13 @@ fn every_command_says_what_it_has_opened_and_which_names_are_unknown() {
     let join = format!("cluster join --token {} {}", host.token(), Fabric::vtep(1));
     expect(&newcomer, &join, 0, "kind=job has lost \"deny any\"");
 
+    // A preset is gone once it is given.
+    expect(&host, "policy presets", 0, "pypi.org:443,files.pythonhosted.org:443");
+    expect(&host, "policy allow ci @pip", 2, "@npm, @pypi");
+    apply("[[rules]]\nsubject = 'ci'\nallow = '@npm'", "", "network:ci may now begin only");
+    expect(&host, "export", 0, "registry.npmjs.org:443");
+    expect(&host, "policy rm ci @npm", 0, "open again");
+
     // A prefix says which of two rules goes.
     host.ok("policy deny job network:ci service:ci");
     host.ok("policy rm job service:ci");

@@ -157,6 +157,7 @@ impl Talk {
         self.run_newer("policy ls", "");
         self.run_newer("policy check", "one two:80");
         self.run_newer("policy suggest", "one");
+        self.run_newer("policy presets", "");
         self.run_newer("policy rm", "one --all");
         assert_eq!(self.json("endpoint ls", "").as_array().unwrap().len(), 3);
         boxes

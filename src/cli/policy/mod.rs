@@ -1,4 +1,4 @@
-//! `vxmesh policy`: allow, deny, ls, rm, check, suggest.
+//! `vxmesh policy`: allow, deny, ls, rm, check, suggest, presets.
 
 mod flags;
 mod suggestions;
@@ -9,6 +9,7 @@ pub(super) use self::flags::{RuleFlags, targets};
 use super::output::{self, CommandFailures, FormatArg, row};
 use crate::api::{self, Action, Direction};
 use crate::client::{Client, encode, path};
+use crate::core::policy::PRESETS;
 
 const TARGETS_HELP: &str = "\
 Subjects:
@@ -18,6 +19,7 @@ Subjects:
 
 Targets:
   pypi.org              a domain; '*.github.com' is all below github.com. Only in `allow`
+  @pypi                 the domains of a registry; see `vxmesh policy presets`
   203.0.113.0/24        an address or a subnet; [2001:db8::1]:443 with a port
   db                    the containers and services with this name or alias
   team=video            the containers with this label
@@ -121,6 +123,16 @@ Examples:
         #[command(flatten)]
         output: FormatArg,
     },
+    /// List the presets, such as @pypi, with their targets
+    ///
+    /// A preset stands wherever a target does, and becomes one rule for each of its targets.
+    #[command(after_help = "\
+Examples:
+  vxmesh policy presets")]
+    Presets {
+        #[command(flatten)]
+        output: FormatArg,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -178,6 +190,10 @@ impl PolicyCommand {
                 let suggestions: api::PolicySuggestions = client.get(&path)?;
                 output::report("warning", &suggestions.warnings);
                 output.show(&suggestions, &suggestions::script(&subject, &suggestions))
+            }
+            PolicyCommand::Presets { output } => {
+                let rows = PRESETS.iter().map(|preset| row([preset.name, &preset.targets.join(",")]));
+                output.show(&PRESETS, &output::table(&["PRESET", "TARGETS"], rows))
             }
             PolicyCommand::Check { subject, target, ingress, output } => {
                 let check = api::PolicyCheck { subject, target, direction: direction(ingress) };

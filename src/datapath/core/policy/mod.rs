@@ -7,6 +7,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `target`, `parse` | peers and ports, and how people write them |
+//! | `presets` | lists of targets with a name, such as `@pypi` |
 //! | `rule`, `action` | subjects, rules and their ids |
 //! | `labels` | the labels of endpoints |
 //! | `tag` | hashes of names and labels, by which rules find other containers |
@@ -23,6 +24,7 @@ mod endpoint;
 mod labels;
 mod matches;
 mod parse;
+mod presets;
 mod rule;
 mod rule_set;
 mod tag;
@@ -36,6 +38,7 @@ pub use self::endpoint::{EndpointPolicy, Neighborhood, PeerPlace};
 pub(crate) use self::endpoint::{HTTP_PORT, HTTPS_PORT};
 pub use self::labels::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, check_labels};
 pub use self::parse::{WrittenTarget, parse_rule_targets, parse_targets};
+pub use self::presets::PRESETS;
 pub use self::rule::{Direction, Rule, RuleId, RuleSpec, Subject};
 pub use self::rule_set::RuleSet;
 pub use self::tag::PeerTag;

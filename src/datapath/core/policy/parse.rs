@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use super::action::Action;
 use super::labels::check_label;
+use super::presets::preset_targets;
 use super::target::{Peer, Ports, Target};
 use crate::wire::frame::protocol::{ICMP, TCP, UDP};
 use crate::wire::protocol::Protocol;
@@ -48,15 +49,27 @@ pub fn parse_targets(list: &str) -> Result<Vec<Target>, String> {
     Ok(parse_rule_targets(Action::Deny, list)?.into_iter().map(|written| written.target).collect())
 }
 
-/// Targets between commas or blanks. Ports alone continue the target before them: `db:80,443`.
+/// Targets and presets between commas or blanks. Ports alone continue the target before them: `db:80,443`.
 pub fn parse_rule_targets(action: Action, list: &str) -> Result<Vec<WrittenTarget>, String> {
     if action == Action::Allow {
         check_allowlist(list)?;
     }
     let mut targets: Vec<WrittenTarget> = Vec::new();
+    let mut follows_preset = false;
     for word in words(list) {
+        // The key of a label may begin with anything.
+        let is_preset = word.starts_with('@') && !word.contains('=');
+        let can_continue = !std::mem::replace(&mut follows_preset, is_preset);
+        if is_preset {
+            for target in preset_targets(word)? {
+                // A container that calls itself pypi.org must not take the registry's place.
+                targets.push(WrittenTarget { target: target.parse()?, has_kind: true });
+            }
+            continue;
+        }
         let (rest, protocol) = split_protocol(word);
-        targets.push(match targets.last().filter(|last| last.target.ports.range.is_some() && is_port_range(rest)) {
+        let last = targets.last().filter(|last| can_continue && last.target.ports.range.is_some());
+        targets.push(match last.filter(|_| is_port_range(rest)) {
             Some(last) => {
                 let ports = ports(Some(rest), protocol).map_err(|why| no_target(word, &why))?;
                 WrittenTarget { target: Target { peer: last.target.peer.clone(), ports }, ..*last }

@@ -29,6 +29,7 @@ fn targets_are_read_as_people_type_them() {
         ("[2001:db8::]/32:80 2001:db8::/32:81", "[2001:db8::/32]:80 [2001:db8::/32]:81"),
         ("Private * :25 INTERNET/icmpv6", "private any any:25 internet/icmp"),
         ("DB service:db:5432 container:any web.1", "db db:5432 name:any name:web.1"),
+        ("@PyPI,db:80,81 @a=b", "pypi.org:443 files.pythonhosted.org:443 db:80 db:81 @a=b"),
         ("network:Back app.kubernetes.io/name=Web:80", "network:back app.kubernetes.io/name=Web:80"),
     ] {
         let targets = parse_targets(typed).unwrap();
@@ -58,6 +59,9 @@ fn a_mistaken_target_is_named_with_its_cause() {
         ("gopher://a.org", "HOST:PORT"),
         ("localhost:80", "reaches itself"),
         ("=video", "KEY=VALUE"),
+        ("@pip", "one of @apt, @crates, @github, @go, @npm, @pypi"),
+        ("@github:22", "without a port"),
+        ("@github,22", "any:PORT"),
         ("a=\x1b[2J", "control"),
     ] {
         let error = parse_targets(typed).unwrap_err();
@@ -65,6 +69,16 @@ fn a_mistaken_target_is_named_with_its_cause() {
     }
     assert!("deny pypi.org".parse::<Rule>().unwrap_err().contains("cannot be denied by name"));
     assert!("allow ingress *.x.org".parse::<Rule>().unwrap_err().contains("a client does not come with one"));
+}
+
+#[test]
+fn a_preset_opens_only_names_that_are_checked() {
+    for preset in &PRESETS {
+        for WrittenTarget { target, has_kind } in parse_rule_targets(Action::Allow, preset.name).unwrap() {
+            let is_checked = matches!(target.ports.range, Some((80, 80) | (443, 443)));
+            assert!(has_kind && target.peer.is_domain() && is_checked, "{target}");
+        }
+    }
 }
 
 #[test]
