@@ -11,6 +11,8 @@ Release: 1
 Summary: Userspace VXLAN overlay network for containers
 License: MIT OR Apache-2.0
 AutoReqProv: no
+# By path, since distributions name the package differently.
+Requires(post): /usr/sbin/useradd
 
 %description
 A daemon on each host connects containers through TAP devices, and carries

@@ -128,8 +128,8 @@ fn a_package_is_installed_upgraded_removed_and_purged() {
     machine.run(&install);
     machine.run("say inside installed-again; vxmesh node ls | grep host-a");
 
-    machine.run("dpkg --no-triggers --purge vxmesh");
-    let left = machine.run("find /etc /usr/{bin,lib/systemd,share} /var/lib -name '*vxmesh*'");
+    machine.run("test -d /var/log/vxmesh; dpkg --no-triggers --purge vxmesh");
+    let left = machine.run("find /etc /usr/{bin,lib/systemd,share} /var/{lib,log} -name '*vxmesh*'");
     assert_eq!(left, "");
 }
 
@@ -146,6 +146,27 @@ fn an_rpm_is_installed_upgraded_and_removed() {
 
     machine.run(&format!("{rpm} --force-debian --erase vxmesh"));
     machine.run("not test -e /usr/bin/vxmesh; not ip link show vxmesh0; eventually not pgrep vxmesh");
+}
+
+#[test]
+fn each_package_has_the_licences_of_what_it_contains() {
+    need!(["dpkg-deb", "rpmbuild"].into_iter().try_for_each(support::tool));
+    let shell = |script: &str| {
+        let output = Command::new("bash").args(["-ec", script]).current_dir(packages()).output().unwrap();
+        assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    let notices = shell("tar -xOf *.tar.gz --wildcards '*/share/doc/vxmesh/THIRD-PARTY-NOTICES'");
+    for part in ["ring/LICENSE-BoringSSL", "libaegis", "Frank Denis", "GNU LESSER GENERAL", "Mozilla Public", "tokio"] {
+        assert!(notices.contains(part), "{part}");
+    }
+    assert!(!notices.contains(".cargo/"), "a path of this machine");
+    let layer = shell(r#"tar -xOf *.oci.tar "$(tar -xOf *.oci.tar manifest.json | cut -d '"' -f 12)" | tar -tv"#);
+    for files in [&layer, &shell("dpkg-deb --contents *.deb"), &shell("rpm --query --list --package *.rpm")] {
+        assert!(files.contains("/usr/share/doc/vxmesh/THIRD-PARTY-NOTICES"), "{files}");
+    }
+    assert!(layer.lines().any(|line| line.starts_with("drwxrwxrwt") && line.ends_with("./tmp/")), "{layer}");
+    assert!(shell("rpm --query --requires --package *.rpm").contains("useradd"));
 }
 
 /// Installs the tarball.
