@@ -167,6 +167,8 @@ enum CliCommand {
 
 /// Parses the process's arguments, does what they say, and reports failures.
 pub fn main() -> ExitCode {
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    crate::host::static_glibc::look_up_without_modules();
     // A multi-call binary: container engines run it through links with other names.
     let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     if cni::is_called(&program) {

@@ -55,8 +55,6 @@ pub fn run_reloadable(
     if let Err(e) = prctl::set_dumpable(false) {
         tracing::warn!("a core dump of this process would contain the cluster's keys: {e}");
     }
-    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
-    crate::host::static_glibc::look_up_without_modules();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         // Each change that waits for a slow disk occupies a thread, and other requests need some too.

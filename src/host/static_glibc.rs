@@ -6,14 +6,16 @@ unsafe extern "C" {
     fn __nss_configure_lookup(database: *const c_char, services: *const c_char) -> c_int;
 }
 
-/// Makes glibc look for host names in /etc/hosts and DNS only. Otherwise glibc loads the NSS modules that
-/// /etc/nsswitch.conf names. Modules of another glibc crash a static binary. Call this before there are threads.
+/// Makes glibc look for host names, users and groups in the files of /etc and in DNS only. Otherwise glibc loads the
+/// NSS modules that /etc/nsswitch.conf names. Modules of another glibc crash a static binary. Call this before there
+/// are threads.
 pub(crate) fn look_up_without_modules() {
-    let (database, services) = (c"hosts", c"files dns");
-    // SAFETY: Both strings end with a zero byte and live as long as the program. No other thread
-    // exists yet, so none looks up names meanwhile.
-    let status = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
-    if status != 0 {
-        tracing::warn!("host names may be looked up by modules of another glibc");
+    for (database, services) in [(c"hosts", c"files dns"), (c"passwd", c"files"), (c"group", c"files")] {
+        // SAFETY: Both strings end with a zero byte and live as long as the program. No other thread
+        // exists yet, so none looks up names meanwhile.
+        let status = unsafe { __nss_configure_lookup(database.as_ptr(), services.as_ptr()) };
+        if status != 0 {
+            eprintln!("vxmesh: warning: {database:?} may be looked up by modules of another glibc");
+        }
     }
 }
