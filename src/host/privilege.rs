@@ -27,9 +27,9 @@ pub(crate) fn enter_user_namespace(uid: u32, gid: u32) -> anyhow::Result<()> {
         fs::write("/proc/self/gid_map", format!("{gid} {own_gid} 1"))
     };
     enter().map_err(|e: io::Error| match restriction() {
-        Some(why) => anyhow!(
-            "an unprivileged user namespace is not allowed here ({why}): run this as root, or change that setting"
-        ),
+        Some((why, remedy)) => {
+            anyhow!("an unprivileged user namespace is not allowed here ({why}): run this as root, or {remedy}")
+        }
         None => anyhow!("cannot create a user namespace ({e}): run this as root"),
     })
 }
@@ -62,22 +62,19 @@ fn effective(status: &str) -> Option<u64> {
     u64::from_str_radix(line.trim(), 16).ok()
 }
 
-/// The sysctl that forbids unprivileged user namespaces, if one does.
-fn restriction() -> Option<&'static str> {
-    let is = |path: &str, value: &str| {
-        fs::read_to_string(format!("/proc/sys/{path}")).is_ok_and(|text| text.trim() == value)
+/// The sysctl that forbids unprivileged user namespaces, if one does, and the remedy.
+fn restriction() -> Option<(String, &'static str)> {
+    let is = |name: &str, value: &str| {
+        fs::read_to_string(format!("/proc/sys/{}", name.replace('.', "/"))).is_ok_and(|text| text.trim() == value)
     };
+    let profile = "copy /usr/share/vxmesh/apparmor-profile to /etc/apparmor.d/vxmesh and reload AppArmor";
     [
-        ("user/max_user_namespaces", "0", "sysctl user.max_user_namespaces is 0"),
-        ("kernel/unprivileged_userns_clone", "0", "sysctl kernel.unprivileged_userns_clone is 0"),
-        (
-            "kernel/apparmor_restrict_unprivileged_userns",
-            "1",
-            "sysctl kernel.apparmor_restrict_unprivileged_userns is 1",
-        ),
+        ("user.max_user_namespaces", "0", "change that setting"),
+        ("kernel.unprivileged_userns_clone", "0", "change that setting"),
+        ("kernel.apparmor_restrict_unprivileged_userns", "1", profile),
     ]
     .into_iter()
-    .find_map(|(path, value, why)| is(path, value).then_some(why))
+    .find_map(|(name, value, remedy)| is(name, value).then(|| (format!("sysctl {name} is {value}"), remedy)))
 }
 
 #[cfg(test)]

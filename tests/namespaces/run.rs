@@ -206,11 +206,15 @@ fn names_resolve_after_the_host_has_replaced_its_resolv_conf() {
 
 #[test]
 fn several_run_at_once_on_loopback_and_a_kill_leaves_nothing() {
+    run_at_once_and_kill::<4>();
+}
+
+fn run_at_once_and_kill<const COUNT: usize>() {
     need!(can_run());
     let lab = Lab::new();
     let (sockets, interfaces) = (lab.host.run("ss -Htuln"), lab.host.interfaces());
     let start = || lab.spawn("--allow any", "sleep 1000 & echo; read");
-    let mut children = thread::scope(|scope| [(); 4].map(|()| scope.spawn(start)).map(|it| it.join().unwrap()));
+    let mut children = thread::scope(|scope| [(); COUNT].map(|()| scope.spawn(start)).map(|it| it.join().unwrap()));
     let bound = lab.host.run("ss -Htuln");
     assert!(bound.lines().all(|line| line.contains(" 127.0.0.1:")), "{bound}");
     assert_eq!(lab.host.interfaces(), interfaces);
@@ -332,4 +336,67 @@ fn a_command_joins_a_network_of_the_hosts_daemon() {
     let limited = run(&["--allow", "db:80"]);
     assert!(limited.out == "hello\n" && limited.err.contains("add: --allow db:81\n"), "{limited:?}");
     assert_eq!(host.endpoints().len(), 1);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn twenty_run_at_once() {
+        run_at_once_and_kill::<20>();
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn pip_npm_git_and_ssh_pass_for_their_names_only() {
+        need!(
+            can_run().and_then(|()| ["/usr/bin/pip", "npm", "git", "ssh", "dropbear"].into_iter().try_for_each(tool))
+        );
+        let lab = Lab::new();
+        let home = lab.path("home");
+        fs::write(lab.path("etc/passwd"), format!("user:x:{USER}:{USER}::{}:/bin/sh\n", home.display())).unwrap();
+        std::os::unix::fs::chown(&home, Some(USER), Some(USER)).unwrap();
+        fs::set_permissions(&home, Permissions::from_mode(0o755)).unwrap();
+        for name in ["pypi.org", "files.pythonhosted.org", "registry.npmjs.org", "github.com"] {
+            lab.zone.set(name, &["203.0.113.5"]);
+        }
+        lab.outside.run("sysctl -w net.ipv4.ip_unprivileged_port_start=0");
+        let mut servers = lab.program(USER, &["bash", "-c", include_str!("run_registries.sh")]);
+        let mut servers = lab.outside.enter(|| servers.spawn().unwrap());
+        wait_until("the servers listen", || {
+            [":22 ", ":443 "].iter().all(|it| lab.outside.run("ss -Htln").contains(it))
+        });
+
+        let cases = [
+            ("@pypi", "pypi.org", "pip install -q --cert ~/ca.pem --retries 0 --disable-pip-version-check -t . demo"),
+            (
+                "@npm",
+                "registry.npmjs.org",
+                "npm install -s --cafile ~/ca.pem --cache cache --fetch-retries 0 --no-audit --prefix . demo",
+            ),
+            ("@github", "github.com", "GIT_SSL_CAINFO=~/ca.pem git clone -q https://github.com/repo/.git"),
+            (
+                "github.com:22",
+                "github.com",
+                "git -c core.sshCommand='ssh -qo StrictHostKeyChecking=no' clone -q github.com:www/repo",
+            ),
+        ];
+        for (target, name, line) in cases {
+            let script = format!("cd $(mktemp -dp .) && {line} && ls -A | grep -q .");
+            let passed = lab.run(USER, &format!("--allow {target}"), &script);
+            assert!(passed.ok() && !passed.err.contains("vxmesh"), "{line}: {passed:?}");
+            // The other name has the same address.
+            let refused = lab.run(USER, "--allow good.test", &script);
+            assert!(!refused.ok() && refused.err.contains(&format!("refused: {name} ")), "{line}: {refused:?}");
+            let learned = lab.run(USER, "--learn", &script);
+            let (_, list) = learned.err.trim().rsplit_once("has reached: ").expect(&learned.err);
+            assert!(lab.run(USER, list, &script).ok(), "{line}: {list}");
+        }
+        let wrong = "curl -s --cacert ca.pem --connect-to ::pypi.org: https://github.com/demo";
+        let refused = lab.run(USER, "--allow @pypi", wrong);
+        assert!(refused.out.is_empty() && refused.err.contains("refused: github.com"), "{refused:?}");
+        lab.outside.processes().into_iter().for_each(|pid| _ = kill(pid, Signal::SIGKILL));
+        servers.wait().unwrap();
+    }
 }

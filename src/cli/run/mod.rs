@@ -87,6 +87,9 @@ pub(super) struct RunArgs {
     /// Attach the command to this network, by the host's daemon; needs root
     #[arg(long)]
     network: Option<String>,
+    /// Make the command a backend of this service on that network
+    #[arg(long, requires = "network")]
+    service: Option<String>,
     /// Let the command reach this TCP port of the host's localhost; repeat for more
     #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..))]
     host_port: Vec<u16>,
@@ -138,6 +141,7 @@ impl RunArgs {
             sandbox: api::Sandbox::Netns(netns.display().to_string()),
             // Unlike a process id, this is unique among hosts.
             name: Some(format!("run-{:08x}", getrandom::u32()?)),
+            service: self.service.clone(),
             ..Default::default()
         };
         let request = api::AttachWithPolicy { rules, ..attach.into() };
@@ -156,7 +160,7 @@ impl RunArgs {
         }
         if own_daemon.is_none() {
             // The daemon releases the endpoint by itself too, a second after this process.
-            _ = client.delete(&path(&["endpoints", &endpoint.id]));
+            _ = client.delete(&format!("{}?drain=0", path(&["endpoints", &endpoint.id])));
         }
         status
     }

@@ -52,6 +52,8 @@ pub enum BenchLaneKind {
     VxmeshCutOff,
     /// One host: a vxmesh daemon with 100 endpoints and nothing to do.
     VxmeshIdle,
+    /// A namespace for `vxmesh run`, which brings its own daemon.
+    VxmeshRun,
     /// Egress by the kernel's SNAT (masquerade).
     Masquerade,
     /// The same by slirp4netns.
@@ -104,6 +106,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::VxmeshShared => "vxmesh, beside another tenant",
             BenchLaneKind::VxmeshCutOff => "vxmesh, upstream DNS down",
             BenchLaneKind::VxmeshIdle => "vxmesh, idle",
+            BenchLaneKind::VxmeshRun => "vxmesh run",
             BenchLaneKind::Masquerade => "kernel masquerade",
             BenchLaneKind::Slirp4netns => "slirp4netns",
             BenchLaneKind::VxmeshOut => "vxmesh, egress",

@@ -1,6 +1,7 @@
 //! Measures one load on one lane.
 
 use std::io;
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -42,6 +43,15 @@ const RATE_PROBE_TIME_SHARE: f64 = 1.0 / 6.0;
 const RATE_SEARCH_RESTART_FACTOR: f64 = 0.8;
 /// An idle daemon is watched for this many times as long as others are measured.
 const IDLE_CPU_TIME_FACTOR: u32 = 3;
+
+fn time_run() -> io::Result<f64> {
+    let start = Instant::now();
+    let output = Command::new("/proc/self/exe").args(["run", "--allow", "any", "--", "true"]).output()?;
+    match output.status.success() {
+        true => Ok(start.elapsed().as_secs_f64()),
+        false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
+    }
+}
 
 impl LoadMeter {
     pub(super) fn new(load: BenchLoad, time: Duration) -> LoadMeter {
@@ -94,6 +104,7 @@ impl LoadMeter {
                 let used = process::cpu_seconds(&lane.daemons)? - before;
                 Ok(plain(used / start.elapsed().as_secs_f64() * 100.0))
             }
+            BenchLoad::RunCommand => from.run_io(time_run).map(plain),
         }
     }
 

@@ -7,7 +7,7 @@ use super::lanes::BenchLaneKind::{
     self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker, OneWorkerAes, Slirp4netns,
     TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded, VxmeshCutOff,
     VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
-    VxmeshRelayed, VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
+    VxmeshRelayed, VxmeshRun, VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
 };
 use super::lanes::UnderlayOffload::{self, Line20, Line100, Segmenting, Whole};
 use super::load::connect::ConnectionPayload;
@@ -79,6 +79,8 @@ pub(super) enum BenchLoad {
     IdleMemory,
     /// CPU time of a daemon that has nothing to do, per cent of one core.
     IdleCpu,
+    /// Seconds from the start of `vxmesh run` to its end.
+    RunCommand,
 }
 
 /// The target for vxmesh.
@@ -148,6 +150,7 @@ impl BenchRow {
             BenchLoad::Neighbour(_) => ("p99, ms", 1.0),
             BenchLoad::Memory | BenchLoad::IdleMemory => ("MB", 1.0),
             BenchLoad::IdleCpu => ("% of a core", 1.0),
+            BenchLoad::RunCommand => ("ms", 1e-3),
         };
         let target = BenchTarget::None;
         BenchRow { id, title, unit, scale, load, wire: Whole, kinds: OVERLAY_LANES, target, limits: &[] }
@@ -414,6 +417,9 @@ pub static BENCH_ROWS: &[BenchRow] = &[
         .on(&[VxmeshIdle])
         .at_most(40.0, 20.0),
     BenchRow::new("idle-cpu", "CPU, idle with 100 endpoints", BenchLoad::IdleCpu).on(&[VxmeshIdle]).at_most(0.2, 0.05),
+    BenchRow::new("run", "vxmesh run --allow any -- true; less is better", BenchLoad::RunCommand)
+        .on(&[VxmeshRun])
+        .at_most(0.15, 0.1),
 ];
 
 /// The rows whose id contains one of the patterns, or all rows without patterns. A pattern that

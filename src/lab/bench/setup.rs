@@ -20,7 +20,7 @@ pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard
     };
     let wireguard = |program| anyhow::Ok(vpns::wireguard(program, underlay(wire)?, guard)?);
     let built = match kind {
-        BenchLaneKind::Veth => kernel::veth(wire).map_err(Into::into),
+        BenchLaneKind::Veth | BenchLaneKind::VxmeshRun => kernel::veth(wire).map_err(Into::into),
         BenchLaneKind::Vxlan => underlay(wire).and_then(|u| kernel::vxlan(&u)).map_err(Into::into),
         BenchLaneKind::Bridge => kernel::bridge().map_err(Into::into),
         BenchLaneKind::Vxmesh if wire.is_line() => {
