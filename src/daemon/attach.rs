@@ -372,7 +372,11 @@ impl Control {
 }
 
 pub(super) fn port_limits(state: &DaemonState, id: &Id) -> PortLimits {
-    let limits = |a: &Attachment| PortLimits { rate: a.rate, paused: a.labels == EngineLabels::Awaited };
+    let limits = |a: &Attachment| PortLimits {
+        rate: a.rate,
+        paused: a.labels == EngineLabels::Awaited,
+        no_big_tcp: state.has_userspace_stack(a),
+    };
     state.host.attachments.get(id).map(limits).unwrap_or_default()
 }
 

@@ -62,11 +62,12 @@ impl Control {
         Ok(api::EndpointDetails { endpoint, labels, rate })
     }
 
-    /// The listening sockets of a local container; `None` for a VM. Blocks.
+    /// The listening sockets of a local container; `None` for a VM or gVisor. Blocks.
     pub(super) fn listeners(&self, id: &Id, protocol: Protocol) -> Result<Option<Vec<SocketAddr>>, Error> {
         let place = self.lock().host.attachments.get(id).cloned();
         let gone = || Refusal::NotFound(format!("endpoint {} has been detached", id.short()));
         let place = Some(place.ok_or_else(gone)?).filter(|it| !matches!(it.sandbox, Sandbox::Tap(_)));
+        let place = place.filter(|it| !self.lock().has_userspace_stack(it));
         place.map(|place| sockets::listening_in(&place, protocol)).transpose()
     }
 }

@@ -199,7 +199,10 @@ impl Control {
         if self.known_network(id).is_none_or(|network| is_revised(&network)) {
             return Ok(());
         }
-        self.change(|state| Ok(state.host.revise_network(self.now(), id, &revise)?))
+        self.change(|state| Ok(state.host.revise_network(self.now(), id, &revise)?))?;
+        // This is how Docker's networks get their names. The job repeats it, and reports a failure.
+        _ = self.container_dns.write_gateway_files();
+        Ok(())
     }
 
     /// Creates an endpoint with its TAP in the host's namespace. The engine then moves the TAP into the container.

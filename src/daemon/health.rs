@@ -128,15 +128,15 @@ fn publish_backend_health(state: &mut DaemonState, now: Now, id: &Id, standing: 
     state.host.publish_endpoint(now, &endpoint);
 }
 
-/// The health check of a local backend. VMs get none: there is no network namespace to probe from.
+/// The health check of a local backend. VMs and gVisor get none: the kernel cannot see their servers.
 fn health_of<'a>(
     state: &'a DaemonState,
     endpoint: &EndpointRecord,
     membership: &ServiceMembership,
 ) -> Option<&'a tables::Health> {
     let attachment = state.host.attachments.get(&endpoint.id)?;
-    let machine = matches!(attachment.sandbox, Sandbox::Tap(_));
-    state.host.tables.get_service(&membership.service)?.health.as_ref().filter(|_| !machine)
+    let is_unseen = matches!(attachment.sandbox, Sandbox::Tap(_)) || state.has_userspace_stack(attachment);
+    state.host.tables.get_service(&membership.service)?.health.as_ref().filter(|_| !is_unseen)
 }
 
 /// The local backends that have a data plane port.

@@ -6,8 +6,8 @@ use std::thread;
 use tokio::sync::mpsc::Receiver;
 
 use super::cluster::{diagnose, parking, rejoin};
-use super::napi::RawSocketWatches;
 use super::problem::{ProblemSource, codes};
+use super::socket_watch::SocketWatches;
 use super::supervisor::Job;
 use super::{Control, losses, policy_events, watchdog};
 use crate::dataplane::DataplaneEvent;
@@ -35,15 +35,15 @@ pub(super) fn start(control: &Arc<Control>, events: Receiver<DataplaneEvent>) ->
     supervisor.spawn_thread(Job::PATHS, infallible(follow_paths))?;
     supervisor.spawn_thread(Job::STATE, infallible(|control| control.flush()))?;
     supervisor.spawn_thread(Job::EDGE, infallible(|control| control.edge.reconcile()))?;
-    let (owner, mut watches) = (control.clone(), RawSocketWatches::new());
+    let (owner, mut watches) = (control.clone(), SocketWatches::default());
     let interfaces = move || {
         owner.open_interfaces();
-        owner.forestall_slow_receivers(&mut watches);
+        watches.follow(&owner);
         Ok(())
     };
     supervisor.spawn_thread(Job::INTERFACES, Box::new(interfaces))?;
     supervisor.spawn_thread(Job::ROUTES, infallible(|control| control.sandboxes.refresh()))?;
-    supervisor.spawn_thread(Job::DNS, infallible(|control| control.container_dns.refresh()))?;
+    supervisor.spawn_thread(Job::DNS, fallible(|control| control.container_dns.refresh()))?;
     supervisor.spawn_thread(Job::RELEASE, fallible(Control::release_vanished))?;
     supervisor.spawn_thread(Job::REATTACH, fallible(Control::follow_containers))?;
     let (owner, mut checkpointer) = (control.clone(), Checkpointer::default());

@@ -34,6 +34,7 @@
 //! | `node_drain` | drains all backends of a node |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `address`, [`sweep`], `napi` | underlay address changes; vanished containers; threaded NAPI for slow ones |
+//! | `socket_watch` | finds containers with many raw sockets, or with gVisor's network stack |
 //! | `traffic`, `explain`, `capture`, `verify` | `top` and `flows`, path tracing, packet capture, encryption tests |
 //! | [`server`], `extract` | the HTTP API on its Unix socket |
 //! | `status`, `problem_scan`, `duplicate_ids`, `view` | the state as the API shows it |
@@ -100,6 +101,7 @@ mod sandboxes;
 mod seal;
 pub mod server;
 mod service;
+mod socket_watch;
 pub mod state;
 mod status;
 pub(crate) mod supervisor;

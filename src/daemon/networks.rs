@@ -75,6 +75,8 @@ impl Control {
             true => self.choose_subnet(create)?,
             false => (create(&self.host_routes()?)?, None),
         };
+        // A container may mount it at once. The job repeats this, and reports a failure.
+        _ = self.container_dns.write_gateway_files();
         let subnets: Vec<IpNet> = network.pools.iter().map(|pool| pool.net).collect();
         tracing::debug!(network = network.name, vni = %network.vni, ?subnets, "subnets allocated");
         tracing::info!(network = network.name, vni = network.vni.get(), "network created");

@@ -48,6 +48,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(control.reattacher.problems());
     found.extend(service::view::all_warnings(control, state));
     found.extend(view::without_labels(state));
+    found.extend(state.userspace_stacks.values().flatten().cloned());
     found.extend(view::without_names(control, state));
     found
 }

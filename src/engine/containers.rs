@@ -1,6 +1,7 @@
 //! Attaches and detaches containers through the daemon's API, for the CNI and netavark plug-ins.
 
 use std::fs::File;
+use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 
 use ipnet::IpNet;
@@ -12,6 +13,37 @@ use crate::api::{self, Holder, Protocol, Sandbox};
 use crate::client::{Client, Unknown, encode, path};
 use crate::core::policy::Labels;
 use crate::host::config::destination;
+use crate::host::dns::RESOLVER_IP;
+use crate::host::interface::one_per_family;
+
+pub(super) const RESOLVER_OPTION: &str = "resolver";
+
+/// The address of vxmesh's DNS that an engine writes into a container's resolv.conf.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Resolver {
+    Loopback,
+    /// For gVisor, whose loopback interface is its own.
+    Gateway,
+}
+
+impl Resolver {
+    pub(super) fn parse(option: Option<&str>) -> Result<Resolver, String> {
+        match option {
+            None | Some("loopback") => Ok(Resolver::Loopback),
+            Some("gateway") => Ok(Resolver::Gateway),
+            Some(other) => Err(format!("{other:?} is no value of {RESOLVER_OPTION}: write gateway or loopback")),
+        }
+    }
+
+    pub(super) fn addresses(self, daemon: &Client, network: &str) -> anyhow::Result<Vec<IpAddr>> {
+        if self == Resolver::Loopback {
+            return Ok(vec![RESOLVER_IP.into()]);
+        }
+        // An endpoint on an internal network names no gateway, but DNS is there.
+        let network: api::Network = daemon.get(&path(&["networks", &encode(network)]))?;
+        Ok(one_per_family(network.ipam.config.iter().map(|pool| pool.gateway).collect()))
+    }
+}
 
 /// The endpoints of this host.
 pub(super) fn endpoints(daemon: &Client) -> anyhow::Result<Vec<api::Endpoint>> {

@@ -1,10 +1,11 @@
 //! Reads a container's interfaces, routes, sockets and counters from its kernel, for `vxmesh explain`. Use it on a
 //! thread in the container's namespace.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read;
 use std::net::IpAddr;
 
-use super::error::Error;
+use super::error::{Error, failed};
 use super::netlink::{KernelLink, Netlink};
 use super::probe::source_address;
 use super::{sock_diag, sockets};
@@ -15,6 +16,8 @@ use crate::wire::protocol::Protocol;
 
 /// The sockets that are reported. Those at other ports are only hints.
 const MAX_REPORTED_LISTENERS: usize = 64;
+/// Of /proc/net/packet: some 200 sockets. gVisor has one for each interface and channel.
+const MAX_PACKET_TABLE_SIZE: u64 = 1 << 14;
 
 /// Where a container's kernel sends packets to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,6 +91,28 @@ impl ContainerKernel {
         });
         Ok(ContainerState { misrouted: misrouted.into_map(), interface, listeners, udp: udp_counters() })
     }
+}
+
+/// The endpoint whose interface has lost its address and has a packet socket, as gVisor leaves it. Each endpoint comes
+/// with its ifindex, as for [`ContainerKernel::interface`].
+pub(crate) fn taken_by_userspace<'a>(
+    endpoints: &[(&'a EndpointRecord, Option<u32>)],
+) -> Result<Option<&'a EndpointRecord>, Error> {
+    let mut table = String::new();
+    let file = File::open("/proc/thread-self/net/packet");
+    let read = file.and_then(|file| file.take(MAX_PACKET_TABLE_SIZE).read_to_string(&mut table));
+    read.map_err(failed("cannot list packet sockets"))?;
+    let bound: Vec<u32> = table.lines().filter_map(|line| line.split_whitespace().nth(4)?.parse().ok()).collect();
+    if bound.is_empty() {
+        return Ok(None);
+    }
+    let kernel = ContainerKernel::open()?;
+    let is_taken = |(endpoint, index): &&(&EndpointRecord, Option<u32>)| {
+        let InterfaceState { name, lost, .. } = kernel.interface(endpoint, *index);
+        let link = kernel.links.iter().find(|link| Some(&link.name) == name.as_ref());
+        link.is_some_and(|link| bound.contains(&link.index)) && lost.first() == endpoint.addresses.first()
+    };
+    Ok(endpoints.iter().find(is_taken).map(|(endpoint, _)| *endpoint))
 }
 
 fn udp_counters() -> [Option<UdpCounters>; 2] {

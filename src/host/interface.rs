@@ -265,10 +265,9 @@ pub(crate) fn gso_max_size(mtu: u16) -> u32 {
     segments * u32::from(mtu).saturating_sub(60)
 }
 
-pub(crate) fn one_per_family(mut gateways: Vec<IpAddr>) -> Vec<IpAddr> {
-    // IPv4 comes first, so one gateway of each family remains.
-    gateways.dedup_by_key(|ip| ip.is_ipv6());
-    gateways
+/// The first gateway of each family, IPv4 before IPv6.
+pub(crate) fn one_per_family(gateways: Vec<IpAddr>) -> Vec<IpAddr> {
+    [false, true].into_iter().filter_map(|is_v6| gateways.iter().copied().find(|ip| ip.is_ipv6() == is_v6)).collect()
 }
 
 /// Enables threaded NAPI on `ifname`, in the calling thread's namespace.

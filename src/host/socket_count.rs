@@ -22,15 +22,15 @@ impl RawSocketWatch {
         Some(RawSocketWatch { file: open_proc_net(attachment, "sockstat")?, is_by_protocol: false })
     }
 
-    /// Whether there are at least so many. `attachment` is asked for once at most. Blocks.
-    pub(crate) fn has(&mut self, sockets: u64, attachment: impl FnOnce() -> Option<Attachment>) -> bool {
-        if !self.is_by_protocol
-            && self.sum(&["sockets:"]) >= sockets
-            && let Some(file) = attachment().and_then(|attachment| open_proc_net(&attachment, "protocols"))
-        {
+    /// Their number, or while it is below `exact_from`, perhaps that of all sockets. Blocks.
+    pub(crate) fn at_most(&mut self, exact_from: u64, attachment: impl FnOnce() -> Option<Attachment>) -> u64 {
+        if !self.is_by_protocol {
+            let all = self.sum(&["sockets:"]);
+            let open = || open_proc_net(&attachment()?, "protocols");
+            let Some(file) = (all >= exact_from).then(open).flatten() else { return all.min(exact_from - 1) };
             *self = RawSocketWatch { file, is_by_protocol: true };
         }
-        self.is_by_protocol && self.sum(&["PACKET", "RAW", "RAWv6"]) >= sockets
+        self.sum(&["PACKET", "RAW", "RAWv6"])
     }
 
     /// Both files have the number of sockets as a row's third word.

@@ -257,3 +257,16 @@ fn a_misspelt_list_of_networks_lets_no_pod_in_and_every_pod_out() {
     engine.ok("DEL", &old, slip);
     assert!(host.endpoints().is_empty());
 }
+
+#[test]
+fn a_configuration_can_name_the_gateway_as_the_resolver() {
+    need!(root());
+    let (host, pod) = (one_host(), Netns::new("pod"));
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let engine = Engine::new(&host);
+    for wrong in [json!({ "resolver": "10.1.0.1" }), json!({ "resolvr": "gateway" })] {
+        let (ok, refused) = engine.call("ADD", &pod, wrong);
+        assert!(!ok && refused["msg"].as_str().unwrap().contains("resolver"), "{refused}");
+    }
+    assert_eq!(engine.ok("ADD", &pod, json!({ "resolver": "gateway" }))["dns"]["nameservers"], json!(["10.1.0.1"]));
+}

@@ -38,6 +38,8 @@
 //! | [`api_bounds`] | many clients, unfinished bodies, long input |
 //! | [`machines`] | virtual machines, with QEMU as their monitor |
 //! | [`machines_old`] | virtual machines that leave long datagrams to their network card |
+//! | [`gvisor`] | containers with a network stack in userspace |
+//! | [`run`] | `vxmesh run` |
 //! | [`cni`] | the CNI plug-in of container engines |
 //! | [`netavark`] | the netavark plug-in, as Podman 5 runs it |
 //! | [`captured_member`] | an attacker has all keys of a member |
@@ -119,6 +121,7 @@ mod events;
 mod extensions;
 mod fleet;
 mod followed;
+mod gvisor;
 mod host_routes;
 mod hostile_container;
 mod hostile_member;

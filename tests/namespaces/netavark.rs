@@ -67,10 +67,12 @@ fn two_podmans_share_a_network() {
     let (_, green) = call(&hosts[0], &["create"], &other);
     assert_eq!((&green["options"]["encrypted"], &green["internal"]), (&json!(""), &json!(true)));
     (other["name"], other["ipv6_enabled"]) = (json!("both"), json!(true));
+    other["options"] = json!({ "resolver": "gateway" });
     let (ok, both) = call(&hosts[0], &["create"], &other);
     let subnets: Vec<&str> =
         both["subnets"].as_array().unwrap().iter().map(|s| s["subnet"].as_str().unwrap()).collect();
     assert!(ok && subnets.len() == 2 && subnets[1].starts_with("fd"), "{both}");
+    assert_eq!(both["options"]["resolver"], "gateway");
 
     let containers = [Netns::new("c"), Netns::new("c")];
     let request = |container: &Netns| {
@@ -91,6 +93,16 @@ fn two_podmans_share_a_network() {
         addresses.push(address.split('/').next().unwrap().parse().unwrap());
     }
     containers[0].ping(addresses[1]);
+    for (place, name) in [("network", "blue"), ("network_options", "green")] {
+        let (sandbox, gateway) = (Netns::new("c"), &[&first, &green][usize::from(name == "green")]["subnets"][0]);
+        let (mut asked, netns) = (request(&sandbox), sandbox.path().display().to_string());
+        asked["network"]["name"] = json!(name);
+        asked[place]["options"] = json!({ "resolver": "gatway" });
+        let (ok, refused) = call(&hosts[0], &["setup", &netns], &asked);
+        assert!(!ok && !sandbox.has_interface("eth0"), "{refused}");
+        asked[place]["options"] = json!({ "resolver": "gateway" });
+        assert_eq!(call(&hosts[0], &["setup", &netns], &asked).1["dns_server_ips"], json!([gateway["gateway"]]));
+    }
     for (host, container) in hosts.iter().zip(&containers) {
         for _ in 0..2 {
             assert!(call(host, &["teardown", "/gone"], &request(container)).0);

@@ -9,9 +9,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::state::{DaemonShared, locked};
+use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, EngineLabels, NamespaceId, Sandbox};
-use crate::core::tables::Id;
-use crate::host::dns::{DnsServer, SandboxDnsSpec};
+use crate::core::tables::{Id, NetworkRecord, check_name};
+use crate::host::dns::{DnsServer, GatewayResolvConfs, NetworkGateways, SandboxDnsSpec};
+use crate::host::error::Error;
+use crate::host::interface::one_per_family;
 use crate::host::netns;
 
 const SANDBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -34,17 +37,34 @@ pub(super) struct ContainerDns {
     shared: Arc<DaemonShared>,
     /// The sandboxes in which DNS setup has failed, with the reason.
     unserved: Mutex<BTreeMap<NamespaceId, String>>,
+    /// Held while they are written, so lock it before the state.
+    gateway_files: Mutex<GatewayResolvConfs>,
 }
 
 impl ContainerDns {
     pub(super) fn new(shared: Arc<DaemonShared>) -> ContainerDns {
-        ContainerDns { shared, unserved: Mutex::default() }
+        let gateway_files = Mutex::new(GatewayResolvConfs::new(&shared.options.socket));
+        ContainerDns { shared, unserved: Mutex::default(), gateway_files }
     }
 
-    /// As [`ContainerDns::serve`], and follows the host's resolvers.
-    pub(super) fn refresh(&self) {
+    /// As [`ContainerDns::serve`], and follows the host's resolvers and the networks.
+    pub(super) fn refresh(&self) -> Result<(), Error> {
         self.shared.dns.follow_host();
         self.serve();
+        self.write_gateway_files()
+    }
+
+    /// Keeps each network's resolv.conf. Blocks.
+    pub(super) fn write_gateway_files(&self) -> Result<(), Error> {
+        let mut files = locked(&self.gateway_files);
+        let gateways = |network: &NetworkRecord| one_per_family(network.pools.iter().map(|it| it.gateway).collect());
+        let networks: NetworkGateways = {
+            let tables = &self.shared.lock().host.tables;
+            // Another member has chosen the name, which becomes a path.
+            let named = tables.networks().filter(|network| check_name("a network", &network.name).is_ok());
+            named.map(|network| (network.name.clone(), gateways(network))).into_map()
+        };
+        files.follow(networks)
     }
 
     /// Sets up DNS in every sandbox that needs it, removes it from all others, and records failures. Blocks, in the

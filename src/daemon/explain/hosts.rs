@@ -112,6 +112,9 @@ impl Control {
         if matches!(place.sandbox, Sandbox::Tap(_)) {
             return Err(Error::conflict("it is a virtual machine"));
         }
+        if self.lock().has_userspace_stack(place) {
+            return Err(Error::conflict("it has a network stack of its own, such as gVisor's"));
+        }
         // Until an engine has made the sandbox, the interface is in the host's namespace.
         let found = netns::of(place)?.filter(|namespace| !place.engine || namespace.id() != self.own.id());
         found.ok_or_else(|| Error::conflict("its network namespace is not there"))

@@ -37,6 +37,9 @@ pub(super) async fn resolve(
 ) -> Result<Result<Vec<IpAddr>, UnresolvedTarget>, StepFailed> {
     let (container, name) = (&source.name, to.host.as_str());
     let has = |addresses: &[IpAddr]| format!("{name} is {}", listed(addresses.iter().map(IpAddr::to_string)));
+    if let Some(Some(problem)) = control.lock().userspace_stacks.get(&source.attachment.namespace) {
+        return Err(steps.fail("name", format!("{container} cannot reach its resolver"), problem.what.clone()));
+    }
     let inside = match look_up_in(control, source, name).await {
         Ok(ContainerLookup::HostsFile(addresses)) => {
             steps.ok("name", format!("{}, by /etc/hosts of {container}", has(&addresses)));

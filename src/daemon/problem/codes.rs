@@ -139,6 +139,9 @@ problems! {
             with --dns";
         query_queue_overflow() => "DNS queries to gateways are dropped, because the daemon does not keep up: let the \
             clients cache the answers";
+        resolver_unreachable[container](file) => "{container} finds no names, because it has a network stack of its \
+            own, such as gVisor's, and asks 127.0.0.11: mount {file} on its /etc/resolv.conf, or give Podman or CNI \
+            the option resolver=gateway";
         resolvers_silent() unless address_missing => "containers cannot resolve outside names, because no upstream \
             resolver answers: check this host's /etc/resolv.conf, or give the daemon --dns";
     }

@@ -119,7 +119,8 @@ impl SandboxVisitor {
 
     /// What each container on this host needs. A VM gets its routes by DHCP and router advertisements.
     fn needs(&self) -> BTreeMap<NamespaceId, SandboxNeeds> {
-        let host = &self.shared.lock().host;
+        let state = self.shared.lock();
+        let host = &state.host;
         let mut sandboxes: BTreeMap<NamespaceId, Vec<(&EndpointRecord, &Attachment)>> = BTreeMap::new();
         for (id, attachment) in &host.attachments {
             if let Some(endpoint) = host.tables.get_endpoint(id)
@@ -132,6 +133,10 @@ impl SandboxVisitor {
         let mut of_services = BTreeMap::new();
         let of_sandbox = |(id, all): (NamespaceId, Vec<(&EndpointRecord, &Attachment)>)| {
             let endpoints = all.iter().map(|(endpoint, attachment)| {
+                // The kernel refuses routes by an interface without addresses, and would not use them.
+                if state.has_userspace_stack(attachment) {
+                    return (endpoint.id, Vec::new(), Vec::new());
+                }
                 let ports = reply_routes::wanted(host, endpoint, &mut of_services);
                 (endpoint.id, subnet_routes::wanted(host, endpoint, attachment), ports)
             });

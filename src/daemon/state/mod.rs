@@ -43,7 +43,7 @@ use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
 use crate::core::compact::CollectBTree;
 use crate::core::limits::bandwidth::BitRate;
-use crate::core::node::{Attachment, NodeState};
+use crate::core::node::{Attachment, NamespaceId, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
 use crate::dataplane::{Dataplane, NoWaiting};
@@ -115,6 +115,8 @@ pub(super) struct DaemonState {
     pub(super) cut_off: Vec<CutOffContainer>,
     /// Endpoints whose interfaces are still to be opened, and why the last attempt has failed.
     pub(super) unopened: BTreeMap<Id, Option<String>>,
+    /// Containers whose packets pass a stack in userspace, such as gVisor's, each with its problem if it has one.
+    pub(super) userspace_stacks: BTreeMap<NamespaceId, Option<ActiveProblem>>,
     /// Endpoints that were released because their sandbox was gone.
     pub(super) released: u64,
     /// `allow-egress`, as of the last SIGHUP.
@@ -131,6 +133,11 @@ pub(super) struct DaemonState {
 }
 
 impl DaemonState {
+    /// Whether the container's addresses, routes and sockets are out of the kernel's sight.
+    pub(super) fn has_userspace_stack(&self, place: &Attachment) -> bool {
+        self.userspace_stacks.contains_key(&place.namespace)
+    }
+
     /// Replaces this host's identity and machine.
     pub(super) fn replace_cluster(&mut self, (cluster, machine): (ClusterRuntime, ClusterState)) {
         let before = std::mem::replace(&mut self.cluster, cluster);
@@ -225,6 +232,7 @@ impl DaemonShared {
             problems: ProblemRegistry::default(),
             served: BTreeSet::new(),
             unopened: BTreeMap::new(),
+            userspace_stacks: BTreeMap::new(),
             released: 0,
             allow_egress: options.allow_egress.clone(),
             allow_privileged_ports: options.allow_privileged_ports.clone(),

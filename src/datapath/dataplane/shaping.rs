@@ -24,6 +24,8 @@ pub struct PortLimits {
     pub rate: Bandwidth,
     /// The container's frames stay in its TAP, and it receives none.
     pub paused: bool,
+    /// The TAP gets no frames above 64 KiB, which is also so under each other limit.
+    pub no_big_tcp: bool,
 }
 
 /// As the container sees it.

@@ -10,6 +10,7 @@ use super::{CNI_PLUGIN_NAME, keys, loopback};
 use crate::api;
 use crate::client::{Client, path};
 use crate::core::compact::CollectBTree;
+use crate::engine::containers::RESOLVER_OPTION;
 use crate::engine::steps::{InstallSteps, has_mark, is_own_link, link, remove, write};
 
 /// CNI binary directories. The first is the specification's.
@@ -54,6 +55,7 @@ pub(in crate::engine) fn provide(
         }
     }
     let text = conflist(network, allowed(network, allow, known.as_deref()), daemon.socket());
+    let text = with_resolver_of(text, known.as_deref());
     for directory in CNI_CONF_DIRS {
         write(&Path::new(directory).join(file_of(network)), &text, CNI_PLUGIN_NAME, steps)?;
     }
@@ -158,6 +160,14 @@ fn conflist(network: &str, allowed: Option<Value>, socket: &Path) -> String {
     format!("{list:#}\n")
 }
 
+/// Keeps the `resolver` that the user has written into the file before.
+fn with_resolver_of(text: String, before: Option<&str>) -> String {
+    let [mut list, before] = [&text, before.unwrap_or_default()].map(|it| it.parse::<Value>().unwrap_or_default());
+    let Some(resolver) = before["plugins"][0].get(RESOLVER_OPTION) else { return text };
+    list["plugins"][0][RESOLVER_OPTION] = resolver.clone();
+    format!("{list:#}\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -195,6 +205,14 @@ mod tests {
         assert!(why.contains("\"allowed_networks\": write \"allowedNetworks\""), "{why}");
         let outside = json!({ "allowedNetworks": ["web"], "plugins": [{ "type": CNI_PLUGIN_NAME }] });
         assert!(check_edited(&outside.to_string()).unwrap_err().contains("beside \"type\""));
+    }
+
+    #[test]
+    fn the_resolver_of_an_edited_file_stays() {
+        let text = conflist("web", None, Path::new(api::DEFAULT_SOCKET));
+        assert_eq!(with_resolver_of(text.clone(), Some(&text)), text);
+        let edited = json!({ "plugins": [{ "resolver": "gateway" }] }).to_string();
+        assert!(with_resolver_of(text, Some(&edited)).contains(r#""resolver": "gateway""#));
     }
 
     #[test]

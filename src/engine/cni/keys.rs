@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::engine::containers::RESOLVER_OPTION;
 use crate::engine::settings::SettingSource;
 use crate::engine::typos;
 
 pub(super) const ALLOWED_NETWORKS: &str = "allowedNetworks";
-const CNI_CONFIG_KEYS: [&str; 3] = [ALLOWED_NETWORKS, "network", "socket"];
+const CNI_CONFIG_KEYS: [&str; 4] = [ALLOWED_NETWORKS, "network", "socket", RESOLVER_OPTION];
 /// Pod annotations, without the prefix `vxmesh/`.
 const POD_ANNOTATIONS: [&str; 5] = ["network", "service", "aliases", "allow-address", "labels"];
 

@@ -94,8 +94,10 @@ impl CniPlugin {
     fn add(&self, call: &CniEnv) -> Result<Value, CniError> {
         let request = self.config.attach(call)?;
         let (settings, labels) = (self.config.settings(call)?, self.config.labels()?);
+        let resolvers =
+            self.config.resolver()?.addresses(&self.client, &request.network).map_err(|e| self.failed(&e))?;
         let endpoint = containers::attach(&self.client, request, settings, labels).map_err(|e| self.failed(&e))?;
-        Ok(result::added(&self.config, &endpoint, call))
+        Ok(result::added(&self.config, &endpoint, call, &resolvers))
     }
 
     /// DEL is idempotent, because engines repeat it.

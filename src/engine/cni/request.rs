@@ -16,7 +16,7 @@ use crate::api::{self, Origin, Published, Sandbox};
 use crate::core::compact::CollectBTree;
 use crate::core::limits::bandwidth::{Bandwidth, BitRate};
 use crate::core::policy::Labels;
-use crate::engine::containers::{self, nullable};
+use crate::engine::containers::{self, Resolver, nullable};
 use crate::engine::settings::{self, EngineSettings, SettingSource};
 use crate::wire::mac::Mac;
 
@@ -129,6 +129,7 @@ pub(super) struct CniConfig {
     /// The networks that a pod's annotation may name; any if `None`, as in files of version 0.1.
     allowed_networks: Option<Vec<String>>,
     socket: Option<PathBuf>,
+    resolver: Option<String>,
     #[serde(default, rename = "runtimeConfig", deserialize_with = "nullable")]
     runtime: CniRuntimeConfig,
     prev_result: Option<CniPrevResult>,
@@ -208,6 +209,10 @@ impl CniConfig {
             ));
         };
         Ok(CniConfig { network, ..config })
+    }
+
+    pub(super) fn resolver(&self) -> Result<Resolver, CniError> {
+        Resolver::parse(self.resolver.as_deref()).map_err(|why| CniError::new(error::CNI_ERR_INVALID_CONFIG, why))
     }
 
     /// The daemon's socket.

@@ -1,5 +1,7 @@
 //! CNI results, in the format of the configuration's `cniVersion`.
 
+use std::net::IpAddr;
+
 use serde_json::{Value, json};
 
 use super::request::{CNI_VERSIONS, CniConfig, CniEnv};
@@ -10,7 +12,7 @@ pub(super) fn versions(asked: &str) -> Value {
 }
 
 /// The result of ADD.
-pub(super) fn added(config: &CniConfig, endpoint: &api::Endpoint, call: &CniEnv) -> Value {
+pub(super) fn added(config: &CniConfig, endpoint: &api::Endpoint, call: &CniEnv, resolvers: &[IpAddr]) -> Value {
     let version = &config.version;
     let gateway = |ipv4: bool| endpoint.gateways.iter().find(|ip| ip.is_ipv4() == ipv4);
     let ip = |address: &ipnet::IpNet| {
@@ -35,15 +37,15 @@ pub(super) fn added(config: &CniConfig, endpoint: &api::Endpoint, call: &CniEnv)
         "interfaces": [{ "name": call.ifname, "mac": endpoint.mac, "sandbox": call.netns }],
         "ips": endpoint.addresses.iter().map(ip).collect::<Vec<_>>(),
         "routes": routes.collect::<Vec<_>>(),
-        "dns": dns(config),
+        "dns": dns(config, resolvers),
     })
 }
 
 /// DNS servers from the engine's `runtimeConfig` take precedence over vxmesh's.
-pub(super) fn dns(config: &CniConfig) -> Value {
+pub(super) fn dns(config: &CniConfig, resolvers: &[IpAddr]) -> Value {
     let mut servers = config.dns("servers");
     if servers.is_empty() {
-        servers.push("127.0.0.11".to_owned());
+        servers.extend(resolvers.iter().map(IpAddr::to_string));
     }
     let mut dns = json!({ "nameservers": servers });
     for (key, given) in [("search", config.dns("searches")), ("options", config.dns("options"))] {

@@ -96,7 +96,7 @@ fn containerd_is_understood() {
 fn the_engines_choice_of_a_resolver_is_passed_on() {
     let dns = |runtime: Value| {
         let config = json!({ "cniVersion": "1.1.0", "network": "a", "runtimeConfig": runtime });
-        result::dns(&CniConfig::parse(&config.to_string()).unwrap())
+        result::dns(&CniConfig::parse(&config.to_string()).unwrap(), &[[127, 0, 0, 11].into()])
     };
     assert_eq!(dns(json!({ "dns": null })), json!({ "nameservers": ["127.0.0.11"] }));
     let given = json!({ "dns": { "Servers": ["10.96.0.10"], "Searches": ["a.b"], "Options": null } });

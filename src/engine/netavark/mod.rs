@@ -81,8 +81,9 @@ fn parse<T: serde::de::DeserializeOwned>(text: &str) -> anyhow::Result<T> {
 }
 
 fn setup(daemon: &Client, netns: &str, call: &NetavarkExec) -> anyhow::Result<Value> {
-    let endpoint =
-        containers::attach(daemon, call.attach(netns)?, call.settings()?, Default::default()).context("vxmesh")?;
+    let request = call.attach(netns)?;
+    let resolvers = call.resolver()?.addresses(daemon, &request.network).context("vxmesh")?;
+    let endpoint = containers::attach(daemon, request, call.settings()?, Default::default()).context("vxmesh")?;
     let subnet = |ip: &ipnet::IpNet| {
         let same = |gateway: &&std::net::IpAddr| gateway.is_ipv4() == ip.addr().is_ipv4();
         json!({ "ipnet": ip, "gateway": endpoint.gateways.iter().find(same) })
@@ -91,7 +92,7 @@ fn setup(daemon: &Client, netns: &str, call: &NetavarkExec) -> anyhow::Result<Va
     let interface = json!({ "mac_address": endpoint.mac, "subnets": subnets });
     Ok(json!({
         "dns_search_domains": [],
-        "dns_server_ips": ["127.0.0.11"],
+        "dns_server_ips": resolvers,
         "interfaces": { call.ifname(): interface },
     }))
 }

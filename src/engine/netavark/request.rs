@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::api::{self, Published, Sandbox};
-use crate::engine::containers::{self, protocol};
+use crate::engine::containers::{self, RESOLVER_OPTION, Resolver, protocol};
 use crate::engine::settings::{self, EngineSettings, SettingSource};
 use crate::engine::typos;
 use crate::wire::mac::Mac;
@@ -47,6 +47,8 @@ impl NetavarkNetwork {
     pub(super) fn request(&self) -> anyhow::Result<api::NetworkCreate> {
         let mut options = self.options.clone().unwrap_or_default();
         settings::take_network_rules(&mut options).map_err(anyhow::Error::msg)?;
+        // Podman keeps it, and passes it on for each container.
+        Resolver::parse(options.remove(RESOLVER_OPTION).as_deref()).map_err(anyhow::Error::msg)?;
         let vni = options.remove("vni").map(|text| {
             let vni = text.parse().ok().and_then(Vni::new);
             vni.with_context(|| format!("{text:?} is no VNI: choose a number up to {}", Vni::MAX))
@@ -119,13 +121,14 @@ pub(super) struct NetavarkExec {
     container_id: String,
     container_name: String,
     port_mappings: Option<Vec<NetavarkPortMapping>>,
-    network: NetavarkNetworkName,
+    network: NetavarkExecNetwork,
     network_options: NetavarkNetworkOptions,
 }
 
 #[derive(Debug, Deserialize)]
-struct NetavarkNetworkName {
+struct NetavarkExecNetwork {
     name: String,
+    options: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -166,6 +169,13 @@ impl NetavarkExec {
         EngineSettings::read(SettingSource::Option, options).map_err(anyhow::Error::msg)
     }
 
+    /// The container's option, or else its network's.
+    pub(super) fn resolver(&self) -> anyhow::Result<Resolver> {
+        let mut options = self.network_options.options.iter().chain(&self.network.options);
+        let option = options.find_map(|options| options.get(RESOLVER_OPTION));
+        Resolver::parse(option.map(String::as_str)).map_err(anyhow::Error::msg)
+    }
+
     /// The request to the daemon.
     pub(super) fn attach(&self, netns: &str) -> anyhow::Result<api::Attach> {
         let options = &self.network_options;
@@ -173,7 +183,8 @@ impl NetavarkExec {
         let ports = ports.collect::<anyhow::Result<Vec<_>>>()?;
         let keys =
             options.options.iter().flat_map(BTreeMap::keys).filter(|key| SettingSource::Option.setting(key).is_none());
-        typos::check("option", keys, &[ALLOW_ADDRESS_OPTION, SERVICE_OPTION]).map_err(anyhow::Error::msg)?;
+        typos::check("option", keys, &[ALLOW_ADDRESS_OPTION, SERVICE_OPTION, RESOLVER_OPTION])
+            .map_err(anyhow::Error::msg)?;
         let option = |key: &str| options.options.as_ref()?.get(key);
         let allowed = option(ALLOW_ADDRESS_OPTION).map_or(Ok(Vec::new()), |text| containers::allowed(text));
         Ok(api::Attach {

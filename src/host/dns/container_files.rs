@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, openat, readlinkat, statat};
 
-use super::{etc_netns, nofollow};
+use super::{etc_netns, nofollow, oci_bundle};
 use crate::core::compact::OrderBy;
 use crate::core::node::{Attachment, Sandbox};
 use crate::host::netns;
@@ -55,18 +55,19 @@ fn of_processes(place: &Attachment) -> Option<ResolverFiles> {
         roots.order_by_key(|root| !root.starts_with(format!("/proc/{pid}")));
     }
     roots.iter().take(MAX_PROCESSES_TRIED).find_map(|root| {
-        let resolv_conf = read_in_root(root, "etc/resolv.conf").ok()?;
+        let of_bundle = || oci_bundle::nameservers(root.parent()?, |root, path| read_in_root(root, path).ok());
+        let resolv_conf = read_in_root(root, "etc/resolv.conf").ok().or_else(of_bundle)?;
         Some(ResolverFiles { resolv_conf, hosts: read_in_root(root, "etc/hosts").unwrap_or_default() })
     })
 }
 
 /// Reads a regular file as a process with this root would: no symbolic link leads out of it. openat2(2) does the same,
 /// but needs Linux 5.6, and systemd's RestrictSUIDSGID forbids it.
-fn read_in_root(root: &Path, path: &str) -> io::Result<String> {
+fn read_in_root(root: &Path, path: impl AsRef<Path>) -> io::Result<String> {
     let directory = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(CWD, root, directory, Mode::empty())?;
     let mut below: Vec<OwnedFd> = Vec::new();
-    let mut rest: Vec<OsString> = Path::new(path).iter().rev().map(ToOwned::to_owned).collect();
+    let mut rest: Vec<OsString> = path.as_ref().iter().rev().map(ToOwned::to_owned).collect();
     for _ in 0..MAX_PATH_STEPS {
         let name = rest.pop().ok_or(ErrorKind::IsADirectory)?;
         if name == "/" || name == ".." {
@@ -112,7 +113,7 @@ mod tests {
         fs::write(dir.path().join("secret"), "outside").unwrap();
         let read = |name: &str, target: &Path| {
             symlink(target, root.join("etc").join(name)).unwrap();
-            read_in_root(&root, &format!("etc/{name}")).ok()
+            read_in_root(&root, format!("etc/{name}")).ok()
         };
         assert_eq!(read("a", Path::new("../run/stub")).as_deref(), Some("inside"));
         assert_eq!(read("b", Path::new("/run/stub")).as_deref(), Some("inside"));

@@ -18,6 +18,8 @@
 //! | `gates` | each client's rules about names; tells the data plane what an answer opens |
 //! | `lookup` | resolves a name as a container would |
 //! | `stub`, `container_files` | resolves a name inside a container, by its own resolv.conf; finds that file |
+//! | `oci_bundle` | finds that of a gVisor container |
+//! | `gateway_files` | a resolv.conf for each network, with its gateway |
 //! | `upstream` | one exchange with a resolver |
 //! | `framing` | the length prefix of DNS over TCP |
 //! | `resolv` | resolv.conf: the host's, read; a sandbox's, written and restored |
@@ -34,10 +36,12 @@ mod engine_resolver;
 mod etc_netns;
 mod framing;
 mod gates;
+mod gateway_files;
 mod iptables;
 mod lookup;
 mod nftables;
 mod nofollow;
+mod oci_bundle;
 mod query_log;
 mod resolv;
 mod service;
@@ -60,6 +64,7 @@ pub(crate) use client::DnsClient;
 pub(crate) use container_files::ResolverFiles;
 use engine_port::EngineRedirect;
 use engine_resolver::EngineDnsSockets;
+pub(crate) use gateway_files::{GatewayResolvConfs, NetworkGateways};
 pub(crate) use lookup::{DnsLookupError, look_up};
 pub(crate) use query_log::{ClientAnswers, LoggedAnswer};
 use resolv::ResolvConfRecord;

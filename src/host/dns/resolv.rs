@@ -72,7 +72,7 @@ pub(crate) fn sandbox_resolv_conf() -> String {
 }
 
 /// The host's file, or nothing.
-fn hosts_text() -> String {
+pub(super) fn hosts_text() -> String {
     File::open(HOST_RESOLV_CONF).and_then(nofollow::text).unwrap_or_default()
 }
 
@@ -194,7 +194,11 @@ impl ResolvConfRecord {
     }
 }
 
-/// Makes the new text for a sandbox that has used `seen` so far: our address, the same search
+fn text(seen: &str) -> String {
+    format!("{RESOLV_CONF_HEADER}\n{}", text_with(&[RESOLVER_IP.into()], seen))
+}
+
+/// Makes the new text for a sandbox that has used `seen` so far: these servers, the same search
 /// domains, and options by which a container's name means the same in every C library.
 ///
 /// | library | reads | a name without a dot is looked up |
@@ -205,7 +209,7 @@ impl ResolvConfRecord {
 /// The cluster's search domain comes first. musl never uses the search domains for a name with `ndots` dots or more, so
 /// the first `ndots` is the user's, if that is higher than 1. The other libraries try them for every name that is not
 /// found as it is.
-fn text(seen: &str) -> String {
+pub(super) fn text_with(servers: &[IpAddr], seen: &str) -> String {
     // The last line with search domains counts, as in the C library.
     let last = seen.lines().rev().find_map(|line| words(line, "search").or(words(line, "domain")));
     let mut domains: Vec<&str> = last.into_iter().flatten().collect();
@@ -221,7 +225,11 @@ fn text(seen: &str) -> String {
         options.insert(0, &for_musl);
     }
     options.extend(others);
-    format!("{RESOLV_CONF_HEADER}\nnameserver {RESOLVER_IP}\n{search}options {}\n", options.join(" "))
+    format!("{}{search}options {}\n", nameserver_lines(servers), options.join(" "))
+}
+
+pub(super) fn nameserver_lines(servers: &[IpAddr]) -> String {
+    servers.iter().map(|server| format!("nameserver {server}\n")).collect()
 }
 
 #[cfg(test)]

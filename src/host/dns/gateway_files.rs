@@ -1,0 +1,81 @@
+//! A resolv.conf for each network, which names its gateway. Users mount it into containers that cannot reach
+//! 127.0.0.11, such as gVisor's, whose loopback interface is their own.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use nix::unistd::geteuid;
+
+use super::resolv;
+use crate::api::DEFAULT_SOCKET;
+use crate::host::error::{Error, failed};
+
+/// The gateways, by the network's name.
+pub(crate) type NetworkGateways = BTreeMap<String, Vec<IpAddr>>;
+
+#[derive(Debug)]
+pub(crate) struct GatewayResolvConfs {
+    directory: PathBuf,
+    /// What the files were last made from, with the host's resolv.conf.
+    written: Option<(NetworkGateways, String)>,
+}
+
+impl GatewayResolvConfs {
+    pub(crate) fn new(socket: &Path) -> GatewayResolvConfs {
+        GatewayResolvConfs { directory: GatewayResolvConfs::directory(socket), written: None }
+    }
+
+    /// /run/vxmesh/resolv. Daemons whose sockets share a directory each have their own.
+    pub(crate) fn directory(socket: &Path) -> PathBuf {
+        match socket.file_name() == Path::new(DEFAULT_SOCKET).file_name() {
+            true => socket.with_file_name("resolv"),
+            false => socket.with_extension("resolv"),
+        }
+    }
+
+    /// Leaves the files of these networks, and no others. Blocks.
+    pub(crate) fn follow(&mut self, networks: NetworkGateways) -> Result<(), Error> {
+        let wanted = (networks, resolv::hosts_text());
+        if self.written.as_ref() != Some(&wanted) {
+            self.written = None;
+            let unwritten = failed(format!("cannot write the networks' resolv.conf to {}", self.directory.display()));
+            self.write(&wanted.0, &wanted.1).map_err(unwritten)?;
+            self.written = Some(wanted);
+        }
+        Ok(())
+    }
+
+    fn write(&self, networks: &NetworkGateways, of_host: &str) -> io::Result<()> {
+        match fs::create_dir(&self.directory) {
+            Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
+            _ => {}
+        }
+        // The socket may lie in /tmp, where anybody can prepare links.
+        if !fs::symlink_metadata(&self.directory).is_ok_and(|it| it.is_dir() && it.uid() == geteuid().as_raw()) {
+            return Err(io::Error::other("it is no directory of the daemon's user"));
+        }
+        fs::set_permissions(&self.directory, Permissions::from_mode(0o755))?;
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            // `docker run --volume` makes a directory where it misses a file.
+            if entry.file_type()?.is_dir() {
+                fs::remove_dir(entry.path())?;
+            } else if entry.file_name().to_str().is_none_or(|name| !networks.contains_key(name)) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        for (name, gateways) in networks {
+            let (path, text) = (self.directory.join(name), resolv::text_with(gateways, of_host));
+            if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
+                // In place, since a bind mount keeps the inode.
+                fs::write(&path, text)?;
+                fs::set_permissions(&path, Permissions::from_mode(0o644))?;
+            }
+        }
+        Ok(())
+    }
+}
