@@ -341,6 +341,16 @@ fn a_command_joins_a_network_of_the_hosts_daemon() {
 mod long {
     use super::*;
 
+    /// Ends all processes of a namespace.
+    struct Servers<'a>(&'a Netns, Child);
+
+    impl Drop for Servers<'_> {
+        fn drop(&mut self) {
+            self.0.processes().into_iter().for_each(|pid| _ = kill(pid, Signal::SIGKILL));
+            _ = self.1.wait();
+        }
+    }
+
     #[test]
     #[ignore = "tests/long runs it"]
     fn twenty_run_at_once() {
@@ -356,6 +366,9 @@ mod long {
         let lab = Lab::new();
         let home = lab.path("home");
         fs::write(lab.path("etc/passwd"), format!("user:x:{USER}:{USER}::{}:/bin/sh\n", home.display())).unwrap();
+        // git looks up the host's own name.
+        let own_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        fs::write(lab.path("etc/hosts"), format!("127.0.0.1 localhost {own_name}")).unwrap();
         std::os::unix::fs::chown(&home, Some(USER), Some(USER)).unwrap();
         fs::set_permissions(&home, Permissions::from_mode(0o755)).unwrap();
         for name in ["pypi.org", "files.pythonhosted.org", "registry.npmjs.org", "github.com"] {
@@ -363,7 +376,7 @@ mod long {
         }
         lab.outside.run("sysctl -w net.ipv4.ip_unprivileged_port_start=0");
         let mut servers = lab.program(USER, &["bash", "-c", include_str!("run_registries.sh")]);
-        let mut servers = lab.outside.enter(|| servers.spawn().unwrap());
+        let _servers = Servers(&lab.outside, lab.outside.enter(|| servers.spawn().unwrap()));
         wait_until("the servers listen", || {
             [":22 ", ":443 "].iter().all(|it| lab.outside.run("ss -Htln").contains(it))
         });
@@ -396,7 +409,5 @@ mod long {
         let wrong = "curl -s --cacert ca.pem --connect-to ::pypi.org: https://github.com/demo";
         let refused = lab.run(USER, "--allow @pypi", wrong);
         assert!(refused.out.is_empty() && refused.err.contains("refused: github.com"), "{refused:?}");
-        lab.outside.processes().into_iter().for_each(|pid| _ = kill(pid, Signal::SIGKILL));
-        servers.wait().unwrap();
     }
 }
