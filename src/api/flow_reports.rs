@@ -276,6 +276,9 @@ pub(crate) struct Calls {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Call {
     pub(crate) target: CallTarget,
+    /// Whether an address is one of the container's own host. Version 0.3 does not say.
+    #[serde(default)]
+    pub(crate) is_own_host: bool,
     /// As the key of [`Flow::l4`]. `None` for a name that a rule has refused to resolve.
     pub(crate) protocol: Option<String>,
     pub(crate) port: Option<u16>,
@@ -289,6 +292,6 @@ pub(crate) enum CallTarget {
     Service(String),
     Container(String),
     Address(IpAddr),
-    /// A name with an address that is not public. It takes a rule for each.
+    /// A name with an address that is not public.
     PrivateDomain(String, IpAddr),
 }

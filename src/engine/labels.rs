@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::settings::SettingSource;
 use crate::core::compact::OrderBy;
-use crate::core::policy::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS};
+use crate::core::policy::{Labels, MAX_ENDPOINT_LABEL_BYTES, MAX_ENDPOINT_LABELS, Peer, Target, parse_targets};
 
 /// The labels of engines that say what a container belongs to.
 const WORKLOAD_LABELS: [&str; 3] =
@@ -49,13 +49,19 @@ pub(super) fn of_endpoint(container: &BTreeMap<String, String>) -> (Labels, Vec<
     (labels, left_out)
 }
 
-/// The first label that allows something and that the container has from its image. Beside a network's rules, an image
-/// must not widen them.
+/// The labels that allow something and that the container has from its image. Beside a network's rules, an image must
+/// not widen them.
 pub(super) fn allowed_by_image<'a>(
     container: &'a BTreeMap<String, String>,
     image: &'a BTreeMap<String, String>,
 ) -> impl Iterator<Item = &'a String> {
     container.keys().filter(|key| is_allow(key) && container.get(*key) == image.get(*key))
+}
+
+/// Whether an `allow` label opens the container's host, which an image must not do on any network.
+pub(super) fn opens_host(value: &str) -> bool {
+    let is_host = |target: &Target| target.peer == Peer::Host || target.may_mean_host();
+    parse_targets(value).is_ok_and(|targets| targets.iter().any(is_host))
 }
 
 pub(super) fn is_allow(key: &str) -> bool {

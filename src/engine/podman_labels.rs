@@ -94,7 +94,11 @@ pub(super) fn add(daemon: &Client, request: &mut api::AttachWithPolicy) -> anyho
     {
         bail!("the container has the label {SERVICE_LABEL} from its image, which cannot join a service: take it out");
     }
-    if let Some(key) = podman.allowed_by_image(&container)?
+    let of_image = podman.allowed_by_image(&container)?;
+    if let Some(key) = of_image.iter().find(|key| labels::opens_host(&container.labels[*key])) {
+        bail!("the container has the label {key} from its image, which cannot open a port of the host: take it out");
+    }
+    if let Some(key) = of_image.first()
         && !network_rules(daemon, network)?.is_empty()
     {
         bail!(
@@ -144,11 +148,11 @@ impl CallingPodman {
     }
 
     /// See [`labels::allowed_by_image`].
-    fn allowed_by_image(&self, container: &PodmanContainer) -> anyhow::Result<Option<String>> {
+    fn allowed_by_image(&self, container: &PodmanContainer) -> anyhow::Result<Vec<String>> {
         if !container.labels.keys().any(|key| labels::is_allow(key)) {
-            return Ok(None);
+            return Ok(Vec::new());
         }
-        Ok(labels::allowed_by_image(&container.labels, &self.image_labels(container)?).next().cloned())
+        Ok(labels::allowed_by_image(&container.labels, &self.image_labels(container)?).cloned().collect())
     }
 
     fn image_labels(&self, container: &PodmanContainer) -> anyhow::Result<BTreeMap<String, String>> {

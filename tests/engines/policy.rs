@@ -48,6 +48,13 @@ fn plain_docker(number: u8) {
     // Only the container itself has a label on this network.
     host.run(&format!("{create} fresh"));
     assert_eq!(host.run(&format!("docker run --rm --network fresh -l vxmesh.allow=192.0.2.9:81 {CALLS}")), "81");
+    // A user's label opens a port of the host, and an image's does not.
+    host.run(
+        "busybox httpd -p 0.0.0.0:81 -h /run/image/www; docker commit --change 'LABEL vxmesh.allow=host:81' stray nosy",
+    );
+    let call = format!("sh -c 'get {} 81 >/dev/null 2>&1 && echo open || echo closed'", host.address());
+    assert_eq!(host.run(&format!("docker run --rm --network open -l vxmesh.allow=host:81 busybox {call}")), "open");
+    assert_eq!(host.run(&format!("docker run --rm --network open nosy {call}")), "closed");
 
     eventually(&host, "vxmesh status | tr -s '\\n ' ' ' | grep 'container typo has no network.*vxmesh.alow'");
     assert!(!host.try_run("docker exec typo ping -c 1 -w 1 192.0.2.9").status.success());
@@ -73,6 +80,8 @@ fn podmans_labels(host: &Host, network: &str) {
     let run = "podman run --cgroup-parent /$CGROUP";
     assert_eq!(host.run(&format!("{run} --rm --network {network} {CALLS}")), "81");
     assert_eq!(host.run(&format!("{run} --rm --network web --label vxmesh.allow=192.0.2.9:81 {CALLS}")), "81");
+    host.run("tar -c -C /run/image . | podman import --quiet --change 'LABEL vxmesh.allow=host:22' - nosy");
+    host.refuses(&format!("{run} --rm --network web nosy true"), "cannot open a port of the host");
     host.refuses(&format!("{run} --rm --network web -l vxmesh.alow=a.org busybox true"), "vxmesh.alow");
     host.run(&format!("{run} -d --name db --network web -l vxmesh.rate-in=1mbit -l team=video busybox web"));
     let db = inspect(host, "db");

@@ -72,11 +72,11 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
     expect(&a, "policy check service:shop db:5432", 0, "is allowed");
 
     // A mistake changes nothing.
-    expect(&a, "policy deny web 198.51.100.9 evil.org", 1, "cannot be denied by name");
+    expect(&a, "policy deny web 198.51.100.9 evil.org@10.0.0.0/8", 1, "can only be allowed");
     expect(&a, "policy allow web a.org db:99999", 2, "1 to 65535");
     expect(&a, "policy allow wbe a.org", 1, "there is no container, service or network \"wbe\"");
     expect(&a, "policy rm web db:5432 a.org", 1, "no rule of its own for a.org");
-    expect(&a, "network create blue --deny evil.org", 1, "cannot be denied by name");
+    expect(&a, "network create blue --deny-ingress evil.org", 1, "does not come with one");
     assert_eq!((listed(&a, "web"), a.networks().len()), (shown, 1));
 
     let id = a.ok("policy ls team=video -q");

@@ -13,6 +13,7 @@
 //! | [`new_types`] | the library's new types can grow |
 //! | [`states`] | today's daemons start on recorded states |
 //! | [`mixed`] | hosts of all versions in one cluster |
+//! | [`rules`] | rules that a release cannot read |
 //! | [`nat`] | hosts behind NAT beside a host of the release |
 //! | [`verbs`] | each version's command line at the other's daemon |
 //! | [`upgrade`] | one host after the other is upgraded, under connections |
@@ -35,6 +36,7 @@ mod mixed;
 mod nat;
 mod new_types;
 mod plugins;
+mod rules;
 mod states;
 mod tables;
 mod upgrade;

@@ -15,7 +15,7 @@ use support::problems::wait_named;
 use support::wait_until;
 
 /// Replaces the program, as a package does.
-fn change(host: &mut Host, program: &Path) {
+pub(crate) fn change(host: &mut Host, program: &Path) {
     assert!(host.terminate().success(), "{}", host.log());
     host.program = program.to_owned();
     host.restart();

@@ -131,7 +131,7 @@ fn a_mistake_is_named_with_its_line() {
         ("[[rules]]\nsubject = 'a=b'\nallow = []", "to close everything"),
         ("[[rules]]\nsubject = 'a=b'\nallow = []\ndeny = 'private'", "nothing in allow: to close everything"),
         ("[[rules]]\nsubject = 'a=b'\nallow = [':5432']", "empty variable"),
-        ("[[rules]]\nsubject = 'a=b'\ndeny = 'pypi.org'", "cannot be denied by name"),
+        ("[[rules]]\nsubject = 'a=b'\ndeny = 'a.org@10.0.0.0/8'", "can only be allowed"),
         ("[[rules]]\nsubject = 'a=b'\nallow = 'db:0'", "\"db:0\" is no target"),
         ("[[services]]", "write a line [services.NAME]"),
     ] {

@@ -18,9 +18,11 @@ Subjects:
   team=video            all containers with this label
 
 Targets:
-  pypi.org              a domain; '*.github.com' is all below github.com. Only in `allow`
+  pypi.org              a domain; '*.github.com' is all below github.com
+  git.corp@10.0.5.0/24  a domain at its addresses in this subnet, which may be private
   @pypi                 the domains of a registry; see `vxmesh policy presets`
   203.0.113.0/24        an address or a subnet; [2001:db8::1]:443 with a port
+  host:11434            a port of the container's own host; host:self is all of them
   db                    the containers and services with this name or alias
   team=video            the containers with this label
   network:back          all containers of a network
@@ -55,10 +57,13 @@ Examples:
   vxmesh policy allow --dry-run team=video cdn.example.org"))]
     Allow(PolicyAddArgs),
     /// Refuse connections, whatever other rules allow
+    ///
+    /// On the ports of a denied domain, every server outside needs another name, or an `allow` for its address.
     #[command(after_help = format!("{TARGETS_HELP}
 
 Examples:
   vxmesh policy deny web private
+  vxmesh policy deny web gist.github.com
   vxmesh policy deny network:agents any:25
   vxmesh policy deny --ingress db team=video"))]
     Deny(PolicyAddArgs),

@@ -21,7 +21,7 @@ pub(super) fn script(subject: &str, suggestions: &PolicySuggestions) -> String {
 }
 
 fn quoted(word: &str) -> String {
-    match word.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:/=".contains(&b)) {
+    match word.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:/=@".contains(&b)) {
         true => word.to_owned(),
         false => format!("'{}'", word.replace('\'', r"'\''")),
     }

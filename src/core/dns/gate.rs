@@ -14,7 +14,7 @@ use super::message::{DnsRequest, key};
 use super::response::read_response;
 use crate::core::Now;
 use crate::core::plan::PortId;
-use crate::core::policy::{EndpointPolicy, PolicyVerdict, RefusalCause};
+use crate::core::policy::{EndpointPolicy, RefusalCause};
 
 /// The most aliases between a name and its addresses. It also ends a loop.
 const MAX_CNAME_CHAIN_LEN: usize = 16;
@@ -138,27 +138,26 @@ impl NameGate {
         }
     }
 
-    /// The interfaces whose rules allow a name.
+    /// The interfaces whose rules must know a name's addresses.
     fn ports_for<'a>(&'a self, name: &'a str) -> impl Iterator<Item = PortId> + 'a {
-        self.ports.iter().filter(move |(_, policy)| allows_by_name(policy, name)).map(|(port, _)| *port)
+        self.ports.iter().filter(move |(_, policy)| policy.needs_addresses_of(name)).map(|(port, _)| *port)
     }
 
     /// `names` has the name that is asked for, and then its aliases. It is empty text if it has bytes that no rule can
     /// have: the label `a.x` in `org` must not match `*.x.org`.
     fn refusal(&self, names: &[Arc<str>]) -> Option<NameRefusal> {
         let of_port = |(port, policy): &(PortId, Arc<EndpointPolicy>)| {
-            let allowed = names.iter().find(|name| allows_by_name(policy, name));
-            let verdict = policy.judge_query(allowed.or(names.first())?);
+            let own = policy.judge_query(names.first()?);
+            // An allowed name that leads to a denied one does not lift the `deny`.
+            let is_denied = matches!(own.refusal(), Some(RefusalCause::Denied(_)));
+            let allowed = names.iter().find(|name| !is_denied && policy.needs_addresses_of(name));
+            let verdict = allowed.map_or(own, |name| policy.judge_query(name));
             Some(NameRefusal { port: *port, cause: verdict.refusal()?, dry_run: verdict.passes() })
         };
         // The most lenient interface decides.
         let refusal = self.ports.iter().map(of_port).min_by_key(|refusal| refusal.map(|refusal| !refusal.dry_run));
         refusal.flatten().filter(|_| !self.has_open_port)
     }
-}
-
-fn allows_by_name(policy: &EndpointPolicy, name: &str) -> bool {
-    matches!(policy.judge_query(name), PolicyVerdict::AllowByName(_))
 }
 
 /// SERVFAIL in the place of a response, or for a query.

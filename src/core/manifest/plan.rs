@@ -104,8 +104,8 @@ impl ManifestPlan {
 
     /// Adds the refusals that a scratch node cannot know: those because of other members.
     pub fn check_members(&mut self, host: &NodeState, now: Now) {
-        let (tables, level) = (&host.tables, host.check_can_have_rules().err());
-        let level = || level.as_ref().map(Refusal::to_string);
+        let tables = &host.tables;
+        let level = |rules: &[Rule]| host.check_can_have_rules(rules).err().as_ref().map(Refusal::to_string);
         for (object, step) in &self.steps {
             let ports = |name: &str| {
                 let ranges = self.outcome.after.services.get(name).and_then(|service| service.published.as_ref());
@@ -119,14 +119,16 @@ impl ManifestPlan {
                         let is_pending = find_subject(tables, subject).is_ok_and(|found| tables.awaits_rules(&found));
                         let message = match is_pending {
                             true => Some("some of them have not reached this host: try again".to_owned()),
-                            false => level().filter(|_| !add.is_empty()),
+                            false => level(add).filter(|_| !add.is_empty()),
                         };
                         let object = format!("rules of {subject}");
                         self.outcome.refusals.extend(message.map(|message| ManifestRefusal { object, message }));
                     }
                     None
                 }
-                ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => level(),
+                ManifestStep::CreateNetwork(_, rules) if !rules.is_empty() => {
+                    level(&host.resolve_rules(rules).unwrap_or_default())
+                }
                 ManifestStep::CreateService(new) => ports(&new.service.name),
                 ManifestStep::UpdateService(id, _) => host.tables.get_service(id).and_then(|old| ports(&old.name)),
                 ManifestStep::RemoveNetwork(id) => host.machine.hidden_endpoints(now, id).next().map(|(node, e)| {

@@ -60,9 +60,10 @@ pub(super) fn is_exported(tables: &Tables, subject: &Subject) -> bool {
     }
 }
 
-/// Whether a rule names a container or a service that is called as a network is.
+/// Whether a rule names a container or a service that is called as a network is, or `host`.
 fn is_ambiguous(tables: &Tables, rule: &Rule) -> bool {
     matches!(&rule.target.peer, Peer::Name(name) if networks::named(tables, name).is_some())
+        || rule.target.may_mean_host()
 }
 
 /// A rule as an export has it.
@@ -85,7 +86,7 @@ impl WantedRules {
             let mut rule = Rule { action, direction, target: written.target.clone(), dry_run: false };
             // What a word means depends on the containers of the moment, and a second run must not change it.
             if [false, true].iter().all(|&dry_run| old.binary_search(&Rule { dry_run, ..rule.clone() }).is_err()) {
-                rule.target = names.resolve(written);
+                rule.target = names.resolve(direction, written);
             }
             let rule = rule.checked().map_err(Refusal::Invalid)?;
             // Of both forms of one rule, the enforced one counts.

@@ -59,7 +59,8 @@ impl NodeState {
 
     fn reaches_internet(&self, endpoint: &EndpointRecord) -> bool {
         let (direction, peer) = (Direction::Egress, ANY_PUBLIC_ADDRESS);
-        let attempt = Attempt { direction, peer, mac: None, protocol: TCP, port: 443, names: &[] };
+        // Beside a denied name, a server must have some other name.
+        let attempt = Attempt { direction, peer, mac: None, protocol: TCP, port: 443, names: &["".into()] };
         self.tables.judge(endpoint, &attempt).passes()
     }
 
@@ -67,9 +68,9 @@ impl NodeState {
     fn denies_more(&self, closed: &EndpointRecord, open: &EndpointRecord) -> bool {
         let is_inside = |ip: IpAddr| self.tables.network_of(closed).is_some_and(|n| n.pool_of(ip).is_some());
         let is_outside = |rule: &Rule| match rule.target.peer {
-            Peer::Any | Peer::Internet | Peer::Private => true,
+            Peer::Any | Peer::Internet | Peer::Private | Peer::Host => true,
             Peer::Prefix(net) => !(is_inside(net.network()) && is_inside(net.broadcast())),
-            _ => false,
+            _ => rule.denies_name(),
         };
         let obeys =
             |rule: &Rule| self.tables.rule_sets_of(open).any(|(_, set)| set.rules().binary_search(rule).is_ok());

@@ -62,8 +62,7 @@ impl NodeState {
         rules: &[RuleSpec],
     ) -> IpamResult<NetworkRecord> {
         if !rules.is_empty() {
-            self.check_can_have_rules()?;
-            self.resolve_rules(rules)?;
+            self.check_can_have_rules(&self.resolve_rules(rules)?)?;
         }
         let network = self.create_network(now, new, seed, created, routes)?;
         if !rules.is_empty() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::NodeState;
 use crate::core::compact::CollectBTree;
-use crate::core::policy::{Action, Direction, Peer, Rule, RuleSet, Subject};
+use crate::core::policy::{Action, Direction, HOST_WORD, Peer, Rule, RuleSet, Subject};
 use crate::core::tables::{EndpointRecord, listed};
 
 const DIRECTION_VERBS: [(Direction, &str); 2] = [(Direction::Egress, "begin"), (Direction::Ingress, "accept")];
@@ -34,7 +34,11 @@ impl NodeState {
         }
         let mut notes = Vec::new();
         if !unknown.is_empty() {
-            let hint = if unknown.contains("all") { "; for everything, write any" } else { "" };
+            let hint = match (unknown.contains("all"), unknown.contains(HOST_WORD)) {
+                (true, _) => "; for everything, write any",
+                (_, true) => "; for the container's own host, write host:PORT or host:self",
+                _ => "",
+            };
             let unknown = listed(unknown);
             notes.push(format!("nothing is called {unknown} yet: the rule holds for whatever gets that name{hint}"));
         }
@@ -55,6 +59,10 @@ impl NodeState {
                 if is_allowlist(set.rules(), direction) && !is_allowlist(old, direction) {
                     notes.insert(format!("{} may now {verb} only the connections that a rule allows", name()));
                 }
+            }
+            let denies_name = |rules: &[Rule]| rules.iter().any(|rule| rule.denies_name() && !rule.dry_run);
+            if denies_name(set.rules()) && !denies_name(old) {
+                notes.insert(format!("{} now needs a name or a rule to call an address outside", name()));
             }
             if old.is_empty() && matches!(subject, Subject::Label(..)) && self.endpoints_obeying(subject).is_empty() {
                 notes.insert(format!("no container has the label {} yet", name()));

@@ -13,10 +13,14 @@ use crate::core::release::Release;
 use crate::core::tables::{Id, Refusal};
 
 impl NodeState {
-    /// Fails if a member would not obey rules.
-    pub fn check_can_have_rules(&self) -> Result<(), Refusal> {
+    /// Fails if a member would not obey rules, or could not read one of these: it would close their subject.
+    pub fn check_can_have_rules<'a>(&self, rules: impl IntoIterator<Item = &'a Rule>) -> Result<(), Refusal> {
         self.check_not_removed()?;
-        self.machine.check_level(Release::WITH_POLICY, "policy").map_err(Refusal::Conflict)
+        let checked = match rules.into_iter().find(|rule| rule.release() > Release::WITH_POLICY) {
+            Some(rule) => self.machine.check_level(rule.release(), &format!("the rule \"{rule}\"")),
+            None => self.machine.check_level(Release::WITH_POLICY, "policy"),
+        };
+        checked.map_err(Refusal::Conflict)
     }
 
     /// Reads rules as people write them. A name that nothing has yet is fine: its container may come later.
@@ -26,7 +30,7 @@ impl NodeState {
             for written in parse_rule_targets(*action, target).map_err(Refusal::Invalid)? {
                 let target = match written.target.peer {
                     Peer::Name(_) | Peer::Domain(_) => {
-                        names.get_or_insert_with(|| self.tables.peer_names()).resolve(written)
+                        names.get_or_insert_with(|| self.tables.peer_names()).resolve(*direction, written)
                     }
                     _ => written.target,
                 };
@@ -71,10 +75,11 @@ impl NodeState {
             return Ok(());
         }
         // Rules can always be removed, also after a member was downgraded.
-        if rules.iter().all(|rule| before.binary_search(rule).is_ok()) {
+        let mut added = rules.iter().filter(|rule| before.binary_search(rule).is_err()).peekable();
+        if added.peek().is_none() {
             self.check_not_removed()?;
         } else {
-            self.check_can_have_rules()?;
+            self.check_can_have_rules(added)?;
             check_rule_count(rules.len())?;
         }
         let holder = self.holder_of(subject)?.or(old.holder);
@@ -118,7 +123,7 @@ impl NodeState {
     pub fn stage_policy(&mut self, id: &Id, labels: Labels, rules: Vec<Rule>) -> Result<(), Refusal> {
         check_labels(&labels).map_err(Refusal::Invalid)?;
         if !rules.is_empty() {
-            self.check_can_have_rules()?;
+            self.check_can_have_rules(&rules)?;
         }
         if !(labels.is_empty() && rules.is_empty()) {
             self.rules.staged.insert(*id, (labels, rules));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Tables;
 use crate::core::compact::CollectBTree;
-use crate::core::policy::{Peer, Target, WrittenTarget};
+use crate::core::policy::{Direction, HOST_WORD, Peer, Target, WrittenTarget};
 
 /// All in lower case.
 #[derive(Debug)]
@@ -28,8 +28,14 @@ impl Tables {
 
 impl PeerNames {
     /// What a target means at present.
-    pub fn resolve(&self, WrittenTarget { target, has_kind }: WrittenTarget) -> Target {
-        if has_kind { target } else { Target { peer: self.guess(target.peer), ..target } }
+    pub fn resolve(&self, direction: Direction, WrittenTarget { target, has_kind }: WrittenTarget) -> Target {
+        let is_taken = || self.names.contains(HOST_WORD) || self.networks.contains(HOST_WORD);
+        let peer = match direction {
+            _ if has_kind => target.peer,
+            Direction::Egress if target.may_mean_host() && !is_taken() => Peer::Host,
+            _ => self.guess(target.peer),
+        };
+        Target { peer, ..target }
     }
 
     /// A domain that DNS answers from the network is a name, and a name that only a network has is that network.

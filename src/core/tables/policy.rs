@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::lookups::LookupChange;
 use super::policy_plan::service_tags;
 use super::policy_state::endpoint_tags;
-use super::{EndpointRecord, Id, NetworkRecord, Tables};
+use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Tables};
 use crate::core::plan::EgressDenyList;
 use crate::core::policy::{
     Attempt, Direction, EndpointPolicy, Labels, Neighborhood, PeerPlace, PeerTag, PolicyVerdict, Rule, RuleId, RuleSet,
@@ -137,7 +137,7 @@ impl Tables {
         let (Some(policy), Some(network)) = (self.compile_policy(endpoint), self.network_of(endpoint)) else {
             return PolicyVerdict::Allow(None);
         };
-        let around = |network| RecordedNeighborhood { tables: self, network };
+        let around = |network| RecordedNeighborhood { tables: self, network, endpoint };
         match self.behind_published(attempt) {
             Some((there, to)) => {
                 let behind = Attempt { peer: to.ip(), port: to.port(), names: &[], ..*attempt };
@@ -145,6 +145,19 @@ impl Tables {
             }
             None => policy.judge(attempt, &around(network)),
         }
+    }
+
+    /// The address by which the cluster knows an endpoint's host.
+    pub fn vtep_of_host(&self, endpoint: &EndpointRecord) -> IpAddr {
+        match endpoint.holder {
+            EndpointLocation::Here => self.underlay.vtep,
+            EndpointLocation::Vtep(vtep) => vtep,
+        }
+    }
+
+    /// This host's addresses, once one of its containers has egress.
+    pub fn own_addresses(&self) -> &[IpAddr] {
+        self.egress.as_ref().map_or(&[], |egress| &egress.rules.own)
     }
 
     /// What this host keeps closed to its containers. Until the first of them has egress, only a part is known.
@@ -165,16 +178,21 @@ impl Tables {
 struct RecordedNeighborhood<'a> {
     tables: &'a Tables,
     network: &'a NetworkRecord,
+    /// Whose rules are asked.
+    endpoint: &'a EndpointRecord,
 }
 
 impl Neighborhood for RecordedNeighborhood<'_> {
     fn place(&self, ip: IpAddr, _: Option<Mac>) -> PeerPlace {
         let tables = self.tables;
-        let is_host = || tables.egress.as_ref().is_some_and(|e| e.rules.own.contains(&ip) || e.hosts.contains(&ip));
+        let is_here = ip == tables.underlay.vtep || tables.own_addresses().contains(&ip);
+        let is_own =
+            ip == tables.vtep_of_host(self.endpoint) || is_here && self.endpoint.holder == EndpointLocation::Here;
         match self.network.pool_of(ip) {
             Some(pool) if pool.gateway == ip => PeerPlace::Gateway,
             Some(_) => PeerPlace::Inside,
-            None if ip == tables.underlay.vtep || is_host() => PeerPlace::Host,
+            None if is_own => PeerPlace::OwnHost,
+            None if is_here || tables.egress.as_ref().is_some_and(|e| e.hosts.contains(&ip)) => PeerPlace::Host,
             None => PeerPlace::Outside,
         }
     }

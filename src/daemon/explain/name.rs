@@ -7,6 +7,7 @@ use super::steps::{StepFailed, StepLog};
 use crate::api::{Destination, StepResult};
 use crate::core::Now;
 use crate::core::node::NodeState;
+use crate::core::policy::RefusalCause;
 use crate::core::tables::{Id, NetworkRecord, Protocol};
 use crate::host::dns::DnsLookupError;
 
@@ -58,6 +59,13 @@ pub(super) fn diagnose(
         // A name without a dot is more likely a misspelt container.
         None if why == DnsLookupError::Blocked && bare.contains('.') => {
             let container = &source.name;
+            let policies = source.interfaces.iter().filter_map(|(endpoint, _)| tables.compile_policy(endpoint));
+            let mut causes = policies.filter_map(|policy| policy.judge_query(&bare.to_ascii_lowercase()).refusal());
+            if let Some(RefusalCause::Denied(id)) = causes.find(|cause| matches!(cause, RefusalCause::Denied(_))) {
+                let rule = tables.describe_rule(id).unwrap_or_default();
+                let found = format!("{container} -> {name} is refused by rule {id} ({rule})");
+                return Err(steps.fail("policy", &found, format!("{found}; `vxmesh policy rm {id}` removes it")));
+            }
             let found = format!("{container} -> {name} is refused: no egress rule of {container} allows the name");
             // Without a port, a name opens every site at its addresses.
             let target = Destination { port: to.port.or(Some((443, Protocol::Tcp))), host: name.to_owned() };

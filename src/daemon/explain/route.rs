@@ -88,6 +88,11 @@ impl RouteLookup<'_> {
             return self.within(steps, network, behind, &via);
         }
         let mut sources = interfaces.iter().flat_map(|(endpoint, _)| &endpoint.addresses);
+        let mut policies = interfaces.iter().filter_map(|(endpoint, _)| tables.endpoint_policy(&endpoint.id));
+        if egress.rules.is_host_service(to) && policies.any(|it| it.opens_host_port(protocol.number(), to.port())) {
+            steps.ok("route", format!("{to} is a port of this host, which a rule opens"));
+            return Ok(NextHop::Elsewhere);
+        }
         if !sources.any(|from| egress.rules.allow_from(*from, to, protocol.number())) {
             return Err(steps.fail("route", format!("{ip} is closed to containers"), closed(steps, &egress.rules, to)));
         }
@@ -156,6 +161,11 @@ impl RouteLookup<'_> {
 fn closed(steps: &StepLog, rules: &EgressDenyList, to: SocketAddr) -> String {
     let (ip, here) = (to.ip(), &steps.here);
     match (EgressDenyList { allowed: vec![ip.into()], ..rules.clone() }).allow(to) {
+        true if rules.is_host_service(to) && to.port() > 0 => format!(
+            "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, or allow host:{} \
+             to this one",
+            to.port()
+        ),
         true => format!(
             "host {here} keeps {ip} closed to containers: start its daemon with --allow-egress {ip}, if they may \
              reach it"

@@ -84,6 +84,11 @@ impl NameSnapshot {
             census.places.insert(PartyKey::Host(node.vtep), Arc::new(NamedParty::of(party, false)));
             census.nodes.insert(node.vtep, (node.name.clone(), Release::of(&node.program) > Release::FIRST));
         }
+        // `host:PORT` opens all of them.
+        let own = Arc::new(NamedParty::of(bare(PartyKind::Host, here.to_owned()), false));
+        for ip in host.tables.own_addresses() {
+            census.places.entry(PartyKey::Host(*ip)).or_insert_with(|| own.clone());
+        }
         let mut local: Vec<&EndpointRecord> = host.tables.endpoints_here().collect();
         local.order_by(|a, b| (&a.created, &a.name, a.id).cmp(&(&b.created, &b.name, b.id)));
         local.into_iter().for_each(|endpoint| census.add_local(host, endpoint));

@@ -182,8 +182,10 @@ impl FlowParties {
             }
             _ => return None,
         };
+        let Party { kind, name, .. } = self.other().party();
         Some(api::Call {
             target,
+            is_own_host: kind == PartyKind::Host && self.own.party.node_name == Some(name),
             protocol: (![0, DNS_PROTOCOL].contains(&link.protocol)).then(|| protocol_name(link.protocol, link.peer)),
             port: Some(link.port).filter(|port| *port != 0),
             refused: link.outcome != ConnectionOutcome::Forwarded,

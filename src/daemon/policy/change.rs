@@ -7,7 +7,7 @@ use crate::api;
 use crate::core::Now;
 use crate::core::compact::CollectBTree;
 use crate::core::node::NodeState;
-use crate::core::policy::{Action, Direction, Peer, Rule, Subject, Target, parse_rule_targets};
+use crate::core::policy::{Action, Direction, HOST_WORD, Peer, Rule, Subject, Target, parse_rule_targets};
 use crate::core::tables::{Id, Refusal, listed};
 use crate::daemon::Control;
 use crate::host::error::Error;
@@ -28,7 +28,7 @@ impl Control {
 
     pub(in crate::daemon) fn change_policy(&self, change: &api::PolicyChange) -> Result<api::PolicyChanged, Error> {
         if !change.add.is_empty() {
-            self.lock().host.check_can_have_rules()?;
+            self.lock().host.check_can_have_rules([])?;
         }
         let subjects = match &change.subject {
             Some(text) => self.find_subjects(text)?,
@@ -135,7 +135,7 @@ fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) 
     }
     let names = host.tables.peer_names();
     for written in targets {
-        let (has_kind, target) = (written.has_kind, names.resolve(written));
+        let (has_kind, target) = (written.has_kind, names.resolve(Direction::Egress, written));
         let of = |direction| {
             let alike = by_target.get(&(direction, spelling(&target))).into_iter().flatten();
             let found: Vec<_> = alike.filter(|(_, rule)| !has_kind || rule.target == target).collect();
@@ -160,6 +160,7 @@ fn spelling(target: &Target) -> String {
     let peer = match &target.peer {
         Peer::Name(name) if name.contains('.') => Peer::Domain(name.clone()),
         Peer::Network(name) => Peer::Name(name.clone()),
+        Peer::Host => Peer::Name(HOST_WORD.to_owned()),
         peer => peer.clone(),
     };
     Target { peer, ports: target.ports }.to_string()

@@ -11,6 +11,7 @@ use crate::api;
 use crate::core::balance::BackendHealth;
 use crate::core::compact::CollectBTree;
 use crate::core::dns::stub::StubConfig;
+use crate::core::hidden::is_candidate;
 use crate::core::node::NodeState;
 use crate::core::plan::EgressDenyList;
 use crate::core::policy::{
@@ -66,6 +67,8 @@ impl Control {
             endpoints.flat_map(|e| inside(tables, e, &peer).into_iter().map(move |to| vec![(e, to)])).collect();
         if groups.is_empty() {
             for container in &containers {
+                let own_host = container.first().filter(|_| peer == Peer::Host).map(|e| tables.vtep_of_host(e));
+                let peer = own_host.map_or(peer.clone(), |ip| Peer::Prefix(ip.into()));
                 groups.push(ways_out(host, container, &outside(&peer, &resolved, check)?));
             }
         }
@@ -296,9 +299,9 @@ fn judge<'a>(
         let if_public = tables.judge(own, &Attempt { peer: ANY_PUBLIC_ADDRESS, ..attempt });
         if verdict.refusal() == Some(RefusalCause::NotAllowed) && matches!(if_public, PolicyVerdict::AllowByName(_)) {
             obstacle = Some(format!(
-                "{name} has the address {}, and a rule by name opens neither private addresses nor the cluster's \
-                 hosts: allow the address",
-                other.ip
+                "{name} has the address {ip}, and a rule by name opens neither private addresses nor the cluster's \
+                 hosts: allow {name}@{ip}, or the address of a host",
+                ip = other.ip
             ))
             .filter(|_| !verdict.passes());
         }
@@ -339,16 +342,23 @@ fn egress_obstacle(state: &DaemonState, own: &EndpointRecord, attempt: &Attempt<
     if closed.allow_from(source_for(own, ip).unwrap_or(ip), to, attempt.protocol) {
         return None;
     }
+    // The VTEP stands for all addresses of its host, also if it is a hidden host's placeholder.
+    let is_host_port = closed.is_host_service(to) || ip == tables.vtep_of_host(own) && !is_candidate(to);
+    if is_host_port && tables.compile_policy(own).is_some_and(|it| it.opens_host_port(attempt.protocol, attempt.port)) {
+        return None;
+    }
+    let by_rule =
+        if is_host_port && attempt.port > 0 { format!(", or allow host:{}", attempt.port) } else { String::new() };
     let is_inside = closed.is_inside(ip);
     closed.allowed = vec![ip.into()];
     Some(match own.holder {
         _ if is_inside => format!("{ip} is on another network than {}", network.name),
         _ if !closed.allow(to) => format!("{to} is a port of vxmesh, or no single machine has the address"),
         EndpointLocation::Here => {
-            format!("this host keeps {ip} closed to containers: start its daemon with --allow-egress {ip}")
+            format!("this host keeps {ip} closed to containers: start its daemon with --allow-egress {ip}{by_rule}")
         }
         _ => format!(
-            "host {} keeps {ip} closed to containers, unless its daemon has --allow-egress {ip}",
+            "host {} keeps {ip} closed to containers, unless its daemon has --allow-egress {ip}{by_rule}",
             host.node_of(own)
         ),
     })

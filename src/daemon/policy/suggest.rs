@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::api::{self, Call, CallTarget};
 use crate::core::policy::{Peer, Ports, Subject, Target};
+use crate::core::release::Release;
 use crate::core::tables::Refusal;
 use crate::daemon::Control;
 use crate::host::error::{Error, blocking};
@@ -18,12 +19,16 @@ impl Control {
     ) -> Result<api::PolicySuggestions, Error> {
         let subject = filter.subject.ok_or_else(|| Error::invalid("suggestions need a subject: add ?subject=NAME"))?;
         let (control, text) = (self.clone(), subject.clone());
-        let (clients, unknown) = blocking(move || control.clients_of(&text)).await?;
+        let ((clients, unknown), level) = blocking(move || {
+            let clients = control.clients_of(&text)?;
+            Ok((clients, control.lock().host.machine.level()))
+        })
+        .await?;
         let (mut passed, mut refused, mut warnings) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for client in clients {
             let api::Calls { calls, is_complete, missing } = self.calls(client).await?;
             for call in &calls {
-                if call.refused { &mut refused } else { &mut passed }.extend(targets(call));
+                if call.refused { &mut refused } else { &mut passed }.extend(targets(call, level));
             }
             warnings.extend(missing.iter().map(|node| format!("host {} is left out: {}", node.node_name, node.reason)));
             if !is_complete {
@@ -68,8 +73,13 @@ impl Control {
 
 /// A container chooses the names that it asks for, and people paste the result into a shell, so only a target that
 /// reads back as itself passes.
-fn targets(call: &Call) -> impl Iterator<Item = Target> {
+fn targets(call: &Call, level: Release) -> impl Iterator<Item = Target> {
+    let has_narrow_rules = level >= Release::WITH_HOST_AND_NAME_RULES;
     let peers = match &call.target {
+        CallTarget::Address(_) if has_narrow_rules && call.is_own_host => vec![Peer::Host],
+        CallTarget::PrivateDomain(name, ip) if has_narrow_rules => {
+            vec![Peer::DomainIn(Peer::Domain(name.to_ascii_lowercase()).into(), (*ip).into())]
+        }
         CallTarget::Domain(name) => vec![Peer::Domain(name.to_ascii_lowercase())],
         CallTarget::PrivateDomain(name, ip) => {
             vec![Peer::Domain(name.to_ascii_lowercase()), Peer::Prefix((*ip).into())]
@@ -97,8 +107,14 @@ mod tests {
     fn a_container_cannot_put_wildcards_or_commands_into_a_suggestion() {
         let suggested = |name: &str, protocol: &str| {
             let (protocol, port) = (Some(protocol.to_owned()), Some(443));
-            let call = Call { target: CallTarget::Domain(name.to_owned()), protocol, port, refused: false };
-            targets(&call).next().map(|target| target.to_string())
+            let call = Call {
+                target: CallTarget::Domain(name.to_owned()),
+                is_own_host: false,
+                protocol,
+                port,
+                refused: false,
+            };
+            targets(&call, Release::WITH_HOST_AND_NAME_RULES).next().map(|target| target.to_string())
         };
         assert_eq!(suggested("PyPI.org", "TCP").as_deref(), Some("pypi.org:443"));
         assert_eq!(suggested("pypi.org", "UDP").as_deref(), Some("pypi.org:443/udp"));
@@ -111,10 +127,10 @@ mod tests {
     #[test]
     fn a_server_in_the_lan_needs_its_name_and_its_address() {
         let target = CallTarget::PrivateDomain("git.corp".to_owned(), [192, 168, 1, 7].into());
-        let call = Call { target, protocol: Some("TCP".to_owned()), port: Some(22), refused: false };
-        assert_eq!(
-            targets(&call).map(|target| target.to_string()).collect::<Vec<_>>(),
-            ["git.corp:22", "192.168.1.7:22"]
-        );
+        let call =
+            Call { target, is_own_host: false, protocol: Some("TCP".to_owned()), port: Some(22), refused: false };
+        let suggested = |level| targets(&call, level).map(|target| target.to_string()).collect::<Vec<_>>();
+        assert_eq!(suggested(Release::WITH_HOST_AND_NAME_RULES), ["git.corp@192.168.1.7:22"]);
+        assert_eq!(suggested(Release::WITH_POLICY), ["git.corp:22", "192.168.1.7:22"]);
     }
 }

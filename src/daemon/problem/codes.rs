@@ -238,7 +238,8 @@ problems! {
         labels_too_many[container](key) => "container {container} has too many labels, so rules do not see {key}: give \
             it fewer";
         label_of_image[container](key) => "container {container} has the label {key} from its image, which cannot \
-            widen the network's rules: give the container a label of its own, or take this one out of the image";
+            widen the network's rules or open the host: give the container a label of its own, or take this one out of \
+            the image";
         label_without_network[container](key) => "container {container} is on no network of vxmesh, so its label {key} \
             does nothing: run it with --network";
         label_of_podman[container](key) => "container {container} has the label {key}, which works with Podman only: \

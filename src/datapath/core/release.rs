@@ -48,6 +48,8 @@ impl Release {
     pub const WITH_UNASKED_TRANSFERS: Release = Release(0, 4);
     /// The first release whose voters give intermittent members no seat.
     pub const WITH_INTERMITTENT_HOSTS: Release = Release(0, 4);
+    /// The first release whose nodes read rules for the own host, for a domain in a subnet, and against a domain.
+    pub const WITH_HOST_AND_NAME_RULES: Release = Release(0, 4);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

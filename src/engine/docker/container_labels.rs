@@ -54,9 +54,13 @@ impl DockerDriver {
         if all.contains_key(SERVICE_LABEL) {
             note = Some(codes::label_of_podman(name, SERVICE_LABEL));
         }
-        if all.keys().any(|key| labels::is_allow(key)) && self.control.network_has_rules(&network) {
+        let widens = |key: &String| {
+            let opens_host = || labels::opens_host(&container.config.labels[key]);
+            labels::is_allow(key) && (opens_host() || self.control.network_has_rules(&network))
+        };
+        if all.keys().any(widens) {
             let image = self.image_labels(&container.image).await.map_err(|e| e.to_string())?;
-            for key in labels::allowed_by_image(&container.config.labels, &image) {
+            for key in labels::allowed_by_image(&container.config.labels, &image).filter(|key| widens(key)) {
                 all.remove(key);
                 note = Some(codes::label_of_image(name, abridge(key)));
             }

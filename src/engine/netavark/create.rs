@@ -45,7 +45,8 @@ pub(super) fn provide(daemon: &Client, asked: &NetavarkNetwork) -> anyhow::Resul
 /// means to open.
 fn check_rules(asked: &[api::RuleSpec], known: &[api::PolicyRule], network: &str) -> anyhow::Result<()> {
     // The daemon has written the kind before a name that is a network's, or looks like a domain.
-    let bare = |target: &str| target.trim_start_matches("network:").trim_start_matches("name:").to_owned();
+    let bare =
+        |target: &str| target.trim_start_matches("network:").trim_start_matches("name:").replace("host:self", "host");
     let mut wanted = BTreeSet::new();
     for api::RuleSpec { action, direction, target, .. } in asked {
         let targets = parse_targets(target).map_err(anyhow::Error::msg)?;

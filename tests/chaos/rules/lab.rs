@@ -9,7 +9,7 @@ use std::thread;
 use nix::sys::signal::{Signal, kill};
 use socket2::{Domain, Socket, Type};
 
-use super::model::{CONTAINERS, EgressPath, ModelRule, NETWORKS, PORTS, RuleStep, RuleSubject, host_of};
+use super::model::{CONTAINERS, EgressPath, HOST_PORT, ModelRule, NETWORKS, PORTS, RuleStep, RuleSubject, host_of};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
@@ -22,23 +22,31 @@ pub(super) struct RuleLab {
     pub(super) hosts: [Host; 2],
     containers: [Netns; CONTAINERS],
     /// At each port. Nothing is sent to them that may arrive.
-    pub(super) traps: [UdpSocket; PORTS.len()],
+    pub(super) traps: Vec<UdpSocket>,
     _outside: (Netns, Fabric),
 }
 
-pub(super) fn server(port: u16) -> SocketAddr {
-    SocketAddr::new(Fabric::vtep(SERVER), port)
+pub(super) fn server(path: EgressPath) -> SocketAddr {
+    let number = if path.port == HOST_PORT { host_of(path.container) as u8 + 1 } else { SERVER };
+    SocketAddr::new(Fabric::vtep(number), path.port)
+}
+
+/// As `policy ls` has it.
+pub(super) fn target(port: u16) -> String {
+    if port == HOST_PORT { format!("host:self:{port}") } else { format!("{}:{port}", Fabric::vtep(SERVER)) }
 }
 
 impl RuleLab {
     pub(super) fn new() -> RuleLab {
         let fabric = Fabric::new();
-        let (hosts, outside) = (fabric.cluster(), fabric.plug(SERVER));
-        for listener in PORTS.map(|port| outside.bind(|| TcpListener::bind(server(port)))) {
+        let (hosts, outside): ([Host; 2], _) = (fabric.cluster(), fabric.plug(SERVER));
+        let servers =
+            [(&outside, PORTS[0]), (&outside, PORTS[1]), (&hosts[0].ns, HOST_PORT), (&hosts[1].ns, HOST_PORT)];
+        for listener in servers.map(|(ns, port)| ns.bind(|| TcpListener::bind(("0.0.0.0", port)))) {
             let echo = |stream: TcpStream| drop(thread::spawn(move || io::copy(&mut &stream, &mut &stream)));
             thread::spawn(move || listener.incoming().flatten().for_each(echo));
         }
-        let traps = PORTS.map(|port| outside.bind(|| UdpSocket::bind(server(port))));
+        let traps = Vec::from(servers.map(|(ns, port)| ns.bind(|| UdpSocket::bind(("0.0.0.0", port)))));
         traps.iter().for_each(|trap| trap.set_nonblocking(true).unwrap());
         let containers = std::array::from_fn(|c| Netns::new(&format!("c{c}")));
         let lab = RuleLab { hosts, containers, traps, _outside: (outside, fabric) };
@@ -81,10 +89,10 @@ impl RuleLab {
     pub(super) fn perform(&mut self, step: &RuleStep) {
         match step {
             RuleStep::Add { rule, at } => {
-                self.hosts[*at].ok(&format!("policy {} {} {}", action(rule), subject(rule), server(rule.port)));
+                self.hosts[*at].ok(&format!("policy {} {} {}", action(rule), subject(rule), target(rule.port)));
             }
             RuleStep::Remove { rule, at } => {
-                let (host, meant) = (&self.hosts[*at], (action(rule), server(rule.port).to_string(), subject(rule)));
+                let (host, meant) = (&self.hosts[*at], (action(rule), target(rule.port), subject(rule)));
                 let all: Vec<vxmesh::api::PolicyRule> =
                     serde_json::from_str(&host.ok("policy ls --format json")).unwrap();
                 let is_meant = |it: &&vxmesh::api::PolicyRule| {
@@ -109,7 +117,7 @@ impl RuleLab {
                         "[[rules]]\nsubject = '{}'\n{} = '{}'",
                         subject(rule),
                         action(rule),
-                        server(rule.port)
+                        target(rule.port)
                     )
                     .unwrap();
                 }
@@ -140,7 +148,7 @@ impl RuleLab {
     pub(super) fn connect(&self, path: EgressPath) -> io::Result<TcpStream> {
         let socket = self.socket(path, Type::STREAM);
         bind(&socket, path)?;
-        socket.connect_timeout(&server(path.port).into(), SHORT_WAIT)?;
+        socket.connect_timeout(&server(path).into(), SHORT_WAIT)?;
         socket.set_read_timeout(Some(SHORT_WAIT))?;
         let stream = socket.into();
         echo(&stream).map(|()| stream)

@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use socket2::{Socket, Type};
 
-use self::lab::{RuleLab, bind, echo, server};
-use self::model::{EgressPath, PORTS, RuleModel, RuleStep, RuleSubject, host_of};
+use self::lab::{RuleLab, bind, echo, server, target};
+use self::model::{EgressPath, HOST_PORT, PORTS, RuleModel, RuleStep, RuleSubject, host_of};
 use support::{CONVERGENCE_WAIT, holds_within};
 
 const FIXED_SEED: u64 = 5;
@@ -105,7 +105,7 @@ fn while_probing(probes: &[(EgressPath, Socket)], work: impl FnOnce()) {
                 for (path, socket) in probes.iter().filter(|(path, socket)| bind(socket, *path).is_ok()) {
                     let _ = socket.send_to_with_flags(
                         format!("{path:?}").as_bytes(),
-                        &server(path.port).into(),
+                        &server(*path).into(),
                         libc::MSG_DONTWAIT,
                     );
                 }
@@ -120,7 +120,8 @@ fn while_probing(probes: &[(EgressPath, Socket)], work: impl FnOnce()) {
 /// Waits until new connections and `policy check` agree with the model, and then tries the old connections.
 fn check_paths(lab: &RuleLab, model: &RuleModel, connections: &mut BTreeMap<EgressPath, TcpStream>) {
     let paths = model.paths();
-    for (path, is_open) in &paths {
+    // A closed port of the host is left to the prober, which uses up the rate of ICMP errors that would refuse a SYN.
+    for (path, is_open) in paths.iter().filter(|(path, is_open)| **is_open || path.port != HOST_PORT) {
         let mut result = None;
         let agrees = holds_within(CONVERGENCE_WAIT, || match result.insert(lab.connect(*path)) {
             Ok(_) => *is_open,
@@ -133,7 +134,7 @@ fn check_paths(lab: &RuleLab, model: &RuleModel, connections: &mut BTreeMap<Egre
     }
     for (container, port) in model.running().flat_map(|container| PORTS.map(|port| (container, port))) {
         let is_open = paths.iter().any(|(path, is_open)| (path.container, path.port) == (container, port) && *is_open);
-        let line = format!("policy check container:c{container} {}", server(port));
+        let line = format!("policy check container:c{container} {}", target(port));
         for host in &lab.hosts[..if model.is_off { 1 } else { 2 }] {
             let agrees = || host.try_line(&line).out.contains(if is_open { "is allowed" } else { "is refused" });
             assert!(holds_within(CONVERGENCE_WAIT, agrees), "{:?} differs from the packet", host.try_line(&line));

@@ -8,8 +8,10 @@ use crate::dice::ChaosRng;
 pub(super) const CONTAINERS: usize = 4;
 /// Each container has `eth0` on the first, and may have `eth1` on the second.
 pub(super) const NETWORKS: [&str; 2] = ["front", "back"];
-/// Of one server outside. Rules differ only in these.
-pub(super) const PORTS: [u16; 3] = [7001, 7002, 7003];
+/// Of one server outside, and of each container's own host. Rules differ only in these.
+pub(super) const PORTS: [u16; 3] = [7001, 7002, HOST_PORT];
+/// Only a rule opens it.
+pub(super) const HOST_PORT: u16 = 7003;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RuleSubject {
@@ -100,7 +102,7 @@ impl RuleModel {
     /// Also of an interface that does not exist.
     pub(super) fn is_open(&self, path: EgressPath) -> bool {
         let has = |allows| self.obeyed(path).any(|rule| (rule.allows, rule.port) == (allows, path.port));
-        !has(false) && (has(true) || !self.has_allowlist(path))
+        !has(false) && (has(true) || !self.has_allowlist(path) && path.port != HOST_PORT)
     }
 
     pub(super) fn has_allowlist(&self, path: EgressPath) -> bool {

@@ -1,4 +1,4 @@
-//! Real package managers in a container that may reach only the names of the manual's recipes. The servers are the
+//! Real package managers in a container that may reach only their presets. The servers are the
 //! test's own, in a namespace without egress.
 
 use std::fs::{self, File};
@@ -10,35 +10,34 @@ use super::sites::Sites;
 use support::netns::Output;
 use support::{root, tool};
 
-/// Each tool as the manual calls it, and a script that ends with a look at what the tool has fetched. `$1` is the first
-/// of its names. pip and npm get no name: they ask for their defaults.
-const TOOLS: [(&str, &str); 4] = [
-    ("pip install", "pip install --no-cache-dir --cert ../cert.pem --target . hello; test -e hello.py"),
+/// Each tool's preset, the names that serve it, and a script that ends with a look at what the tool has fetched. `$1` is
+/// the first of its names. pip and npm get no name: they ask for their defaults.
+const TOOLS: [(&str, &[&str], &str); 4] = [
     (
-        "apt-get",
+        "@pypi",
+        &["pypi.org", "files.pythonhosted.org"],
+        "pip install --no-cache-dir --cert ../cert.pem --target . hello; test -e hello.py",
+    ),
+    (
+        "@apt",
+        &["deb.debian.org"],
         r#"mkdir -p etc/apt.conf.d lists/partial
         echo "deb [trusted=yes] http://$1/debian ./" >etc/sources.list
         echo "Dir::Etc \"$PWD/etc\"; Dir::State::Lists \"$PWD/lists\"; Dir::Cache \"$PWD\";" >apt.conf
         APT_CONFIG=apt.conf apt-get update --error-on=any -o APT::Sandbox::User=root
         grep -q hello lists/*Packages"#,
     ),
-    ("git clone", r#"GIT_SSL_CAINFO=$PWD/../cert.pem git clone "https://$1/hello.git"; test -e hello/README"#),
     (
-        "npm install",
+        "@github",
+        &["github.com"],
+        r#"GIT_SSL_CAINFO=$PWD/../cert.pem git clone "https://$1/hello.git"; test -e hello/README"#,
+    ),
+    (
+        "@npm",
+        &["registry.npmjs.org"],
         "npm install --globalconfig none --cafile ../cert.pem --prefix . --no-audit hello; test -d node_modules/hello",
     ),
 ];
-
-/// The targets in a tool's row of the manual's table, such as `pypi.org:443`.
-fn targets_for(tool: &str) -> Vec<&'static str> {
-    let manual = include_str!("../../../docs/features/policy.md");
-    let row = manual.lines().find(|line| line.starts_with(&format!("| `{tool}"))).expect(tool);
-    row.split('|').nth(2).unwrap().split('`').skip(1).step_by(2).collect()
-}
-
-fn names_for(tool: &str) -> Vec<&'static str> {
-    targets_for(tool).into_iter().map(|target| target.split_once(':').expect("a recipe names its port").0).collect()
-}
 
 /// A command without this machine's proxies, mirrors and configuration.
 fn command(program: &str, directory: &Path) -> Command {
@@ -50,11 +49,10 @@ fn command(program: &str, directory: &Path) -> Command {
 
 #[test]
 #[ignore = "starts pip, apt-get, git and npm twice each"]
-fn package_managers_need_only_the_names_of_the_manual() {
+fn package_managers_need_only_their_presets() {
     need!(root().and_then(|()| ["python3", "openssl", "pip", "apt-get", "git", "npm"].into_iter().try_for_each(tool)));
-    let names: Vec<&str> = TOOLS.iter().flat_map(|(tool, _)| names_for(tool)).collect();
-    let targets: Vec<&str> = TOOLS.iter().flat_map(|(tool, _)| targets_for(tool)).collect();
-    let sites = Sites::allowing(&targets.join(" "), &[]);
+    let names: Vec<&str> = TOOLS.iter().flat_map(|(_, names, _)| *names).copied().collect();
+    let sites = Sites::allowing(&TOOLS.map(|(preset, ..)| preset).join(" "), &[]);
     let dir = tempfile::tempdir().unwrap();
     let script = ["-c", include_str!("registries.sh"), "sh"];
     let made = Output::of(command("sh", dir.path()).args(script).args(&names));
@@ -74,14 +72,14 @@ fn package_managers_need_only_the_names_of_the_manual() {
     // All sites share one address, as on a CDN, and then move to another.
     for ip in ["203.0.113.5", "203.0.113.6"] {
         names.iter().for_each(|name| sites.zone.set(name, &[ip]));
-        for (tool, script) in TOOLS {
-            let output = run(script, names_for(tool)[0]);
-            assert!(output.ok(), "{tool}: {output:?}\n{}", log());
+        for (preset, own, script) in TOOLS {
+            let output = run(script, own[0]);
+            assert!(output.ok(), "{preset}: {output:?}\n{}", log());
         }
         names.iter().for_each(|name| assert!(log().contains(&format!("{name} {ip}\n")), "{name}: {}", log()));
     }
     sites.zone.set("other.test", &["203.0.113.6"]);
-    let output = run(TOOLS[2].1, "other.test");
+    let output = run(TOOLS[2].2, "other.test");
     assert!(output.err.contains("Could not resolve host"), "{output:?}");
     assert!(sites.zone.asked().iter().all(|name| names.contains(&name.as_str())), "{:?}", sites.zone.asked());
     drop(server.stdin.take());

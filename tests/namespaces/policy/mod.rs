@@ -7,3 +7,4 @@ mod opened;
 mod resolver;
 mod server_names;
 pub(crate) mod sites;
+mod targets;

@@ -62,6 +62,22 @@ fn a_dot_inside_a_label_matches_no_rule() {
 }
 
 #[test]
+fn a_denied_name_is_not_asked_and_the_addresses_of_all_others_are_noted() {
+    let gate = gate(&[(&["deny *.x.org", "deny a.org:22", "deny b.org dry-run"], false)]).unwrap();
+    let mut aliases = Aliases::default();
+    for name in ["a.org", "b.org", "c.org"] {
+        let (asked, target) = (format!("{name}."), "y.x.org.");
+        let records = vec![alias(&asked, target), record(target, 1, ip("203.0.113.5").into())];
+        let reviewed = gate.review(message(MessageType::Response, &asked, records), &mut aliases, Now::ZERO);
+        assert_eq!(reviewed.opened_at, [(PortId(0), name.into())]);
+        assert_eq!(reviewed.refusal.map(|refusal| refusal.dry_run), (name == "b.org").then_some(true));
+    }
+    for name in ["y.x.org.", r"a\.b.x.org."] {
+        assert!(gate.block(&message(MessageType::Query, name, Vec::new()), &aliases, Now::ZERO).is_some(), "{name}");
+    }
+}
+
+#[test]
 fn the_address_at_the_end_of_a_chain_is_opened_for_its_own_ttl() {
     let gate = gate(&[(&["allow a.org"], false)]).unwrap();
     let answer = |answers| review(&gate, message(MessageType::Response, "A.org.", answers));

@@ -361,6 +361,20 @@ fn words_mean_what_dns_would_answer() {
 }
 
 #[test]
+fn host_with_a_port_is_the_own_host_unless_a_container_has_that_name() {
+    let (mut hosts, network) = cluster();
+    let specs = [(Direction::Egress, "host:80 host name:host:81 host:self"), (Direction::Ingress, "host:82")];
+    let specs = specs.map(|(direction, list)| RuleSpec::new(Action::Allow, direction, list));
+    let others = rules(&["allow host", "allow host:81", "allow host:self", "allow ingress host:82"]);
+    assert_eq!(hosts[0].resolve_rules(&specs).unwrap(), [rules(&["allow host:self:80"]), others.clone()].concat());
+    let service = ServiceCreate { name: "host".into(), ..ServiceCreate::default() };
+    decide(&mut hosts[0], |host, now| {
+        host.create_service(now, &service.clone().record(Id([7; 32]), String::new(), vec![network]))
+    });
+    assert_eq!(hosts[0].resolve_rules(&specs).unwrap(), [rules(&["allow host:80"]), others].concat());
+}
+
+#[test]
 fn ten_thousand_rules_fit_and_cost_an_attach_nothing() {
     let (mut hosts, network) = cluster();
     let subject = Subject::Network(network);

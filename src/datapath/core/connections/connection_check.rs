@@ -61,7 +61,8 @@ impl ConnectionCheck<'_> {
                 record.name = Some(name.clone());
             }
         }
-        let is_lasting = matched.denial.is_none() && matched.name.is_none() && !is_ambiguous;
+        let is_lasting =
+            matched.denial.is_none() && matched.name.is_none() && !is_ambiguous && !self.rules.denies_names();
         if let Some((slot, call)) = call.filter(|(_, call)| is_lasting && connmark.next_hop == call.next_hop) {
             self.firewall.allowed[slot] = Some(call);
         }
@@ -119,11 +120,14 @@ impl ConnectionCheck<'_> {
         drop(known);
         record.connmark.server_name =
             if resolved.is_some() { ServerNameState::Resolved } else { ServerNameState::Unresolved };
-        record.name = resolved;
+        // A name that the resolver has not given opens nothing, but a `deny` holds for it.
+        record.name = resolved.clone().or_else(|| name.map(|name| Arc::new(name.to_ascii_lowercase().into())));
         self.decide(record);
         // In a dry run, the address may have been refused already.
-        if record.connmark.denial() != before.denial() && blame_server_name(&mut record.connmark) {
-            record.name = record.name.take().or_else(|| name.map(|name| Arc::new(name.into())));
+        let denial = record.connmark.denial();
+        let is_blamed = denial != before.denial() && blame_server_name(&mut record.connmark);
+        if !is_blamed && denial.is_none_or(|denial| denial.rule().is_none() || !self.rules.denies_names()) {
+            record.name = resolved;
         }
         self.follow_verdict(record, before);
         self.output.has_unsaved = true;
@@ -166,7 +170,9 @@ impl ConnectionCheck<'_> {
 
 /// If no rule allows a connection, says that its server name is why. Returns whether that is so.
 fn blame_server_name(connmark: &mut Connmark) -> bool {
-    let denial = connmark.denial().filter(|denial| denial.cause == DenialCause::Rule(RefusalCause::NotAllowed));
+    let lacks_name =
+        |it: &Denial| matches!(it.cause, DenialCause::Rule(RefusalCause::NotAllowed | RefusalCause::Unnamed));
+    let denial = connmark.denial().filter(lacks_name);
     let blamed = denial.map(|denial| Denial { cause: DenialCause::ServerName, ..denial });
     blamed.inspect(|denial| connmark.set_verdict(Some(*denial), connmark.epoch)).is_some()
 }

@@ -43,6 +43,9 @@ impl<'a> ContainerRules<'a> {
         let mut matched = RuleMatch::default();
         if connmark.may_be_client(TapDirection::Sent) {
             matched = self.egress_by_names(record, opened, now);
+            if self.denies_names() {
+                matched.denial = self.with_denied_names(matched.denial, record, opened, now);
+            }
         }
         if connmark.may_be_client(TapDirection::Received) && !connmark.is_of_own_host() {
             let denial = self.ingress(protocol, SocketAddr::new(peer.ip(), own.port()), connmark.next_hop);
@@ -77,6 +80,32 @@ impl<'a> ContainerRules<'a> {
             }
         }
         matched
+    }
+
+    /// Lets a denied name beat `denial`, the best verdict of the address and its names. Where no server name is read,
+    /// any name of the address may be the one that is meant.
+    fn with_denied_names(
+        &self,
+        denial: Option<Denial>,
+        record: &ConnectionRecord,
+        opened: &OpenedAddresses,
+        now: Now,
+    ) -> Option<Denial> {
+        let ConnectionRecord { key, connmark, name, .. } = record;
+        let server = key.ends().1;
+        // If no name of the address passes, the `deny` says best why.
+        let is_any_name = !has_server_name(key) || connmark.server_name == ServerNameState::Awaited && denial.is_some();
+        let others = opened.names(server.ip()).take_while(|_| is_any_name).filter(|other| now < other.until);
+        let names = name.iter().chain(others.map(|other| &other.name));
+        let denials =
+            names.map(|it| self.egress(key.protocol(), server, connmark.next_hop, std::slice::from_ref(&**it)));
+        let by_rules = denials.filter(|denial| denial.is_some_and(|denial| denial.rule().is_some()));
+        by_rules.fold(denial, |worst, denial| std::cmp::max_by_key(worst, denial, |denial| severity(*denial)))
+    }
+
+    /// Whether a later DNS answer or server name can close what an address allows.
+    pub(super) fn denies_names(&self) -> bool {
+        self.plan.policy(self.port).is_some_and(|policy| policy.denies_names())
     }
 
     /// Judges what the container sends to a server, in frames to the MAC `next_hop`.

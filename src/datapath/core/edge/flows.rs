@@ -167,6 +167,13 @@ impl NatTable {
         found.map(|(flow, _)| *flow).collect()
     }
 
+    /// The live flows that containers have begun, and for which `is_wanted` returns true.
+    pub(crate) fn egress_flows(&self, is_wanted: impl Fn(&FlowKey) -> bool) -> Vec<EdgeFlowId> {
+        let mut flows = self.live_flows(|entry| is_wanted(&entry.flow_key));
+        flows.retain(|flow| flow.direction() == NatDirection::Egress);
+        flows
+    }
+
     /// The UDP flows that containers have begun.
     pub(crate) fn udp_egress_flows(&self) -> impl Iterator<Item = (EdgeFlowId, FlowKey)> {
         let all = self.entries.iter().map(|(flow, entry)| (*flow, entry.flow_key));

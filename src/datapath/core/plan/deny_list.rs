@@ -72,7 +72,7 @@ impl EgressDenyList {
     }
 
     /// Whether a destination is on this host, and no port of vxmesh, which may listen at all addresses.
-    fn is_host_service(&self, to: SocketAddr) -> bool {
+    pub fn is_host_service(&self, to: SocketAddr) -> bool {
         let ip = to.ip();
         let is_vxmesh = |at: &SocketAddr| at.port() == to.port() && self.own.contains(&at.ip());
         self.own.contains(&ip)

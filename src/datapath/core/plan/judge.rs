@@ -20,6 +20,11 @@ impl Plan {
         self.policy.ports.get(port.0 as usize)?.as_deref()
     }
 
+    /// The rules of all local endpoints, in the order of their TAPs.
+    pub(crate) fn policies(&self) -> impl Iterator<Item = &Arc<EndpointPolicy>> {
+        self.policy.ports.iter().flatten()
+    }
+
     /// Whether any local endpoint has rules.
     #[inline]
     pub fn has_policy(&self) -> bool {
@@ -112,7 +117,9 @@ impl Neighborhood for PlannedNeighborhood<'_> {
             PeerPlace::Gateway
         } else if network.subnet_of(ip).is_some() || (ip.is_ipv6() && network.owner_of(ip).is_some()) {
             PeerPlace::Inside
-        } else if network.exit.as_ref().is_some_and(|exit| exit.rules.own.contains(&ip) || exit.hosts.contains(&ip)) {
+        } else if network.exit.as_ref().is_some_and(|exit| exit.rules.own.contains(&ip)) {
+            PeerPlace::OwnHost
+        } else if network.exit.as_ref().is_some_and(|exit| exit.hosts.contains(&ip)) {
             PeerPlace::Host
         } else {
             PeerPlace::Outside

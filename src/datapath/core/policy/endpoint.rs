@@ -30,7 +30,9 @@ pub enum PeerPlace {
     Inside,
     /// The frame goes to an endpoint that does not have its destination address, so the address says nothing.
     Misaddressed,
-    /// A host of the cluster.
+    /// The endpoint's host.
+    OwnHost,
+    /// Another host of the cluster.
     Host,
     Outside,
 }
@@ -94,6 +96,31 @@ impl EndpointPolicy {
         self.egress.has_domains
     }
 
+    /// Whether a name can close what its address alone does not, also in a dry run.
+    pub fn denies_names(&self) -> bool {
+        self.egress.denies_names.all
+    }
+
+    /// As [`EndpointPolicy::denies_names`], without the rules in a dry run.
+    pub(crate) fn enforces_denied_names(&self) -> bool {
+        self.egress.denies_names.enforced
+    }
+
+    /// Whether [`EndpointPolicy::opens_host_port`] holds for some port.
+    pub(crate) fn has_host_rules(&self) -> bool {
+        self.host_allows().next().is_some()
+    }
+
+    /// Whether a rule exempts this port of the endpoint's host from the egress deny list. `any` does not.
+    pub fn opens_host_port(&self, protocol: u8, port: u16) -> bool {
+        self.host_allows().any(|clause| clause.ports.contains(protocol, port))
+    }
+
+    fn host_allows(&self) -> impl Iterator<Item = &Clause> {
+        let of_host = self.indexes(Direction::Egress).flat_map(|index| index.of_scope(AddressScope::Host));
+        of_host.filter(|clause| clause.action == Action::Allow && !clause.dry_run)
+    }
+
     /// Whether an enforced rule keeps this endpoint from some endpoints of its network. A flood would reach them.
     pub(crate) fn denies_peers(&self) -> bool {
         self.egress.denies_peers
@@ -110,39 +137,52 @@ impl EndpointPolicy {
         !self.judge_query("").passes() || allows.enforced && has_domains
     }
 
-    /// Whether the outside may be asked for a name. [`PolicyVerdict::AllowByName`] says that the answer's addresses
-    /// count for some rule.
+    /// Whether the outside may be asked for a name. A `deny` with ports leaves it, for the other ports.
     pub fn judge_query(&self, name: &str) -> PolicyVerdict {
         if self.is_pending {
             return PolicyVerdict::Refuse(RefusalCause::Pending);
         }
         // `deny any` is meant to let nothing out, and a query can carry data.
         let mut closed = WithDryRun::<Option<RuleId>>::default();
-        let of_any = self.indexes(Direction::Egress).flat_map(|index| index.of_scope(AddressScope::Any));
-        for clause in of_any.filter(|clause| (clause.action, clause.ports) == (Action::Deny, Ports::ALL)) {
+        let indexes = self.indexes(Direction::Egress);
+        let covering = indexes.flat_map(|index| index.of_scope(AddressScope::Any).chain(index.of_domain(name)));
+        for clause in covering.filter(|clause| (clause.action, clause.ports) == (Action::Deny, Ports::ALL)) {
             closed.update(clause.dry_run, |rule| *rule = rule.or(Some(clause.id)));
         }
         if let Some(rule) = closed.enforced {
             return PolicyVerdict::Refuse(RefusalCause::Denied(rule));
         }
+        // A name with bytes that no rule can have comes as empty text, and may lie below a denied domain.
+        if name.is_empty() && self.enforces_denied_names() {
+            return PolicyVerdict::Refuse(RefusalCause::NotAllowed);
+        }
         let mut named = WithDryRun::<Option<RuleId>>::default();
-        for clause in self.indexes(Direction::Egress).flat_map(|index| index.of_domain(name)) {
+        let of_name = self.indexes(Direction::Egress).flat_map(|index| index.of_domain(name));
+        for clause in of_name.filter(|clause| clause.action == Action::Allow) {
             named.update(clause.dry_run, |rule| *rule = rule.or(Some(clause.id)));
         }
         // Whoever may call any server on the internet gains nothing by a question.
         let RuleKinds { allows, allows_internet, .. } = self.egress;
+        let would_close = closed
+            .all
+            .map_or(PolicyVerdict::Allow(None), |rule| PolicyVerdict::WouldRefuse(RefusalCause::Denied(rule)));
         match named {
             WithDryRun { enforced: None, .. } if allows.enforced && !allows_internet.enforced => {
                 PolicyVerdict::Refuse(RefusalCause::NotAllowed)
             }
+            _ if self.denies_names() && closed.all.is_some() => would_close,
             WithDryRun { enforced: Some(rule), .. } | WithDryRun { all: Some(rule), .. } => {
                 PolicyVerdict::AllowByName(rule)
             }
             _ if allows.all && !allows_internet.all => PolicyVerdict::WouldRefuse(RefusalCause::NotAllowed),
-            _ => closed
-                .all
-                .map_or(PolicyVerdict::Allow(None), |rule| PolicyVerdict::WouldRefuse(RefusalCause::Denied(rule))),
+            _ => would_close,
         }
+    }
+
+    /// Whether verdicts depend on the addresses of a name. Beside a denied name, those of all others do.
+    pub fn needs_addresses_of(&self, name: &str) -> bool {
+        let verdict = self.judge_query(name);
+        matches!(verdict, PolicyVerdict::AllowByName(_)) || self.denies_names() && verdict.passes()
     }
 
     pub fn judge(&self, attempt: &Attempt<'_>, around: &impl Neighborhood) -> PolicyVerdict {
@@ -201,11 +241,13 @@ impl EndpointPolicy {
         place: PeerPlace,
         around: &impl Neighborhood,
     ) -> WithDryRun<RuleMatches> {
-        let Attempt { direction, peer, mac, protocol, port, names } = *attempt;
+        let Attempt { direction, peer, mac, protocol, port, .. } = *attempt;
         let scope = match place {
             PeerPlace::Inside | PeerPlace::Misaddressed => None,
             _ if is_group(peer) => None,
-            PeerPlace::Host | PeerPlace::Outside if is_public(peer) => Some(AddressScope::Internet),
+            PeerPlace::OwnHost | PeerPlace::Host | PeerPlace::Outside if is_public(peer) => {
+                Some(AddressScope::Internet)
+            }
             _ => Some(AddressScope::Private),
         };
         let is_resolver = direction == Direction::Egress && scope.is_some() && is_dns(port);
@@ -222,20 +264,16 @@ impl EndpointPolicy {
                 index.of_address(peer).for_each(&mut note);
             }
             index.of_scope(AddressScope::Any).for_each(&mut note);
-            scope.into_iter().flat_map(|scope| index.of_scope(scope)).for_each(&mut note);
+            let host = (place == PeerPlace::OwnHost).then_some(AddressScope::Host);
+            scope.into_iter().chain(host).flat_map(|scope| index.of_scope(scope)).for_each(&mut note);
         }
         if self.kinds(direction).has_tags && place != PeerPlace::Gateway {
             around.visit_tags(peer, mac, |tag| {
                 self.indexes(direction).flat_map(|index| index.of_tag(tag)).for_each(&mut note)
             });
         }
-        // Whoever owns an allowed name could point it at the LAN, or at a host of the cluster.
-        if place == PeerPlace::Outside && scope == Some(AddressScope::Internet) {
-            for (index, name) in self.indexes(direction).flat_map(|index| names.iter().map(move |name| (index, name))) {
-                for clause in index.of_domain(name).filter(|clause| opens_by_name(clause, protocol, port)) {
-                    matches.update(clause.dry_run, |found| _ = found.allow_by_name.get_or_insert(clause.id));
-                }
-            }
+        if self.kinds(direction).has_domains && scope.is_some() {
+            self.indexes(direction).for_each(|index| match_names(index, attempt, place, &mut matches));
         }
         matches
     }
@@ -252,6 +290,30 @@ impl EndpointPolicy {
     }
 }
 
+fn match_names(index: &RuleIndex, attempt: &Attempt<'_>, place: PeerPlace, matches: &mut WithDryRun<RuleMatches>) {
+    let Attempt { peer, protocol, port, names, .. } = *attempt;
+    let covers = |clause: &&Clause| clause.ports.contains(protocol, port);
+    // Whoever owns an allowed name could point it at the LAN, or at a host of the cluster.
+    let is_outside = place == PeerPlace::Outside;
+    let can_have_name =
+        |clause: &Clause| is_outside && clause.subnet.map_or(is_public(peer), |net| net.contains(&peer));
+    for clause in names.iter().flat_map(|name| index.of_domain(name)).filter(covers) {
+        if clause.action == Action::Deny {
+            matches.update(clause.dry_run, |found| _ = found.deny_by_name.get_or_insert(clause.id));
+        } else if can_have_name(clause) && opens_by_name(clause, protocol, port) {
+            matches.update(clause.dry_run, |found| _ = found.allow_by_name.get_or_insert(clause.id));
+        }
+    }
+    if is_outside && (names.is_empty() || is_quic(protocol, port)) {
+        for (_, dry_run) in index.denied_name_ports.iter().filter(|(ports, _)| ports.contains(protocol, port)) {
+            matches.update(*dry_run, |found| found.is_unnamed = true);
+        }
+        for clause in index.of_address(peer).filter(covers).filter(|clause| clause.action == Action::Allow) {
+            matches.update(clause.dry_run, |found| found.has_address_rule = true);
+        }
+    }
+}
+
 /// The router's own services always answer. In the other direction the gateway's address is the host's, whose health
 /// checks must get in.
 fn passes_gateway(attempt: &Attempt<'_>) -> bool {
@@ -264,9 +326,11 @@ fn passes_gateway(attempt: &Attempt<'_>) -> bool {
 /// Other resolvers would carry any data out in their questions, and the server name of QUIC is not read. A rule opens
 /// them only if it says so.
 fn opens_by_name(clause: &Clause, protocol: u8, port: u16) -> bool {
-    clause.ports.contains(protocol, port)
-        && (!is_dns(port) || names_port(clause, port))
-        && ((protocol, port) != (UDP, HTTPS_PORT) || clause.ports.protocol == Some(UDP))
+    (!is_dns(port) || names_port(clause, port)) && (!is_quic(protocol, port) || clause.ports.protocol == Some(UDP))
+}
+
+fn is_quic(protocol: u8, port: u16) -> bool {
+    (protocol, port) == (UDP, HTTPS_PORT)
 }
 
 fn names_port(clause: &Clause, port: u16) -> bool {

@@ -14,6 +14,11 @@ pub(super) struct RuleMatches {
     pub(super) allow_by_name: Option<RuleId>,
     /// Whether a rule would allow it, if it were not another resolver.
     pub(super) is_resolver: bool,
+    pub(super) deny_by_name: Option<RuleId>,
+    /// Whether it could be for a denied name. Otherwise a container would call that name's address.
+    pub(super) is_unnamed: bool,
+    /// Whether an `allow` has the server's address or subnet, so that it needs no name.
+    pub(super) has_address_rule: bool,
 }
 
 impl RuleMatches {
@@ -31,6 +36,9 @@ impl RuleMatches {
             allow: self.allow.or(other.allow),
             allow_by_name: self.allow_by_name.or(other.allow_by_name),
             is_resolver: self.is_resolver || other.is_resolver,
+            deny_by_name: self.deny_by_name.or(other.deny_by_name),
+            is_unnamed: self.is_unnamed || other.is_unnamed,
+            has_address_rule: self.has_address_rule || other.has_address_rule,
         }
     }
 
@@ -41,11 +49,14 @@ impl RuleMatches {
 
     /// `is_allowlist` says whether the endpoint has an allow rule in this direction.
     fn decide(self, is_allowlist: bool) -> PolicyVerdict {
+        if let Some(rule) = self.deny.or(self.deny_by_name) {
+            return PolicyVerdict::Refuse(RefusalCause::Denied(rule));
+        }
+        let is_open = !is_allowlist || self.allow.is_some();
         match self {
-            RuleMatches { deny: Some(rule), .. } => PolicyVerdict::Refuse(RefusalCause::Denied(rule)),
-            _ if !is_allowlist => PolicyVerdict::Allow(None),
-            RuleMatches { allow: Some(rule), .. } => PolicyVerdict::Allow(Some(rule)),
+            _ if is_open && (!self.is_unnamed || self.has_address_rule) => PolicyVerdict::Allow(self.allow),
             RuleMatches { allow_by_name: Some(rule), .. } => PolicyVerdict::AllowByName(rule),
+            _ if is_open => PolicyVerdict::Refuse(RefusalCause::Unnamed),
             RuleMatches { is_resolver: true, .. } => PolicyVerdict::Refuse(RefusalCause::ForeignResolver),
             _ => PolicyVerdict::Refuse(RefusalCause::NotAllowed),
         }
@@ -59,7 +70,7 @@ impl WithDryRun<RuleMatches> {
         let WithDryRun { enforced, all } = self.zip(is_allowlist, RuleMatches::decide);
         match (enforced, all) {
             (PolicyVerdict::Refuse(_), _) => enforced,
-            (PolicyVerdict::AllowByName(_), _) if checks_name => enforced,
+            (PolicyVerdict::AllowByName(_), _) if checks_name && self.all.deny_by_name.is_none() => enforced,
             (_, PolicyVerdict::Refuse(cause)) => PolicyVerdict::WouldRefuse(cause),
             (PolicyVerdict::Allow(None), _) => PolicyVerdict::Allow(all.rule()),
             _ => enforced,

@@ -42,5 +42,5 @@ pub use self::presets::PRESETS;
 pub use self::rule::{Direction, Rule, RuleId, RuleSpec, Subject};
 pub use self::rule_set::RuleSet;
 pub use self::tag::PeerTag;
-pub use self::target::{ANY_PUBLIC_ADDRESS, Peer, Ports, Target, is_public};
+pub use self::target::{ANY_PUBLIC_ADDRESS, HOST_WORD, Peer, Ports, Target, is_public};
 pub use self::verdict::{Attempt, PolicyVerdict, RefusalCause};

@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::action::Action;
 use super::labels::check_label;
 use super::presets::preset_targets;
-use super::target::{Peer, Ports, Target};
+use super::target::{HOST_WORD, Peer, Ports, Target};
 use crate::wire::frame::protocol::{ICMP, TCP, UDP};
 use crate::wire::protocol::Protocol;
 
@@ -76,7 +76,8 @@ pub fn parse_rule_targets(action: Action, list: &str) -> Result<Vec<WrittenTarge
             }
             None => {
                 let kind = split_ports(rest).0.split_once(':').map(|(kind, _)| kind.to_ascii_lowercase());
-                let has_kind = kind.is_some_and(|kind| kind == "network" || NAME_KINDS.contains(&kind.as_str()));
+                let has_kind =
+                    kind.is_some_and(|kind| matches!(&*kind, "network" | HOST_WORD) || NAME_KINDS.contains(&&*kind));
                 WrittenTarget { target: word.parse()?, has_kind }
             }
         });
@@ -167,8 +168,9 @@ fn split_protocol(text: &str) -> (&str, Option<u8>) {
 }
 
 fn split_ports(text: &str) -> (&str, Option<&str>) {
+    let address = text.split_once('@').filter(|_| !text.contains('=')).map_or(text, |(_, address)| address);
     match text.rsplit_once(':') {
-        Some((host, range)) if is_port_range(range) && text.parse::<IpAddr>().is_err() => (host, Some(range)),
+        Some((host, range)) if is_port_range(range) && address.parse::<IpAddr>().is_err() => (host, Some(range)),
         _ => (text, None),
     }
 }
@@ -198,6 +200,12 @@ fn peer(text: &str) -> Result<Peer, String> {
     let text = text.to_ascii_lowercase();
     if let Some(peer) = Peer::keyword(&text).or_else(|| prefix(&text).map(Peer::Prefix)) {
         return Ok(peer);
+    }
+    if let Some((name, subnet)) = text.split_once('@') {
+        return match (peer(name), prefix(subnet)) {
+            (Ok(domain), Some(subnet)) if domain.is_domain() => Ok(Peer::DomainIn(domain.into(), subnet)),
+            _ => Err("an @ stands between a domain and its subnet, as in registry.corp@10.0.5.0/24:443".into()),
+        };
     }
     match text.split_once(':') {
         Some((kind, name)) if NAME_KINDS.contains(&kind) => return local_name(name).map(Peer::Name),
@@ -259,7 +267,7 @@ fn domain(name: &str) -> Result<String, String> {
 /// The name of a container, a service or a network.
 fn local_name(name: &str) -> Result<String, String> {
     if name == "localhost" {
-        return Err("a container always reaches itself; for its host, write the host's address".into());
+        return Err("a container always reaches itself; for a port of its host, write host:PORT".into());
     }
     let is_valid = name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= MAX_DOMAIN_LABEL_LEN

@@ -10,6 +10,7 @@ use super::action::Action;
 use super::parse::{WrittenTarget, parse_rule_targets};
 use super::target::{Peer, Target};
 use crate::core::id::Id;
+use crate::core::release::Release;
 
 /// Who begins the connections that a rule is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -97,12 +98,25 @@ impl Rule {
             (Direction::Ingress, _) if target.peer.is_domain() => Err(format!(
                 "{target} is a domain, and a client does not come with one: name its address, or a container"
             )),
-            (_, Action::Deny) if target.peer.is_domain() => Err(format!(
-                "{target} cannot be denied by name, because a container could call its address: allow the names that \
-                 are needed, or deny addresses"
-            )),
+            (Direction::Ingress, _) if target.peer == Peer::Host => {
+                Err(format!("{target} is the container's own host, whose programs always get in: leave the rule out"))
+            }
+            (_, Action::Deny) if matches!(target.peer, Peer::DomainIn(..)) => {
+                Err(format!("{target} is a domain in a subnet, which can only be allowed: deny one of the two"))
+            }
             _ => Ok(self),
         }
+    }
+
+    /// Whether it is a `deny` of a domain.
+    pub fn denies_name(&self) -> bool {
+        self.action == Action::Deny && self.target.peer.is_domain()
+    }
+
+    /// The first release that can read it.
+    pub fn release(&self) -> Release {
+        let is_later = self.denies_name() || matches!(self.target.peer, Peer::Host | Peer::DomainIn(..));
+        if is_later { Release::WITH_HOST_AND_NAME_RULES } else { Release::WITH_POLICY }
     }
 
     /// This rule outside a dry run. A subject has a rule in one form only.
@@ -120,7 +134,7 @@ impl Rule {
 impl From<&Rule> for RuleSpec {
     fn from(rule: &Rule) -> RuleSpec {
         let mut target = rule.target.to_string();
-        // Where the container is missing, the bare name could mean a network.
+        // Where the container is missing, the bare name could mean a network, or the host.
         if matches!(&rule.target.peer, peer @ Peer::Name(name) if peer.to_string() == *name) {
             target.insert_str(0, "name:");
         }

@@ -29,6 +29,8 @@ pub(super) struct Clause {
     pub(super) action: Action,
     pub(super) ports: Ports,
     pub(super) dry_run: bool,
+    /// Of [`Peer::DomainIn`].
+    pub(super) subnet: Option<IpNet>,
 }
 
 /// The peers that are keywords.
@@ -37,6 +39,7 @@ pub(super) enum AddressScope {
     Any,
     Internet,
     Private,
+    Host,
 }
 
 /// Which kinds of rules there are in one direction.
@@ -52,6 +55,7 @@ pub(super) struct RuleKinds {
     pub(super) denies_peers: bool,
     pub(super) has_tags: bool,
     pub(super) has_domains: bool,
+    pub(super) denies_names: WithDryRun<bool>,
 }
 
 impl RuleKinds {
@@ -61,15 +65,17 @@ impl RuleKinds {
             Peer::Prefix(net) => net.prefix_len() == 0,
             peer => matches!(peer, Peer::Any | Peer::Internet),
         };
+        let has_tags = matches!(peer, Peer::Name(_) | Peer::Network(_) | Peer::Label(..));
         let twice = |all: bool| WithDryRun { enforced: all && !rule.dry_run, all };
         RuleKinds {
             allows: twice(allows),
             allows_internet: twice(allows && is_internet),
             denies: !allows,
             is_enforced: !rule.dry_run,
-            denies_peers: !allows && !rule.dry_run && !matches!(peer, Peer::Any | Peer::Internet | Peer::Private),
-            has_tags: matches!(peer, Peer::Name(_) | Peer::Network(_) | Peer::Label(..)),
+            denies_peers: !allows && !rule.dry_run && (has_tags || matches!(peer, Peer::Prefix(_))),
+            has_tags,
             has_domains: peer.is_domain(),
+            denies_names: twice(rule.denies_name()),
         }
     }
 
@@ -82,6 +88,7 @@ impl RuleKinds {
             denies_peers: self.denies_peers || other.denies_peers,
             has_tags: self.has_tags || other.has_tags,
             has_domains: self.has_domains || other.has_domains,
+            denies_names: self.denies_names.zip(other.denies_names, |a, b| a || b),
         }
     }
 }
@@ -97,6 +104,8 @@ pub(super) struct RuleIndex {
     tags: Vec<(PeerTag, Clause)>,
     /// `*.example.org` has the key `.example.org`.
     domains: Vec<(Box<str>, Clause)>,
+    /// The ports on which some name is denied, and whether that is a dry run. A blocklist has few different ones.
+    pub(super) denied_name_ports: Vec<(Ports, bool)>,
 }
 
 impl RuleSet {
@@ -137,9 +146,15 @@ impl RuleIndex {
     fn new<'a>(seed: u64, rules: impl Iterator<Item = (RuleId, &'a Rule)>) -> RuleIndex {
         let mut index = RuleIndex::default();
         for (id, rule) in rules {
-            let clause = Clause { id, action: rule.action, ports: rule.target.ports, dry_run: rule.dry_run };
+            let (peer, subnet) = match &rule.target.peer {
+                Peer::DomainIn(domain, subnet) => (&**domain, Some(*subnet)),
+                peer => (peer, None),
+            };
+            let clause = Clause { id, action: rule.action, ports: rule.target.ports, dry_run: rule.dry_run, subnet };
+            index.denied_name_ports.extend(rule.denies_name().then_some((clause.ports, clause.dry_run)));
             index.kinds = index.kinds.or(RuleKinds::of(rule));
-            match &rule.target.peer {
+            match peer {
+                Peer::Host => index.scopes.push((AddressScope::Host, clause)),
                 Peer::Any => index.scopes.push((AddressScope::Any, clause)),
                 Peer::Internet => index.scopes.push((AddressScope::Internet, clause)),
                 Peer::Private => index.scopes.push((AddressScope::Private, clause)),
@@ -157,6 +172,8 @@ impl RuleIndex {
         index.prefix_lengths.sort_unstable();
         index.prefix_lengths.dedup();
         index.prefix_lengths.shrink_to_fit();
+        index.denied_name_ports.sort_unstable();
+        index.denied_name_ports.dedup();
         index
     }
 

@@ -11,6 +11,11 @@ use crate::wire::protocol::Protocol;
 /// Stands for any server on the internet: public, and given up by RFC 7526, so that no rule is about it.
 pub const ANY_PUBLIC_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 88, 99, 255));
 
+/// What people call [`Peer::Host`], unless a container has this name.
+pub const HOST_WORD: &str = "host";
+/// The text of [`Peer::Host`]. Version 0.3 fails to read it, but would take a bare `host` for a container.
+const OWN_HOST: &str = "host:self";
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
     pub peer: Peer,
@@ -34,6 +39,10 @@ pub enum Peer {
     Name(String),
     Network(String),
     Label(String, String),
+    /// All addresses of the endpoint's own host.
+    Host,
+    /// A `Domain` or `Subdomains` that opens the addresses in this subnet, public or not, and no others.
+    DomainIn(Box<Peer>, IpNet),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,9 +64,16 @@ impl Ports {
     }
 }
 
+impl Target {
+    /// Whether this is `host:PORT`. Without a port, the word must not open all that the host serves.
+    pub fn may_mean_host(&self) -> bool {
+        matches!(&self.peer, Peer::Name(name) if name == HOST_WORD) && self.ports.range.is_some()
+    }
+}
+
 impl Peer {
     pub fn is_domain(&self) -> bool {
-        matches!(self, Peer::Domain(_) | Peer::Subdomains(_))
+        matches!(self, Peer::Domain(_) | Peer::Subdomains(_) | Peer::DomainIn(..))
     }
 
     /// Whether it is the name of a container, a service or a network.
@@ -70,6 +86,7 @@ impl Peer {
             "any" | "*" => Some(Peer::Any),
             "internet" => Some(Peer::Internet),
             "private" => Some(Peer::Private),
+            OWN_HOST => Some(Peer::Host),
             _ => None,
         }
     }
@@ -110,6 +127,9 @@ impl fmt::Display for Peer {
             Peer::Name(name) => f.write_str(name),
             Peer::Network(name) => write!(f, "network:{name}"),
             Peer::Label(key, value) => write!(f, "{key}={value}"),
+            Peer::Host => f.write_str(OWN_HOST),
+            Peer::DomainIn(domain, net @ IpNet::V6(_)) => write!(f, "{domain}@[{}]", Peer::Prefix(*net)),
+            Peer::DomainIn(domain, net) => write!(f, "{domain}@{}", Peer::Prefix(*net)),
         }
     }
 }

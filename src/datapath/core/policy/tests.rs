@@ -29,6 +29,9 @@ fn targets_are_read_as_people_type_them() {
         ("[2001:db8::]/32:80 2001:db8::/32:81", "[2001:db8::/32]:80 [2001:db8::/32]:81"),
         ("Private * :25 INTERNET/icmpv6", "private any any:25 internet/icmp"),
         ("DB service:db:5432 container:any web.1", "db db:5432 name:any name:web.1"),
+        ("Git.corp.@10.0.5.7/24:80,443/tcp", "git.corp@10.0.5.0/24:80 git.corp@10.0.5.0/24:443/tcp"),
+        ("*.corp.x@fd00::80 a.corp@[fd00::]/64:80", "*.corp.x@[fd00::80] a.corp@[fd00::/64]:80"),
+        ("HOST:self:80/udp host:self host:80", "host:self:80/udp host:self host:80"),
         ("@PyPI,db:80,81 @a=b", "pypi.org:443 files.pythonhosted.org:443 db:80 db:81 @a=b"),
         ("network:Back app.kubernetes.io/name=Web:80", "network:back app.kubernetes.io/name=Web:80"),
     ] {
@@ -59,6 +62,9 @@ fn a_mistaken_target_is_named_with_its_cause() {
         ("gopher://a.org", "HOST:PORT"),
         ("localhost:80", "reaches itself"),
         ("=video", "KEY=VALUE"),
+        ("git@github.com:22", "a domain and its subnet"),
+        ("a.org@10.0.0.1@10.0.0.2", "a domain and its subnet"),
+        ("@10.0.0.0/8", "no preset"),
         ("@pip", "one of @apt, @crates, @github, @go, @npm, @pypi"),
         ("@github:22", "without a port"),
         ("@github,22", "any:PORT"),
@@ -67,7 +73,8 @@ fn a_mistaken_target_is_named_with_its_cause() {
         let error = parse_targets(typed).unwrap_err();
         assert!(error.contains(cause) && !error.contains('\x1b'), "{typed}: {error}");
     }
-    assert!("deny pypi.org".parse::<Rule>().unwrap_err().contains("cannot be denied by name"));
+    assert!("deny a.org@10.0.0.0/8".parse::<Rule>().unwrap_err().contains("can only be allowed"));
+    assert!("allow ingress host:self".parse::<Rule>().unwrap_err().contains("always get in"));
     assert!("allow ingress *.x.org".parse::<Rule>().unwrap_err().contains("a client does not come with one"));
 }
 

@@ -43,6 +43,8 @@ pub enum RefusalCause {
     ForeignResolver,
     /// The endpoint has rules that this host does not know yet.
     Pending,
+    /// A rule denies a name on this port, and nothing shows that the connection is for another name.
+    Unnamed,
 }
 
 impl PolicyVerdict {
@@ -81,6 +83,7 @@ impl fmt::Display for RefusalCause {
             RefusalCause::NotAllowed => f.write_str("no rule allows it"),
             RefusalCause::ForeignResolver => f.write_str("other resolvers need a rule that names their port"),
             RefusalCause::Pending => f.write_str("the rules have not arrived"),
+            RefusalCause::Unnamed => f.write_str("a rule denies a name, and this connection shows no other name"),
         }
     }
 }

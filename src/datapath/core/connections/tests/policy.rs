@@ -518,3 +518,62 @@ fn plain_http_without_a_host_goes_on_by_a_name_only_if_version_0_3_has_allowed_i
     upgraded.table.adopt(&upgraded.plan, upgraded.now, WEB);
     assert_eq!(upgraded.tcp(Sent, running, ACK), Ok(()));
 }
+
+const MODEL_NAMES: [&str; 3] = ["api.x.org", "gist.x.org", "y.org"];
+const MODEL_SERVERS: [&str; 4] = ["203.0.113.5", "2001:db8::5", "192.168.7.5", "192.168.8.5"];
+/// A target, with the names and the servers that it covers, as indices. `None` needs no name.
+type ModelPeer = (&'static str, Option<&'static [usize]>, &'static [usize]);
+const MODEL_PEERS: [ModelPeer; 7] = [
+    ("any", None, &[0, 1, 2, 3]),
+    ("internet", None, &[0, 1]),
+    ("203.0.113.0/24", None, &[0]),
+    ("*.x.org", Some(&[0, 1]), &[0, 1]),
+    ("gist.x.org", Some(&[1]), &[0, 1]),
+    ("y.org", Some(&[2]), &[0, 1]),
+    ("*.x.org@192.168.7.0/24", Some(&[0, 1]), &[2]),
+];
+
+proptest::proptest! {
+    /// The model is written from the manual. The same call is made after each answer, so a cached verdict would show.
+    #[test]
+    fn names_open_and_close_connections_as_the_model_says(
+        allows in proptest::collection::vec(0..MODEL_PEERS.len(), 0..3),
+        denies in proptest::collection::vec((3..6usize, proptest::sample::select(vec![None, Some(22), Some(443)])), 1..3),
+        is_dry_run: bool,
+        answers in proptest::collection::vec(0..MODEL_NAMES.len(), 0..4),
+        server in 0..MODEL_SERVERS.len(),
+        port in proptest::sample::select(vec![22u16, 443]),
+        is_tcp: bool,
+        shown in proptest::option::of(0..MODEL_NAMES.len()),
+    ) {
+        let mut texts: Vec<String> = allows.iter().map(|peer| format!("allow {}", MODEL_PEERS[*peer].0)).collect();
+        for (peer, port) in &denies {
+            let port = port.map(|port: u16| format!(":{port}")).unwrap_or_default();
+            texts.push(format!("deny {}{port}{}", MODEL_PEERS[*peer].0, if is_dry_run { " dry-run" } else { "" }));
+        }
+        let mut wall = Firewall::new(&texts.iter().map(String::as_str).collect::<Vec<_>>());
+        let denies = denies.iter().filter(|(_, only)| !is_dry_run && only.is_none_or(|only| only == port));
+        let denied: Vec<usize> = denies.flat_map(|(peer, _)| MODEL_PEERS[*peer].1.unwrap()).copied().collect();
+        let covering = || allows.iter().map(|peer| MODEL_PEERS[*peer]).filter(|(.., servers)| servers.contains(&server));
+        let is_open = allows.is_empty() || covering().any(|(_, names, _)| names.is_none());
+        let has_address_rule = covering().any(|(text, ..)| text == "203.0.113.0/24");
+        let to = SocketAddr::new(ip(MODEL_SERVERS[server]), port);
+        for count in 0..=answers.len() {
+            let resolved = &answers[..count];
+            resolved.last().into_iter().for_each(|name| _ = wall.resolve(MODEL_NAMES[*name], to.ip(), 60));
+            let (is_tls, is_quic) = (is_tcp && port == 443, !is_tcp && port == 443);
+            let meant = if is_tls { Vec::from_iter(shown) } else { resolved.to_vec() };
+            let is_named = meant.iter().filter(|name| !is_quic && resolved.contains(name)).any(|name| {
+                is_open || covering().any(|(_, names, _)| names.is_some_and(|names| names.contains(name)))
+            });
+            let expected = !meant.iter().any(|name| denied.contains(name))
+                && (is_named || has_address_rule || is_open && denied.is_empty());
+            let call = call(40_000 + count as u16, &to.to_string());
+            let passes = match is_tcp {
+                true => wall.connect(Sent, call).is_ok() && (!is_tls || wall.hello(call, shown.map(|at| MODEL_NAMES[at]))),
+                false => wall.udp(Sent, call).is_ok(),
+            };
+            proptest::prop_assert_eq!(passes, expected, "{:?} after {} answers", texts, count);
+        }
+    }
+}

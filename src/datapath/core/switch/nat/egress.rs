@@ -1,6 +1,7 @@
 //! Egress: packets from containers to addresses outside their network. They go to the edge process, whose sockets give
 //! them the host's address (SNAT). Packets to a published port of the cluster get DNAT instead.
 
+use super::host_ports::may_leave;
 use super::icmp::traffic_class;
 use super::packet::{EchoKind, OutboundPacket, completed, container, forbids_fragments, outbound_key};
 use super::state::{NAT_STARTUP_GRACE, Nat};
@@ -156,7 +157,7 @@ impl Nat<'_> {
     fn open(&mut self, packet: &OutboundPacket, frame: &mut [u8]) -> FrameVerdict {
         let OutboundPacket { arrival, egress, flow_key, segment } = *packet;
         let published = egress.binding(flow_key.outside, flow_key.protocol).is_some();
-        if !published && !egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside, flow_key.protocol) {
+        if !published && !may_leave(self.plan, egress, Some(arrival.from), &flow_key) {
             if segment.is_none_or(|segment| segment.opens()) {
                 self.outside.flows.refuse(&flow_key);
             }
@@ -247,7 +248,7 @@ impl Nat<'_> {
             return self.inside.replies.error(arrival, frame, IcmpError::Prohibited);
         }
         let flow_key = outbound_key(arrival.network.vni, view, (u16::from_be_bytes(identifier), 0));
-        if !egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside, flow_key.protocol) {
+        if !may_leave(self.plan, egress, Some(arrival.from), &flow_key) {
             return self.forbid(arrival, frame, egress);
         }
         let known = self.outside.flows.find(&flow_key);

@@ -9,6 +9,7 @@
 //! | --- | --- | --- |
 //! | a packet from the TAP of the edge process or of the host | `take` | ingress, host |
 //! | a container's packet to an address outside its network | `egress` | egress |
+//! | the same, to a port of this host that a rule opens | `may_leave` | host_ports |
 //! | a container's packet to the gateway, or from another host to the router | `answer` | reverse |
 //! | another host's packet from an address that no endpoint has | `admit_remote_client` | remote_clients |
 //! | a backend's refusal of an external client | `tell_other_host`, `note_move` | reverse, ingress |
@@ -21,6 +22,7 @@
 
 mod egress;
 mod host;
+mod host_ports;
 mod icmp;
 mod ingress;
 mod liveness;

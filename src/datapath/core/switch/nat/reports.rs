@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::host_ports::{may_leave, sender_of};
 use super::packet::to_edge;
 use super::state::{Nat, NatState};
 use crate::core::balance::{GeneratedFrame, TransportPacket};
@@ -92,9 +93,8 @@ impl Nat<'_> {
     /// the server's port yet.
     fn known_container(&mut self, flow: EdgeFlowId, flow_key: FlowKey) {
         let egress = self.plan.network(flow_key.vni).and_then(with_exit);
-        let allowed = egress.is_some_and(|(_, egress)| {
-            egress.rules.allow_from(flow_key.inside.ip(), flow_key.outside, flow_key.protocol)
-        });
+        let from = sender_of(self.plan, &flow_key);
+        let allowed = egress.is_some_and(|(_, egress)| may_leave(self.plan, egress, from, &flow_key));
         match flow.0 < FIRST_INGRESS_FLOW || allowed {
             true => self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open),
             false => self.outside.orders.push(EdgeOrder::End { flow }),

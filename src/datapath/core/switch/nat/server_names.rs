@@ -30,15 +30,18 @@ impl Nat<'_> {
         }
         let (direction, peer, protocol) = (Direction::Egress, outside.ip(), protocol::TCP);
         let by_address = Attempt { direction, peer, mac: None, protocol, port: outside.port(), names: &[] };
+        let policy = self.plan.policy(port);
+        // A `deny` by name beats a rule by address too.
+        let may_be_denied = policy.is_some_and(EndpointPolicy::enforces_denied_names);
         match self.plan.judge(port, &by_address) {
             // If the rule by address is removed, the connection goes on by its name. A held one would lose a privileged
             // source port.
-            PolicyVerdict::Allow(_) => Ok(can_be_read
-                && self.plan.policy(port).is_some_and(EndpointPolicy::has_name_rules)
+            PolicyVerdict::Allow(_) if !may_be_denied => Ok(can_be_read
+                && policy.is_some_and(EndpointPolicy::has_name_rules)
                 && is_public(peer)
                 && inside.port() >= FIRST_UNPRIVILEGED_PORT),
             _ if can_be_read => Ok(true),
-            PolicyVerdict::WouldRefuse(_) => Ok(false),
+            PolicyVerdict::WouldRefuse(_) if !may_be_denied => Ok(false),
             // The edge process has not said its version yet, and TCP tries again.
             _ if !self.outside.complete => Err(FrameVerdict::Drop(DropReason::NoEdge)),
             _ => {

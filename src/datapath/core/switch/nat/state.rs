@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::host_ports::{HostPolicies, is_closed_host_port};
 use super::udp_sources::move_to_published;
 use crate::core::Now;
 use crate::core::balance::FragmentTracker;
@@ -57,6 +58,7 @@ pub struct NatState {
     pub(super) nodes: Vec<([u8; 32], IpAddr)>,
     /// As in the last plan that had egress.
     udp_sources: Arc<UdpSourcePorts>,
+    host_policies: HostPolicies,
 }
 
 /// Does NAT for one packet or report: the tables, with the networks that they translate for.
@@ -87,6 +89,7 @@ impl NatState {
             host: None,
             nodes: Vec::new(),
             udp_sources: Arc::default(),
+            host_policies: HostPolicies::default(),
         }
     }
 
@@ -107,6 +110,9 @@ impl NatState {
                 self.orders.extend(move_to_published(plan, &self.flows, &before, udp_sources));
             }
         }
+        if self.host_policies.follow(plan) {
+            self.end_flows(self.flows.egress_flows(|flow_key| is_closed_host_port(plan, flow_key)), now);
+        }
         // Just after a start, some containers may not be attached again yet.
         if now <= NAT_STARTUP_GRACE {
             return;
@@ -115,7 +121,11 @@ impl NatState {
             let network = plan.network(vni);
             network.is_some_and(|n| n.neighbor(ip).is_some() || n.vip(ip).is_some())
         };
-        for flow in self.flows.stranded(is_there) {
+        self.end_flows(self.flows.stranded(is_there), now);
+    }
+
+    fn end_flows(&mut self, flows: Vec<EdgeFlowId>, now: Now) {
+        for flow in flows {
             self.flows.end(flow, now);
             self.orders.push(EdgeOrder::End { flow });
         }
