@@ -49,10 +49,9 @@ fn plain_docker(number: u8) {
     host.run(&format!("{create} fresh"));
     assert_eq!(host.run(&format!("docker run --rm --network fresh -l vxmesh.allow=192.0.2.9:81 {CALLS}")), "81");
     // A user's label opens a port of the host, and an image's does not.
-    host.run(
-        "busybox httpd -p 0.0.0.0:81 -h /run/image/www; docker commit --change 'LABEL vxmesh.allow=host:81' stray nosy",
-    );
-    let call = format!("sh -c 'get {} 81 >/dev/null 2>&1 && echo open || echo closed'", host.address());
+    host.run("busybox httpd -p 0.0.0.0:81 -h /run");
+    host.run("docker create --name base busybox; docker commit --change 'LABEL vxmesh.allow=host:81' base nosy");
+    let call = format!("sh -c 'busybox nc {} 81 </dev/null >&2 && echo open || echo closed'", host.address());
     assert_eq!(host.run(&format!("docker run --rm --network open -l vxmesh.allow=host:81 busybox {call}")), "open");
     assert_eq!(host.run(&format!("docker run --rm --network open nosy {call}")), "closed");
 

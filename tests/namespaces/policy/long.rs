@@ -10,8 +10,8 @@ use super::sites::Sites;
 use support::netns::Output;
 use support::{root, tool};
 
-/// Each tool's preset, the names that serve it, and a script that ends with a look at what the tool has fetched. `$1` is
-/// the first of its names. pip and npm get no name: they ask for their defaults.
+/// Each tool's preset, the names that serve it, and a script that ends with a look at what the tool has fetched. `$1`
+/// is the first of its names. pip and npm get no name: they ask for their defaults.
 const TOOLS: [(&str, &[&str], &str); 4] = [
     (
         "@pypi",

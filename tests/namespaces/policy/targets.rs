@@ -50,7 +50,7 @@ fn udp_client(sites: &Sites, ip: &str, port: u16) -> UdpSocket {
 #[test]
 fn a_rule_opens_one_port_of_the_host_to_one_container_while_it_lasts() {
     need!(can());
-    let (sites, other) = (Sites::allowing("any host:8000", &["VXMESH_WORKERS=3"]), Netns::new("other"));
+    let (mut sites, other) = (Sites::allowing("any host:8000", &["VXMESH_WORKERS=3"]), Netns::new("other"));
     sites.host.ok(&format!("attach red --netns {} --name other --allow any", other.name()));
     sites.host.ok("policy allow --dry-run box host:8001");
     sites.host.ok("policy allow box host:7946");
@@ -71,6 +71,10 @@ fn a_rule_opens_one_port_of_the_host_to_one_container_while_it_lasts() {
     expect_said(&sites, "policy check other host:8000", "or allow host:8000");
     expect_said(&sites, &format!("explain other {HOST}:8000"), "or allow host:8000");
     expect_said(&sites, "policy suggest box", "allow box host:self:8000/udp");
+
+    assert!(sites.host.terminate().success());
+    sites.host.restart();
+    open.iter().for_each(|((client, server), _)| pass(client, server, b"after the restart"));
 
     // `any` still passes these flows.
     sites.host.ok("policy rm box host:8000");

@@ -3,6 +3,9 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use proptest::collection::vec;
+use proptest::sample::select;
+
 use super::super::*;
 use crate::core::balance::reset;
 use crate::core::frames::envelope::FrameEnvelope;
@@ -537,12 +540,12 @@ proptest::proptest! {
     /// The model is written from the manual. The same call is made after each answer, so a cached verdict would show.
     #[test]
     fn names_open_and_close_connections_as_the_model_says(
-        allows in proptest::collection::vec(0..MODEL_PEERS.len(), 0..3),
-        denies in proptest::collection::vec((3..6usize, proptest::sample::select(vec![None, Some(22), Some(443)])), 1..3),
+        allows in vec(0..MODEL_PEERS.len(), 0..3),
+        denies in vec((3..6usize, select(vec![None, Some(22), Some(443)])), 1..3),
         is_dry_run: bool,
-        answers in proptest::collection::vec(0..MODEL_NAMES.len(), 0..4),
+        answers in vec(0..MODEL_NAMES.len(), 0..4),
         server in 0..MODEL_SERVERS.len(),
-        port in proptest::sample::select(vec![22u16, 443]),
+        port in select(vec![22u16, 443]),
         is_tcp: bool,
         shown in proptest::option::of(0..MODEL_NAMES.len()),
     ) {
@@ -554,7 +557,7 @@ proptest::proptest! {
         let mut wall = Firewall::new(&texts.iter().map(String::as_str).collect::<Vec<_>>());
         let denies = denies.iter().filter(|(_, only)| !is_dry_run && only.is_none_or(|only| only == port));
         let denied: Vec<usize> = denies.flat_map(|(peer, _)| MODEL_PEERS[*peer].1.unwrap()).copied().collect();
-        let covering = || allows.iter().map(|peer| MODEL_PEERS[*peer]).filter(|(.., servers)| servers.contains(&server));
+        let covering = || allows.iter().map(|peer| MODEL_PEERS[*peer]).filter(|(.., all)| all.contains(&server));
         let is_open = allows.is_empty() || covering().any(|(_, names, _)| names.is_none());
         let has_address_rule = covering().any(|(text, ..)| text == "203.0.113.0/24");
         let to = SocketAddr::new(ip(MODEL_SERVERS[server]), port);
@@ -569,8 +572,9 @@ proptest::proptest! {
             let expected = !meant.iter().any(|name| denied.contains(name))
                 && (is_named || has_address_rule || is_open && denied.is_empty());
             let call = call(40_000 + count as u16, &to.to_string());
+            let server_name = shown.map(|at| MODEL_NAMES[at]);
             let passes = match is_tcp {
-                true => wall.connect(Sent, call).is_ok() && (!is_tls || wall.hello(call, shown.map(|at| MODEL_NAMES[at]))),
+                true => wall.connect(Sent, call).is_ok() && (!is_tls || wall.hello(call, server_name)),
                 false => wall.udp(Sent, call).is_ok(),
             };
             proptest::prop_assert_eq!(passes, expected, "{:?} after {} answers", texts, count);
