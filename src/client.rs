@@ -275,7 +275,8 @@ impl Client {
                  --socket"
             ),
             io::ErrorKind::PermissionDenied => anyhow!(
-                "permission denied at {socket}: run this as root or as a member of the group that owns the socket"
+                "permission denied at {socket}: run this as root or as a member of the group that owns the socket, \
+                 which the daemon's --socket-group sets"
             ),
             _ => anyhow!("no connection to the daemon at {socket}: {error}"),
         }

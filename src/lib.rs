@@ -34,6 +34,7 @@ pub mod engine;
 pub mod host;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod lab;
+mod root_helper;
 
 #[cfg_attr(not(internals), doc(hidden))]
 pub use vxmesh_core::core;

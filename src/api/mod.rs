@@ -349,6 +349,24 @@ pub struct StatusDetails {
     /// Only while frames wait for the line to other hosts. That is no problem, since each sender gets its share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_uplink: Option<FullUplink>,
+    /// Only if the daemon runs with `--user`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub confinement: Option<Confinement>,
+}
+
+/// What restricts a daemon that has given up root.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Confinement {
+    /// The user that the daemon has become.
+    pub user: String,
+    /// Why Landlock does not restrict its files. Absent if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub landlock_error: Option<String>,
+    /// Why seccomp does not restrict its system calls. Absent if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seccomp_error: Option<String>,
 }
 
 /// What a full uplink has carried in the last second.

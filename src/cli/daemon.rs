@@ -83,7 +83,7 @@ struct ConfigSources {
 impl ConfigSources {
     /// Moves the daemon of a user without root to where it can attach that user's containers.
     fn enter_podman(&self) -> Result<(), Error> {
-        if self.user.is_none() || !is_plain_user() {
+        if self.user.is_none() || !is_plain_user() || self.flags.user.is_some() {
             return Ok(());
         }
         let why = match PodmanNamespaces::open() {

@@ -42,6 +42,7 @@ mod filter;
 mod flow_table;
 mod flows;
 mod help;
+mod helper;
 mod hold;
 mod install;
 mod log;
@@ -120,6 +121,7 @@ pub struct Cli {
 enum CliCommand {
     Daemon(daemon::DaemonArgs),
     Edge(edge::EdgeArgs),
+    Helper(helper::HelperArgs),
     Hold(hold::HoldArgs),
     Run(run::RunArgs),
     RunInit(run::InitArgs),
@@ -223,7 +225,7 @@ fn status_of(error: &anyhow::Error) -> ExitCode {
 impl Cli {
     fn run(self) -> anyhow::Result<()> {
         // These verbs start their log after they have read their options.
-        if !matches!(self.verb, CliCommand::Daemon(_) | CliCommand::Edge(_)) {
+        if !matches!(self.verb, CliCommand::Daemon(_) | CliCommand::Edge(_) | CliCommand::Helper(_)) {
             // The demo's first `-v` shows its checks.
             let verbose = self.verbose.saturating_sub(matches!(self.verb, CliCommand::Demo(_)).into());
             log::start(verbose, "warn", LogFormat::Text);
@@ -233,6 +235,7 @@ impl Cli {
         match self.verb {
             CliCommand::Daemon(verb) => verb.run(self.socket, self.verbose),
             CliCommand::Edge(verb) => verb.run(self.socket, self.verbose),
+            CliCommand::Helper(verb) => verb.run(self.verbose),
             CliCommand::Hold(verb) => verb.run(),
             CliCommand::Run(verb) => verb.run(self.socket),
             CliCommand::RunInit(verb) => verb.run().map_err(|error| run::fail(error)),

@@ -39,7 +39,7 @@ impl StatusArgs {
 }
 
 /// The verdict, the problems, and a summary or all sections that have something to say.
-fn page(api::StatusDetails { status: s, full_uplink }: &api::StatusDetails, all: bool) -> String {
+fn page(api::StatusDetails { status: s, full_uplink, confinement }: &api::StatusDetails, all: bool) -> String {
     let bold = Style::new().bold();
     let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
     let style = bold.fg_color(Some(colour.into()));
@@ -51,7 +51,7 @@ fn page(api::StatusDetails { status: s, full_uplink }: &api::StatusDetails, all:
     if !all {
         return format!("{page}\n{}", output::columns("  ", summary(s)));
     }
-    for (title, rows) in details(s).into_iter().filter(|(_, rows)| !rows.is_empty()) {
+    for (title, rows) in details(s, confinement.as_ref()).into_iter().filter(|(_, rows)| !rows.is_empty()) {
         page += &format!("\n{bold}{title}{bold:#}\n{}", output::columns("  ", rows));
     }
     page
@@ -95,9 +95,10 @@ fn summary(s: &api::Status) -> TableRows {
     rows
 }
 
-fn details(s: &api::Status) -> [(&'static str, TableRows); 12] {
+fn details(s: &api::Status, confinement: Option<&api::Confinement>) -> [(&'static str, TableRows); 13] {
     [
         ("Node", node(s)),
+        ("Privileges", privileges(confinement)),
         ("Cluster", cluster(&s.cluster)),
         ("Underlay", underlay(s)),
         ("Workers", workers(s)),
@@ -125,6 +126,18 @@ fn node(s: &api::Status) -> TableRows {
     ];
     rows.extend(s.docker.iter().map(|socket| row(["network of", socket])));
     rows
+}
+
+fn privileges(confinement: Option<&api::Confinement>) -> TableRows {
+    let Some(api::Confinement { user, landlock_error, seccomp_error }) = confinement else {
+        return vec![row(["user", "as started, without seccomp and Landlock: the daemon has no --user"])];
+    };
+    let state = |error: &Option<String>| error.as_ref().map_or("on".to_owned(), |why| format!("off: {why}"));
+    vec![
+        row(["user", &format!("{user}, with a root helper")]),
+        row(["seccomp", &state(seccomp_error)]),
+        row(["Landlock", &state(landlock_error)]),
+    ]
 }
 
 fn endpoints(s: &api::Status) -> String {

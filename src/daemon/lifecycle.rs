@@ -19,13 +19,14 @@ use super::reload::{self, LoadOptions};
 use super::server::ApiSocket;
 use super::state::{self, DaemonShared};
 use super::systemd::{self, notify};
-use super::{Control, address, dns, jobs, metrics, restore};
+use super::{Control, address, dns, jobs, metrics, privileges, restore};
 use crate::core::plan::Plan;
 use crate::core::tables::{self, Id, Tables};
 use crate::dataplane::{self, Dataplane, DataplaneEvent, NoWaiting};
 use crate::host::big_tcp;
 use crate::host::ciphers::CipherRanking;
 use crate::host::config::{DaemonOptions, OffloadMode};
+use crate::host::confinement;
 use crate::host::descriptors;
 use crate::host::error::{Error, failed};
 use crate::host::fd_store;
@@ -52,6 +53,11 @@ pub fn run_reloadable(
 ) -> Result<(), Error> {
     abort_on_panic();
     descriptors::raise();
+    #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
+    crate::host::static_glibc::look_up_without_modules();
+    let group = options.socket_group.as_deref().map(confinement::find_group).transpose()?;
+    let _helper = options.user.as_deref().map(|user| privileges::drop_root(user, &options, group)).transpose()?;
+    // Only now, since a change of user resets it.
     if let Err(e) = prctl::set_dumpable(false) {
         tracing::warn!("a core dump of this process would contain the cluster's keys: {e}");
     }
@@ -65,7 +71,7 @@ pub fn run_reloadable(
         .thread_name("control")
         .build()
         .map_err(failed("cannot start the runtime"))?;
-    let ended = runtime.block_on(run_until_signal(options, load, engines));
+    let ended = runtime.block_on(run_until_signal(options, group, load, engines));
     // Do not wait for all blocking threads: a hostname lookup can hang for half a minute.
     runtime.shutdown_timeout(SHUTDOWN_STEP_TIMEOUT);
     ended
@@ -88,6 +94,7 @@ fn abort_on_panic() {
 
 async fn run_until_signal(
     options: DaemonOptions,
+    socket_group: Option<u32>,
     load: LoadOptions,
     engines: fn(&Arc<Control>) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -97,7 +104,7 @@ async fn run_until_signal(
     let hangup = signal(SignalKind::hangup()).map_err(failed("cannot handle SIGHUP"))?;
     let store = Store::open(&options.data_dir)?;
     // Bind early: clients wait in the listen backlog until the daemon is ready.
-    let socket = ApiSocket::bind(&options.socket)?;
+    let socket = ApiSocket::bind_for_group(&options.socket, socket_group)?;
     let (control, events) = start(options, store)?;
     let control = Arc::new(control);
     control.dataplane.vacate_ports(&|port| port == control.options.gossip_port);

@@ -28,7 +28,7 @@
 //! | `cluster` | drives the cluster's state machine: gossip sockets, cluster commands |
 //! | `networks`, `service` | create, update and inspect networks and services |
 //! | [`attach`], `ifname`, `restore`, `endpoints`, `detach` | attach, restore, list and detach endpoints |
-//! | `rootless` | what differs for a daemon without root |
+//! | `privileges`, `rootless` | giving up root for `--user`; what differs for a daemon that never had it |
 //! | `policy` | rules: list, change, check, suggest |
 //! | `manifest` | `apply` and `export` |
 //! | `node_drain` | drains all backends of a node |
@@ -89,6 +89,7 @@ mod observer;
 mod peer_query;
 mod policy;
 mod policy_events;
+mod privileges;
 pub(crate) mod problem;
 mod problem_scan;
 mod reachability;

@@ -35,6 +35,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     let directory = control.options.data_dir.display();
     found.extend(state.host.machine.store_failed().then(|| codes::disk_unwritable(&directory)));
     found.extend(control.store.has_lost_commit().then(|| codes::commit_lost(&directory)));
+    found.extend(super::privileges::problem());
     found.extend(restore::unopened(state));
     found.extend(super::duplicate_ids::problems(state));
     found.extend(super::reachability::problems(state, control.now()));

@@ -18,18 +18,16 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
 use super::extract::{ErrorResponse, Json, MAX_API_BODY, Params, Path};
-use super::{Control, metrics, reload};
+use super::{Control, metrics, privileges, reload};
 use crate::api;
 use crate::host::error::{Error, STATUS_THREADS, blocking, blocking_reserved, failed};
+use crate::host::helper::{self, HelperRequest};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http::{self, UnixPeer};
 
 released_names!(daemon_server);
 
-/// Access to the socket is the API's authorization: root and the socket's group.
-const API_SOCKET_MODE: u32 = 0o660;
-
-/// The listening socket. Dropping it unlinks the socket file.
+/// The listening socket. Access to it is the API's authorization. Dropping it unlinks the socket file.
 #[derive(Debug)]
 pub struct ApiSocket {
     listener: UnixListener,
@@ -39,10 +37,18 @@ pub struct ApiSocket {
 impl ApiSocket {
     /// Binds the socket with mode 0660, replacing a stale socket file. Call this on the runtime.
     pub fn bind(path: &FsPath) -> Result<ApiSocket, Error> {
-        if let Some(dir) = path.parent() {
+        ApiSocket::bind_for_group(path, None)
+    }
+
+    pub(super) fn bind_for_group(path: &FsPath, group: Option<u32>) -> Result<ApiSocket, Error> {
+        let bound = if let Some(helper) = helper::client() {
+            helper.open(&HelperRequest::ListenApi).map(|listener| (listener.into(), SocketFile::adopt(path)))
+        } else {
+            let dir = path.parent().unwrap_or(FsPath::new(""));
             fs::create_dir_all(dir).map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
-        }
-        let bound = socket_file::listen(path, Some(API_SOCKET_MODE)).and_then(|(listener, file)| {
+            socket_file::listen_for_group(path, group)
+        };
+        let bound = bound.and_then(|(listener, file)| {
             listener.set_nonblocking(true)?;
             Ok(ApiSocket { listener: UnixListener::from_std(listener)?, _file: file })
         });
@@ -156,7 +162,11 @@ fn removal(
 }
 
 async fn status(State(control): ControlState) -> ApiResult {
-    let status = move || api::StatusDetails { status: control.status(), full_uplink: control.full_uplink() };
+    let status = move || api::StatusDetails {
+        status: control.status(),
+        full_uplink: control.full_uplink(),
+        confinement: privileges::in_force(),
+    };
     Ok(Json(blocking_reserved(&STATUS_THREADS, status).await?).into_response())
 }
 

@@ -53,12 +53,7 @@ impl Control {
             let bound = host.attachments.iter().filter(|(id, _)| host.tables.port(id).is_some());
             bound.map(|(id, a)| (*id, a.clone())).collect()
         };
-        let mut missing = Vec::new();
-        for (id, attachment) in attached {
-            if !in_place(&attachment)? {
-                missing.push((id, attachment));
-            }
-        }
+        let missing = out_of_place(attached)?;
         let kept = netns::all_kept();
         if missing.is_empty() && kept.is_empty() {
             self.report_unseen(Vec::new());
@@ -111,14 +106,19 @@ impl Control {
     }
 }
 
-/// Whether a sandbox's path still leads to its namespace.
-fn in_place(attachment: &Attachment) -> io::Result<bool> {
-    if matches!(attachment.sandbox, Sandbox::Tap(_)) {
-        return Ok(true);
+/// The endpoints whose sandboxes' paths no longer lead to their namespaces.
+fn out_of_place(mut attached: Vec<(Id, Attachment)>) -> io::Result<Vec<(Id, Attachment)>> {
+    attached.retain(|(_, attachment)| !matches!(attachment.sandbox, Sandbox::Tap(_)));
+    // The empty path leads nowhere.
+    let path = |(_, attachment): &(Id, Attachment)| netns::path(&attachment.sandbox).ok().flatten().unwrap_or_default();
+    let found = netns::ids_at(&attached.iter().map(path).collect::<Vec<_>>());
+    let mut missing = Vec::new();
+    for ((id, attachment), found) in attached.into_iter().zip(found) {
+        match found {
+            Ok(namespace) if namespace == attachment.namespace => {}
+            Err(e) if !netns::is_nowhere(&e) => return Err(e),
+            _ => missing.push((id, attachment)),
+        }
     }
-    let Ok(Some(path)) = netns::path(&attachment.sandbox) else { return Ok(false) };
-    match netns::id_at(&path) {
-        Err(e) if netns::is_nowhere(&e) => Ok(false),
-        found => Ok(found? == attachment.namespace),
-    }
+    Ok(missing)
 }

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 
+use super::helper::{self, HelperRequest};
 use super::netlink::has_ipv6;
 use crate::core::tables::{Bind, ListenSocket, Protocol, Published};
 
@@ -16,7 +17,7 @@ const PUBLISHED_PORT_BACKLOG: i32 = 4096;
 /// Binds a port. An error has a short reason; with `names_holder`, it names the process that has the port.
 pub(crate) fn open(binding: ListenSocket, names_holder: bool) -> Result<Socket, String> {
     listen(binding).map_err(|e| match e.kind() {
-        ErrorKind::AddrInUse => match names_holder.then(|| holder(binding)).flatten() {
+        ErrorKind::AddrInUse => match names_holder.then(|| holder(binding.at.port(), binding.udp)).flatten() {
             Some(holder) => format!("{holder} has it"),
             None if binding.udp => "another program or a vxlan device has it".to_owned(),
             None => "another program has it".to_owned(),
@@ -67,11 +68,14 @@ fn listen(ListenSocket { at, udp }: ListenSocket) -> io::Result<Socket> {
 }
 
 /// The name and PID of the process that has a port, from /proc/net and /proc/PID/fd.
-fn holder(binding: ListenSocket) -> Option<String> {
-    let tables = if binding.udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
+pub(crate) fn holder(port: u16, udp: bool) -> Option<String> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::PortHolder { port, udp }).ok().flatten();
+    }
+    let tables = if udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
     let inode = tables.iter().find_map(|table| {
         let text = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
-        text.lines().find_map(|line| inode_at(line, binding))
+        text.lines().find_map(|line| inode_at(line, port, udp))
     })?;
     let pids = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     holder_among(pids, inode)
@@ -94,12 +98,12 @@ fn holder_among(pids: impl Iterator<Item = u32>, inode: u64) -> Option<String> {
 }
 
 /// The socket's inode in a line of /proc/net/tcp, if the socket listens at this port.
-fn inode_at(line: &str, binding: ListenSocket) -> Option<u64> {
+fn inode_at(line: &str, wanted: u16, udp: bool) -> Option<u64> {
     const LISTEN: &str = "0A";
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (_, port) = fields.get(1)?.rsplit_once(':')?;
-    let listens = binding.udp || *fields.get(3)? == LISTEN;
-    let same = u16::from_str_radix(port, 16).ok()? == binding.at.port();
+    let listens = udp || *fields.get(3)? == LISTEN;
+    let same = u16::from_str_radix(port, 16).ok()? == wanted;
     fields.get(9)?.parse().ok().filter(|_| same && listens)
 }
 

@@ -69,6 +69,10 @@ pub struct DaemonOptions {
     pub data_dir: PathBuf,
     /// The socket of the API.
     pub socket: PathBuf,
+    /// The group that may use the socket, besides root.
+    pub socket_group: Option<String>,
+    /// The user that the daemon becomes.
+    pub user: Option<String>,
     pub name: String,
     /// The VTEP: an address of this host, or an interface that has one; the
     /// default route's if `None`.
@@ -154,6 +158,8 @@ impl DaemonOptions {
             uplink: _,
             data_dir,
             socket,
+            socket_group,
+            user,
             name,
             advertise,
             listen,
@@ -182,6 +188,8 @@ impl DaemonOptions {
         let keys = [
             ("data-dir", *data_dir != self.data_dir),
             ("socket", *socket != self.socket),
+            ("socket-group", *socket_group != self.socket_group),
+            ("user", *user != self.user),
             ("name", *name != self.name),
             ("advertise", *advertise != self.advertise),
             ("listen", *listen != self.listen),
@@ -257,6 +265,8 @@ impl DaemonSettings {
             config_file: DEFAULT_CONFIG.into(),
             data_dir: self.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
             socket: self.socket.unwrap_or_else(|| DEFAULT_SOCKET.into()),
+            socket_group: self.socket_group,
+            user: self.user,
             name,
             advertise: self.advertise,
             listen: self.listen,

@@ -7,9 +7,11 @@
 //! Both daemons connect to the same socket in the data directory. Later versions read these messages, so the format is
 //! frozen: the endpoints' ids, 32 bytes each, with a descriptor for each id.
 
+use std::fs::{self, Permissions};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,11 +26,12 @@ use rustix::net::{
 use rustix::process::getuid;
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use super::helper::{self, HelperRequest};
 use super::socket_file;
 use crate::core::tables::Id;
 
 /// The socket in the data directory.
-const FD_STORE_SOCKET: &str = "interfaces.sock";
+pub(crate) const FD_STORE_SOCKET: &str = "interfaces.sock";
 /// How long the holder waits for the next daemon. It is short, because version 0.1 deletes interfaces that are open
 /// elsewhere for a second.
 const FD_STORE_LINGER: Duration = Duration::from_millis(500);
@@ -51,6 +54,10 @@ impl FdStoreClient {
         let address = SockAddr::unix(&path)?;
         let listener = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
         listener.bind(&address)?;
+        // Root connects for a confined daemon, and lacks CAP_DAC_OVERRIDE under systemd. The holder checks who it is.
+        if helper::client().is_some() {
+            fs::set_permissions(&path, Permissions::from_mode(0o666))?;
+        }
         listener.listen(2)?;
         let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
         line.set_write_timeout(Some(FD_STORE_IO_TIMEOUT))?;
@@ -75,7 +82,12 @@ impl FdStoreClient {
 pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
     let path = dir.join(FD_STORE_SOCKET);
     let mut taken = Vec::new();
-    let received = connect(&path).and_then(|line| {
+    // The holder of an unconfined daemon admits only root.
+    let line = match helper::client() {
+        Some(helper) => helper.open(&HelperRequest::ConnectFdStore).map(Socket::from),
+        None => connect(&path),
+    };
+    let received = line.and_then(|line| {
         while let Some((ids, descriptors)) = receive(&line)? {
             let ids = ids.as_chunks().0.iter().copied().map(Id);
             taken.extend(ids.zip(descriptors));
@@ -110,16 +122,21 @@ pub(crate) fn hold(listener: impl AsFd) -> io::Result<()> {
     })
 }
 
-/// Accepts a connection, and checks by SO_PEERCRED that the peer has our UID.
+/// Accepts a connection, and checks by SO_PEERCRED that the peer is root or has our UID.
 pub(super) fn accept_own(listener: impl AsFd) -> io::Result<OwnedFd> {
     let daemon = retry_on_intr(|| accept(&listener))?;
-    match socket_peercred(&daemon)?.uid == getuid() {
+    match is_own_or_root(&daemon)? {
         true => Ok(daemon),
         false => Err(io::Error::other("another user wants this host's interfaces")),
     }
 }
 
-pub(super) fn connect(path: &Path) -> io::Result<Socket> {
+pub(super) fn is_own_or_root(peer: impl AsFd) -> io::Result<bool> {
+    let uid = socket_peercred(peer)?.uid;
+    Ok(uid == getuid() || uid.is_root())
+}
+
+pub(crate) fn connect(path: &Path) -> io::Result<Socket> {
     let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
     line.set_read_timeout(Some(FD_STORE_IO_TIMEOUT))?;
     line.connect(&SockAddr::unix(path)?)?;

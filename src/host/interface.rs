@@ -12,6 +12,7 @@ use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, 
 
 use super::config::OffloadMode;
 use super::error::{Error, failed};
+use super::helper::{self, NamespaceRequest};
 use super::netlink::{InterfaceSetup, KernelLink, Netlink};
 use super::netns;
 use crate::core::frames::guest_nat::{GuestAddress, GuestNat};
@@ -275,7 +276,10 @@ pub(crate) fn request_threaded_napi(ifname: &str) -> io::Result<()> {
     enable_threaded_napi(ifname).inspect_err(|e| KernelFeature::ThreadedNapi.note_missing(e))
 }
 
-fn enable_threaded_napi(ifname: &str) -> io::Result<()> {
+pub(crate) fn enable_threaded_napi(ifname: &str) -> io::Result<()> {
+    if let Some(helper) = helper::client() {
+        return helper.in_namespace(NamespaceRequest::ThreadedNapi(ifname.to_owned()), &[]).map(drop);
+    }
     // sysfs shows the interfaces of the network namespace that mounted it, so /sys would show the host's. Use a
     // detached mount of our own.
     let sysfs = fsopen("sysfs", FsOpenFlags::FSOPEN_CLOEXEC)?;

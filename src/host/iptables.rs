@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::error::{Error, failed};
+use super::helper;
 
 const LOCK_DIRECTORY: &str = "/run/vxmesh";
 
@@ -11,9 +12,10 @@ const LOCK_DIRECTORY: &str = "/run/vxmesh";
 pub(crate) fn run(program: &str, table: &str, arguments: &str) -> Result<String, Error> {
     let mut command = Command::new(program);
     command.args(["--wait", "--table", table]).args(arguments.split(' '));
-    // The default lock file may be read-only for a systemd service. Ours needs the daemon's directory.
-    if Path::new(LOCK_DIRECTORY).is_dir() {
-        command.env("XTABLES_LOCKFILE", format!("{LOCK_DIRECTORY}/xtables.lock"));
+    // The default lock file may be read-only for a systemd service. Ours needs a directory of the daemon.
+    let directory = helper::client().map_or(Path::new(LOCK_DIRECTORY), |helper| &helper.setup.data_dir);
+    if directory.is_dir() {
+        command.env("XTABLES_LOCKFILE", directory.join("xtables.lock"));
     }
     let output = command.output().map_err(failed(format!("cannot run {program}")))?;
     if output.status.success() {

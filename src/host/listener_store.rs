@@ -17,7 +17,7 @@ use std::process::{Child, Command, Stdio};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::fd_store::{accept_own, connect, receive, send};
+use super::fd_store::{accept_own, connect, is_own_or_root, receive, send};
 use super::mounts;
 use super::socket_file::{self, SocketFile};
 
@@ -54,6 +54,8 @@ impl ListenerStoreClient {
     /// Takes the listener at `path` from the holder of an earlier daemon, if there is one.
     pub(crate) fn take(dir: &Path, path: &Path) -> Option<(UnixListener, ListenerStoreClient)> {
         let line = connect(&dir.join(LISTENER_STORE_SOCKET)).ok()?;
+        // A confined daemon can bind that socket. If it got its own listener served, it would have all of Docker's API.
+        is_own_or_root(&line).ok().filter(|is_trusted| *is_trusted)?;
         let listener = receive_listener(&line).ok()?;
         let is_wanted = path_of(&listener).is_ok_and(|held| held == path);
         is_wanted.then_some((listener, ListenerStoreClient { line, process: None }))

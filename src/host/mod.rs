@@ -6,6 +6,7 @@
 //! | [`config`] | flags over the configuration file over defaults |
 //! | `user_dirs`, `podman_userns` | without root: the user's paths, and the namespaces of rootless Podman |
 //! | `privilege` | gets capabilities by a user namespace, or explains what is missing |
+//! | [`confinement`], `helper` | `--user`: gives up root; asks the root helper for what still needs it |
 //! | [`text`] | decodes UTF-8 and UTF-16 files |
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
@@ -13,6 +14,8 @@
 //! | [`descriptors`] | RLIMIT_NOFILE |
 //! | `fd_store` | keeps TAPs open while the daemon restarts |
 //! | `listener_store`, `mounts` | keeps a unix listener open for containers that have mounted it |
+//! | `edge_process` | starts, finds and kills edge processes |
+//! | `flow_log_file` | opens and rotates the flow log |
 //! | `iptables` | runs iptables |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
 //! | [`restarted`] | finds a restarted container's namespace |
@@ -39,13 +42,17 @@ pub mod bindings;
 pub(crate) mod bodies;
 pub mod ciphers;
 pub mod config;
+pub mod confinement;
 pub mod descriptors;
 pub mod dns;
 pub mod doctor;
+pub(crate) mod edge_process;
 pub(crate) mod engine_ports;
 pub mod error;
 pub(crate) mod fd_store;
+pub(crate) mod flow_log_file;
 pub mod flows;
+pub(crate) mod helper;
 pub(crate) mod http;
 pub(crate) mod inspect;
 pub mod interface;

@@ -16,14 +16,40 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use super::descriptors;
 use super::error::{Error, failed};
+use super::helper::protocol::HelperError;
+use super::helper::{self, HelperRequest};
 use super::netlink::Netlink;
 use crate::core::compact::CollectBTree;
 use crate::core::node::{Attachment, NamespaceId, Sandbox};
 use crate::core::tables::Refusal;
 
+/// So many paths of PATH_MAX bytes fit a request to the root helper.
+const MAX_PATHS_PER_REQUEST: usize = 256;
+
 /// The namespace that is at the path now.
 pub fn id_at(path: &Path) -> io::Result<NamespaceId> {
-    Ok(id_of(&fs::metadata(path)?))
+    ids_at(&[path.to_owned()]).remove(0)
+}
+
+/// As [`id_at`]. A confined daemon asks its helper about all paths together that it cannot follow itself.
+pub(crate) fn ids_at(paths: &[PathBuf]) -> Vec<io::Result<NamespaceId>> {
+    let mut ids: Vec<_> = paths.iter().map(|path| fs::metadata(path).map(|meta| id_of(&meta))).collect();
+    let Some(helper) = helper::client() else { return ids };
+    // Not only after EACCES: with hidepid, other users' processes seem to be missing.
+    let unseen: Vec<usize> = (0..ids.len()).filter(|at| ids[*at].is_err() && !is_of_caller(&paths[*at])).collect();
+    for batch in unseen.chunks(MAX_PATHS_PER_REQUEST) {
+        let request = HelperRequest::NamespacesAt(batch.iter().map(|at| paths[*at].clone()).collect());
+        match helper.ask::<Vec<Result<NamespaceId, HelperError>>>(&request) {
+            Ok(seen) => batch.iter().zip(seen).for_each(|(at, id)| ids[*at] = id.map_err(Into::into)),
+            Err(e) => batch.iter().for_each(|at| ids[*at] = Err(io::Error::other(e.to_string()))),
+        }
+    }
+    ids
+}
+
+/// Whether a path would mean something else to the root helper.
+fn is_of_caller(path: &Path) -> bool {
+    path.starts_with("/proc/self") || path.starts_with("/proc/thread-self")
 }
 
 fn id_of(meta: &fs::Metadata) -> NamespaceId {
@@ -60,6 +86,12 @@ impl AsFd for Namespace {
     }
 }
 
+impl From<Namespace> for OwnedFd {
+    fn from(namespace: Namespace) -> OwnedFd {
+        namespace.file.into()
+    }
+}
+
 impl Namespace {
     /// Creates a namespace without a name, with its loopback interface up. The kernel removes it with its
     /// last descriptor and process, also after a crash. Needs CAP_SYS_ADMIN.
@@ -84,15 +116,21 @@ impl Namespace {
     /// Opens the network namespace at a path.
     pub fn open(path: &Path) -> Result<Namespace, Error> {
         // O_NONBLOCK: a FIFO must not keep us waiting for its writer.
-        let file =
-            File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).map_err(|e| unopened(path, e))?;
+        let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
+        let file = match (opened, helper::client()) {
+            (Err(_), Some(helper)) if !is_of_caller(path) => {
+                let opened = helper.open(&HelperRequest::OpenNamespace(path.to_owned()));
+                opened.map(File::from).map_err(|e| match e.kind() {
+                    io::ErrorKind::InvalidInput => no_namespace(path),
+                    _ => unopened(path, e),
+                })?
+            }
+            (opened, _) => opened.map_err(|e| unopened(path, e))?,
+        };
         descriptors::check_room(&file)?;
         let meta = file.metadata().map_err(|e| unopened(path, e))?;
         if !is_nsfs(&file) || !is_network_namespace(&file)? {
-            return Err(Error::invalid(format!(
-                "{} is no network namespace: give a name under /run/netns, or a path such as /proc/PID/ns/net",
-                path.display()
-            )));
+            return Err(no_namespace(path));
         }
         Ok(Namespace { id: id_of(&meta), file })
     }
@@ -191,6 +229,10 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
 
 /// The namespaces of all processes, with a path through which each can be opened.
 pub fn of_processes() -> io::Result<Vec<(NamespaceId, PathBuf)>> {
+    // A confined daemon gets EACCES for every container, which would all seem to have ended.
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::ProcessNamespaces);
+    }
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
@@ -246,7 +288,7 @@ pub(crate) fn of_engine(attachment: &Attachment) -> Result<Option<Namespace>, Er
 }
 
 /// Opens the network namespace at a path. `None` if there is none.
-fn open_at(path: &Path) -> Result<Option<Namespace>, Error> {
+pub(crate) fn open_at(path: &Path) -> Result<Option<Namespace>, Error> {
     match Namespace::open(path) {
         Err(Error::Refused(_)) => Ok(None),
         opened => opened.map(Some),
@@ -268,8 +310,15 @@ fn is_network_namespace(file: &File) -> Result<bool, Error> {
     })
 }
 
-fn is_nsfs(file: &File) -> bool {
+pub(crate) fn is_nsfs(file: &impl AsFd) -> bool {
     nix::sys::statfs::fstatfs(file).is_ok_and(|fs| fs.filesystem_type() == nix::sys::statfs::NSFS_MAGIC)
+}
+
+fn no_namespace(path: &Path) -> Error {
+    Error::invalid(format!(
+        "{} is no network namespace: give a name under /run/netns, or a path such as /proc/PID/ns/net",
+        path.display()
+    ))
 }
 
 fn unopened(path: &Path, e: io::Error) -> Error {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 
+use super::helper::{self, HelperRequest};
 use super::netns;
 use crate::core::compact::CollectBTree;
 use crate::core::node::{NamespaceId, Sandbox};
@@ -101,7 +102,10 @@ fn mount_point(sandbox: &Sandbox) -> Option<PathBuf> {
 }
 
 /// The file system of a path's directory, or of the nearest one above it that exists.
-fn device_of(path: &Path) -> Option<u64> {
+pub(crate) fn device_of(path: &Path) -> Option<u64> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::DeviceAbove(path.to_owned())).ok().flatten();
+    }
     path.ancestors().skip(1).find_map(|directory| Some(directory.metadata().ok()?.dev()))
 }
 

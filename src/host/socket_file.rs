@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
 use std::os::unix::net::{UnixDatagram, UnixListener};
 use std::path::{Path, PathBuf};
 
@@ -62,6 +62,13 @@ pub(crate) fn listen(path: &Path, mode: Option<u32>) -> io::Result<(UnixListener
     }
     socket.listen(1024)?;
     Ok((socket.into(), file))
+}
+
+/// As [`listen`], for this user and a group: by default, the user's own.
+pub(crate) fn listen_for_group(path: &Path, group: Option<u32>) -> io::Result<(UnixListener, SocketFile)> {
+    let bound = listen(path, Some(0o660))?;
+    group.map_or(Ok(()), |group| lchown(path, None, Some(group)))?;
+    Ok(bound)
 }
 
 /// Removes a file if it is a socket, also one that is open. Use this only for names in the data directory.

@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{Error, failed};
-use super::flows;
+use super::{flows, helper};
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
 use crate::core::tables::Id;
 
@@ -86,6 +86,12 @@ pub struct Store {
     _lock: File,
 }
 
+const LOCK_FILE: &str = "lock";
+const STATE_FILE: &str = "state.redb";
+const LAST_COMMIT_FILE: &str = "last-commit";
+/// The files that a store opens for writing. Empty ones count as missing.
+pub(crate) const STORE_FILES: [&str; 3] = [LOCK_FILE, STATE_FILE, LAST_COMMIT_FILE];
+
 /// A write transaction.
 pub struct StoreTransaction<'a>(&'a WriteTransaction);
 
@@ -95,7 +101,7 @@ impl Store {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
         made.map_err(failed(format!("cannot make the data directory {}", dir.display())))?;
         let (mut lock, was_used) = lock(dir)?;
-        let path = dir.join("state.redb");
+        let path = dir.join(STATE_FILE);
         if was_used && fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
             return Err(Error::Setup(format!(
                 "the state in {} is missing or empty, but a daemon has used {} before: \
@@ -114,8 +120,8 @@ impl Store {
             )),
         })?;
         // After this, a missing state counts as lost.
-        write_pid(&mut lock).map_err(failed(format!("cannot write {}", dir.join("lock").display())))?;
-        let counter = dir.join("last-commit");
+        write_pid(&mut lock).map_err(failed(format!("cannot write {}", dir.join(LOCK_FILE).display())))?;
+        let counter = dir.join(LAST_COMMIT_FILE);
         let last_commit = open_private(&counter).map_err(failed(format!("cannot open {}", counter.display())))?;
         let mut bytes = [0; 8];
         let finished = last_commit.read_exact_at(&mut bytes, 0).ok().map(|()| u64::from_le_bytes(bytes));
@@ -351,7 +357,10 @@ fn open(path: &Path) -> Result<Database, DatabaseError> {
 fn open_private(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    // Root owns the files of a confined daemon, and has set their mode.
+    if helper::client().is_none() {
+        file.set_permissions(fs::Permissions::from_mode(0o600))?;
+    }
     Ok(file)
 }
 
@@ -378,17 +387,22 @@ pub fn is_full(dir: &Path) -> bool {
 
 /// If other users can write to a directory, returns the command that fixes this.
 pub fn exposure(dir: &Path) -> Option<String> {
-    let (found, user) = (fs::metadata(dir).ok()?, nix::unistd::geteuid().as_raw());
-    match [0, user].contains(&found.uid()) {
-        true => (found.mode() & 0o022 != 0).then(|| format!("chmod 700 {}", dir.display())),
-        false => Some(format!("chown -R {user} {}", dir.display())),
+    let (user, mode) = if helper::client().is_some() { (0, "770") } else { (nix::unistd::geteuid().as_raw(), "700") };
+    let found = fs::metadata(dir).ok()?;
+    let (group, dir) = (nix::unistd::getegid().as_raw(), dir.display());
+    match (found.uid(), found.mode() & 0o022) {
+        (owner, _) if ![0, user].contains(&owner) => Some(format!("chown -R {user} {dir}")),
+        (_, 0) => None,
+        // For a daemon with --user, the directory is open to its group, and the systemd unit keeps that mode.
+        (0, 0o020) => (found.gid() != group).then(|| format!("chgrp {group} {dir}")),
+        _ => Some(format!("chmod {mode} {dir}")),
     }
 }
 
 /// Locks the data directory with flock(2): the kernel releases the lock when the process ends.
 /// Returns also whether a daemon has had a state in the directory before.
 fn lock(dir: &Path) -> Result<(File, bool), Error> {
-    let path = dir.join("lock");
+    let path = dir.join(LOCK_FILE);
     let mut file = open_private(&path).map_err(failed(format!("cannot open {}", path.display())))?;
     match lock_soon(&file) {
         Ok(()) => {}

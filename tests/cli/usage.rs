@@ -262,7 +262,7 @@ fn the_example_configuration_holds_what_it_says() {
     let example = include_str!("../../dist/vxmesh.toml");
     let settings = example.lines().filter_map(|line| line.strip_prefix('#'));
     let settings: Vec<&str> = settings.filter(|line| line.contains(" = \"") || line.contains("-port = ")).collect();
-    assert_eq!(settings.len(), 23);
+    assert_eq!(settings.len(), 25);
     let directory = tempfile::tempdir().unwrap();
     let config = directory.path().join("vxmesh.toml");
     std::fs::write(&config, settings.join("\n")).unwrap();
@@ -277,6 +277,8 @@ fn the_example_configuration_holds_what_it_says() {
         token_file: None,
         forget_after: None,
         uplink: None,
+        user: None,
+        socket_group: None,
         ..settings
     };
     assert_eq!(described.resolve().unwrap(), vxmesh::host::config::DaemonSettings::default().resolve().unwrap());

@@ -40,7 +40,8 @@ fn files_in_the_place_of_sockets_stay() {
     let host = Host::without_engine(&Underlay::new(), 1);
     let files = ["/run/file", "/var/lib/vxmesh/edge.sock", "/var/lib/vxmesh/interfaces.sock"];
     files.iter().for_each(|file| put(&host, file));
-    host.refuses("vxmesh daemon --socket /run/file", "no socket");
+    // With --user, a daemon takes no directory that has only such files.
+    host.refuses("env -u VXMESH_USER vxmesh daemon --socket /run/file", "no socket");
     host.start_daemon("");
     host.run("vxmesh network create web; vxmesh attach web --tap vm0");
     let (api, machine) = ("/run/vxmesh/vxmesh.sock", "/run/vm0.sock");
@@ -62,9 +63,9 @@ fn a_file_that_could_not_be_put_back_is_no_resolv_conf() {
     need!(engines::can_run());
     let host = Host::without_engine(&Underlay::new(), 1);
     host.start_daemon("");
-    host.run("vxmesh network create web; ip netns add box; seq 20000 >/run/long");
-    host.refuses("vxmesh attach web --netns box --resolv-conf /run/long", "too long");
-    host.run("seq 20000 | cmp - /run/long");
+    host.run("vxmesh network create web; ip netns add box; seq 20000 >/run/resolv.conf");
+    host.refuses("vxmesh attach web --netns box --resolv-conf /run/resolv.conf", "too long");
+    host.run("seq 20000 | cmp - /run/resolv.conf");
 }
 
 #[test]

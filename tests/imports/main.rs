@@ -25,7 +25,8 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("daemon", &["api", "core", "dataplane", "host", "wire"]),
     ("engine", &["api", "client", "core", "daemon", "host", "wire"]),
     ("lab", &["api", "client", "core", "host", "wire"]),
-    ("cli", &["api", "client", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "wire"]),
+    ("root_helper", &["core", "dataplane", "engine", "host"]),
+    ("cli", &["api", "client", "core", "daemon", "dataplane", "edge", "engine", "host", "lab", "root_helper", "wire"]),
 ];
 
 /// The only files outside `lab` that use it.
@@ -66,6 +67,7 @@ const IMPURE: &[&str] = &[
 /// The only files with `unsafe`. `wiped.rs` overwrites the keys of library types, and must read a
 /// value from memory that may be filled with zeros. The other files call the operating system.
 const UNSAFE: &[&str] = &[
+    "src/host/confinement/landlock.rs",
     "src/host/netns.rs",
     "src/host/static_glibc.rs",
     "src/datapath/core/seal/cipher/wiped.rs",

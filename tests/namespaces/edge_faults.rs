@@ -97,7 +97,7 @@ fn one_edge_process_is_left_whatever_dies() {
         assert!(holds_within(SHORT_WAIT, works), "{what}: {:?}", problems());
         let healed = holds_within(SHORT_WAIT, || problems().is_empty());
         assert!(healed, "{what}: {:?}", problems());
-        assert_eq!(host.ns.processes().len(), 2, "{what}");
+        assert_eq!(host.processes().len(), 2, "{what}");
     }
 }
 

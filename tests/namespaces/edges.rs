@@ -183,7 +183,7 @@ fn containers_reach_the_outside_and_hear_the_truth() {
 
     lab.hosts[0].ok(&format!("detach {}", container.name()));
     let daemon = lab.hosts[0].pid();
-    wait_until("the edge ends with the last network", || lab.hosts[0].ns.processes() == [daemon]);
+    wait_until("the edge ends with the last network", || lab.hosts[0].processes() == [daemon]);
 }
 
 #[test]
@@ -454,7 +454,7 @@ fn connections_outlive_an_upgrade() {
         wait_until("bytes arrive again", || out.received() > before + (1 << 20));
         calls.iter_mut().for_each(talk);
         let is_new = |pid: &Pid| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|file| file == program);
-        let processes = host.ns.processes();
+        let processes = host.processes();
         assert!(processes.len() == 2 && processes.iter().all(is_new), "{}", host.log());
     }
     out.finish();

@@ -238,7 +238,8 @@ fn a_user_namespace_is_named_as_the_reason_for_missing_bpf() {
         r#"[ "$1" = daemon ] || exec $vxmesh "$@"
         exec unshare -Urn sh -c 'ip link set lo up && exec "$0" "$@"' $vxmesh "$@""#,
     );
-    let host = Host::start_program(&nested.path(), Netns::new("nested"), [127, 0, 0, 1].into(), &[], None);
+    let host =
+        Host::start_program(&nested.path(), Netns::new("nested"), [127, 0, 0, 1].into(), &["VXMESH_USER="], None);
     host.ok("network create red --internal");
     let mut nsenter = support::netns::command(&format!("nsenter -t {} -U -n unshare -n cat", host.pid()));
     // It ends with its input, also if the test fails.
@@ -264,7 +265,8 @@ fn the_daemon_raises_its_limit_of_locked_memory() {
     host.ok("network create red");
     let web = Netns::new("web");
     host.attach("red", &web, "");
-    let limits = fs::read_to_string(format!("/proc/{}/limits", host.pid())).unwrap();
+    let loader = host.helper().unwrap_or(host.pid());
+    let limits = fs::read_to_string(format!("/proc/{loader}/limits")).unwrap();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max locked memory")).unwrap();
     let [soft, hard, _] = line.split_whitespace().collect::<Vec<_>>()[..] else { panic!("{line}") };
     assert_eq!(soft, hard);

@@ -6,7 +6,6 @@ use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 
 use support::host::Host;
@@ -117,8 +116,7 @@ fn interfaces_stay_open_during_a_restart() {
 fn a_crash_leaves_no_core_dump() {
     need!(root());
     let mut host = one_host();
-    let unlimited = Rlimit { current: None, maximum: None };
-    prlimit(Pid::from_raw(host.pid().as_raw()), Resource::Core, unlimited).unwrap();
+    assert!(host.prlimit("--core=unlimited").ok());
     let status = host.end(Signal::SIGABRT);
     assert_eq!((status.signal(), status.core_dumped()), (Some(Signal::SIGABRT as i32), false));
 }

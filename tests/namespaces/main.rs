@@ -15,6 +15,8 @@
 //! | [`separation`] | isolation, multicast |
 //! | [`lifecycle`] | restart, kill -9, release, leaks |
 //! | [`restarts`] | lasting connections over restarts, kill -9 and failed starts |
+//! | [`confined`] | `--user` and `--socket-group` |
+//! | [`root_helper`] | a compromised daemon asks its root helper |
 //! | [`reload`] | the configuration file, and SIGHUP |
 //! | [`unopened`] | interfaces that a daemon cannot open at present |
 //! | [`lost_state`] | hosts without their state, or with an older one |
@@ -107,6 +109,7 @@ mod cluster_scale;
 mod cluster_strangers;
 mod cluster_tables;
 mod cni;
+mod confined;
 mod detach;
 mod diagnosis;
 mod doctor;
@@ -163,6 +166,7 @@ mod report;
 mod resolv_conf;
 mod restarts;
 mod rolling;
+mod root_helper;
 mod router;
 mod run;
 mod separation;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use support::fabric::Fabric;
-use support::host::Host;
+use support::host::{Host, daemon_user};
 use support::lab::one_host;
 use support::netns::Netns;
 use support::problems::{wait_named, wait_over};
@@ -47,10 +47,11 @@ fn a_data_directory_that_others_can_write_to_is_a_problem() {
         let permissions = std::fs::Permissions::from_mode(mode);
         std::fs::set_permissions(host.data_dir(), permissions).unwrap();
     };
+    let chmod = if daemon_user().is_some() { "run `chmod 770 " } else { "run `chmod 700 " };
     open_to(0o777);
-    wait_named(&host, "run `chmod 700 ");
+    wait_named(&host, chmod);
     open_to(0o755);
-    wait_over(&host, "run `chmod 700 ");
+    wait_over(&host, chmod);
     let give_to = |user| std::os::unix::fs::chown(host.data_dir(), Some(user), None).unwrap();
     give_to(65534);
     wait_named(&host, "run `chown -R 0 ");

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 
 use support::dns::{ELSEWHERE, Manner, Upstream, can, host};
+use support::host::daemon_user;
 use support::netns::Netns;
 use support::{tool, wait_until};
 
@@ -94,14 +95,24 @@ fn any_file_can_be_given() {
     let container = Netns::new("box");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("resolv.conf");
+    let attach = format!("attach red --netns {} --resolv-conf", container.name());
+    let before = daemon_user().map(|_| "nameserver 192.0.2.1\n".to_owned());
+    if let Some(text) = &before {
+        for (path, words) in [(&file, "makes none outside"), (&dir.path().join("other"), "named resolv.conf")] {
+            let refused = host.try_line(&format!("{attach} {}", path.display()));
+            assert!(refused.code == Some(1) && refused.err.contains(words), "{refused:?}");
+        }
+        fs::write(&file, text).unwrap();
+    }
     host.attach("red", &container, &format!("--resolv-conf {}", file.display()));
     assert!(fs::read_to_string(&file).unwrap().contains("nameserver 127.0.0.11\n"));
     assert!(!container.etc().exists());
     host.ok(&format!("detach {}", container.name()));
-    assert!(!file.exists(), "there was none");
+    assert_eq!(fs::read_to_string(&file).ok(), before);
 
-    let attach = format!("attach red --netns {} --resolv-conf", container.name());
-    let refused = host.try_line(&format!("{attach} {}", dir.path().display()));
+    let directory = dir.path().join("etc/resolv.conf");
+    fs::create_dir_all(&directory).unwrap();
+    let refused = host.try_line(&format!("{attach} {}", directory.display()));
     assert!(refused.code == Some(1) && refused.err.contains("no regular file"), "{refused:?}");
 }
 
@@ -119,8 +130,9 @@ fn a_link_in_a_parent_directory_is_not_followed() {
     fs::write(&file, "nameserver 192.0.2.1\n").unwrap();
     let attach =
         format!("attach red --netns {0} --name {0} --resolv-conf {1}/resolv.conf", container.name(), etc.display());
+    fs::write(etc.join("resolv.conf"), "").unwrap();
     host.ok(&attach);
-    assert!(etc.join("resolv.conf").exists());
+    assert!(fs::read_to_string(etc.join("resolv.conf")).unwrap().contains("127.0.0.11"));
 
     // The container's owner replaces the directory.
     fs::rename(&etc, dir.path().join("moved")).unwrap();

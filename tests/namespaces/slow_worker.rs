@@ -2,6 +2,7 @@
 //! still is a problem, and systemd's watchdog hears of it.
 
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::{fs, thread};
 
@@ -92,6 +93,8 @@ fn systemd_hears_keep_alives_until_a_worker_stalls_and_is_then_asked_for_a_resta
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
+    // As systemd has it, for services of other users.
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).unwrap();
     systemd.set_read_timeout(Some(CONVERGENCE_WAIT)).unwrap();
     let fabric = Fabric::new();
     let notify = format!("NOTIFY_SOCKET={}", path.display());

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 
-use support::host::{Host, binary, with_mount};
+use support::host::{Host, binary, daemon_user, with_mount};
 use support::lab::one_host;
 use support::netns::Netns;
 use support::problems::{wait_named, wait_over};
@@ -63,7 +63,9 @@ fn restart_within(host: &mut Host, ulimit: &str) {
     host.terminate();
     let narrow = host.socket().with_file_name("narrow");
     let run = format!("exec setpriv --bounding-set=-sys_resource {} \"$@\"", binary());
-    fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} 56\n{run}\n")).unwrap();
+    // A daemon with --user has five connections to its helper, a ring, and a directory for Landlock.
+    let limit = if daemon_user().is_some() { 63 } else { 56 };
+    fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} {limit}\n{run}\n")).unwrap();
     fs::set_permissions(&narrow, fs::Permissions::from_mode(0o755)).unwrap();
     host.program = narrow;
     host.restart();

@@ -2,8 +2,8 @@
 
 use std::fs::{self, File};
 use std::net::IpAddr;
-use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::LazyLock;
@@ -28,6 +28,11 @@ pub fn binary() -> &'static str {
         })
     });
     &PATH
+}
+
+/// The user that daemons become in this test, as `tests/wrapper` has chosen. Released versions ignore `VXMESH_USER`.
+pub fn daemon_user() -> Option<String> {
+    std::env::var("VXMESH_TEST_USER").ok().filter(|user| !user.is_empty())
 }
 
 /// As a host's `vtep`: the daemon gets no `--advertise`.
@@ -113,6 +118,25 @@ impl Host {
 
     pub fn pid(&self) -> Pid {
         Pid::from_raw(self.daemon.0.id().cast_signed())
+    }
+
+    /// The root helper of a daemon with `--user`.
+    pub fn helper(&self) -> Option<Pid> {
+        let line = |pid: &Pid| fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        self.ns.processes().into_iter().find(|pid| line(pid).starts_with(b"vxmesh\0helper\0"))
+    }
+
+    /// The processes of this host, without the root helper.
+    pub fn processes(&self) -> Vec<Pid> {
+        let helper = self.helper();
+        self.ns.processes().into_iter().filter(|pid| Some(*pid) != helper).collect()
+    }
+
+    /// Runs prlimit(1) for the daemon. It runs as the daemon's user, since root may lack CAP_SYS_RESOURCE.
+    pub fn prlimit(&self, arguments: &str) -> Output {
+        let process = fs::metadata(format!("/proc/{}", self.pid())).unwrap();
+        let mut prlimit = crate::netns::command(&format!("prlimit --pid {} {arguments}", self.pid()));
+        Output::of(prlimit.uid(process.uid()).gid(process.gid()))
     }
 
     /// Kills the daemon with SIGKILL.
@@ -301,15 +325,17 @@ pub fn with_mount(dir: TempDir, mount: &str) -> (TempDir, PathBuf) {
 }
 
 /// Returns the command that starts a daemon. Arguments of the form `NAME=VALUE` become environment
-/// variables, as with env(1).
+/// variables, as with env(1), and `NAME=` removes one.
 fn daemon_command(program: &Path, data: &Path, socket: &Path, vtep: IpAddr, arguments: &[String]) -> Command {
     let mut command = Command::new(program);
     command.arg("daemon").arg("--data-dir").arg(data).arg("--socket").arg(socket);
+    command.envs(daemon_user().map(|user| ("VXMESH_USER", user)));
     if vtep != AUTOMATIC && !arguments.iter().any(|a| a == "--advertise") {
         command.arg("--advertise").arg(vtep.to_string());
     }
     for argument in arguments {
         match argument.split_once('=').filter(|(name, _)| !name.starts_with('-')) {
+            Some((name, "")) => command.env_remove(name),
             Some((name, value)) => command.env(name, value),
             None => command.arg(argument),
         };

@@ -53,8 +53,8 @@ static void refuse_calls(int error, unsigned first, unsigned last) {
 ssize_t writev(int file, const struct iovec *pieces, int count) {
     size_t bytes = 0;
     for (int n = 0; n < count; n++) bytes += pieces[n].iov_len;
-    /* The virtio header, Ethernet, and the longest IPv4 packet. */
-    if (bytes > 10 + 14 + 65535 && syscall(SYS_ioctl, file, TUNGETVNETHDRSZ, &(int){0}) == 0) {
+    /* The virtio header, Ethernet, and the longest IPv4 packet. Only a TAP takes the ioctl, which changes nothing. */
+    if (bytes > 10 + 14 + 65535 && syscall(SYS_ioctl, file, TUNSETVNETHDRSZ, &(int){10}) == 0) {
 #ifdef LINUX_4_4
         return bytes;
 #else

@@ -16,10 +16,15 @@ const HOLD: &str = r#"
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
+static int reached;
+/* A daemon with --user cannot open the file later. */
+__attribute__((constructor)) static void start(void) {
+    reached = open(getenv("REACHED"), O_CREAT | O_WRONLY | O_APPEND | O_CLOEXEC, 0600);
+}
 static void hold(void) {
-    const char *held = getenv("HELD"), *reached = getenv("REACHED");
+    const char *held = getenv("HELD");
     for (int i = 0; i < 18000 && access(held, F_OK) == 0; i++) {
-        close(open(reached, O_CREAT | O_WRONLY, 0600));
+        write(reached, "", 1);
         usleep(10000);
     }
 }
@@ -57,13 +62,12 @@ impl Disk {
     }
 
     pub fn hold(&self) {
-        // It is missing unless the disk was held before.
-        let _ = fs::remove_file(self.path("reached"));
+        fs::write(self.path("reached"), "").unwrap();
         fs::write(self.path("held"), "").unwrap();
     }
 
     pub fn wait_reached(&self) {
-        wait_until("something is written", || self.path("reached").exists());
+        wait_until("something is written", || self.path("reached").metadata().unwrap().len() > 0);
     }
 
     pub fn release(&self) {

@@ -54,6 +54,7 @@ fn main() -> io::Result<()> {
     seed("frame", "arp", &arp())?;
     names()?;
     tls()?;
+    helper()?;
     link_messages()?;
     balance()?;
     containers::switch()?;
@@ -65,6 +66,22 @@ fn main() -> io::Result<()> {
     sealed()?;
     seals()?;
     cluster()
+}
+
+/// Requests to the root helper, and calls of Docker's API.
+fn helper() -> io::Result<()> {
+    let inputs = [
+        ("read", r#"{"ReadResolverFile":"/etc/netns/web/hosts"}"#),
+        ("write", r#"{"WriteResolvConf":["/run/box/resolv.conf","nameserver 127.0.0.11"]}"#),
+        ("remove", r#"{"RemoveResolvConf":"/etc/netns/web/resolv.conf"}"#),
+        ("directory", r#"{"MakeEtcNetns":"/etc/netns/web"}"#),
+        ("token", r#"{"OpenSettings":"/etc/vxmesh/token"}"#),
+        ("napi", r#"{"InNamespace":{"ThreadedNapi":"eth0"}}"#),
+        ("inspect", "GET /v1.41/containers/0a/json "),
+        ("start", "POST /v1.41/containers/0a/start "),
+        ("network", r#"POST /networks/create {"Driver":"vxmesh","IPAM":{"Driver":"vxmesh"}}"#),
+    ];
+    inputs.iter().try_for_each(|(name, input)| seed("helper", name, input.as_bytes()))
 }
 
 /// Connections between containers and the outside; see `vxmesh_fuzz::edge::run`.

@@ -1,7 +1,6 @@
 //! Automatic bootstrap: joins or founds the configured cluster, retrying with backoff. See
 //! [`crate::core::cluster::bootstrap`].
 
-use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -23,7 +22,7 @@ use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::{DaemonState, random};
 use crate::host::config::AutoJoinConfig;
 use crate::host::error::{Error, blocking, failed};
-use crate::host::{peer_rpc, text};
+use crate::host::{helper, peer_rpc, text};
 
 /// The limit of concurrent DNS lookups. Each blocks a thread while the resolver does not answer.
 const MAX_BOOTSTRAP_LOOKUPS: usize = 8;
@@ -156,7 +155,7 @@ fn reason(hosts: &[String], port: u16, answers: &[Result<BootstrapAnswer, String
 
 fn read_token(path: &Path) -> Result<JoinToken, Error> {
     let mut saved = Zeroizing::new(Vec::new());
-    let read = File::open(path).and_then(|file| file.take(MAX_TOKEN_FILE_LEN).read_to_end(&mut saved));
+    let read = helper::open_settings(path).and_then(|file| file.take(MAX_TOKEN_FILE_LEN).read_to_end(&mut saved));
     let path = path.display();
     read.map_err(failed(format!("this host cannot join its cluster without the token in {path}")))?;
     let wrong = |why| Error::invalid(format!("this host cannot join its cluster by {path}: {why}"));

@@ -25,6 +25,7 @@ use crate::core::stats::drops::DropReason;
 use crate::core::switch::RefusedPacket;
 use crate::core::tables::{Id, ListenSocket};
 use crate::dataplane::edge::EdgeLink;
+use crate::host::edge_process::EDGE_SOCKET;
 use crate::host::error::{Error, failed};
 use crate::host::interface::{OpenedTap, open_tap};
 use crate::host::netlink::{Netlink, has_ipv6};
@@ -281,7 +282,7 @@ impl EdgeSupervisor {
     }
 
     fn edge_socket(&self) -> PathBuf {
-        self.shared.options.data_dir.join("edge.sock")
+        self.shared.options.data_dir.join(EDGE_SOCKET)
     }
 
     fn start_edge(&self) -> Result<RunningEdge, Error> {

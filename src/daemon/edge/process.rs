@@ -1,21 +1,18 @@
 //! Starts the edge process, connects to one that runs already, and replaces it after an upgrade.
 
 use std::fmt;
-use std::fs;
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::linux::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{Domain, Socket, Type};
 
 use super::orders::order;
 use super::termination::{is_running, kill_all_but, wait_for_hangup};
@@ -23,12 +20,10 @@ use crate::core::edge::message::{self, EdgeOrder, EdgeReport};
 use crate::core::release::Release;
 use crate::host::config::LogFormat;
 use crate::host::descriptors;
+use crate::host::edge_process::{self, EDGE_RESPONSE_TIMEOUT, connect};
 use crate::host::error::{Error, failed};
 use crate::host::netns::Namespace;
 use crate::host::socket_file;
-
-/// How long an edge process may take until it listens, and for each answer.
-const EDGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The binary that an edge process runs.
 #[derive(Clone, Debug)]
@@ -89,7 +84,7 @@ pub(super) fn open(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
         _ => start(path, log)?,
     };
     if let Some(pid) = process.program.pid
-        && let Err(e) = kill_all_but(Some(Pid::from_raw(pid)), path)
+        && let Err(e) = kill_all_but(Some(pid), path)
     {
         tracing::warn!("{e}");
     }
@@ -177,22 +172,11 @@ impl EdgeProcess {
     }
 }
 
-fn connect(path: &Path) -> io::Result<Socket> {
-    let socket = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-    // With SO_PASSCRED, the first message carries the process's pid.
-    socket.set_passcred(true)?;
-    socket.set_read_timeout(Some(EDGE_RESPONSE_TIMEOUT))?;
-    // connect(2) blocks when the backlog of a hung process is full. SO_SNDTIMEO bounds that.
-    socket.set_write_timeout(Some(EDGE_RESPONSE_TIMEOUT))?;
-    socket.connect(&SockAddr::unix(path)?)?;
-    Ok(socket)
-}
-
 /// Retries until a process listens. `pid`: the process that has just been started.
 fn connect_with_retry(path: &Path, pid: Pid) -> Result<Socket, Error> {
     let until = Instant::now() + EDGE_RESPONSE_TIMEOUT;
     loop {
-        let is_over = Instant::now() > until || kill(pid, None).is_err();
+        let is_over = Instant::now() > until || kill(pid, None) == Err(Errno::ESRCH);
         match connect(path) {
             Ok(socket) => return Ok(socket),
             Err(e) if is_over => {
@@ -203,22 +187,8 @@ fn connect_with_retry(path: &Path, pid: Pid) -> Result<Socket, Error> {
     }
 }
 
-/// Starts an edge process in a process group of its own, so that signals to the daemon's group spare it. `old` is a
-/// socket to the process that hands over.
 fn spawn(path: &Path, log: LogFormat, old: Option<OwnedFd>) -> Result<Pid, Error> {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("vxmesh").args(["edge", "--socket"]).arg(path).args(["--log-format", log.name()]);
-    match old {
-        Some(old) => command.arg("--take-over").stdin(old),
-        None => command.stdin(Stdio::null()),
-    };
-    let child = command.stdout(Stdio::null()).process_group(0).spawn();
-    let mut child = child.map_err(failed("cannot start the edge process"))?;
-    let pid = Pid::from_raw(child.id().cast_signed());
-    // Reaps the child, which would otherwise stay as a zombie.
-    let waiter = thread::Builder::new().name("edge-end".into()).spawn(move || child.wait());
-    waiter.map_err(failed("cannot start a thread to reap the edge process"))?;
-    Ok(pid)
+    edge_process::spawn(path, log, old).map_err(failed("cannot start the edge process"))
 }
 
 /// Waits until the new process is ready. Only peeks, because the old process reads the same message later.
@@ -267,21 +237,9 @@ fn read_hello(control: &Socket) -> Result<(Namespace, EdgeBinary), Error> {
         EdgeReport::Program { version } => Some(version),
         _ => None,
     });
-    let is_own = is_own(pid, version.as_deref());
+    // Two packages of one version can have different binaries. Without CAP_SYS_PTRACE, the version must do.
+    let is_own = pid.and_then(|pid| edge_process::runs_own_binary(pid).ok());
+    let is_own = is_own.unwrap_or(version.as_deref() == Some(env!("CARGO_PKG_VERSION")));
     let namespace = Namespace::open(Path::new(&format!("/proc/self/fd/{}", fd.as_raw_fd())))?;
     Ok((namespace, EdgeBinary { version, pid, is_own }))
-}
-
-/// Whether a process runs the same binary as the daemon, by inode. Two packages of one version can have different
-/// binaries.
-fn is_own(pid: Option<i32>, version: Option<&str>) -> bool {
-    let file = |process: &str| {
-        let file = fs::metadata(format!("/proc/{process}/exe")).ok()?;
-        Some((file.st_dev(), file.st_ino()))
-    };
-    match (pid.and_then(|pid| file(&pid.to_string())), file("self")) {
-        (Some(theirs), Some(own)) => theirs == own,
-        // The process is not dumpable, so its /proc/PID/exe needs CAP_SYS_PTRACE, which the daemon may lack.
-        _ => version == Some(env!("CARGO_PKG_VERSION")),
-    }
 }

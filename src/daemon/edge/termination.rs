@@ -1,4 +1,4 @@
-//! Finds edge processes in /proc and kills stale ones, so that there is only one.
+//! Stops edge processes and kills stale ones, so that there is only one.
 
 use std::fs;
 use std::os::fd::AsFd;
@@ -6,18 +6,14 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use socket2::Socket;
 
 use super::orders::order;
 use crate::core::edge::message::EdgeOrder;
 use crate::daemon::problem::{ActiveProblem, codes};
-use crate::host::error::Error;
-use crate::host::netns::{self, Namespace};
-use crate::host::socket_file;
+use crate::host::error::{Error, failed};
+use crate::host::{edge_process, socket_file};
 
 /// How long an edge process may take to end.
 const EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,13 +46,13 @@ pub(super) fn end(path: &Path, control: &Socket) -> Result<(), Error> {
 
 /// Kills the edge processes of this daemon, except one. A process whose socket is gone would keep
 /// the published ports.
-pub(super) fn kill_all_but(kept: Option<Pid>, path: &Path) -> Result<(), Error> {
+pub(super) fn kill_all_but(kept: Option<i32>, path: &Path) -> Result<(), Error> {
     let until = Instant::now() + EDGE_EXIT_TIMEOUT;
     loop {
         let others = find(path)?;
         let Some(other) = others.into_iter().find(|pid| Some(*pid) != kept) else { return Ok(()) };
-        match kill(other, Signal::SIGKILL) {
-            Ok(()) | Err(Errno::ESRCH) if Instant::now() < until => {
+        match edge_process::kill(other).map_err(|e| e.raw_os_error()) {
+            Ok(()) | Err(Some(libc::ESRCH)) if Instant::now() < until => {
                 // Old kernels have no pidfd to wait on, and this is no child.
                 thread::sleep(Duration::from_millis(5));
             }
@@ -68,22 +64,8 @@ pub(super) fn kill_all_but(kept: Option<Pid>, path: &Path) -> Result<(), Error> 
     }
 }
 
-/// The edge processes of this host that were started for the socket at `path`. Daemons in containers
-/// may use the same path.
-fn find(path: &Path) -> Result<Vec<Pid>, Error> {
-    let own = Namespace::own()?.id();
-    let here = netns::of_processes().into_iter().flatten().filter(|(id, _)| *id == own);
-    let pids = here.filter_map(|(_, file)| {
-        let process = file.ancestors().nth(2)?;
-        // A zombie has an empty command line.
-        let line = fs::read(process.join("cmdline")).ok()?;
-        let words: Vec<&[u8]> = line.split(|byte| *byte == 0).collect();
-        let is_edge = words.get(1) == Some(&b"edge".as_slice());
-        let is_ours = words.contains(&path.as_os_str().as_encoded_bytes());
-        let pid = process.file_name()?.to_str()?.parse().ok()?;
-        (is_edge && is_ours).then_some(Pid::from_raw(pid))
-    });
-    Ok(pids.collect())
+fn find(path: &Path) -> Result<Vec<i32>, Error> {
+    edge_process::find(path).map_err(failed("cannot look for edge processes"))
 }
 
 /// Whether an edge process of this daemon exists, and is not stopped by a signal.
@@ -91,7 +73,7 @@ pub(super) fn is_running(path: &Path) -> Result<bool, Error> {
     Ok(find(path)?.into_iter().any(|pid| !is_stopped(pid)))
 }
 
-fn is_stopped(pid: Pid) -> bool {
+fn is_stopped(pid: i32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // The field `comm` before the state is in parentheses, and may contain some (proc(5)).
     stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('T'))
@@ -99,5 +81,5 @@ fn is_stopped(pid: Pid) -> bool {
 
 /// The problem that the process is stopped by a signal such as SIGSTOP.
 pub(super) fn stopped_problem(pid: Option<i32>) -> Option<ActiveProblem> {
-    pid.filter(|pid| is_stopped(Pid::from_raw(*pid))).map(codes::edge_stopped)
+    pid.filter(|pid| is_stopped(*pid)).map(codes::edge_stopped)
 }

@@ -1,9 +1,8 @@
 //! The flow log (`daemon --flow-log`): one line of JSON per connection. A thread of its own writes the file, so that a
 //! slow disk blocks nothing else.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, mpsc};
@@ -13,13 +12,12 @@ use super::parties::NamedFlow;
 use crate::daemon::problem::{ActiveProblem, codes};
 use crate::daemon::state::locked;
 use crate::host::error::{Error, failed};
+use crate::host::flow_log_file;
 
 /// At this size, the file is rotated to `FILE.1`, which replaces the previous one.
 const FLOW_LOG_ROTATE_BYTES: u64 = 64 << 20;
 /// Beyond this many queued connections, further ones are dropped.
 const MAX_FLOW_LOG_BACKLOG: usize = 100_000;
-/// Every line starts with this. A file that does not is not a flow log, and is left alone.
-const FLOW_LOG_PREFIX: &[u8] = br#"{"time":"#;
 /// How often an idle writer reopens the file, and how long `status` reports dropped lines.
 const FLOW_LOG_RETRY: Duration = Duration::from_secs(5);
 
@@ -96,56 +94,40 @@ fn work(path: &Path, jobs: &mpsc::Receiver<FlowLogJob>, state: &FlowLogState) {
             Err(mpsc::RecvTimeoutError::Disconnected) => return,
         };
         let lines = flows.iter().map(|flow| serde_json::to_vec(&flow.show(epoch)).unwrap_or_default());
-        let failure = append(path, FLOW_LOG_ROTATE_BYTES, lines).err().map(|e| e.to_string());
+        let appended = append(path, FLOW_LOG_ROTATE_BYTES, lines);
         let mut known = locked(&state.failure);
         // A full disk still lets the file be opened, so an empty batch does not prove that the failure is over.
-        if !flows.is_empty() || failure.is_some() || !path.metadata().is_ok_and(|file| file.len() > 0) {
-            *known = failure;
+        if !flows.is_empty() || !matches!(appended, Ok(1..)) {
+            *known = appended.err().map(|e| e.to_string());
         }
         state.waiting.fetch_sub(flows.len(), Relaxed);
     }
 }
 
-/// Reopens the file on each call, since logrotate may have moved it.
-fn append(path: &Path, largest: u64, lines: impl Iterator<Item = Vec<u8>>) -> io::Result<()> {
-    let (mut file, mut len) = open(path)?;
+/// Reopens the file on each call, since logrotate may have moved it. Returns the file's length.
+fn append(path: &Path, largest: u64, lines: impl Iterator<Item = Vec<u8>>) -> io::Result<u64> {
+    let (mut file, mut len) = open(path, false)?;
     for line in lines {
         if len + line.len() as u64 >= largest {
             file.flush()?;
-            let earlier = PathBuf::from(format!("{}.1", path.display()));
-            check_own(&earlier)?;
-            fs::rename(path, earlier)?;
-            (file, len) = open(path)?;
+            (file, len) = open(path, true)?;
         }
         file.write_all(&line).and_then(|()| file.write_all(b"\n"))?;
         len += line.len() as u64 + 1;
     }
-    file.flush()
+    file.flush().map(|()| len)
 }
 
-fn open(path: &Path) -> io::Result<(BufWriter<File>, u64)> {
-    check_own(path)?;
-    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+fn open(path: &Path, rotate: bool) -> io::Result<(BufWriter<File>, u64)> {
+    let file = flow_log_file::open(path, rotate)?;
     let len = file.metadata()?.len();
     Ok((BufWriter::with_capacity(64 << 10, file), len))
 }
 
-/// Fails if `path` exists and is not a flow log. Symbolic links are rejected too.
-fn check_own(path: &Path) -> io::Result<()> {
-    let mut beginning = Vec::new();
-    match path.symlink_metadata() {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Ok(file) if !file.is_file() => beginning.push(0),
-        _ => drop(File::open(path)?.take(FLOW_LOG_PREFIX.len() as u64).read_to_end(&mut beginning)?),
-    }
-    match FLOW_LOG_PREFIX.starts_with(&beginning) {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("vxmesh has not made {}", path.display()))),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn lines(numbers: std::ops::Range<u32>) -> impl Iterator<Item = Vec<u8>> {

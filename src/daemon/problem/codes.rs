@@ -117,6 +117,8 @@ problems! {
     "config" {
         config_refused(why) => "the daemon runs with its old settings, and would not start with the new ones: {why}; \
             then send SIGHUP again";
+        seccomp_missing(why) => "the daemon runs without its seccomp filter ({why}), so whoever compromises it can \
+            become root in spite of --user: run it on a kernel with CONFIG_SECCOMP_FILTER, and allow it seccomp(2)";
     }
     "disk" {
         disk_full[directory]() => "the disk of {directory} is full, so changes are refused, and other hosts hear \

@@ -19,6 +19,7 @@
 //! | handoff, mailbox | frames from one shard to another |
 //! | forwarder | reads a batch, asks the switch, writes the frames |
 //! | [`tap`] | TAP devices, with and without offloads |
+//! | [`delegates`] | the steps of opening a TAP that need root |
 //! | packet_socket | the AF_PACKET socket on a VM's TAP |
 //! | [`vm_socket`] | a VM's TAP, served at a unix socket |
 //! | read_ahead | batched reads from a TAP, by io_uring |
@@ -47,6 +48,7 @@ mod busy_poll;
 mod capture;
 mod command;
 pub mod counters;
+pub mod delegates;
 pub mod edge;
 mod encap;
 pub mod fallback;
@@ -86,7 +88,8 @@ mod worker_pool;
 pub use capture::{CaptureQueue, CaptureRecord};
 pub use command::DataplaneEvent;
 pub use handle::{Dataplane, DataplaneConfig, OffloadStatus, WorkerState};
-pub use read_ahead::try_read_ahead;
+pub use queue_limit::load_queue_filter;
+pub use read_ahead::{reserve_rings, try_read_ahead};
 pub use reply::{NoWaiting, PendingReply};
 pub use shaping::PortLimits;
 pub use source_ports::reserved_ports;

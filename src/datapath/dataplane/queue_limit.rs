@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use super::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
+use super::delegates::TAP_DELEGATES;
 use super::fallback::KernelFeature;
 use crate::core::Now;
 
@@ -87,9 +88,8 @@ impl TapQueueLimit {
     }
 
     fn try_attach(tap: RawFd) -> io::Result<TapQueueLimit> {
-        let map = make_map()?;
+        let [map, program] = load_queue_filter()?;
         let budget = TapQueueLimit { shared: map_page(&map)?, accuracy: QueueCounterSync::Unknown.into() };
-        let program = bpf::load(BPF_PROG_TYPE_SOCKET_FILTER, &program(map.as_raw_fd()))?;
         set_filter(tap, program.as_raw_fd())?;
         Ok(budget)
     }
@@ -130,6 +130,16 @@ impl Drop for TapQueueLimit {
         // SAFETY: the page was mapped with this length, and nobody has a reference any more.
         unsafe { libc::munmap(self.shared.as_ptr().cast(), size_of::<QueueCounterPage>()) };
     }
+}
+
+/// Creates the page of counters, and the program that uses it.
+pub fn load_queue_filter() -> io::Result<[OwnedFd; 2]> {
+    if let Some(delegates) = TAP_DELEGATES.get() {
+        return (delegates.load_queue_filter)();
+    }
+    let map = make_map()?;
+    let program = bpf::load(BPF_PROG_TYPE_SOCKET_FILTER, &program(map.as_raw_fd()))?;
+    Ok([map, program])
 }
 
 fn set_filter(tap: RawFd, program: RawFd) -> io::Result<()> {

@@ -7,8 +7,10 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::os::fd::RawFd;
+use std::sync::{Mutex, PoisonError};
 use std::{io, mem};
 
+use io_uring::register::Restriction;
 use io_uring::{IoUring, opcode, types};
 
 use super::fallback::KernelFeature;
@@ -18,6 +20,9 @@ use super::tap::Tap;
 const MAX_READ_AHEAD_FRAMES: usize = 32;
 /// Fits the longest frame. The odd size spreads the slots over the cache sets.
 const READ_AHEAD_SLOT_BYTES: usize = (1 << 16) + 320;
+
+/// See [`reserve_rings`].
+static RESERVED_RINGS: Mutex<Vec<IoUring>> = Mutex::new(Vec::new());
 
 #[derive(Default)]
 pub(super) struct ReadAhead {
@@ -51,7 +56,8 @@ impl ReadAhead {
             Some(ring) => ring,
             none => {
                 self.memory = vec![0; MAX_READ_AHEAD_FRAMES * READ_AHEAD_SLOT_BYTES];
-                none.insert(Box::new(IoUring::new(MAX_READ_AHEAD_FRAMES as u32)?))
+                let reserved = RESERVED_RINGS.lock().unwrap_or_else(PoisonError::into_inner).pop();
+                none.insert(Box::new(reserved.map_or_else(new_ring, Ok)?))
             }
         };
         let mut queue = ring.submission();
@@ -95,6 +101,23 @@ impl ReadAhead {
     pub(super) fn leave(&mut self, tap: &Tap) {
         self.frames.drain(..).for_each(|frame| tap.put_back(&self.memory[frame]));
         self.exhausted = false;
+    }
+}
+
+/// A ring that can only read. seccomp does not see what a ring does, and any other could open files and sockets.
+fn new_ring() -> io::Result<IoUring> {
+    let ring = IoUring::builder().setup_r_disabled().build(MAX_READ_AHEAD_FRAMES as u32)?;
+    ring.submitter().register_restrictions(&mut [Restriction::sqe_op(opcode::Read::CODE)])?;
+    ring.submitter().register_enable_rings()?;
+    Ok(ring)
+}
+
+/// Makes the rings of so many workers in advance, for a process that is about to forbid itself new ones.
+pub fn reserve_rings(workers: usize) {
+    // With several workers, the common shard has a thread of its own.
+    match (0..workers + usize::from(workers > 1)).map(|_| new_ring()).collect() {
+        Ok(rings) => *RESERVED_RINGS.lock().unwrap_or_else(PoisonError::into_inner) = rings,
+        Err(e) => KernelFeature::IoUring.note_missing(&e),
     }
 }
 

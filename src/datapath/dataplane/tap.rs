@@ -13,6 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
+use super::delegates::TAP_DELEGATES;
 use super::fallback::KernelFeature;
 use super::packet_socket;
 use super::queue_limit::TapQueueLimit;
@@ -35,7 +36,7 @@ pub struct Tap {
 #[derive(Debug)]
 enum TapDevice {
     Fast(File),
-    Plain(tun_tap::Iface),
+    Plain(File),
     Machine(Box<packet_socket::PacketSocket>),
 }
 
@@ -78,7 +79,7 @@ impl Tap {
             TapKind::Fast | TapKind::Threaded => {
                 open_fast(name, kind).map(|(file, lack)| (TapDevice::Fast(file), lack))
             }
-            TapKind::Plain => open_plain(name).map(|iface| (TapDevice::Plain(iface), None)),
+            TapKind::Plain => open_plain(name).map(|file| (TapDevice::Plain(file), None)),
             TapKind::Machine => packet_socket::open(name).map(|end| (TapDevice::Machine(Box::new(end)), None)),
         };
         let (device, lack) = opened.map_err(|e| explain(name, kind, &e))?;
@@ -180,10 +181,10 @@ impl Tap {
                 }
                 Ok(length)
             }
-            TapDevice::Plain(iface) => {
+            TapDevice::Plain(file) => {
                 let (header, frame) = slot.split_at_mut(Tap::HEADROOM);
                 header.fill(0);
-                iface.recv(frame)
+                (&*file).read(frame)
             }
         }
     }
@@ -243,9 +244,9 @@ impl Tap {
                 _ => (&*file).write_vectored(header_and_frame)?,
             },
             TapDevice::Machine(end) => end.socket.send_vectored(header_and_frame)?,
-            TapDevice::Plain(iface) => match header_and_frame {
-                [_, frame] => iface.send(frame)?,
-                [_, iov @ ..] => iface.send(&concat(iov))?,
+            TapDevice::Plain(file) => match header_and_frame {
+                [_, frame] => (&*file).write(frame)?,
+                [_, iov @ ..] => (&*file).write(&concat(iov))?,
                 [] => 0,
             },
         };
@@ -269,9 +270,8 @@ impl AsFd for Tap {
 impl AsRawFd for TapDevice {
     fn as_raw_fd(&self) -> RawFd {
         match self {
-            TapDevice::Fast(file) => file.as_raw_fd(),
+            TapDevice::Fast(file) | TapDevice::Plain(file) => file.as_raw_fd(),
             TapDevice::Machine(end) => end.socket.as_raw_fd(),
-            TapDevice::Plain(iface) => iface.as_raw_fd(),
         }
     }
 }
@@ -282,12 +282,24 @@ pub(super) fn concat(iov: &[IoSlice<'_>]) -> Vec<u8> {
     whole
 }
 
-fn open_plain(name: &str) -> io::Result<tun_tap::Iface> {
+/// Creates or reopens a TAP without offloads, in the calling thread's namespace.
+pub fn open_plain(name: &str) -> io::Result<File> {
+    if let Some(delegates) = TAP_DELEGATES.get() {
+        return (delegates.open_plain)(name);
+    }
     let iface = tun_tap::Iface::without_packet_info(name, tun_tap::Mode::Tap)?;
     // SAFETY: the descriptor is open for as long as `iface` is borrowed here.
     let fd = unsafe { BorrowedFd::borrow_raw(iface.as_raw_fd()) };
     fcntl(fd, FcntlArg::F_SETFL(OFlag::O_RDWR | OFlag::O_NONBLOCK))?;
-    Ok(iface)
+    fd.try_clone_to_owned().map(File::from)
+}
+
+/// Opens /dev/net/tun. The descriptor can only make TAPs in the calling thread's namespace.
+pub fn open_tun() -> io::Result<File> {
+    match TAP_DELEGATES.get() {
+        Some(delegates) => (delegates.open_tun)(),
+        None => OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun"),
+    }
 }
 
 /// Opens the other end of a VM's TAP, as a VMM does. Frames have a virtio header, but all offloads are off.
@@ -302,11 +314,7 @@ pub(super) fn open_as_vmm(name: &str) -> io::Result<File> {
 
 /// Opens a TAP whose frames have virtio headers.
 fn open_with_header(name: &str, flags: libc::c_int) -> io::Result<File> {
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
-        .open("/dev/net/tun")?;
+    let file = open_tun()?;
     attach(&file, name, flags)?;
     let header = vnet::LEN as libc::c_int;
     // SAFETY: TUNSETVNETHDRSZ reads one int from the pointer, which outlives the call.
@@ -341,7 +349,9 @@ fn attach(file: &File, name: &str, more: libc::c_int) -> io::Result<()> {
 /// TUNSETOWNER, to `owner` or else the daemon's user. Without an owner, any user can open a persistent TAP by its name
 /// while the daemon is away.
 fn set_owner(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
-    let user = libc::c_ulong::from(owner.unwrap_or(nix::unistd::geteuid().as_raw()));
+    // Root stays the owner if the daemon has given up root, and can open the TAP by CAP_NET_ADMIN.
+    let own = if TAP_DELEGATES.get().is_some() { 0 } else { nix::unistd::geteuid().as_raw() };
+    let user = libc::c_ulong::from(owner.unwrap_or(own));
     // SAFETY: TUNSETOWNER takes its argument by value; the descriptor is open.
     check(unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOWNER, user) })
 }

@@ -1,5 +1,6 @@
 //! A client of the Docker Engine API, on the socket of this host's dockerd.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -7,12 +8,15 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
-use hyper::{Method, Request, Response};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
+
+use crate::host::helper;
+use crate::host::helper::protocol::HelperConnection;
 
 released_names!(engine_docker_api);
 
@@ -23,6 +27,9 @@ const DOCKER_API_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The latest version of the API that this code was tested with: 1.51, of Docker 28.
 const TESTED_API_VERSION: u32 = 51;
+
+/// The root helper's answer if it cannot reach dockerd.
+pub(super) const DOCKERD_AWAY_STATUS: StatusCode = StatusCode::BAD_GATEWAY;
 
 /// Why a request to dockerd failed.
 #[derive(Debug, thiserror::Error)]
@@ -150,14 +157,23 @@ impl DockerApi {
         Ok(oldest.map_or(newest, |oldest| oldest.max(TESTED_API_VERSION)))
     }
 
-    async fn send(
+    /// A confined daemon must not have dockerd's socket, and talks to its helper's filter instead.
+    async fn connect(&self) -> io::Result<UnixStream> {
+        let Some(helper) = helper::client() else { return UnixStream::connect(&self.socket).await };
+        let stream = helper.connect(HelperConnection::DockerApi)?;
+        stream.set_nonblocking(true)?;
+        UnixStream::from_std(stream)
+    }
+
+    /// As [`DockerApi::open`], for a path that has its version, or needs none.
+    pub(super) async fn send(
         &self,
         method: Method,
         path: &str,
         kind: &str,
         body: Bytes,
     ) -> Result<Response<Incoming>, DockerApiError> {
-        let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.away(e))?;
+        let stream = self.connect().await.map_err(|e| self.away(e))?;
         let shaken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = shaken.map_err(|e| self.away(e))?;
         // The connection ends with the answer's body.
@@ -178,7 +194,8 @@ impl DockerApi {
         let body = body.map_err(|e| self.away(e))?.to_bytes();
         let said = serde_json::from_slice(&body)
             .map_or_else(|_| String::from_utf8_lossy(&body).trim().to_owned(), |DockerErrorBody { message }| message);
-        Err(DockerApiError::Refused(status.as_u16(), said))
+        let is_away = status == DOCKERD_AWAY_STATUS && helper::client().is_some();
+        Err(if is_away { self.away(said) } else { DockerApiError::Refused(status.as_u16(), said) })
     }
 
     fn away(&self, why: impl std::fmt::Display) -> DockerApiError {

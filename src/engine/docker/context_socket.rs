@@ -49,18 +49,20 @@ impl ContextSocket {
     }
 
     /// Replaces a holder that was killed, or could not be started.
-    pub(super) async fn supervise(mut self, docker: &DockerDriver) -> Infallible {
-        let mut job = docker.control.supervisor.runner(HOLDER_JOB);
-        loop {
-            job.pause().await;
-            job.run(async {
-                if self.holder.as_mut().is_none_or(ListenerStoreClient::has_ended) {
-                    self.holder = Some(ListenerStoreClient::start(docker.control.data_dir(), &self.listener)?);
-                }
-                io::Result::Ok(())
-            })
-            .await;
+    pub(super) fn keep_holder(&mut self, data_dir: &Path) -> io::Result<()> {
+        if self.holder.as_mut().is_none_or(ListenerStoreClient::has_ended) {
+            self.holder = Some(ListenerStoreClient::start(data_dir, &self.listener)?);
         }
+        Ok(())
+    }
+}
+
+/// Calls [`ContextSocket::keep_holder`] periodically, here or in the root helper.
+pub(super) async fn supervise(docker: &DockerDriver, mut keep_holder: impl FnMut() -> io::Result<()>) -> Infallible {
+    let mut job = docker.control.supervisor.runner(HOLDER_JOB);
+    loop {
+        job.pause().await;
+        job.run(async { keep_holder() }).await;
     }
 }
 

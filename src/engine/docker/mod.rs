@@ -8,6 +8,8 @@
 //! | `state` | what the handlers and tasks share |
 //! | `paths`, `sockets` | where dockerd finds the plug-in, and the listeners there |
 //! | `context_socket` | the proxy's socket, which outlives the daemon |
+//! | `helper` | what runs in the root helper of a daemon with `--user` |
+//! | `call_filter`, `allowed_calls` | passes that daemon's calls on to dockerd; the list of those |
 //! | `plugin` | the network driver: handles dockerd's calls |
 //! | `messages` | their request bodies |
 //! | `replies` | the form of replies, and those that never change |
@@ -32,11 +34,14 @@
 //! dockerd holds locks during many plug-in calls, and answers no API request about the container meanwhile. A handler
 //! therefore never calls dockerd's API. Background tasks fetch the missing details afterwards.
 
+mod allowed_calls;
 pub mod api;
+mod call_filter;
 mod container_labels;
 mod containers;
 pub(crate) mod context_socket;
 mod events;
+pub(crate) mod helper;
 mod host_ports;
 mod ids;
 mod inspect;

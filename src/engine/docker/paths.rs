@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
+use crate::host::helper::{self, DockerRequest, HelperRequest};
+
 /// dockerd's plug-in discovery directory, and our socket's name there.
 const DOCKER_PLUGIN_DIR: &str = "/run/docker/plugins";
 pub(super) const PLUGIN_SOCKET: &str = "vxmesh.sock";
@@ -30,6 +32,11 @@ pub(super) fn is_same_socket(source: &Path, socket: &Path) -> bool {
     source.file_name() == socket.file_name() && directory(source).is_some_and(|dir| Some(dir) == directory(socket))
 }
 
+/// The socket for the managed plug-in's relay, or else [`plain`].
+pub(super) fn plugin(is_managed: bool, data_dir: &Path, dockerd: &Path) -> PathBuf {
+    if is_managed { managed(data_dir).join(PLUGIN_SOCKET) } else { plain(dockerd) }
+}
+
 /// The socket of the driver for standalone Docker.
 pub(super) fn plain(dockerd: &Path) -> PathBuf {
     root_of_dockerd(dockerd).join(DOCKER_PLUGIN_DIR.trim_start_matches('/')).join(PLUGIN_SOCKET)
@@ -38,6 +45,9 @@ pub(super) fn plain(dockerd: &Path) -> PathBuf {
 /// The root directory as dockerd sees it: `/proc/PID/root` if dockerd has its own mount namespace. `/` otherwise, or if
 /// dockerd does not run yet. The PID comes from SO_PEERCRED.
 pub(super) fn root_of_dockerd(socket: &Path) -> PathBuf {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::Docker(DockerRequest::RootOfDockerd)).unwrap_or_else(|_| "/".into());
+    }
     let peer = std::os::unix::net::UnixStream::connect(socket)
         .ok()
         .and_then(|stream| getsockopt(&stream, PeerCredentials).ok());

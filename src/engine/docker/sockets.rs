@@ -7,17 +7,21 @@ use std::future::pending;
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::thread;
 use std::time::Duration;
 
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 
-use super::context_socket::ContextSocket;
+use super::context_socket::{self, ContextSocket};
 use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
 use super::state::{DockerDriver, DockerSocketRole};
 use super::{paths, plugin, proxy};
+use crate::daemon::Control;
 use crate::daemon::problem::{ActiveProblem, ProblemSource, codes};
+use crate::host::helper::channel::HelperChannel;
+use crate::host::helper::{self, DockerRequest, HelperClient, HelperRequest};
 use crate::host::socket_file::{self, SocketFile};
 use crate::host::unix_http;
 
@@ -27,6 +31,8 @@ const PLUGIN_BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 enum DockerListener {
     Plugin(UnixListener, DriverScope, SocketFile),
     Proxy(UnixListener, ContextSocket),
+    /// The root helper has the listener, and runs the proxy.
+    ProxyInHelper,
 }
 
 /// Serves all sockets until the runtime shuts down. The daemon can run without them: `status` reports a missing socket,
@@ -47,10 +53,9 @@ pub(super) fn serve(docker: &Arc<DockerDriver>) {
 impl DockerSocketRole {
     fn path(self, docker: &DockerDriver) -> PathBuf {
         match self {
-            DockerSocketRole::Dockerd(DriverScope::Swarm) => {
-                paths::managed(docker.control.data_dir()).join(paths::PLUGIN_SOCKET)
+            DockerSocketRole::Dockerd(scope) => {
+                paths::plugin(scope == DriverScope::Swarm, docker.control.data_dir(), docker.api.socket())
             }
-            DockerSocketRole::Dockerd(DriverScope::Host) => paths::plain(docker.api.socket()),
             DockerSocketRole::Clients => paths::proxy(docker.control.api_socket(), docker.api.socket()),
         }
     }
@@ -58,11 +63,18 @@ impl DockerSocketRole {
     /// Binds the socket, or records the problem.
     fn listen(self, docker: &DockerDriver) -> Option<DockerListener> {
         let path = self.path(docker);
-        let listener = match self {
-            DockerSocketRole::Dockerd(scope) => {
+        let listener = match (self, helper::client()) {
+            (DockerSocketRole::Dockerd(scope), None) => {
                 listen(&path).map(|(listener, file)| DockerListener::Plugin(listener, scope, file))
             }
-            DockerSocketRole::Clients => ContextSocket::open(docker.control.data_dir(), &path)
+            (DockerSocketRole::Dockerd(scope), Some(helper)) => {
+                let request = DockerRequest::ListenPlugin { is_managed: scope == DriverScope::Swarm };
+                let listener = helper.open(&HelperRequest::Docker(request));
+                let listener = listener.and_then(|listener| UnixListener::from_std(listener.into()));
+                listener.map(|listener| DockerListener::Plugin(listener, scope, SocketFile::adopt(&path)))
+            }
+            (DockerSocketRole::Clients, Some(helper)) => start_proxy_in(helper, Arc::downgrade(&docker.control)),
+            (DockerSocketRole::Clients, None) => ContextSocket::open(docker.control.data_dir(), &path)
                 .map(|(listener, socket)| DockerListener::Proxy(listener, socket)),
         };
         let problem = listener.as_ref().err().map(|why| {
@@ -95,16 +107,34 @@ impl DockerSocketRole {
             DockerListener::Plugin(listener, scope, _file) => {
                 unix_http::serve(listener, plugin::router(docker, scope), MAX_PLUGIN_CALL_SIZE, pending()).await;
             }
-            DockerListener::Proxy(listener, socket) => {
+            DockerListener::Proxy(listener, mut socket) => {
                 let control = docker.control.clone();
                 let find = Box::new(move |ids: &BTreeSet<String>| control.ports_of_containers(ids));
+                let keep_holder = || socket.keep_holder(docker.control.data_dir());
                 tokio::select! {
                     () = proxy::serve(listener, docker.api.socket().to_owned(), find) => {}
-                    never = socket.supervise(&docker) => match never {}
+                    never = context_socket::supervise(&docker, keep_holder) => match never {}
                 }
+            }
+            DockerListener::ProxyInHelper => {
+                let request = HelperRequest::Docker(DockerRequest::HoldContext);
+                let keep_holder = || helper::client().map_or(Ok(()), |helper| helper.ask(&request));
+                match context_socket::supervise(&docker, keep_holder).await {}
             }
         }
     }
+}
+
+/// Has the root helper run the proxy, and answers the proxy's questions about containers' ports.
+fn start_proxy_in(helper: &HelperClient, control: Weak<Control>) -> io::Result<DockerListener> {
+    let proxy = HelperChannel(helper.open(&HelperRequest::Docker(DockerRequest::ServeContext))?.into());
+    thread::Builder::new().name("docker-ports".to_owned()).spawn(move || -> io::Result<()> {
+        loop {
+            let (ids, _) = proxy.receive(usize::MAX)?;
+            proxy.send(&control.upgrade().map(|control| control.ports_of_containers(&ids)).unwrap_or_default(), &[])?;
+        }
+    })?;
+    Ok(DockerListener::ProxyInHelper)
 }
 
 /// Problems with the sockets. Call this periodically: dockerd may create its own socket later, and
@@ -120,7 +150,10 @@ pub(super) fn problems(docker: &DockerDriver) -> Vec<ActiveProblem> {
 }
 
 /// Copies the owner, group and mode of dockerd's socket to the socket at `path`, if both exist.
-fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
+pub(super) fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::Docker(DockerRequest::ShareContext));
+    }
     let (Ok(own), Ok(model)) = (fs::metadata(path), fs::metadata(dockerd)) else { return Ok(()) };
     let mode = model.mode() & 0o770;
     if own.mode() & 0o777 != mode {
@@ -135,12 +168,18 @@ fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
 /// Listens with mode 0600. The file is removed when the daemon exits: dockerd probes all plug-in sockets, for example
 /// to list volumes, and waits 15 seconds at each stale one.
 pub(super) fn listen(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
+    let (listener, file) = bind(path)?;
+    Ok((UnixListener::from_std(listener)?, file))
+}
+
+/// As [`listen`], outside of the runtime.
+pub(super) fn bind(path: &Path) -> io::Result<(std::os::unix::net::UnixListener, SocketFile)> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
     let (listener, file) = socket_file::listen(path, Some(0o600))?;
     listener.set_nonblocking(true)?;
-    Ok((UnixListener::from_std(listener)?, file))
+    Ok((listener, file))
 }
 
 #[cfg(test)]

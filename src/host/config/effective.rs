@@ -16,6 +16,8 @@ impl DaemonOptions {
             config_file: _,
             data_dir,
             socket,
+            socket_group,
+            user,
             name,
             advertise,
             listen,
@@ -47,6 +49,8 @@ impl DaemonOptions {
         let settings = [
             ("data-dir", json!(data_dir.to_string_lossy())),
             ("socket", json!(socket.to_string_lossy())),
+            ("socket-group", json!(socket_group)),
+            ("user", json!(user)),
             ("name", json!(name)),
             ("advertise", json!(advertise)),
             ("listen", json!(listen)),
@@ -92,7 +96,7 @@ mod tests {
     fn the_options_read_back_as_a_configuration_file() {
         let options = |text: &str| toml::from_str::<DaemonSettings>(text).unwrap().resolve().unwrap();
         let given = options(
-            "advertise = '192.0.2.7'\nlisten = 'eth1'\n\
+            "advertise = '192.0.2.7'\nlisten = 'eth1'\nuser = 'vxmesh'\nsocket-group = 'netdev'\n\
              cipher = 'aegis-256x2'\ndocker = 'unix:///d'\nmetrics = '[fd00::1]:9105'\n\
              flow-log = '/f'\njoin = ['a']\ntoken-file = '/t'\nforget-after = '36h'\nallow-egress = ['192.0.2.1']\n\
              dns = ['192.0.2.53']\nbig-tcp = 'off'\nlog-level = 'debug'\nremote-capture = 'all'\n\

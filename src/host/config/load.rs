@@ -1,12 +1,11 @@
 //! Reads the configuration file, vxmesh.toml.
 
-use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
 use super::{DaemonSettings, diagnostics};
 use crate::host::error::{Error, failed};
-use crate::host::text;
+use crate::host::{helper, text};
 
 /// The largest configuration file, in bytes. The example with all its comments has 4 KiB.
 pub(super) const MAX_CONFIG_FILE_SIZE: u64 = 1 << 20;
@@ -16,7 +15,7 @@ impl DaemonSettings {
     pub fn load(path: &Path) -> Result<DaemonSettings, Error> {
         let mut bytes = Vec::new();
         // Limit the read itself: stat(2) gives no size for a pipe or /dev/zero.
-        File::open(path)
+        helper::open_settings(path)
             .and_then(|file| file.take(MAX_CONFIG_FILE_SIZE + 1).read_to_end(&mut bytes))
             .map_err(failed(format!("cannot read the configuration file {}", path.display())))?;
         if bytes.len() as u64 > MAX_CONFIG_FILE_SIZE {

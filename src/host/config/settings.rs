@@ -21,6 +21,12 @@ pub struct DaemonSettings {
     /// The socket of the API. On the command line, this is a global option.
     #[arg(skip)]
     pub socket: Option<PathBuf>,
+    /// Let this group's members use the API's socket, and so do all that root can do with vxmesh
+    #[arg(long, value_name = "GROUP")]
+    pub socket_group: Option<String>,
+    /// Become this user after the start, confined by seccomp and Landlock; a small helper process keeps root
+    #[arg(long, value_name = "NAME", env = "VXMESH_USER", hide_env_values = true)]
+    pub user: Option<String>,
     /// The node's name [default: the host's]
     #[arg(long)]
     pub name: Option<String>,
@@ -128,6 +134,8 @@ impl DaemonSettings {
         DaemonSettings {
             data_dir: self.data_dir.or(below.data_dir),
             socket: self.socket.or(below.socket),
+            socket_group: self.socket_group.or(below.socket_group),
+            user: self.user.or(below.user),
             name: self.name.or(below.name),
             advertise: self.advertise.or(below.advertise),
             listen: self.listen.or(below.listen),

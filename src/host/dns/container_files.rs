@@ -8,10 +8,12 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, openat, readlinkat, statat};
+use serde::{Deserialize, Serialize};
 
 use super::{etc_netns, nofollow, oci_bundle};
 use crate::core::compact::OrderBy;
 use crate::core::node::{Attachment, Sandbox};
+use crate::host::helper::{self, HelperRequest};
 use crate::host::netns;
 
 /// Blocklists make hosts files long.
@@ -22,7 +24,7 @@ const MAX_PATH_STEPS: usize = 64;
 const MAX_PROCESSES_TRIED: usize = 8;
 
 /// The texts of a container's files.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ResolverFiles {
     pub(crate) resolv_conf: String,
     pub(crate) hosts: String,
@@ -50,15 +52,22 @@ impl ResolverFiles {
 
 fn of_processes(place: &Attachment) -> Option<ResolverFiles> {
     let inside = netns::of_processes().ok()?.into_iter().filter(|(id, _)| *id == place.namespace);
-    let mut roots: Vec<PathBuf> = inside.filter_map(|(_, path)| Some(path.parent()?.parent()?.join("root"))).collect();
-    if let Sandbox::Pid(pid) = place.sandbox {
-        roots.order_by_key(|root| !root.starts_with(format!("/proc/{pid}")));
+    let pid_of = |(_, path): (_, PathBuf)| path.ancestors().nth(2)?.file_name()?.to_str()?.parse().ok();
+    let mut pids: Vec<u32> = inside.filter_map(pid_of).collect();
+    pids.order_by_key(|pid| place.sandbox != Sandbox::Pid(*pid));
+    pids.into_iter().take(MAX_PROCESSES_TRIED).find_map(of_process)
+}
+
+/// `None` if the process has no resolv.conf, or has ended.
+pub(crate) fn of_process(pid: u32) -> Option<ResolverFiles> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::ResolverFilesOf(pid)).ok().flatten();
     }
-    roots.iter().take(MAX_PROCESSES_TRIED).find_map(|root| {
-        let of_bundle = || oci_bundle::nameservers(root.parent()?, |root, path| read_in_root(root, path).ok());
-        let resolv_conf = read_in_root(root, "etc/resolv.conf").ok().or_else(of_bundle)?;
-        Some(ResolverFiles { resolv_conf, hosts: read_in_root(root, "etc/hosts").unwrap_or_default() })
-    })
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    let root = process.join("root");
+    let of_bundle = || oci_bundle::nameservers(&process, |root, path| read_in_root(root, path).ok());
+    let resolv_conf = read_in_root(&root, "etc/resolv.conf").ok().or_else(of_bundle)?;
+    Some(ResolverFiles { resolv_conf, hosts: read_in_root(&root, "etc/hosts").unwrap_or_default() })
 }
 
 /// Reads a regular file as a process with this root would: no symbolic link leads out of it. openat2(2) does the same,

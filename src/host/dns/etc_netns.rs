@@ -6,8 +6,9 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
-/// The directory with a directory for each namespace.
-pub(crate) const ETC_NETNS: &str = "/etc/netns";
+pub(crate) use crate::host::helper::protocol::ETC_NETNS;
+use crate::host::helper::{self, HelperRequest};
+
 /// The sticky bit marks an /etc/netns that vxmesh has made. Another daemon on this host may be its last user.
 const ETC_NETNS_STICKY_BIT: u32 = 0o1000;
 
@@ -18,6 +19,9 @@ pub(crate) fn of(file: &Path) -> Option<&Path> {
 
 /// Makes a namespace's directory and its parent where they are missing.
 pub(crate) fn make(dir: &Path) -> io::Result<()> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::MakeEtcNetns(dir.to_owned()));
+    }
     let attempt = || {
         let parent = dir.parent().unwrap_or(dir);
         fs::DirBuilder::new().recursive(true).mode(ETC_NETNS_STICKY_BIT | 0o777).create(parent)?;
@@ -29,6 +33,9 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
 
 /// Removes a namespace's directory if it is empty, and then its parent likewise, if vxmesh has made it.
 pub(crate) fn remove(dir: &Path) {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::RemoveEtcNetns(dir.to_owned())).unwrap_or_default();
+    }
     let is_marked = |parent: &&Path| parent.metadata().is_ok_and(|meta| meta.mode() & ETC_NETNS_STICKY_BIT != 0);
     for dir in [dir].into_iter().chain(dir.parent().filter(is_marked)) {
         // Fails for a directory that has files in it.

@@ -13,6 +13,7 @@ use nix::unistd::geteuid;
 use super::resolv;
 use crate::api::DEFAULT_SOCKET;
 use crate::host::error::{Error, failed};
+use crate::host::helper::{self, HelperRequest};
 
 /// The gateways, by the network's name.
 pub(crate) type NetworkGateways = BTreeMap<String, Vec<IpAddr>>;
@@ -43,13 +44,16 @@ impl GatewayResolvConfs {
         if self.written.as_ref() != Some(&wanted) {
             self.written = None;
             let unwritten = failed(format!("cannot write the networks' resolv.conf to {}", self.directory.display()));
-            self.write(&wanted.0, &wanted.1).map_err(unwritten)?;
+            self.write(&wanted.0).map_err(unwritten)?;
             self.written = Some(wanted);
         }
         Ok(())
     }
 
-    fn write(&self, networks: &NetworkGateways, of_host: &str) -> io::Result<()> {
+    pub(crate) fn write(&self, networks: &NetworkGateways) -> io::Result<()> {
+        if let Some(helper) = helper::client() {
+            return helper.ask(&HelperRequest::WriteGatewayFiles(networks.clone()));
+        }
         match fs::create_dir(&self.directory) {
             Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
             _ => {}
@@ -68,8 +72,9 @@ impl GatewayResolvConfs {
                 fs::remove_file(entry.path())?;
             }
         }
+        let of_host = resolv::hosts_text();
         for (name, gateways) in networks {
-            let (path, text) = (self.directory.join(name), resolv::text_with(gateways, of_host));
+            let (path, text) = (self.directory.join(name), resolv::text_with(gateways, &of_host));
             if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
                 // In place, since a bind mount keeps the inode.
                 fs::write(&path, text)?;

@@ -1,6 +1,6 @@
 //! Symlink-safe access to files in directories that a container's owner controls.
 //!
-//! The daemon is root, so a symlink in place of the file, or of a directory above it, could lead to any file of the
+//! Root opens them, so a symlink in place of the file, or of a directory above it, could lead to any file of the
 //! host. No symlink is followed: the path is walked from `/` with openat(2) and O_NOFOLLOW. The owner can still replace
 //! the file with another of its own files.
 
@@ -11,6 +11,8 @@ use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, unlinkat};
+
+use crate::host::helper::{self, HelperRequest};
 
 /// A larger file is no resolv.conf.
 const MAX_RESOLV_CONF_SIZE: u64 = 1 << 16;
@@ -67,6 +69,9 @@ impl NofollowPath<'_> {
 
 /// A file's text; `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::ReadResolverFile(path.to_owned()));
+    }
     let file = match NofollowPath::find(path).and_then(|place| place.open(OFlags::RDONLY)) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         file => file?,
@@ -87,6 +92,9 @@ pub(crate) fn text(file: File) -> io::Result<String> {
 
 /// Writes a file in place, or makes it.
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::WriteResolvConf(path.to_owned(), text.to_owned()));
+    }
     let place = NofollowPath::find(path)?;
     let mut file = match place.open(OFlags::WRONLY) {
         Err(e) if e.kind() == ErrorKind::NotFound => place.create()?,
@@ -97,6 +105,9 @@ pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
 }
 
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    if let Some(helper) = helper::client() {
+        return helper.ask(&HelperRequest::RemoveResolvConf(path.to_owned()));
+    }
     let place = NofollowPath::find(path)?;
     Ok(unlinkat(&place.directory, place.name, AtFlags::empty())?)
 }

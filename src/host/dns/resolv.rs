@@ -21,6 +21,7 @@ use super::{etc_netns, nofollow};
 use crate::api::{self, Sandbox};
 use crate::core::dns::{CLUSTER_DOMAIN, forward};
 use crate::host::error::{Error, failed};
+use crate::host::helper;
 use crate::host::store::{self, Store};
 
 const HOST_RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -114,6 +115,9 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
     }
     match nofollow::read(&path) {
         Ok(None) if !path.parent().is_some_and(Path::is_dir) => refused("lies in no directory that is there"),
+        Ok(None) if helper::client().is_some() && etc_netns::of(&path).is_none() => {
+            refused("is missing, and a daemon with --user makes none outside /etc/netns")
+        }
         Ok(_) => Ok(Some(path)),
         Err(e) => refused(&format!("cannot be written ({e})")),
     }

@@ -14,6 +14,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use crate::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use crate::dataplane::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
+use crate::host::helper::{self, NamespaceRequest};
 use crate::wire::frame::{View, protocol};
 use crate::wire::mac::Mac;
 
@@ -33,15 +34,10 @@ impl SkLookupRedirect {
     /// # Errors
     /// The kernel's error, if it has no such programs or refuses them to this process.
     pub(super) fn to(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<SkLookupRedirect> {
-        let sockets = make_map()?;
-        bpf::put_socket(&sockets, protocol::UDP.into(), udp.as_fd())?;
-        bpf::put_socket(&sockets, protocol::TCP.into(), tcp.as_fd())?;
-        let program = bpf::load(SK_LOOKUP, &program(sockets.as_raw_fd()))?;
         // IPPROTO_RAW implies IP_HDRINCL: we write the IP header (raw(7)).
         let sender = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
         sender.set_nonblocking(true)?;
-        let namespace = File::open("/proc/thread-self/ns/net")?;
-        Ok(SkLookupRedirect { _program: bpf::attach(SK_LOOKUP, &program, namespace.as_fd())?, sender })
+        Ok(SkLookupRedirect { _program: steer(udp, tcp)?, sender })
     }
 
     /// Sends an answer from port 53.
@@ -53,6 +49,19 @@ impl SkLookupRedirect {
         envelope.write_datagram(&mut frame, (RESOLVER_PORT, client.port()), answer);
         self.sender.send_to(frame.get(View::L3..).unwrap_or_default(), &client.into())
     }
+}
+
+/// Attaches the program to the calling thread's namespace, until the returned link is closed.
+pub(crate) fn steer(udp: &impl AsFd, tcp: &impl AsFd) -> io::Result<OwnedFd> {
+    if let Some(helper) = helper::client() {
+        let reply = helper.in_namespace(NamespaceRequest::SteerDns, &[udp.as_fd(), tcp.as_fd()])?;
+        return reply.into_fds().map(|[link]| link);
+    }
+    let sockets = make_map()?;
+    bpf::put_socket(&sockets, protocol::UDP.into(), udp.as_fd())?;
+    bpf::put_socket(&sockets, protocol::TCP.into(), tcp.as_fd())?;
+    let program = bpf::load(SK_LOOKUP, &program(sockets.as_raw_fd()))?;
+    bpf::attach(SK_LOOKUP, &program, File::open("/proc/thread-self/ns/net")?.as_fd())
 }
 
 /// Creates a BPF_MAP_TYPE_SOCKMAP, keyed by IP protocol number.

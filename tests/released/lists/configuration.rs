@@ -10,6 +10,8 @@ use super::{record, recorded};
 const KEYS: &[&str] = &[
     "data-dir = \"/var/lib/vxmesh\"",
     "socket = \"/run/vxmesh/vxmesh.sock\"",
+    "socket-group = \"netdev\"",
+    "user = \"vxmesh\"",
     "name = \"host-a\"",
     "advertise = \"eth1\"",
     "listen = \"eth1\"",
@@ -69,6 +71,8 @@ fn configurations_of_released_versions_are_read() {
     let DaemonSettings {
         data_dir: Some(_),
         socket: Some(_),
+        socket_group: Some(_),
+        user: Some(_),
         name: Some(_),
         advertise: Some(_),
         listen: Some(_),

@@ -354,6 +354,7 @@ impl Host {
         command.env_clear().env("PATH", format!("/run/bin:{vxmesh}:{path}:/usr/sbin:/sbin"));
         command.env("HOME", "/run/home").env("TMPDIR", "/var/tmp").env("CGROUP", &self.cgroup);
         command.envs(std::env::vars().filter(|(name, _)| name == "VXMESH_WORKERS"));
+        command.envs(crate::host::daemon_user().map(|user| ("VXMESH_USER", user)));
         command
     }
 }

@@ -1,0 +1,102 @@
+//! `--user`: starts the root helper, gives up root, and ties the two processes' lives together.
+
+use std::process::Child;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::unistd::{AccessFlags, access, geteuid};
+
+use super::problem::{ActiveProblem, codes};
+use super::systemd;
+use crate::host::config::DaemonOptions;
+use crate::host::confinement::{self, data_dir};
+use crate::host::error::{Error, failed};
+use crate::host::helper::protocol::HelperSetup;
+use crate::host::helper::{self, HelperClient};
+use crate::host::user_dirs::UserDirs;
+use crate::{api, dataplane};
+
+/// The helper only removes some sockets before it exits.
+const HELPER_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+static CONFINEMENT: OnceLock<api::Confinement> = OnceLock::new();
+static IS_ENDING: AtomicBool = AtomicBool::new(false);
+
+/// Dropping this ends the root helper, and waits for it.
+pub(super) struct HelperGuard {
+    ended: Receiver<()>,
+}
+
+/// Confines this process as user `name`. It must have one thread, because the kernel keeps privileges for each.
+pub(super) fn drop_root(name: &str, options: &DaemonOptions, socket_group: Option<u32>) -> Result<HelperGuard, Error> {
+    // Under `podman unshare`, a plain user has the id 0.
+    if !geteuid().is_root() || UserDirs::find().is_some() {
+        return Err(Error::Setup(format!("only root can become user {name:?}: run this as root, or leave out --user")));
+    }
+    let (user, dir) = (confinement::find_user(name)?, &options.data_dir);
+    let token_file = options.fleet.as_ref().map(|fleet| fleet.token_file.clone());
+    data_dir::share(dir, user.gid.as_raw(), &options.config_file)?;
+    let setup = HelperSetup {
+        data_dir: dir.clone(),
+        api_socket: options.socket.clone(),
+        socket_group,
+        dockerd: options.docker.clone(),
+        readable: token_file.into_iter().chain([options.config_file.clone()]).collect(),
+        flow_log: options.flow_log.clone(),
+    };
+    let helper = helper::start(setup, options.log_format.name()).map_err(failed("cannot start the root helper"))?;
+    dataplane::reserve_rings(options.workers);
+    let confinement = confinement::confine(&user, &[dir]).map_err(|e| {
+        Error::Setup(format!(
+            "cannot become user {name:?} ({e}): give the daemon CAP_SETUID and CAP_SETGID, or leave out --user"
+        ))
+    })?;
+    CONFINEMENT.get_or_init(|| confinement);
+    let guard = watch(helper)?;
+    access(dir, AccessFlags::W_OK).map_err(|e| {
+        Error::Setup(format!(
+            "user {name:?} cannot write in {} ({}): let all users search the directories above it, or give another \
+             --data-dir",
+            dir.display(),
+            e.desc()
+        ))
+    })?;
+    Ok(guard)
+}
+
+/// Ends the daemon if the helper ends first: only root could start another.
+fn watch(mut helper: Child) -> Result<HelperGuard, Error> {
+    let (started, (tell, ended)) = (Instant::now(), mpsc::channel());
+    let thread = thread::Builder::new().name("helper-end".to_owned()).spawn(move || {
+        let how = helper.wait().map_or_else(|e| e.to_string(), |status| status.to_string());
+        if !IS_ENDING.load(Relaxed) {
+            let why = format!("the root helper has ended ({how}), so the daemon ends too: start it again");
+            tracing::error!("{why}");
+            systemd::give_up(started, &why);
+            std::process::exit(1);
+        }
+        drop(tell);
+    });
+    thread.map_err(failed("cannot start a thread"))?;
+    Ok(HelperGuard { ended })
+}
+
+impl Drop for HelperGuard {
+    fn drop(&mut self) {
+        IS_ENDING.store(true, Relaxed);
+        helper::client().into_iter().for_each(HelperClient::hang_up);
+        let _ = self.ended.recv_timeout(HELPER_EXIT_TIMEOUT);
+    }
+}
+
+/// `None` without `--user`.
+pub(super) fn in_force() -> Option<api::Confinement> {
+    CONFINEMENT.get().cloned()
+}
+
+pub(super) fn problem() -> Option<ActiveProblem> {
+    CONFINEMENT.get()?.seccomp_error.as_ref().map(codes::seccomp_missing)
+}

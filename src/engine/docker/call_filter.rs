@@ -1,0 +1,83 @@
+//! Stands between a confined daemon and dockerd, in the root helper. The daemon never has a connection to dockerd, and
+//! of its request only the path and the query reach dockerd unchanged.
+
+use std::convert::Infallible;
+
+use axum::body::Body;
+use http_body_util::{BodyExt, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::net::UnixStream;
+
+use super::allowed_calls::AllowedDockerCall;
+use super::api::{DOCKERD_AWAY_STATUS, DockerApi, DockerApiError};
+use super::ids::STANDALONE_DRIVER;
+use super::inspect::ContainerInspect;
+use crate::host::helper::protocol::refusal;
+
+/// For a request's head, and again for its body.
+const MAX_FILTERED_CALL_SIZE: usize = 256 << 10;
+
+/// Serves one connection of the daemon. If the daemon hangs up, so does the call to dockerd.
+pub(super) async fn serve(daemon: UnixStream, dockerd: DockerApi) {
+    let answer = service_fn(|request| async {
+        Ok::<_, Infallible>(pass_on(&dockerd, request).await.unwrap_or_else(error_response))
+    });
+    let mut server = http1::Builder::new();
+    // The daemon notices every error itself.
+    let _ = server.max_buf_size(MAX_FILTERED_CALL_SIZE).serve_connection(TokioIo::new(daemon), answer).await;
+}
+
+async fn pass_on(dockerd: &DockerApi, request: Request<Incoming>) -> Result<Response<Body>, DockerApiError> {
+    let refused = |rule: &str| DockerApiError::Refused(StatusCode::FORBIDDEN.as_u16(), refusal(rule).to_string());
+    let (head, body) = request.into_parts();
+    let body = Limited::new(body, MAX_FILTERED_CALL_SIZE).collect().await;
+    let body = body.map_err(|_| refused("sends Docker no request of this size"))?.to_bytes();
+    let response = match AllowedDockerCall::of(head.method.as_str(), head.uri.path(), &body, STANDALONE_DRIVER) {
+        None => return Err(refused("does not make this call of Docker's API")),
+        Some(AllowedDockerCall::Read) => {
+            let target = head.uri.path_and_query().map_or("", |target| target.as_str());
+            dockerd.send(Method::GET, target, "", Bytes::new()).await?
+        }
+        Some(AllowedDockerCall::SwarmId) => {
+            let swarm: Value = dockerd.get("/swarm").await?;
+            return Ok(Response::new(json!({ "ID": swarm["ID"] }).to_string().into()));
+        }
+        Some(AllowedDockerCall::CreateNetwork(network)) => {
+            dockerd.open(Method::POST, "/networks/create", "application/json", network.into()).await?
+        }
+        Some(AllowedDockerCall::RemoveNetwork(id)) => {
+            let path = format!("/networks/{id}");
+            let network: Value = dockerd.get(&path).await?;
+            // A name could mean another network a moment later.
+            if network["Driver"] != STANDALONE_DRIVER || network["Id"] != id {
+                return Err(refused("removes only its own networks from Docker"));
+            }
+            dockerd.open(Method::DELETE, &path, "", Bytes::new()).await?
+        }
+        Some(AllowedDockerCall::StartContainer(id)) => {
+            let container: ContainerInspect = dockerd.get(&format!("/containers/{id}/json")).await?;
+            // dockerd may have started it just now. Another start then changes nothing.
+            if container.restart_failure().is_none() && !container.state.running {
+                return Err(refused("starts only containers that Docker has failed to restart"));
+            }
+            dockerd.open(Method::POST, &format!("/containers/{}/start", container.id), "", Bytes::new()).await?
+        }
+    };
+    Ok(response.map(Body::new))
+}
+
+fn error_response(error: DockerApiError) -> Response<Body> {
+    let (status, message) = match error {
+        DockerApiError::Refused(status, message) => (StatusCode::from_u16(status).unwrap_or_default(), message),
+        DockerApiError::Away(_, why) => (DOCKERD_AWAY_STATUS, why),
+        unread @ DockerApiError::Unread(..) => (StatusCode::INTERNAL_SERVER_ERROR, unread.to_string()),
+    };
+    let mut response = Response::new(json!({ "message": message }).to_string().into());
+    *response.status_mut() = status;
+    response
+}

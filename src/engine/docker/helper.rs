@@ -1,0 +1,98 @@
+//! Docker's part of the root helper. dockerd's socket is as good as root, so all that has it runs here: the filter for
+//! the daemon's own calls, and the proxy of Docker's context, which passes on any call.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use super::api::DockerApi;
+use super::context_socket::ContextSocket;
+use super::{call_filter, paths, proxy, sockets};
+use crate::host::helper::DockerRequest;
+use crate::host::helper::channel::{HelperChannel, HelperReply};
+use crate::host::helper::protocol::{HelperSetup, refusal};
+
+/// The daemon's calls that may wait for dockerd at once. They take no thread, so other requests never wait for them.
+const MAX_FILTERED_DOCKER_CALLS: usize = 256;
+/// The size limit of the daemon's list of containers' ports, in bytes.
+const MAX_CONTAINER_PORTS_LEN: usize = 16 << 20;
+
+pub(crate) struct DockerHelper {
+    api: DockerApi,
+    data_dir: PathBuf,
+    api_socket: PathBuf,
+    runtime: Handle,
+    calls: Arc<Semaphore>,
+    context: Mutex<Option<ContextSocket>>,
+}
+
+impl DockerHelper {
+    /// Call this inside the tokio runtime.
+    pub(crate) fn new(dockerd: &Path, setup: &HelperSetup) -> DockerHelper {
+        DockerHelper {
+            api: DockerApi::new(dockerd),
+            data_dir: setup.data_dir.clone(),
+            api_socket: setup.api_socket.clone(),
+            runtime: Handle::current(),
+            calls: Arc::new(Semaphore::new(MAX_FILTERED_DOCKER_CALLS)),
+            context: Mutex::default(),
+        }
+    }
+
+    /// Serves a connection on which the daemon calls Docker's API.
+    pub(crate) fn filter_calls(&self, daemon: UnixStream) -> io::Result<()> {
+        let busy = |_| io::Error::other(format!("{MAX_FILTERED_DOCKER_CALLS} calls wait for it"));
+        let place = self.calls.clone().try_acquire_owned().map_err(busy)?;
+        let _context = self.runtime.enter();
+        daemon.set_nonblocking(true)?;
+        let serving = call_filter::serve(tokio::net::UnixStream::from_std(daemon)?, self.api.clone());
+        tokio::spawn(async move { (serving.await, place) });
+        Ok(())
+    }
+
+    pub(crate) fn answer(&self, request: DockerRequest) -> io::Result<HelperReply> {
+        let dockerd = self.api.socket();
+        let context = || self.context.lock().unwrap_or_else(PoisonError::into_inner);
+        let context_path = || paths::proxy(&self.api_socket, dockerd);
+        match request {
+            DockerRequest::RootOfDockerd => HelperReply::of(paths::root_of_dockerd(dockerd)),
+            DockerRequest::ListenPlugin { is_managed } => {
+                let (listener, file) = sockets::bind(&paths::plugin(is_managed, &self.data_dir, dockerd))?;
+                file.keep();
+                HelperReply::of_fd(listener)
+            }
+            DockerRequest::ServeContext => self.serve_context(&mut context(), &context_path()),
+            DockerRequest::HoldContext => {
+                HelperReply::of(context().as_mut().map_or(Ok(()), |socket| socket.keep_holder(&self.data_dir))?)
+            }
+            DockerRequest::ShareContext => HelperReply::of(sockets::share(&context_path(), dockerd)?),
+        }
+    }
+
+    fn serve_context(&self, context: &mut Option<ContextSocket>, path: &Path) -> io::Result<HelperReply> {
+        if context.is_some() {
+            return Err(refusal("serves Docker's context only once"));
+        }
+        let _context = self.runtime.enter();
+        let (ours, theirs) = UnixStream::pair()?;
+        let (listener, socket) = ContextSocket::open(&self.data_dir, path)?;
+        *context = Some(socket);
+        let daemon = HelperChannel(ours);
+        // This blocks the runtime for as long as the daemon waits for its state's lock, as it does without a helper.
+        let find = move |ids: &BTreeSet<String>| {
+            let found = daemon.send(ids, &[]).and_then(|()| daemon.receive(MAX_CONTAINER_PORTS_LEN));
+            found.map(|(ports, _)| ports).unwrap_or_default()
+        };
+        tokio::spawn(proxy::serve(listener, self.api.socket().to_owned(), Box::new(find)));
+        HelperReply::of_fd(theirs)
+    }
+
+    pub(crate) fn plugin_sockets(&self) -> [PathBuf; 2] {
+        [false, true].map(|is_managed| paths::plugin(is_managed, &self.data_dir, self.api.socket()))
+    }
+}

@@ -1,0 +1,93 @@
+//! The files that a confined daemon may open, enforced by landlock(7). File permissions apply as well.
+
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::path::{Path, PathBuf};
+use std::ptr;
+
+use rustix::fs::{FileType, Mode, OFlags, fstat, open};
+
+// LANDLOCK_ACCESS_FS_… of linux/landlock.h.
+const EXECUTE: u64 = 1;
+const WRITE_FILE: u64 = 1 << 1;
+const READ_FILE: u64 = 1 << 2;
+const READ_DIR: u64 = 1 << 3;
+const REMOVE_FILE: u64 = 1 << 5;
+const MAKE_REG: u64 = 1 << 8;
+const MAKE_SOCK: u64 = 1 << 9;
+const TRUNCATE: u64 = 1 << 14;
+
+const READ: u64 = READ_FILE | READ_DIR;
+const OVERWRITE: u64 = WRITE_FILE | TRUNCATE;
+
+/// Resolvers keep their files in /run.
+const READABLE_DIRS: [&str; 4] = ["/etc", "/proc", "/run", "/sys"];
+/// The last two have all programs of Guix and NixOS.
+const PROGRAM_DIRS: [&str; 7] = ["/bin", "/lib", "/lib64", "/sbin", "/usr", "/gnu/store", "/nix/store"];
+const NETWORK_SYSCTLS: &str = "/proc/sys/net";
+
+/// `struct landlock_path_beneath_attr`.
+#[repr(C, packed)]
+struct PathBeneathAttr {
+    allowed_access: u64,
+    parent_fd: RawFd,
+}
+
+/// Makes the ruleset. Paths that this host lacks are left out.
+pub(super) fn rules(writable: &[&Path]) -> io::Result<OwnedFd> {
+    const LANDLOCK_CREATE_RULESET_VERSION: u32 = 1;
+    // The first ABI has 13 rights, the second adds REFER, and the third TRUNCATE.
+    let handled: u64 = (1 << (12 + create_ruleset(None, LANDLOCK_CREATE_RULESET_VERSION)?.min(3))) - 1;
+    // SAFETY: without flags, the call returns a new descriptor, which nothing else owns.
+    let ruleset = unsafe { OwnedFd::from_raw_fd(create_ruleset(Some(&handled), 0)?) };
+
+    let mut rules: Vec<(PathBuf, u64)> = Vec::new();
+    rules.extend(READABLE_DIRS.map(|dir| (dir.into(), READ)));
+    rules.extend(PROGRAM_DIRS.map(|dir| (dir.into(), READ | EXECUTE)));
+    // iptables may be anywhere in PATH.
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    rules.extend(std::env::split_paths(&path).filter(|dir| dir.is_absolute()).map(|dir| (dir, READ | EXECUTE)));
+    // A symbolic link may lead out of /etc, as on WSL, and resolvers replace the file.
+    let resolv_conf = Path::new("/etc/resolv.conf").canonicalize().ok();
+    rules.extend(resolv_conf.as_deref().and_then(Path::parent).map(|dir| (dir.into(), READ_FILE)));
+    rules.push(("/proc/self/exe".into(), READ | EXECUTE));
+    rules.push(("/dev/null".into(), READ | OVERWRITE));
+    rules.push((NETWORK_SYSCTLS.into(), OVERWRITE));
+    rules.extend(writable.iter().map(|dir| (dir.into(), READ | OVERWRITE | REMOVE_FILE | MAKE_REG | MAKE_SOCK)));
+
+    for (path, rights) in rules {
+        let Ok(file) = open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) else { continue };
+        let is_dir = FileType::from_raw_mode(fstat(&file)?.st_mode) == FileType::Directory;
+        add_rule(&ruleset, &file, handled & if is_dir { rights } else { rights & !READ_DIR })?;
+        // A rule belongs to an inode, and procfs makes a new inode once the directory has left the dentry cache.
+        if path == Path::new(NETWORK_SYSCTLS) {
+            std::mem::forget(file);
+        }
+    }
+    Ok(ruleset)
+}
+
+fn create_ruleset(handled_access_fs: Option<&u64>, flags: u32) -> io::Result<i32> {
+    let (attr, size) = handled_access_fs.map_or((ptr::null(), 0), |first| (ptr::from_ref(first), size_of::<u64>()));
+    // SAFETY: the kernel reads `size` bytes within the call. `struct landlock_ruleset_attr` begins with them.
+    check(unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, attr, size, flags) })
+}
+
+fn add_rule(ruleset: &OwnedFd, parent: &OwnedFd, allowed_access: u64) -> io::Result<()> {
+    const LANDLOCK_RULE_PATH_BENEATH: u32 = 1;
+    let (ruleset, rule) = (ruleset.as_raw_fd(), PathBeneathAttr { allowed_access, parent_fd: parent.as_raw_fd() });
+    // SAFETY: the kernel reads the rule within the call, and both descriptors are open.
+    check(unsafe {
+        libc::syscall(libc::SYS_landlock_add_rule, ruleset, LANDLOCK_RULE_PATH_BENEATH, &raw const rule, 0)
+    })
+    .map(drop)
+}
+
+pub(super) fn restrict_self(ruleset: OwnedFd) -> io::Result<()> {
+    // SAFETY: the descriptor is open, and the call takes no pointer.
+    check(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) }).map(drop)
+}
+
+fn check(result: libc::c_long) -> io::Result<i32> {
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
+}

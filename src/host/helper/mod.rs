@@ -1,0 +1,126 @@
+//! The confined daemon's client of its root helper, the module `root_helper`.
+//!
+//! A function that needs root begins with `if let Some(helper) = helper::client()`. There is no client in an unconfined
+//! daemon or in the helper, so both run the rest of that function.
+//!
+//! Each request has a connection to itself, and each connection a thread in the helper. A request that waits for a
+//! hanging file system therefore delays no other.
+
+pub(crate) mod channel;
+pub(crate) mod protocol;
+
+use std::fs::File;
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use serde::de::DeserializeOwned;
+
+use self::channel::{HelperChannel, HelperReply};
+pub(crate) use self::protocol::{DockerRequest, HelperRequest, NamespaceRequest};
+use self::protocol::{HelperConnection, HelperSetup, MAX_HELPER_REQUEST_LEN};
+use crate::dataplane::delegates::{self, TapDelegates};
+
+/// A new connection costs the helper a new thread.
+const MAX_IDLE_HELPER_CONNECTIONS: usize = 4;
+
+static CLIENT: OnceLock<HelperClient> = OnceLock::new();
+
+#[derive(Debug)]
+pub(crate) struct HelperClient {
+    pub(crate) setup: HelperSetup,
+    /// The helper ends when this connection does.
+    first: Mutex<HelperChannel>,
+    idle: Mutex<Vec<HelperChannel>>,
+}
+
+/// `None` unless this process is a confined daemon.
+pub(crate) fn client() -> Option<&'static HelperClient> {
+    CLIENT.get()
+}
+
+/// Starts the helper, which keeps this process's privileges.
+pub(crate) fn start(setup: HelperSetup, log_format: &str) -> io::Result<Child> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("vxmesh").args(["helper", "--log-format", log_format]);
+    let child = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).spawn()?;
+    let first = HelperChannel(ours);
+    first.send(&setup, &[])?;
+    let helper = CLIENT.get_or_init(|| HelperClient { setup, first: first.into(), idle: Mutex::default() });
+    // A helper that cannot start fails here, and an idle daemon always has the same number of descriptors.
+    let idle = (0..MAX_IDLE_HELPER_CONNECTIONS).map(|_| helper.connect(HelperConnection::Requests).map(HelperChannel));
+    *helper.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle.collect::<io::Result<_>>()?;
+    let open = |request| helper.in_namespace(request, &[])?.into_fds().map(|[fd]| File::from(fd));
+    delegates::install(TapDelegates {
+        open_tun: Box::new(move || open(NamespaceRequest::OpenTun)),
+        open_plain: Box::new(move |name| open(NamespaceRequest::OpenPlainTap(name.to_owned()))),
+        load_queue_filter: Box::new(|| helper.call(&HelperRequest::LoadQueueFilter, &[])?.into_fds()),
+    });
+    Ok(child)
+}
+
+/// Opens the configuration or the token's file.
+pub(crate) fn open_settings(path: &Path) -> io::Result<File> {
+    match client() {
+        Some(helper) => helper.open(&HelperRequest::OpenSettings(path.to_owned())).map(File::from),
+        None => File::open(path),
+    }
+}
+
+impl HelperClient {
+    /// For a request whose reply is a value.
+    pub(crate) fn ask<T: DeserializeOwned>(&self, request: &HelperRequest) -> io::Result<T> {
+        Ok(serde_json::from_value(self.call(request, &[])?.value)?)
+    }
+
+    /// For a request whose reply is a descriptor.
+    pub(crate) fn open(&self, request: &HelperRequest) -> io::Result<OwnedFd> {
+        self.call(request, &[])?.into_fds().map(|[fd]| fd)
+    }
+
+    /// Runs a request in the calling thread's network namespace.
+    pub(crate) fn in_namespace(&self, request: NamespaceRequest, fds: &[BorrowedFd<'_>]) -> io::Result<HelperReply> {
+        let namespace = File::open("/proc/thread-self/ns/net")?;
+        self.call(&HelperRequest::InNamespace(request), &[&[namespace.as_fd()], fds].concat())
+    }
+
+    pub(crate) fn call(&self, request: &HelperRequest, fds: &[BorrowedFd<'_>]) -> io::Result<HelperReply> {
+        let request = protocol::encode(request)?;
+        // The helper would take it for an attack, and an API client can name a path of any length.
+        if request.len() > MAX_HELPER_REQUEST_LEN {
+            return Err(io::Error::other("the request is too long for the root helper"));
+        }
+        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let channel = idle.map_or_else(|| self.connect(HelperConnection::Requests).map(HelperChannel), Ok)?;
+        let reply = channel.call(&request, fds).map_err(unreachable)?;
+        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        if idle.len() < MAX_IDLE_HELPER_CONNECTIONS {
+            idle.push(channel);
+        }
+        reply
+    }
+
+    /// The helper makes the socket pair: one that this thread made could keep a container's namespace alive. The thread
+    /// that answers waits for nothing else.
+    pub(crate) fn connect(&self, kind: HelperConnection) -> io::Result<UnixStream> {
+        let first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
+        first.call(&protocol::encode(&kind)?, &[]).map_err(unreachable)??.into_fds().map(|[fd]| fd.into())
+    }
+
+    /// Makes the helper end.
+    pub(crate) fn hang_up(&self) {
+        // Fails only if the helper has ended already.
+        let _ = self.first.lock().unwrap_or_else(PoisonError::into_inner).0.shutdown(Shutdown::Both);
+    }
+}
+
+/// Drops the error's number, so that no caller takes it for the answer to its request.
+fn unreachable(e: io::Error) -> io::Error {
+    io::Error::other(format!("the root helper does not answer: {e}"))
+}

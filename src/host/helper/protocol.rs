@@ -1,0 +1,207 @@
+//! What a confined daemon may ask of its root helper. Both run the same binary, so nothing here is frozen.
+//!
+//! The fuzz target `helper` compiles this file, so it imports nothing of vxmesh.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::{self, ErrorKind, Read};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// Fits the names and gateways of 10,000 networks.
+pub(crate) const MAX_HELPER_REQUEST_LEN: usize = 2 << 20;
+const IFNAMSIZ: usize = 16;
+/// The directory with a directory for each namespace.
+pub(crate) const ETC_NETNS: &str = "/etc/netns";
+
+/// The first message, which the daemon sends while it is root and has read no foreign byte. The helper trusts no other.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct HelperSetup {
+    pub(crate) data_dir: PathBuf,
+    pub(crate) api_socket: PathBuf,
+    pub(crate) socket_group: Option<u32>,
+    pub(crate) dockerd: Option<PathBuf>,
+    /// The configuration and the token's file, which may be root's alone.
+    pub(crate) readable: Vec<PathBuf>,
+    pub(crate) flow_log: Option<PathBuf>,
+}
+
+/// All later messages on the first connection: each asks for a new one.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum HelperConnection {
+    /// For one [`HelperRequest`] at a time.
+    Requests,
+    /// For a call of Docker's API, in HTTP.
+    DockerApi,
+}
+
+/// The helper runs the function that an unconfined daemon would run itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum HelperRequest {
+    OpenNamespace(PathBuf),
+    NamespacesAt(Vec<PathBuf>),
+    ProcessNamespaces,
+    /// The file system of a namespace's directory.
+    DeviceAbove(PathBuf),
+    /// Comes with the descriptor of a network namespace, to run in.
+    InNamespace(NamespaceRequest),
+    LoadQueueFilter,
+
+    ReadResolverFile(PathBuf),
+    WriteResolvConf(PathBuf, String),
+    RemoveResolvConf(PathBuf),
+    MakeEtcNetns(PathBuf),
+    RemoveEtcNetns(PathBuf),
+    /// The resolv.conf and hosts below a process's root directory.
+    ResolverFilesOf(u32),
+    /// The gateways of each network, by its name.
+    WriteGatewayFiles(BTreeMap<String, Vec<IpAddr>>),
+
+    /// May come with a socket to the process that hands over.
+    StartEdge,
+    FindEdges,
+    KillEdge(i32),
+    RunsOwnBinary(i32),
+    ConnectEdge,
+    ConnectFdStore,
+    PortHolder {
+        port: u16,
+        udp: bool,
+    },
+
+    ListenApi,
+    OpenSettings(PathBuf),
+    OpenFlowLog {
+        rotate: bool,
+    },
+    Docker(DockerRequest),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum NamespaceRequest {
+    OpenTun,
+    OpenPlainTap(String),
+    ThreadedNapi(String),
+    /// Also comes with a UDP socket and a TCP socket.
+    SteerDns,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum DockerRequest {
+    RootOfDockerd,
+    ListenPlugin {
+        is_managed: bool,
+    },
+    /// Starts the API proxy. The reply is the connection on which the proxy asks for containers' ports.
+    ServeContext,
+    HoldContext,
+    ShareContext,
+}
+
+impl HelperRequest {
+    /// Refuses names and paths that would let the daemon read or write more than it needs.
+    pub(crate) fn check(&self, setup: &HelperSetup) -> io::Result<()> {
+        let is_named = |path: &Path, name: &str| path.is_absolute() && path.file_name() == Some(OsStr::new(name));
+        let (is_allowed, rule) = match self {
+            HelperRequest::ReadResolverFile(path) => (
+                is_named(path, "resolv.conf") || is_named(path, "hosts") && is_in_etc_netns(path),
+                "reads only files that are named resolv.conf",
+            ),
+            HelperRequest::WriteResolvConf(path, _) => {
+                (is_named(path, "resolv.conf"), "writes only files that are named resolv.conf")
+            }
+            HelperRequest::RemoveResolvConf(path) => {
+                (is_named(path, "resolv.conf") && is_in_etc_netns(path), "removes only /etc/netns/NAME/resolv.conf")
+            }
+            HelperRequest::MakeEtcNetns(dir) | HelperRequest::RemoveEtcNetns(dir) => {
+                (is_etc_netns_child(dir), "changes only the directories /etc/netns/NAME")
+            }
+            HelperRequest::WriteGatewayFiles(networks) => {
+                (networks.keys().all(|name| is_file_name(name)), "takes only valid names of networks")
+            }
+            HelperRequest::OpenSettings(path) => {
+                (setup.readable.contains(path), "opens only the configuration and the token's file")
+            }
+            HelperRequest::InNamespace(NamespaceRequest::OpenPlainTap(name) | NamespaceRequest::ThreadedNapi(name)) => {
+                (is_file_name(name) && name.len() < IFNAMSIZ, "takes only valid names of interfaces")
+            }
+            _ => return Ok(()),
+        };
+        if is_allowed { Ok(()) } else { Err(refusal(rule)) }
+    }
+}
+
+/// `rule` continues the sentence "vxmesh …".
+pub(crate) fn refusal(rule: &str) -> io::Error {
+    io::Error::new(ErrorKind::PermissionDenied, format!("with --user, vxmesh {rule}"))
+}
+
+pub(crate) fn is_in_etc_netns(file: &Path) -> bool {
+    file.parent().is_some_and(is_etc_netns_child)
+}
+
+fn is_etc_netns_child(dir: &Path) -> bool {
+    // `file_name` is `None` for "..".
+    dir.file_name().is_some() && dir.parent() == Some(Path::new(ETC_NETNS))
+}
+
+fn is_file_name(name: &str) -> bool {
+    !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
+}
+
+/// A message on the wire: its length in four bytes, then JSON.
+pub(crate) fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(message).map_err(io::Error::other)?;
+    let length = u32::try_from(json.len()).map_err(io::Error::other)?;
+    Ok([&length.to_ne_bytes(), &json[..]].concat())
+}
+
+/// Reads one message. `InvalidData` means that it is malformed, and `UnexpectedEof` that its sender has ended.
+pub(crate) fn decode<T: DeserializeOwned>(wire: &mut dyn Read, max_len: usize) -> io::Result<T> {
+    let mut length = [0; 4];
+    wire.read_exact(&mut length)?;
+    let length = u32::from_ne_bytes(length) as usize;
+    if length > max_len {
+        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
+    }
+    let mut json = vec![0; length];
+    wire.read_exact(&mut json)?;
+    serde_json::from_slice(&json).map_err(|e| io::Error::new(ErrorKind::InvalidData, e))
+}
+
+/// An [`io::Error`] on the wire, with all that callers tell apart.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum HelperError {
+    Errno(i32),
+    /// An index into [`ERROR_KINDS`], and the text.
+    Custom(Option<usize>, String),
+}
+
+const ERROR_KINDS: [ErrorKind; 5] = [
+    ErrorKind::AddrInUse,
+    ErrorKind::AlreadyExists,
+    ErrorKind::InvalidInput,
+    ErrorKind::NotFound,
+    ErrorKind::PermissionDenied,
+];
+
+impl From<io::Error> for HelperError {
+    fn from(e: io::Error) -> HelperError {
+        let custom = || HelperError::Custom(ERROR_KINDS.iter().position(|kind| *kind == e.kind()), e.to_string());
+        e.raw_os_error().map_or_else(custom, HelperError::Errno)
+    }
+}
+
+impl From<HelperError> for io::Error {
+    fn from(e: HelperError) -> io::Error {
+        match e {
+            HelperError::Errno(number) => io::Error::from_raw_os_error(number),
+            HelperError::Custom(kind, text) => {
+                io::Error::new(kind.and_then(|at| ERROR_KINDS.get(at).copied()).unwrap_or(ErrorKind::Other), text)
+            }
+        }
+    }
+}

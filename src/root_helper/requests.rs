@@ -1,0 +1,170 @@
+//! Runs the daemon's requests, with the checks that need a look at the system.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use rustix::fs::{Mode, OFlags};
+use socket2::Socket;
+
+use crate::core::node::{NamespaceId, Sandbox};
+use crate::dataplane::{self, tap};
+use crate::engine::docker::helper::DockerHelper;
+use crate::host::config::LogFormat;
+use crate::host::dns::{GatewayResolvConfs, container_files, etc_netns, nofollow, sk_lookup};
+use crate::host::edge_process::{self, EDGE_SOCKET};
+use crate::host::fd_store::{self, FD_STORE_SOCKET};
+use crate::host::helper::channel::HelperReply;
+use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
+use crate::host::helper::{HelperRequest, NamespaceRequest};
+use crate::host::netns::{self, Namespace};
+use crate::host::{bindings, flow_log_file, interface, netns_paths, socket_file};
+
+/// One runs, one takes over, and the others are about to be killed.
+const MAX_EDGE_PROCESSES: usize = 4;
+
+pub(super) struct RootHelper {
+    setup: HelperSetup,
+    log: LogFormat,
+    docker: Option<DockerHelper>,
+    /// Held from counting the edge processes until the next one runs.
+    starting_edge: Mutex<()>,
+    /// One request at a time, so that its size bounds the number of files.
+    gateway_files: Mutex<GatewayResolvConfs>,
+}
+
+impl RootHelper {
+    /// Call this inside the tokio runtime.
+    pub(super) fn new(setup: HelperSetup, log: LogFormat) -> RootHelper {
+        let docker = setup.dockerd.as_deref().map(|dockerd| DockerHelper::new(dockerd, &setup));
+        let gateway_files = GatewayResolvConfs::new(&setup.api_socket).into();
+        RootHelper { setup, log, docker, gateway_files, starting_edge: Mutex::default() }
+    }
+
+    pub(super) fn docker(&self) -> io::Result<&DockerHelper> {
+        self.docker.as_ref().ok_or_else(|| refusal("serves Docker only with --docker"))
+    }
+
+    pub(super) fn answer(&self, request: HelperRequest, fds: Vec<OwnedFd>) -> io::Result<HelperReply> {
+        request.check(&self.setup)?;
+        let HelperSetup { data_dir, api_socket, socket_group, flow_log, .. } = &self.setup;
+        let edge = data_dir.join(EDGE_SOCKET);
+        match request {
+            HelperRequest::OpenNamespace(path) => HelperReply::of_fd(open_namespace(&path)?),
+            HelperRequest::NamespacesAt(paths) => HelperReply::of(namespaces_at(&paths)?),
+            HelperRequest::ProcessNamespaces => HelperReply::of(netns::of_processes()?),
+            HelperRequest::DeviceAbove(path) => HelperReply::of(netns_paths::device_of(&path)),
+            HelperRequest::InNamespace(request) => in_namespace(request, &fds),
+            HelperRequest::LoadQueueFilter => {
+                Ok(HelperReply { fds: dataplane::load_queue_filter()?.into(), ..HelperReply::default() })
+            }
+
+            HelperRequest::ReadResolverFile(path) => HelperReply::of(nofollow::read(&path)?),
+            // Root would obey a new file of this name in /etc/modprobe.d or /etc/ld.so.conf.d.
+            HelperRequest::WriteResolvConf(path, _) if !is_in_etc_netns(&path) && nofollow::read(&path)?.is_none() => {
+                Err(refusal("makes a resolv.conf only in /etc/netns: make the file first"))
+            }
+            HelperRequest::WriteResolvConf(path, text) => HelperReply::of(nofollow::write(&path, &text)?),
+            HelperRequest::RemoveResolvConf(path) => HelperReply::of(nofollow::remove(&path)?),
+            HelperRequest::MakeEtcNetns(dir) if !dir.exists() && !is_named_namespace(&dir) => {
+                Err(refusal("makes /etc/netns/NAME only for a namespace in /run/netns"))
+            }
+            HelperRequest::MakeEtcNetns(dir) => HelperReply::of(etc_netns::make(&dir)?),
+            HelperRequest::RemoveEtcNetns(dir) => {
+                etc_netns::remove(&dir);
+                Ok(HelperReply::default())
+            }
+            HelperRequest::ResolverFilesOf(pid) => HelperReply::of(container_files::of_process(pid)),
+            HelperRequest::WriteGatewayFiles(networks) => {
+                HelperReply::of(self.gateway_files.lock().unwrap_or_else(PoisonError::into_inner).write(&networks)?)
+            }
+
+            HelperRequest::StartEdge => {
+                let _starting = self.starting_edge.lock().unwrap_or_else(PoisonError::into_inner);
+                if edge_process::find(&edge)?.len() >= MAX_EDGE_PROCESSES {
+                    return Err(refusal("runs only a few edge processes at once"));
+                }
+                HelperReply::of(edge_process::spawn(&edge, self.log, fds.into_iter().next())?.as_raw())
+            }
+            HelperRequest::FindEdges => HelperReply::of(edge_process::find(&edge)?),
+            HelperRequest::KillEdge(pid) if edge_process::find(&edge)?.contains(&pid) => {
+                HelperReply::of(edge_process::kill(pid)?)
+            }
+            HelperRequest::KillEdge(_) => Err(io::Error::from_raw_os_error(libc::ESRCH)),
+            HelperRequest::RunsOwnBinary(pid) => HelperReply::of(edge_process::runs_own_binary(pid)?),
+            HelperRequest::ConnectEdge => bound_as(edge_process::connect(&edge)?, EDGE_SOCKET),
+            HelperRequest::ConnectFdStore => {
+                bound_as(fd_store::connect(&data_dir.join(FD_STORE_SOCKET))?, FD_STORE_SOCKET)
+            }
+            HelperRequest::PortHolder { port, udp } => HelperReply::of(bindings::holder(port, udp)),
+
+            HelperRequest::ListenApi => {
+                api_socket.parent().map_or(Ok(()), fs::create_dir_all)?;
+                let (listener, file) = socket_file::listen_for_group(api_socket, *socket_group)?;
+                file.keep();
+                HelperReply::of_fd(listener)
+            }
+            HelperRequest::OpenSettings(path) => HelperReply::of_fd(File::open(path)?),
+            HelperRequest::OpenFlowLog { rotate } => {
+                let path = flow_log.as_ref().ok_or_else(|| refusal("writes a flow log only with --flow-log"))?;
+                HelperReply::of_fd(flow_log_file::open(path, rotate)?)
+            }
+            HelperRequest::Docker(request) => self.docker()?.answer(request),
+        }
+    }
+
+    /// Removes the sockets that the daemon has closed, and cannot remove itself.
+    pub(super) fn remove_dead_sockets(&self) {
+        let plugins = self.docker.iter().flat_map(DockerHelper::plugin_sockets);
+        let sockets = plugins.chain([self.setup.api_socket.clone()]);
+        // The next daemon may be listening there already.
+        sockets.filter(|path| socket_file::is_dead(path)).for_each(|path| socket_file::remove(&path));
+    }
+}
+
+fn open_namespace(path: &Path) -> io::Result<OwnedFd> {
+    // With O_PATH, no device or FIFO notices the call.
+    let place = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    Ok(reopen_namespace(&place)?.into())
+}
+
+/// `InvalidInput` for any file but a network namespace.
+fn reopen_namespace(file: &OwnedFd) -> io::Result<Namespace> {
+    let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let namespace = netns::is_nsfs(file).then(|| netns::open_at(&path)).transpose()?;
+    namespace.flatten().ok_or_else(|| ErrorKind::InvalidInput.into())
+}
+
+/// Other files seem to be missing, so that the daemon cannot explore root's directories.
+fn namespaces_at(paths: &[PathBuf]) -> io::Result<Vec<Result<NamespaceId, HelperError>>> {
+    let nsfs = netns::id_at(Path::new("/proc/self/ns/net"))?.dev;
+    let only_namespace = |id: NamespaceId| if id.dev == nsfs { Ok(id) } else { Err(HelperError::Errno(libc::ENOENT)) };
+    Ok(paths.iter().map(|path| only_namespace(netns::id_at(path)?)).collect())
+}
+
+fn in_namespace(request: NamespaceRequest, fds: &[OwnedFd]) -> io::Result<HelperReply> {
+    let (namespace, sockets) = fds.split_first().ok_or(ErrorKind::InvalidInput)?;
+    reopen_namespace(namespace)?.run_io(|| match (request, sockets) {
+        (NamespaceRequest::OpenTun, _) => HelperReply::of_fd(tap::open_tun()?),
+        (NamespaceRequest::OpenPlainTap(name), _) => HelperReply::of_fd(tap::open_plain(&name)?),
+        (NamespaceRequest::ThreadedNapi(name), _) => HelperReply::of(interface::enable_threaded_napi(&name)?),
+        (NamespaceRequest::SteerDns, [udp, tcp]) => HelperReply::of_fd(sk_lookup::steer(udp, tcp)?),
+        (NamespaceRequest::SteerDns, _) => Err(ErrorKind::InvalidInput.into()),
+    })
+}
+
+fn is_named_namespace(dir: &Path) -> bool {
+    let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    netns::path(&Sandbox::Netns(name)).is_ok_and(|path| path.is_some_and(|path| path.exists()))
+}
+
+/// Passes on a connection that root has made. The daemon can rename sockets in the data directory, but getpeername(2)
+/// returns the name at which the peer was bound.
+fn bound_as(socket: Socket, name: &str) -> io::Result<HelperReply> {
+    match socket.peer_addr()?.as_pathname().is_some_and(|path| path.ends_with(name)) {
+        true => HelperReply::of_fd(socket),
+        false => Err(refusal(&format!("connects to no other socket in place of {name}"))),
+    }
+}

@@ -1,0 +1,192 @@
+//! `--user` and `--socket-group`. Half of all other tests run with `--user` too: see `tests/wrapper`.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+
+use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Group, User};
+use serde_json::Value;
+use vxmesh::host::confinement::confine;
+
+use support::fabric::Fabric;
+use support::host::{Host, binary};
+use support::netns::{Netns, Output};
+use support::transfer::transfer;
+use support::{root, wait_until};
+
+/// Every distribution has this user.
+const USER: &str = "nobody";
+
+fn user() -> User {
+    User::from_name(USER).unwrap().unwrap()
+}
+
+fn with_mode(path: PathBuf, mode: u32) -> PathBuf {
+    fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
+    path
+}
+
+fn missing_fast_paths(host: &Host) -> Vec<String> {
+    host.status().offload.into_iter().filter(|path| !path.active).map(|path| path.name).collect()
+}
+
+#[test]
+fn each_thread_is_confined_and_the_fast_paths_are_those_of_root() {
+    need!(root());
+    let fabric = Fabric::new();
+    let mut host = Host::start(fabric.plug(1), Fabric::vtep(1), &["VXMESH_USER="]);
+    let [web, db, late] = ["web", "db", "late"].map(Netns::new);
+    host.ok("network create blue");
+    host.attach("blue", &web, "");
+    let address = host.attach("blue", &db, "").addresses[0].addr();
+    transfer(&web, &db, address, 1 << 20);
+    let missing_for_root = missing_fast_paths(&host);
+    assert!(host.ok("status --all").contains("the daemon has no --user"));
+
+    // The state, the TAPs and the edge process are root's so far.
+    host.terminate();
+    host.arguments = vec![format!("--user={USER}")];
+    host.restart();
+    host.attach("blue", &late, "");
+    transfer(&web, &db, address, 1 << 20);
+    late.ping(address);
+    assert_eq!(missing_fast_paths(&host), missing_for_root);
+    assert_eq!(host.status().problems, []);
+    let confinement = &host.api("GET", "/v1/status", &Value::Null).body["confinement"];
+    assert_eq!((&confinement["user"], &confinement["seccomp_error"]), (&USER.into(), &Value::Null));
+    assert!(host.ok("status --all").contains("nobody, with a root helper"));
+
+    let threads = fs::read_dir(format!("/proc/{}/task", host.pid())).unwrap();
+    // Threads of the pool come and go.
+    let threads: Vec<_> = threads.filter_map(|it| fs::read_to_string(it.ok()?.path().join("status")).ok()).collect();
+    assert!(threads.len() >= 3, "{threads:?}");
+    for status in threads {
+        let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).unwrap().trim().to_owned();
+        assert_eq!(field("Uid:"), vec![user().uid.to_string(); 4].join("\t"));
+        assert_eq!(field("Gid:"), vec![user().gid.to_string(); 4].join("\t"));
+        // NET_BIND_SERVICE, NET_ADMIN, NET_RAW and SYS_ADMIN.
+        assert_eq!(["CapPrm:", "CapEff:"].map(field), ["0000000000203400"; 2]);
+        assert_eq!(["Groups:", "NoNewPrivs:", "Seccomp:"].map(field), ["", "1", "2"]);
+    }
+
+    assert!(host.terminate().success());
+    assert_eq!((host.helper(), host.socket().exists()), (None, false));
+    host.arguments = vec!["VXMESH_USER=".to_owned()];
+    host.restart();
+    late.ping(address);
+}
+
+#[test]
+fn the_daemon_and_its_helper_end_together() {
+    need!(root());
+    let fabric = Fabric::new();
+    let mut host = Host::start(fabric.plug(1), Fabric::vtep(1), &["--user", USER]);
+    host.kill_9();
+    wait_until("the helper ends", || host.helper().is_none());
+    host.restart();
+    kill(host.helper().unwrap(), Signal::SIGKILL).unwrap();
+    wait_until("the daemon ends", || host.has_ended());
+    assert!(host.log().contains("the root helper has ended"), "{}", host.log());
+}
+
+/// All that the thread tries is the test's own: it has a mount namespace with an empty /etc.
+#[test]
+fn a_confined_thread_cannot_do_what_leads_to_root() {
+    need!(root());
+    let (dir, user) = (tempfile::tempdir().unwrap(), user());
+    let path = |name| dir.path().join(name);
+    fs::create_dir(path("data")).unwrap();
+    let data = with_mode(path("data"), 0o777);
+    let _listener = UnixListener::bind(path("root.sock")).unwrap();
+    let socket = with_mode(path("root.sock"), 0o660);
+    let confined = move || {
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET).unwrap();
+        mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
+        mount(Some("none"), "/etc", Some("tmpfs"), MsFlags::empty(), Some("mode=777")).unwrap();
+        for (name, mode) in [("/etc/secret", 0o600), ("/etc/public", 0o644)] {
+            fs::write(name, "").unwrap();
+            with_mode(name.into(), mode);
+        }
+        let [mounts, network] = ["mnt", "net"].map(|kind| File::open(format!("/proc/thread-self/ns/{kind}")).unwrap());
+        let confinement = confine(&user, &[&data]).unwrap();
+        assert_eq!(confinement.seccomp_error, None);
+
+        fs::read("/etc/public").unwrap();
+        fs::write(data.join("state"), "").unwrap();
+        setns(&network, CloneFlags::CLONE_NEWNET).unwrap();
+
+        assert_eq!(fs::read("/etc/secret").unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(UnixStream::connect(socket).unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(symlink("/etc/secret", data.join("link")).unwrap_err().raw_os_error(), Some(libc::ENOSYS));
+        for flags in [CloneFlags::CLONE_NEWNS, CloneFlags::empty()] {
+            assert_eq!(setns(&mounts, flags), Err(Errno::ENOSYS));
+        }
+        assert_eq!(unshare(CloneFlags::CLONE_NEWNS), Err(Errno::ENOSYS));
+        for call in [libc::SYS_bpf, libc::SYS_io_uring_setup, libc::SYS_io_uring_register, libc::SYS_mount] {
+            // SAFETY: with null pointers, the kernel would refuse each of these calls by another error.
+            let result = unsafe { libc::syscall(call, 0usize, 0usize, 0usize, 0usize, 0usize) };
+            assert_eq!((result, Errno::last()), (-1, Errno::ENOSYS), "system call {call}");
+        }
+        (confinement.landlock_error, fs::write("/etc/new", "").map_err(|e: io::Error| e.kind()))
+    };
+    match thread::spawn(confined).join().unwrap() {
+        (None, written) => assert_eq!(written, Err(ErrorKind::PermissionDenied)),
+        (Some(why), _) => support::skip(&format!("the kernel has no Landlock: {why}")),
+    }
+}
+
+/// A copy of the program that any user can run, wherever the build directory is.
+fn as_user(dir: &Path, group: u32) -> Command {
+    let copy = dir.join("vxmesh");
+    assert!(Output::of(Command::new("cp").arg(binary()).arg(&copy)).ok());
+    let mut command = Command::new(copy);
+    command.uid(user().uid.as_raw()).gid(group);
+    command
+}
+
+#[test]
+fn a_wrong_user_or_group_is_refused_with_status_78() {
+    need!(root());
+    let (dir, ns) = (tempfile::tempdir().unwrap(), Netns::new("host"));
+    fs::create_dir(dir.path().join("closed")).unwrap();
+    with_mode(dir.path().join("closed"), 0o700);
+    let refuses = |mut command: Command, data: &str, option: &str, words: &str| {
+        command.args(["daemon", option, "--data-dir", data, "--socket", "sock"]);
+        let ended = ns.enter(|| command.current_dir(dir.path()).output().unwrap());
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!((ended.status.code(), said.lines().count()), (Some(78), 1), "{option}: {said}");
+        assert!(said.contains(words), "{said}");
+    };
+    let as_root = || Command::new(binary());
+    refuses(as_root(), "data", "--user=no-such-user", "there is no user \"no-such-user\"");
+    refuses(as_root(), "data", "--user=root", "has the user id or group id of root");
+    refuses(as_root(), "data", "--socket-group=no-such-group", "there is no group \"no-such-group\"");
+    refuses(as_root(), "closed/data", "--user=nobody", "cannot write in closed/data");
+    refuses(as_root(), ".", "--user=nobody", "a directory of its own");
+    refuses(as_user(dir.path(), user().gid.as_raw()), "data", "--user=nobody", "only root can become");
+}
+
+#[test]
+fn members_of_the_sockets_group_use_the_api() {
+    need!(root());
+    let (fabric, dir) = (Fabric::new(), tempfile::tempdir().unwrap());
+    let group = Group::from_name("daemon").unwrap().unwrap().gid.as_raw();
+    for (number, user) in [(1, ""), (2, USER)] {
+        let arguments = ["--socket-group", "daemon", &format!("VXMESH_USER={user}")];
+        let host = Host::start(fabric.plug(number), Fabric::vtep(number), &arguments);
+        let socket = host.socket().metadata().unwrap();
+        assert_eq!((socket.uid(), socket.gid(), socket.mode() & 0o777), (0, group, 0o660));
+        let status = |group| Output::of(as_user(dir.path(), group).arg("status").arg("--socket").arg(host.socket()));
+        assert!(status(group).ok());
+        assert!(status(group + 1).err.contains("--socket-group"));
+    }
+}
