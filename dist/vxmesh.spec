@@ -22,10 +22,14 @@ their traffic to other hosts as VXLAN. No kernel module is needed.
 cp -a %{tree}/. %{buildroot}
 
 %post
-# The edge process has a user of its own, so that no other process can end it.
-getent passwd vxmesh-edge >/dev/null ||
-    useradd --system --user-group --no-create-home --home-dir /nonexistent \
-        --shell /usr/sbin/nologin vxmesh-edge || :
+# The daemon becomes the first user. The edge process has the second, so that no other process can end it.
+for user in vxmesh vxmesh-edge; do
+    # An administrator may have made a group of this name.
+    group=--user-group
+    if getent group $user >/dev/null; then group=--gid=$user; fi
+    getent passwd $user >/dev/null ||
+        useradd --system $group --no-create-home --home-dir /nonexistent --shell /usr/sbin/nologin $user || :
+done
 # An upgrade restarts the daemon under running containers. A first installation starts nothing, as
 # is usual with rpm.
 if [ -d /run/systemd/system ]; then

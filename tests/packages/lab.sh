@@ -37,6 +37,14 @@ say() {
     eventually grep "$2" "/run/$1.heard"
 }
 
+# chatter CONNECTION: numbers go back and forth until the machine ends.
+chatter() {
+    (for ((n = 1; ; n++)); do echo "n$n"; sleep 0.02; done >"/run/$1") &
+}
+# missed-nothing CONNECTION
+missed-nothing() { awk '/^n[0-9]+$/ && $0 != "n" ++count { exit 1 } END { if (!count) exit 1 }' "/run/$1.heard"; }
+
+daemon-runs-as() { test "$(ps -o user= "$(systemctl show --property MainPID --value vxmesh)")" = "$1"; }
 belongs-to() { test "$(stat --format '%U:%G %a' "$1")" = "$2"; }
 # The socket of dockerd, which belongs to a group on most hosts. Nobody answers there.
 make_dockers_socket() {

@@ -77,6 +77,7 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
     machine.run("vxmesh network create blue; vxmesh attach blue --netns web");
     machine.run("vxmesh attach blue --netns db --ip 10.0.0.9");
     machine.run("serve db; connect inside 10.0.0.9; serve outside; connect outwards 198.51.100.2");
+    machine.run("chatter inside; chatter outwards");
 
     machine.run("echo 'name = \"host-a\"' >>/etc/vxmesh/vxmesh.toml");
     let main_process = "systemctl show --property MainPID vxmesh";
@@ -84,6 +85,9 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
     machine.run(to);
     assert_ne!(before, machine.run(main_process), "the new program runs");
     machine.run("say inside upgraded; say outwards upgraded; vxmesh node ls | grep host-a");
+    // A reload lets systemd set the data directory's mode again.
+    machine.run("daemon-runs-as vxmesh; systemctl reload vxmesh; eventually vxmesh status --check");
+    machine.run("vxmesh status --all | grep -E 'seccomp +on'; not grep Landlock.*permitted <(vxmesh status --all)");
 }
 
 #[test]
@@ -97,7 +101,7 @@ fn the_package_of_0_2_is_upgraded_under_connections() {
 }
 
 #[test]
-fn the_package_of_0_3_is_upgraded_under_connections() {
+fn the_package_of_0_3_is_upgraded_and_downgraded_under_connections() {
     upgrade_released("0.3");
 }
 
@@ -109,10 +113,19 @@ fn upgrade_released(version: &str) {
         Err(why) => return support::skip(&why),
     };
     let Some(mut machine) = machine() else { return };
+    // The state of the earlier ones gets records that they cannot read.
+    let goes_back = version == "0.3";
     upgrade(&mut machine, &install(&released), &install(&format!("{}/vxmesh_*.deb", packages())));
     let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
     assert_eq!(version.matches(env!("CARGO_PKG_VERSION")).count(), 2, "{version}");
     machine.run("ip netns add later; vxmesh attach blue --netns later");
+    if goes_back {
+        machine.run(&install(&released));
+        machine.run("daemon-runs-as root; say inside downgraded; say outwards downgraded");
+        machine.run("vxmesh detach later; eventually vxmesh status --check; systemctl restart vxmesh");
+        machine.run("say inside restarted; say outwards restarted");
+    }
+    machine.run("missed-nothing inside; missed-nothing outwards");
 }
 
 #[test]

@@ -4,6 +4,7 @@ install -D -t /etc/vxmesh /usr/local/share/doc/vxmesh/vxmesh.toml
 test -s /usr/local/share/vxmesh/prometheus-alerts.yml
 test -s /usr/local/share/vxmesh/grafana-dashboard.json
 echo 'flow-log = "/var/log/vxmesh/flows.json"' >>/etc/vxmesh/vxmesh.toml
+if [[ -n ${VXMESH_TEST_USER-} ]]; then echo "user = \"$VXMESH_TEST_USER\"" >>/etc/vxmesh/vxmesh.toml; fi
 systemctl daemon-reload
 systemctl enable --now vxmesh
 
