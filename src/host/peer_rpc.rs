@@ -27,6 +27,10 @@ const RPC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const RPC_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new host begins further attempts at a member that is too busy.
 const JOIN_RETRY_TIME: Duration = Duration::from_secs(10);
+/// The first pause between these attempts. It doubles, up to a second.
+const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The attempts after which a token counts as wrong. They span 750 ms.
+const JOIN_MAX_REFUSALS: u32 = 5;
 /// How long an answer may take if it waits for other hosts.
 pub(crate) const RPC_QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,11 +42,15 @@ pub(crate) enum RpcProof<'a> {
     Token(&'a JoinToken),
 }
 
+/// The cause of an error of [`join`] if the host has another token.
+#[derive(Debug, thiserror::Error)]
+#[error("the token was not accepted")]
+struct WrongToken;
+
 /// Asks a host to be admitted, by the token.
 ///
-/// When a whole fleet joins at once, a small member cannot finish all handshakes in time. The timeout of either side
-/// may end such an attempt, and the member's looks like its refusal of a wrong token, except that it comes late. So
-/// late failures are tried again.
+/// When a whole fleet joins at once, a small member sheds connections, which looks like its refusal of a wrong token.
+/// So each such failure is tried again. The token is wrong if no handshake succeeds, and several are ended at once.
 pub(crate) async fn join(
     me: &NodeIdentity,
     token: &JoinToken,
@@ -50,17 +58,35 @@ pub(crate) async fn join(
     request: &RpcRequest,
 ) -> io::Result<RpcResponse> {
     let deadline = Instant::now() + JOIN_RETRY_TIME;
+    let (mut is_accepted, mut refusals, mut pause) = (false, 0, JOIN_RETRY_PAUSE);
     loop {
         let start = Instant::now();
         let stream = timeout(RPC_HANDSHAKE_TIMEOUT, TcpStream::connect(at)).await??;
         // TCP's handshake is the only round trip that a new host has measured.
-        let connection = RpcClientConnection::over(me, RpcProof::Token(token), stream, 4 * start.elapsed());
-        let attempt = async { connection.await?.ask(request).await };
-        match attempt.await {
-            Err(_) if start.elapsed() >= RPC_HANDSHAKE_TIMEOUT && Instant::now() < deadline => {}
+        let connection = RpcClientConnection::over(me, RpcProof::Token(token), stream, 4 * start.elapsed()).await;
+        is_accepted |= connection.is_ok();
+        let error = match async { connection?.ask(request).await }.await {
+            Err(e) if is_hang_up(&e) || e.kind() == ErrorKind::TimedOut => e,
             answer => return answer,
+        };
+        refusals += u32::from(!is_accepted && start.elapsed() < RPC_HANDSHAKE_TIMEOUT);
+        if refusals == JOIN_MAX_REFUSALS {
+            return Err(io::Error::other(WrongToken));
+        } else if Instant::now() >= deadline {
+            return Err(error);
         }
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(Duration::from_secs(1));
     }
+}
+
+pub(crate) fn is_wrong_token(e: &io::Error) -> bool {
+    e.get_ref().is_some_and(|cause| cause.is::<WrongToken>())
+}
+
+/// After [`join`]: the host stays too busy, or it runs version 0.1 and does not know the request.
+pub(crate) fn is_hang_up(e: &io::Error) -> bool {
+    matches!(e.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
 }
 
 /// The caller's side of an authenticated connection.
@@ -283,9 +309,12 @@ mod tests {
         NodeIdentity::from_seed(&[n; 32])
     }
 
-    /// Host 2 authenticates one caller, and answers one request. Host 1 is a member.
     async fn serve(listener: TcpListener) -> io::Result<Option<RpcRequest>> {
-        let (stream, _) = listener.accept().await?;
+        serve_one(listener.accept().await?.0).await
+    }
+
+    /// Host 2 authenticates one caller, and answers one request. Host 1 is a member.
+    async fn serve_one(stream: TcpStream) -> io::Result<Option<RpcRequest>> {
         let is_known = |key: &[u8; 32]| *key == identity(1).x25519_public();
         let token = JoinToken::new([7; 32], TAG);
         let mut caller = RpcServerConnection::accept(stream, &identity(2), &token, is_known, NO_SLACK).await?;
@@ -338,16 +367,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_join_is_tried_again_if_the_members_timeout_ends_it() {
+    async fn a_member_that_sheds_connections_is_not_taken_to_refuse_the_token() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
         tokio::spawn(async move {
-            // The caller takes its handshake for finished, and the member has not read the last message in time.
-            let (stream, _) = listener.accept().await?;
-            let token = JoinToken::new([7; 32], TAG);
-            let late = RpcServerConnection::accept(stream, &identity(2), &token, |_| false, NO_SLACK).await?;
-            tokio::time::sleep(RPC_HANDSHAKE_TIMEOUT).await;
-            drop(late);
+            // Its table of handshakes is full, then that of connections, then the first again.
+            for has_room in [false, false, true, false, false] {
+                let (stream, token) = (listener.accept().await?.0, JoinToken::new([7; 32], TAG));
+                if has_room {
+                    RpcServerConnection::accept(stream, &identity(2), &token, |_| false, NO_SLACK).await?;
+                }
+            }
             serve(listener).await
         });
         let answer = join(&identity(3), &JoinToken::new([7; 32], TAG), at, &RpcRequest::Ping).await;
@@ -396,12 +426,12 @@ mod tests {
 
     #[tokio::test]
     async fn who_joins_must_have_the_token() {
-        for (secret, admitted) in [([7; 32], true), ([8; 32], false)] {
-            let (at, served) = listen().await;
-            let token = JoinToken::new(secret, TAG);
-            let answer = join(&identity(3), &token, at, &RpcRequest::Ping).await;
-            assert_eq!(answer.is_ok(), admitted);
-            assert_eq!(served.await.unwrap().is_ok(), admitted);
-        }
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        tokio::spawn(async move { while serve_one(listener.accept().await.unwrap().0).await.is_err() {} });
+        let wrong = join(&identity(3), &JoinToken::new([8; 32], TAG), at, &RpcRequest::Ping).await;
+        assert!(is_wrong_token(&wrong.unwrap_err()));
+        let right = join(&identity(3), &JoinToken::new([7; 32], TAG), at, &RpcRequest::Ping).await;
+        assert_eq!(right.unwrap(), RpcResponse::Done);
     }
 }

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use zeroize::Zeroizing;
 
-use super::join::{is_hang_up, resolve};
+use super::join::resolve;
 use crate::api;
 use crate::core::cluster::bootstrap::{BootstrapAnswer, BootstrapStep, decide, pause};
 use crate::core::cluster::entry::ClusterSecret;
@@ -118,7 +118,7 @@ async fn ask(control: &Control, token: &JoinToken, host: &str, lookups: &Semapho
                 BootstrapAnswer::Nothing => why = format!("{host} was removed from the cluster"),
                 answer => return Ok(answer),
             },
-            Err(e) if is_hang_up(&e) => why = format!("{host} has another token"),
+            Err(e) if peer_rpc::is_wrong_token(&e) => why = format!("{host} has another token"),
             Err(_) => {}
         }
     }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::admission;
-use super::join::{check_alone, is_hang_up, resolve};
+use super::join::{check_alone, resolve};
 use crate::api;
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeId, SignedEntry};
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
@@ -51,7 +51,7 @@ impl Control {
                     return Ok(api::Joined { cluster: self.cluster(), warnings: Vec::new() });
                 }
                 Ok(answer) => return Err(failure(refusal(answer))),
-                Err(e) if is_hang_up(&e) => format!(
+                Err(e) if peer_rpc::is_wrong_token(&e) => format!(
                     "{at} does not have this cluster's token: save what `vxmesh cluster token --quiet` prints in a \
                      file there, and restart its daemon with `token-file` in vxmesh.toml"
                 ),

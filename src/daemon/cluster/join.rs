@@ -16,7 +16,8 @@ use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
-use crate::host::{peer_rpc, store, underlay};
+use crate::host::peer_rpc::{self, is_hang_up, is_wrong_token};
+use crate::host::{store, underlay};
 
 const MAX_KEPT_NAMES: usize = 8;
 
@@ -154,7 +155,7 @@ impl Control {
                         admission::check_data_port(self.options.data_port, at, &answer).map_err(refused)?;
                         ask(query)
                     }
-                    // Version 0.1 hangs up on the question, as every version does on a wrong token.
+                    // Version 0.1 hangs up on the question.
                     Err(e) if is_hang_up(&e) && is_hidden => match ask(&RpcRequest::Ping) {
                         Ok(_) => return Err(too_old()),
                         unanswered => unanswered,
@@ -207,8 +208,8 @@ impl Control {
             Err(e) if e.kind() == ErrorKind::NetworkUnreachable && self.options.behind_nat && ip.is_ipv4() => {
                 format!("{at} cannot be reached ({e}): if this host is online, {}", admission::no_common_family(true))
             }
-            // A member closes the connection without an answer if the token is wrong.
-            Err(e) if is_hang_up(&e) => format!(
+            Err(e) if is_hang_up(&e) => format!("{at} is too busy to answer: try again, or name another member"),
+            Err(e) if is_wrong_token(&e) => format!(
                 "{at} did not accept the token: it is wrong or was rotated; `vxmesh cluster token` on a member prints \
                  the one that counts"
             ),
@@ -248,11 +249,6 @@ impl Control {
         drop(self.lock_caught_up(knows));
         Ok(())
     }
-}
-
-pub(super) fn is_hang_up(e: &io::Error) -> bool {
-    use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-    matches!(e.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// `HOST[:PORT]`, `IPv6` or `[IPv6]:PORT`. `default` is the port if `host` has none.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::join::{is_hang_up, resolve};
+use super::join::resolve;
 use crate::core::cluster::entry::EntryKey;
 use crate::core::cluster::rpc::{RpcRequest, RpcResponse};
 use crate::daemon::Control;
@@ -63,7 +63,7 @@ async fn ask_for_members(control: &Control, at: SocketAddr) -> Option<RpcRespons
     let request = control.lock().host.machine.join_request();
     control.stored().await.ok()?;
     match peer_rpc::join(&control.identity(), &control.token()?, at, &request).await {
-        Err(e) if is_hang_up(&e) => {}
+        Err(e) if peer_rpc::is_wrong_token(&e) => {}
         answer => return answer.ok(),
     }
     let members: Vec<_> = {
