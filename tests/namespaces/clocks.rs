@@ -1,6 +1,7 @@
 //! Hosts whose clocks are wrong.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
@@ -41,7 +42,8 @@ fn clocks_that_are_a_day_off_break_nothing() {
     need!(root());
     need!(tool("faketime"));
     let clocks = ["+1d", "-1d"].map(|offset| {
-        let file = tempfile::NamedTempFile::new().unwrap();
+        // A daemon with --user reads it too, and Landlock leaves it few directories.
+        let file = tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in("/run").unwrap();
         fs::write(file.path(), offset).unwrap();
         file
     });
