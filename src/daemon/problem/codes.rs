@@ -230,6 +230,8 @@ problems! {
             chain DOCKER-USER does not apply to ports that vxmesh opens: run `{command}`";
         container_stopped[container](why) => "container {container} is stopped, and vxmesh keeps trying to start it \
             ({why}): mend the cause, or run `docker update --restart no {container}`";
+        container_unplugged[container](network) after 20 s => "container {container} runs, but dockerd has taken it \
+            off network {network}: replace it, beginning with `docker rm --force {container}`";
         container_undescribed[container](why) => "container {container} lacks its names, labels and rules: {why}";
         labels_awaited[endpoint]() => "endpoint {endpoint} has no network until dockerd tells its container's labels, \
             which may have rules: see whether `docker ps` answers";

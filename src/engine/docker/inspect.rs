@@ -91,9 +91,10 @@ struct RestartPolicy {
     name: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerNetworkSettings {
+    #[serde(default, deserialize_with = "nullable")]
     pub(super) networks: BTreeMap<String, DockerEndpointSettings>,
 }
 

@@ -28,6 +28,7 @@
 //! | `swarm` | mirrors Swarm's networks and services into the cluster |
 //! | `host_ports` | opens the ports that Docker's bridges publish to our containers |
 //! | `problems` | what is wrong between dockerd and the daemon |
+//! | `unplugged` | containers that dockerd has taken off their networks |
 //! | `user_chain` | firewall rules in DOCKER-USER that miss our ports |
 //! | `old_overlays` | networks of services that stay on Docker's own driver |
 //!
@@ -63,6 +64,7 @@ mod standalone;
 mod state;
 mod swarm;
 mod swarm_role;
+mod unplugged;
 pub(crate) mod user_chain;
 
 use std::path::PathBuf;

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::api::DockerApiError;
 use super::ids::SWARM_DRIVER;
 use super::state::DockerDriver;
-use super::{context_socket, old_overlays, sockets, user_chain};
+use super::{context_socket, old_overlays, sockets, unplugged, user_chain};
 use crate::core::tables::{AddressAllocator, Id, listed};
 use crate::daemon::problem::{ActiveProblem, ProblemSource, codes};
 use crate::daemon::supervisor::Job;
@@ -95,10 +95,11 @@ fn unanswered(failure: &DockerApiError) -> Option<ActiveProblem> {
 impl DockerDriver {
     async fn problems(&self) -> Result<Vec<ActiveProblem>, DockerApiError> {
         let swarm = self.swarm().await?;
+        let mut problems = unplugged::problems(self).await?;
         if swarm.local_node_state != "active" {
-            return Ok(self.known().conflicting_names.iter().map(codes::network_created_twice).collect());
+            problems.extend(self.known().conflicting_names.iter().map(codes::network_created_twice));
+            return Ok(problems);
         }
-        let mut problems = Vec::new();
         let plugin: Option<PluginInspect> = self.api.find(&format!("/plugins/{SWARM_DRIVER}/json")).await?;
         if !plugin.is_some_and(|plugin| plugin.enabled) {
             problems.push(codes::plugin_missing(SWARM_DRIVER));
