@@ -62,9 +62,9 @@ impl RootHelper {
             }
 
             HelperRequest::ReadResolverFile(path) => HelperReply::of(nofollow::read(&path)?),
-            // Root would obey a new file of this name in /etc/modprobe.d or /etc/ld.so.conf.d.
-            HelperRequest::WriteResolvConf(path, _) if !is_in_etc_netns(&path) && nofollow::read(&path)?.is_none() => {
-                Err(refusal("makes a resolv.conf only in /etc/netns: make the file first"))
+            // Root would obey a file of this name in /etc/modprobe.d or /etc/tmpfiles.d.
+            HelperRequest::WriteResolvConf(path, _) if !is_in_etc_netns(&path) && !is_resolv_conf(&path)? => {
+                Err(refusal("changes a file outside /etc/netns only if it is empty or has a resolver's settings"))
             }
             HelperRequest::WriteResolvConf(path, text) => HelperReply::of(nofollow::write(&path, &text)?),
             HelperRequest::RemoveResolvConf(path) => HelperReply::of(nofollow::remove(&path)?),
@@ -153,6 +153,14 @@ fn in_namespace(request: NamespaceRequest, fds: &[OwnedFd]) -> io::Result<Helper
         (NamespaceRequest::SteerDns, [udp, tcp]) => HelperReply::of_fd(sk_lookup::steer(udp, tcp)?),
         (NamespaceRequest::SteerDns, _) => Err(ErrorKind::InvalidInput.into()),
     })
+}
+
+fn is_resolv_conf(path: &Path) -> io::Result<bool> {
+    let Some(text) = nofollow::read(path)? else { return Ok(false) };
+    let lines = text.trim_start_matches('\u{feff}').lines();
+    let mut keywords = lines.filter_map(|line| line.split_whitespace().next()).filter(|it| !it.starts_with(['#', ';']));
+    let is_of_resolver = |keyword: &str| ["nameserver", "search", "domain", "options", "sortlist"].contains(&keyword);
+    Ok(keywords.clone().next().is_none() || keywords.any(is_of_resolver))
 }
 
 fn is_named_namespace(dir: &Path) -> bool {

@@ -232,6 +232,20 @@ fn big_tcp_frames_for_which_the_kernel_has_no_memory_are_cut() {
 }
 
 #[test]
+fn a_daemon_with_user_runs_without_seccomp_and_landlock_and_says_so() {
+    need!(can());
+    let (plain, fabric) = (Wrapper::preloading("-DNO_SANDBOX"), Fabric::new());
+    let host = Host::start_program(&plain.path(), fabric.plug(1), Fabric::vtep(1), &["--user", "nobody"], None);
+    host.ok("network create red --internal");
+    let [web, db] = ["web", "db"].map(Netns::new);
+    host.attach("red", &web, "");
+    web.ping(host.attach("red", &db, "").addresses[0].addr());
+    let page = || host.try_line("status --all").out;
+    wait_until("status has the problem", || page().contains("runs without its seccomp filter"));
+    assert!(page().lines().any(|line| line.contains("Landlock") && line.contains("off: ")), "{}", page());
+}
+
+#[test]
 fn a_user_namespace_is_named_as_the_reason_for_missing_bpf() {
     need!(root().and_then(|()| tool("nsenter")));
     let nested = Wrapper::new(

@@ -87,6 +87,9 @@ fn files_and_processes_of_root_are_refused() {
     fs::write(&secret, "secret").unwrap();
     fs::create_dir(helper.path("conf.d")).unwrap();
     symlink(&secret, &link).unwrap();
+    let of_tmpfiles = helper.path("tmpfiles.d/resolv.conf");
+    fs::create_dir(helper.path("tmpfiles.d")).unwrap();
+    fs::write(&of_tmpfiles, "# No nameserver\nL /etc/resolv.conf - - - - /run/resolv.conf\n").unwrap();
     let other = Socket::new(Domain::UNIX, Type::SEQPACKET, None).unwrap();
     other.bind(&SockAddr::unix(helper.path("listener.sock")).unwrap()).and_then(|()| other.listen(1)).unwrap();
     fs::rename(helper.path("listener.sock"), helper.path("edge.sock")).unwrap();
@@ -101,6 +104,7 @@ fn files_and_processes_of_root_are_refused() {
         json!({ "WriteResolvConf": [secret, ""] }),
         json!({ "WriteResolvConf": [link, ""] }),
         json!({ "WriteResolvConf": [new, ""] }),
+        json!({ "WriteResolvConf": [of_tmpfiles, ""] }),
         json!({ "RemoveResolvConf": link }),
         json!({ "RemoveEtcNetns": helper.path("conf.d") }),
         json!({ "WriteGatewayFiles": { "../secret": ["10.0.0.1"] } }),

@@ -4,6 +4,7 @@
  *                 4.4. Control messages of UDP are ignored without an error, as they were before 4.18.
  *                 Frames above 64 KiB are dropped without an error.
  *   -DFRAGMENTED  Has no memory for frames above 64 KiB, except for the probes, which the daemon writes in two pieces.
+ *   -DNO_SANDBOX  Has neither seccomp(2) nor Landlock.
  *   otherwise     Refuses only bpf(2), as a sandbox does.
  *
  * Netlink attributes and files in /proc stay those of today. */
@@ -110,6 +111,11 @@ ssize_t sendmsg(int socket, const struct msghdr *message, int flags) {
 int sendmmsg(int socket, struct mmsghdr *messages, unsigned count, int flags) {
     for (unsigned n = 0; n < count; n++) disarm(&messages[n].msg_hdr);
     return syscall(SYS_sendmmsg, socket, messages, count, flags);
+}
+#elif defined(NO_SANDBOX)
+__attribute__((constructor)) static void become_plain(void) {
+    refuse_calls(ENOSYS, SYS_seccomp, SYS_seccomp);
+    refuse_calls(ENOSYS, SYS_landlock_create_ruleset, SYS_landlock_restrict_self);
 }
 #elif !defined(FRAGMENTED)
 __attribute__((constructor)) static void become_strict(void) { refuse_calls(EPERM, SYS_bpf, SYS_bpf); }
