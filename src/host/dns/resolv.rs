@@ -114,10 +114,12 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
         return refused("is not an absolute path");
     }
     match nofollow::read(&path) {
+        // First, since that daemon may be unable to see the directory.
+        Ok(None) if helper::client().is_some() && etc_netns::of(&path).is_none() => Err(Error::invalid(format!(
+            "{} is missing, and a daemon with --user makes none outside /etc/netns: make an empty one with touch",
+            path.display()
+        ))),
         Ok(None) if !path.parent().is_some_and(Path::is_dir) => refused("lies in no directory that is there"),
-        Ok(None) if helper::client().is_some() && etc_netns::of(&path).is_none() => {
-            refused("is missing, and a daemon with --user makes none outside /etc/netns")
-        }
         Ok(_) => Ok(Some(path)),
         Err(e) => refused(&format!("cannot be written ({e})")),
     }

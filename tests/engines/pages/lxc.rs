@@ -95,6 +95,7 @@ fn lxc_and_systemd_nspawn_follow_the_page() {
     // With one more option, the container finds others by name.
     assert!(include_str!("../../../docs/engines/lxc.md").contains(RESOLV_CONF));
     a.run(INCUS);
+    a.run(&format!("touch {RESOLV_CONF}"));
     a.run(&format!("{} --resolv-conf {RESOLV_CONF}", page.next().trim_end()));
     reach(b);
     a.run("lxc-attach --name web -- ping -c 1 visitor");
