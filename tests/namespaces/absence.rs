@@ -39,7 +39,8 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     hosts[2].restart();
     let back = holds_within(CONVERGENCE_WAIT, || hosts.iter().all(|host| host.nodes().len() == 3));
     assert!(back, "the host comes back:\n{}", hosts[2].log());
-    assert_ne!(id(&hosts[2]), before);
+    // The others admit the new node before the host becomes it.
+    wait_until("the host is a new node", || id(&hosts[2]) != before);
     wait_until("the other hosts know the endpoint", || {
         hosts.iter().all(|host| host.endpoints().iter().any(|e| e.name == kept.name()))
     });
@@ -53,7 +54,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
         let problems = host.status().problems;
         problems.iter().any(|p| p.what.contains(lost.name()) && p.what.contains("10.1.0.101"))
     };
-    assert!(named(&hosts[2]), "{:?}", hosts[2].status().problems);
+    assert!(holds_within(CONVERGENCE_WAIT, || named(&hosts[2])), "{:?}", hosts[2].status().problems);
     assert!(!lost.ns.has_interface("eth0"));
     hosts[2].attach("red", &lost.ns, "");
     wait_until("the problem is over", || !named(&hosts[2]));

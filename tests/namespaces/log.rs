@@ -64,8 +64,10 @@ fn the_log_tells_of_members_keys_and_the_token() {
     wait_network("red", &hosts.each_ref());
     let _boxes = [container(&hosts[0], "red", ""), container(&hosts[1], "red", "")];
     wait_line(&hosts[0], "debug", "subnets allocated", ("network", "red"));
-    wait_line(&hosts[0], "debug", "gave a share of the addresses of network red", node(&second));
-    wait_line(&hosts[1], "debug", "got a share of the addresses of network red", node(&first));
+    // A host may get its first addresses without asking, but no VNIs.
+    hosts[1].ok("network create blue");
+    wait_line(&hosts[0], "debug", "gave a share of the VNIs", node(&second));
+    wait_line(&hosts[1], "debug", "got a share of the VNIs", node(&first));
     wait_line(&hosts[1], "debug", "changed entries: ", node(&first));
     wait_line(&hosts[0], "debug", "handshake 1 done", node(&second));
 
