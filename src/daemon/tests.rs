@@ -66,6 +66,8 @@ fn options(dir: &Path) -> DaemonOptions {
 /// A daemon without its tasks and its API.
 pub(crate) fn control(dir: &Path) -> (Arc<Control>, Receiver<DataplaneEvent>) {
     let options = options(dir);
+    // The networks' resolv.conf files go beside the API's socket.
+    std::fs::create_dir_all(options.socket.parent().unwrap()).unwrap();
     let store = Store::open(&options.data_dir).unwrap();
     let (control, events) = super::lifecycle::start(options, store).unwrap();
     (Arc::new(control), events)

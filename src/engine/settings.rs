@@ -211,7 +211,7 @@ mod tests {
         }
         assert!(refusal(SettingSource::Option, "vxmesh.allow", "a.org").contains("write \"allow\""));
         assert!(refusal(SettingSource::Annotation, "vxmesh.deny", "any").contains("write \"vxmesh/deny\""));
-        for (key, value) in [("allow", " "), ("allow", "db:99999"), ("deny", "pypi.org"), ("rate", "fast")] {
+        for (key, value) in [("allow", " "), ("allow", "db:99999"), ("deny", "@nothing"), ("rate", "fast")] {
             assert!(refusal(SettingSource::Option, key, value).starts_with(&format!("option {key}: ")), "{value}");
         }
     }
