@@ -100,6 +100,25 @@ fn rules_are_changed_listed_and_checked_on_any_host() {
 }
 
 #[test]
+fn a_rule_that_is_removed_by_its_id_while_its_host_is_away_leaves_all_interfaces() {
+    need!(root());
+    let fabric = Fabric::new();
+    let [a, mut b] = fabric.cluster();
+    let db = Netns::new("db");
+    for network in ["front", "back"] {
+        b.ok(&format!("network create {network}"));
+        b.ok(&format!("attach {network} --netns {} --name db", db.name()));
+    }
+    wait_until("both endpoints are known", || a.endpoints().len() == 2);
+    b.kill_9();
+    support::cluster::wait_down(&a, &b);
+    a.ok("policy allow db 192.0.2.1:25");
+    let rules: Value = serde_json::from_str(&a.ok("policy ls --format json")).unwrap();
+    a.ok(&format!("policy rm {}", rules[0]["id"].as_str().unwrap()));
+    assert_eq!(listed(&a, ""), [""; 0]);
+}
+
+#[test]
 fn every_command_says_what_it_has_opened_and_which_names_are_unknown() {
     need!(root());
     let fabric = Fabric::new();

@@ -41,6 +41,13 @@ impl NodeState {
         found.pop().map(|(_, subjects)| subjects).ok_or_else(|| self.no_subject(text))
     }
 
+    /// The endpoints of a subject's container, if its host does not answer. That host repeats a change of one
+    /// endpoint's rules on the others, but after an absence it would take another's older rule for the news.
+    pub fn siblings_while_away(&self, now: Now, subject: &Subject) -> Vec<Subject> {
+        let found = self.endpoints_of_silent_nodes(now).find(|(_, e)| *subject == Subject::Endpoint(e.id));
+        found.and_then(|(_, e)| self.find_subjects(now, &format!("container:{}", e.name)).ok()).unwrap_or_default()
+    }
+
     /// Containers on hosts that do not answer count too: their rules wait for them.
     fn container_subjects(
         &self,

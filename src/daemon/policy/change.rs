@@ -39,7 +39,7 @@ impl Control {
         drop(self.lock_caught_up(|state| {
             !change.replace
                 && !subjects.iter().any(|subject| state.host.tables.awaits_rules(subject))
-                && !matches!(removals(&state.host, &subjects, change), Err(Refusal::NotFound(_)))
+                && !matches!(removals(&state.host, self.now(), &subjects, change), Err(Refusal::NotFound(_)))
         }));
         let before = self.lock().host.rules_snapshot();
         let mut changed = self.change(|state| Ok(apply(&mut state.host, self.now(), &subjects, change)?))?;
@@ -89,7 +89,7 @@ fn apply(
     let add: BTreeSet<Rule> = host.resolve_rules(&change.add)?.into_iter().into_set();
     let add: Vec<Rule> = add.into_iter().collect();
     let mut changed = api::PolicyChanged { notes: host.notes_on_rules(&add), ..Default::default() };
-    for (subject, mut remove) in removals(host, subjects, change)? {
+    for (subject, mut remove) in removals(host, now, subjects, change)? {
         if change.replace {
             let old = host.tables.rules_of(&subject);
             remove = old.iter().filter(|rule| add.binary_search(rule).is_err()).cloned().collect();
@@ -105,7 +105,7 @@ fn apply(
 }
 
 /// Has each of `subjects`, also without anything to remove.
-fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) -> Result<Removals, Refusal> {
+fn removals(host: &NodeState, now: Now, subjects: &[Subject], change: &api::PolicyChange) -> Result<Removals, Refusal> {
     let mut removals: Removals = subjects.iter().map(|subject| (subject.clone(), Vec::new())).into_map();
     if change.remove.is_empty() {
         return Ok(removals);
@@ -117,7 +117,13 @@ fn removals(host: &NodeState, subjects: &[Subject], change: &api::PolicyChange) 
     for word in &change.remove {
         let alike = by_id.range(word.clone()..).take_while(|(id, _)| id.starts_with(word.as_str()));
         match alike.filter(|_| word.len() >= MIN_RULE_ID_DIGITS).take(2).collect::<Vec<_>>()[..] {
-            [(_, (subject, rule))] => removals.entry((*subject).clone()).or_default().push((*rule).clone()),
+            [(_, (subject, rule))] => {
+                let siblings = host.siblings_while_away(now, subject).into_iter();
+                for subject in siblings.filter(|it| host.tables.rules_of(it).contains(rule)).chain([(*subject).clone()])
+                {
+                    removals.entry(subject).or_default().push((*rule).clone());
+                }
+            }
             [] if subjects.is_empty() => {
                 return Err(Refusal::NotFound(format!(
                     "there is no rule {word:?}: give an id from `vxmesh policy ls`, a subject and its targets, or a \
