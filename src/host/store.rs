@@ -393,7 +393,7 @@ pub fn exposure(dir: &Path) -> Option<String> {
     match (found.uid(), found.mode() & 0o022) {
         (owner, _) if ![0, user].contains(&owner) => Some(format!("chown -R {user} {dir}")),
         (_, 0) => None,
-        // For a daemon with --user, the directory is open to its group, and the systemd unit keeps that mode.
+        // For a daemon with --user, the directory is open to its group.
         (0, 0o020) => (found.gid() != group).then(|| format!("chgrp {group} {dir}")),
         _ => Some(format!("chmod {mode} {dir}")),
     }

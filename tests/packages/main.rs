@@ -85,9 +85,12 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
     machine.run(to);
     assert_ne!(before, machine.run(main_process), "the new program runs");
     machine.run("say inside upgraded; say outwards upgraded; vxmesh node ls | grep host-a");
-    // A reload lets systemd set the data directory's mode again.
-    machine.run("daemon-runs-as vxmesh; systemctl reload vxmesh; eventually vxmesh status --check");
+    // systemd gives the directories that it manages to root again at a reload.
+    machine.run("daemon-runs-as vxmesh; systemctl reload vxmesh; belongs-to /var/lib/vxmesh 'root:vxmesh 770'");
     machine.run("vxmesh status --all | grep -E 'seccomp +on'; not grep Landlock.*permitted <(vxmesh status --all)");
+    // Only the edge process of 0.1 cannot hand its connections over.
+    machine
+        .run("eventually sh -c 'vxmesh status | grep -A1 ^1.problem | grep runs.vxmesh.0.1 || vxmesh status --check'");
 }
 
 #[test]
