@@ -167,7 +167,7 @@ mod long {
         let Swarm { underlay, a, b } = Swarm::start();
         let _server = server(&underlay);
         let proxy = "docker -H unix:///run/vxmesh/docker.sock";
-        a.refuses(&format!("{proxy} network create -d overlay -o deny=pypi.org typo"), "option deny");
+        a.refuses(&format!("{proxy} network create -d overlay -o deny=@nothing typo"), "option deny");
         a.run(&format!("{proxy} network create -d overlay --attachable -o allow=192.0.2.9:81 agents"));
         a.run("docker network create -d vxmesh:swarm --attachable open");
         assert_eq!(b.run(&format!("docker run --rm --network agents {CALLS}")), "81");

@@ -157,6 +157,7 @@ impl Life {
         let [first, second] = &self.hosts;
         eventually(first, "docker node promote host-2");
         wait_until("there are two managers", || swarm_id(second).is_some());
+        eventually(second, "docker node inspect --format '{{.ManagerStatus.Reachability}}' self | grep -x reachable");
         second.stop_docker();
         wait_until("the quorum is lost", || {
             let listed = first.try_run("timeout 3 docker service ls --quiet");
@@ -165,6 +166,9 @@ impl Life {
             !listed.status.success()
         });
         second.start_docker();
+        // After failed calls, gRPC pauses for up to two minutes before the managers find each other.
+        let has_leader = || first.try_run("timeout 10 docker node ls").status.success();
+        assert!(support::holds_within(Duration::from_secs(240), has_leader), "Swarm elects no leader");
         eventually(first, "docker node demote host-2");
     }
 
