@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::swarm::{self, eventually};
 use support::engines::{self, Host, Underlay, wait_until};
+use support::holds_within;
 
 const CREATE: &str = "docker service create --detach --no-resolve-image --constraint node.hostname==host-1";
 const CLIENT: &str = "docker exec $(docker ps --quiet --filter name=client)";
@@ -143,6 +144,11 @@ impl Life {
         let manager = &self.hosts[0];
         manager.run(&format!("docker swarm init --force-new-cluster --advertise-addr {}", manager.address()));
         // dockerd ends this node's tasks, and may refuse new ones ("swarm is not active") until it is restarted.
+        self.restart_manager();
+    }
+
+    fn restart_manager(&mut self) {
+        let manager = &self.hosts[0];
         manager.stop_docker();
         manager.start_docker();
         let count = "docker ps --quiet --filter name=web --filter name=client | grep -c . | grep -x 4";
@@ -166,10 +172,12 @@ impl Life {
             !listed.status.success()
         });
         second.start_docker();
-        // After failed calls, gRPC pauses for up to two minutes before the managers find each other.
-        let has_leader = || first.try_run("timeout 10 docker node ls").status.success();
-        assert!(support::holds_within(Duration::from_secs(240), has_leader), "Swarm elects no leader");
-        eventually(first, "docker node demote host-2");
+        // A manager that was demoted and promoted earlier can reset the other's connections until it is restarted.
+        if !holds_within(Duration::from_secs(60), || first.try_run("timeout 10 docker node ls").status.success()) {
+            println!("Swarm elects no leader");
+            self.restart_manager();
+        }
+        eventually(&self.hosts[0], "docker node demote host-2");
     }
 
     fn remove_unnoticed(&mut self) {
