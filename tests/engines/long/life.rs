@@ -144,11 +144,6 @@ impl Life {
         let manager = &self.hosts[0];
         manager.run(&format!("docker swarm init --force-new-cluster --advertise-addr {}", manager.address()));
         // dockerd ends this node's tasks, and may refuse new ones ("swarm is not active") until it is restarted.
-        self.restart_manager();
-    }
-
-    fn restart_manager(&mut self) {
-        let manager = &self.hosts[0];
         manager.stop_docker();
         manager.start_docker();
         let count = "docker ps --quiet --filter name=web --filter name=client | grep -c . | grep -x 4";
@@ -172,12 +167,15 @@ impl Life {
             !listed.status.success()
         });
         second.start_docker();
-        // A manager that was demoted and promoted earlier can reset the other's connections until it is restarted.
-        if !holds_within(Duration::from_secs(60), || first.try_run("timeout 10 docker node ls").status.success()) {
-            println!("Swarm elects no leader");
-            self.restart_manager();
+        if holds_within(Duration::from_secs(60), || first.try_run("timeout 10 docker node ls").status.success()) {
+            return eventually(first, "docker node demote host-2");
         }
-        eventually(&self.hosts[0], "docker node demote host-2");
+        // Swarm does not always get its quorum back. This is the remedy of Docker's manual.
+        println!("Swarm elects no leader");
+        second.run("docker swarm leave --force");
+        self.force_new_cluster();
+        eventually(&self.hosts[0], "docker node rm --force host-2");
+        swarm::join(&self.hosts);
     }
 
     fn remove_unnoticed(&mut self) {
