@@ -52,6 +52,8 @@ pub(super) fn rules(writable: &[&Path]) -> io::Result<OwnedFd> {
     rules.extend(resolv_conf.as_deref().and_then(Path::parent).map(|dir| (dir.into(), READ_FILE)));
     rules.push(("/proc/self/exe".into(), READ | EXECUTE));
     rules.push(("/dev/null".into(), READ | OVERWRITE));
+    // In a static binary, the getrandom crate does not find getrandom(2), and reads these.
+    rules.extend(["/dev/random", "/dev/urandom"].map(|device| (device.into(), READ)));
     rules.push((NETWORK_SYSCTLS.into(), OVERWRITE));
     rules.extend(writable.iter().map(|dir| (dir.into(), READ | OVERWRITE | REMOVE_FILE | MAKE_REG | MAKE_SOCK)));
 
