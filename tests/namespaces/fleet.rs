@@ -90,6 +90,27 @@ fn a_fleet_comes_up_reboots_and_grows_without_a_command() {
     ping_around(&boxes);
 }
 
+#[test]
+fn a_member_that_has_not_heard_who_owns_the_vnis_and_subnets_creates_a_network() {
+    need!(root());
+    for options in ["", "--vni 77 --subnet 10.1.0.0/24"] {
+        let fabric = Fabric::new();
+        let [founder, newcomer] = [1, 2].map(|n| fabric.host(n));
+        fabric.without_gossip();
+        // A join takes two connections, and one back. The first sync would be the next.
+        for (host, calls) in [(&newcomer, 2), (&founder, 1)] {
+            host.ns.run("nft add table inet calls");
+            host.ns.run("nft add chain inet calls out { type filter hook output priority 0 ; }");
+            let later = format!("tcp dport 7946 tcp flags syn numgen inc mod 100000 >= {calls}");
+            host.ns.run(&format!("nft add rule inet calls out {later} reject with tcp reset"));
+        }
+        newcomer.join(&founder);
+        fabric.heal();
+        newcomer.ns.run("nft delete table inet calls");
+        newcomer.ok(&format!("network create red {options}"));
+    }
+}
+
 /// A host that has lost its disk is a new node. The first of the list must not set up a second
 /// cluster.
 #[test]

@@ -8,7 +8,8 @@ use crate::core::cluster::entry::{IpamResource, NodeId};
 use crate::core::cluster::rpc::RpcResponse;
 use crate::core::cluster::state::ClusterState;
 use crate::core::node::{Allocation, AllocationStep, IpamResult, NodeState};
-use crate::daemon::state::profile;
+use crate::core::tables::Refusal;
+use crate::daemon::state::{DaemonState, profile};
 use crate::host::error::Error;
 
 /// The pause after a peer has not answered. One that hundreds ask at once closes connections, and gossip tells
@@ -23,10 +24,21 @@ impl Control {
         decide: impl FnMut(&mut NodeState, Now) -> IpamResult<T>,
     ) -> Result<T, Error> {
         self.runtime.block_on(self.identity_decided());
-        let mut allocation = Allocation::new(decide);
+        let (mut allocation, mut has_caught_up) = (Allocation::new(decide), false);
+        let knows_owners = |state: &DaemonState| !state.host.machine.has_ownerless_ranges();
         loop {
-            let step = self.change(|state| Ok(allocation.next(&mut state.host, self.now())?))?;
-            let call = match step {
+            let mut may_be_stale = false;
+            let step = self.change(|state| {
+                let step = allocation.next(&mut state.host, self.now());
+                may_be_stale = matches!(step, Err(Refusal::Conflict(_))) && !knows_owners(state);
+                Ok(step?)
+            });
+            // A new member, or one that has missed a transfer, does not know yet whom to ask for a range.
+            if may_be_stale && !std::mem::replace(&mut has_caught_up, true) {
+                drop(self.lock_caught_up(knows_owners));
+                continue;
+            }
+            let call = match step? {
                 AllocationStep::Done(made) => return Ok(made),
                 AllocationStep::Ask(call) => call,
             };

@@ -243,8 +243,7 @@ impl Control {
         })?;
         let nodes = self.lock().host.machine.replica().members().count();
         tracing::info!(nodes, "joined a cluster");
-        // The next command may create a network, for which others must give a VNI. A new member learns
-        // their owners from others.
+        // The next command may list the cluster's networks. They come with the first sync, as the VNIs' owners do.
         let knows = |state: &DaemonState| state.host.machine.owned_ranges(IpamResource::Vni).next().is_some();
         drop(self.lock_caught_up(knows));
         Ok(())
