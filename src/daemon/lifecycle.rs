@@ -53,6 +53,8 @@ pub fn run_reloadable(
 ) -> Result<(), Error> {
     abort_on_panic();
     descriptors::raise();
+    #[cfg(target_env = "gnu")]
+    crate::host::malloc::pin_mmap_threshold();
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     crate::host::static_glibc::look_up_without_modules();
     let group = options.socket_group.as_deref().map(confinement::find_group).transpose()?;

@@ -11,7 +11,7 @@
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
 //! | `netns_paths` | whether a namespace is deleted, or only out of this daemon's sight |
-//! | [`descriptors`] | RLIMIT_NOFILE |
+//! | [`descriptors`], `malloc` | RLIMIT_NOFILE; returns large buffers to the kernel |
 //! | `fd_store` | keeps TAPs open while the daemon restarts |
 //! | `listener_store`, `mounts` | keeps a unix listener open for containers that have mounted it |
 //! | `edge_process` | starts, finds and kills edge processes |
@@ -58,6 +58,8 @@ pub(crate) mod inspect;
 pub mod interface;
 pub(crate) mod iptables;
 pub(crate) mod listener_store;
+#[cfg(target_env = "gnu")]
+pub(crate) mod malloc;
 pub(crate) mod mounts;
 pub mod netlink;
 pub mod netns;

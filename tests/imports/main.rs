@@ -68,6 +68,7 @@ const IMPURE: &[&str] = &[
 /// value from memory that may be filled with zeros. The other files call the operating system.
 const UNSAFE: &[&str] = &[
     "src/host/confinement/landlock.rs",
+    "src/host/malloc.rs",
     "src/host/netns.rs",
     "src/host/static_glibc.rs",
     "src/datapath/core/seal/cipher/wiped.rs",
