@@ -34,6 +34,10 @@ fn machine() -> Option<Machine> {
 
 /// Makes the packages, once for all tests, with the program under test. Returns their directory.
 fn packages() -> &'static str {
+    // `tests/packages/demos` has made the real ones, whose program is static.
+    if let Ok(real) = std::env::var("VXMESH_PACKAGES") {
+        return real.leak();
+    }
     let out = concat!(env!("CARGO_TARGET_TMPDIR"), "/packages");
     // nextest gives each test a process of its own. The file names the run for which the packages were made.
     let stamp = format!("{out}.run");
