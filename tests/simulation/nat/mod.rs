@@ -94,7 +94,8 @@ fn two_hosts_behind_one_router_meet_in_their_lan() {
 
 #[test]
 fn frames_go_on_after_a_new_public_address_or_another_network() {
-    for seed in seeds(12) {
+    // In seeds 18 and 43, the host learns of its move before the pair's relay has found it.
+    for seed in seeds(12).chain([18, 43]) {
         let kinds = [[Home, Careless], [Symmetric, Home], [Symmetric, Cone], [Careless, Home]][seed as usize % 4];
         let (mut world, a, b) = two_homes(seed, 3, kinds);
         let was_direct = is_direct(&mut world, a, b);

@@ -29,8 +29,6 @@ const LOST_ECHOES_TO_GIVE_UP: u8 = 6;
 const ECHO_LIFETIME: Duration = Duration::from_secs(10);
 /// A round of hole punching sends up to 30.
 const MAX_PENDING_ECHOES: usize = 64;
-/// After a change of this host's address, the relays must find it before an offer can be answered.
-const OFFER_DELAY_AFTER_MOVE: Duration = Duration::from_millis(500);
 
 /// The way on which a datagram has come, or leaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -209,7 +207,14 @@ impl NatPath {
 
     /// When to call [`NatPath::tick`] next. The timers only run while there is a session.
     pub(super) fn due(&self) -> Now {
-        self.punch.due().map_or(self.check_at(), |due| due.min(self.check_at()))
+        self.punch_due().map_or(self.check_at(), |due| due.min(self.check_at()))
+    }
+
+    /// An offer waits until the relayed path has answered its last echo. If only the answer to the offer were lost, as
+    /// before the relay has found a host that has moved, the peer would punch alone, and a careless router would
+    /// give the port away.
+    fn punch_due(&self) -> Option<Now> {
+        self.punch.due().filter(|_| self.lost_echoes == 0 || self.punch.is_in_round())
     }
 
     pub(super) fn tick(&mut self, now: Now) -> Vec<PathAction> {
@@ -225,7 +230,9 @@ impl NatPath {
             (self.checked_at, self.lost_echoes, self.is_used) = (Some(now), self.lost_echoes + 1, false);
             self.is_heard_elsewhere = false;
         }
-        actions.extend(self.punch.tick(now).map(PathAction::Punch));
+        if self.punch_due().is_some_and(|due| due <= now) {
+            actions.extend(self.punch.step(now).map(PathAction::Punch));
+        }
         actions
     }
 
@@ -242,12 +249,12 @@ impl NatPath {
         }
     }
 
-    /// Goes back to the relay, if there is one. Punching begins anew at `offer_at`.
-    pub(super) fn leave_direct(&mut self, offer_at: Now, reason: RelayReason) -> bool {
+    /// Goes back to the relay, if there is one. Punching begins anew.
+    pub(super) fn leave_direct(&mut self, now: Now, reason: RelayReason) -> bool {
         let leaves = self.kind == LinkKind::BetweenHidden && self.direct.is_some() && self.relay.is_some();
         if leaves {
             (self.direct, self.lost_echoes) = (None, 0);
-            self.punch = HolePunch::new(offer_at, reason);
+            self.punch = HolePunch::new(now, reason);
         }
         leaves
     }
@@ -255,10 +262,9 @@ impl NatPath {
     /// This host is seen at another address or port. Failed punches say nothing about the new router.
     pub(super) fn follow_own_move(&mut self, now: Now, is_other_ip: bool) {
         self.check_now();
-        let offer_at = now + OFFER_DELAY_AFTER_MOVE;
         if self.wants_direct() {
-            self.punch = HolePunch::new(offer_at, RelayReason::Idle);
-        } else if is_other_ip && self.leave_direct(offer_at, RelayReason::Punching) {
+            self.punch = HolePunch::new(now, RelayReason::Idle);
+        } else if is_other_ip && self.leave_direct(now, RelayReason::Punching) {
             // Only the offer stops the peer from sending to the old address.
             self.punch.has_traffic = true;
         }

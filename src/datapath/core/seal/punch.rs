@@ -91,8 +91,12 @@ impl HolePunch {
         self.round.as_ref().map(|round| round.next_at).or(self.has_traffic.then_some(self.offer_at))
     }
 
-    pub(super) fn tick(&mut self, now: Now) -> Option<PunchStep> {
-        self.due().filter(|due| *due <= now)?;
+    pub(super) fn is_in_round(&self) -> bool {
+        self.round.is_some()
+    }
+
+    /// Call this when [`HolePunch::due`] says so.
+    pub(super) fn step(&mut self, now: Now) -> Option<PunchStep> {
         let Some(round) = &mut self.round else {
             self.note_attempt(now + PUNCH_RETRY);
             return Some(PunchStep::Offer);
