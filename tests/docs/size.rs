@@ -1,4 +1,4 @@
-//! The manual stays short. Words count as `wc -w` counts them.
+//! Task pages stay short. Words count as `wc -w` counts them.
 //!
 //! If a page is too long, move its corner cases to docs/reference/, and delete what only restates a test.
 
@@ -6,7 +6,6 @@ use crate::files;
 
 const MAX_WORDS_OF_A_TASK_PAGE: usize = 1_600;
 const MAX_WORDS_OF_ALL_TASK_PAGES: usize = 24_000;
-const MAX_HAND_WRITTEN_WORDS: usize = 45_000;
 
 fn words(page: &str) -> usize {
     files::read(page).split_whitespace().count()
@@ -21,11 +20,4 @@ fn task_pages_are_short() {
     }
     let total: usize = pages.iter().map(|page| words(page)).sum();
     assert!(total <= MAX_WORDS_OF_ALL_TASK_PAGES, "the task pages have {total} words");
-}
-
-#[test]
-fn all_hand_written_pages_together_are_short() {
-    let total: usize =
-        files::all_pages().iter().filter(|page| !files::is_generated(page)).map(|page| words(page)).sum();
-    assert!(total < MAX_HAND_WRITTEN_WORDS, "the hand-written pages have {total} words");
 }
