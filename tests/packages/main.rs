@@ -112,6 +112,11 @@ fn the_package_of_0_3_is_upgraded_and_downgraded_under_connections() {
     upgrade_released("0.3");
 }
 
+#[test]
+fn the_package_of_0_4_is_upgraded_and_downgraded_under_connections() {
+    upgrade_released("0.4");
+}
+
 fn upgrade_released(version: &str) {
     need!(support::root());
     need!(support::tool("dpkg-deb"));
@@ -121,14 +126,15 @@ fn upgrade_released(version: &str) {
     };
     let Some(mut machine) = machine() else { return };
     // The state of the earlier ones gets records that they cannot read.
-    let goes_back = version == "0.3";
+    let goes_back = version >= "0.3";
+    let released_user = if version >= "0.4" { "vxmesh" } else { "root" };
     upgrade(&mut machine, &install(&released), &install(&format!("{}/vxmesh_*.deb", packages())));
     let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
     assert_eq!(version.matches(env!("CARGO_PKG_VERSION")).count(), 2, "{version}");
     machine.run("ip netns add later; vxmesh attach blue --netns later");
     if goes_back {
         machine.run(&install(&released));
-        machine.run("daemon-runs-as root; say inside downgraded; say outwards downgraded");
+        machine.run(&format!("daemon-runs-as {released_user}; say inside downgraded; say outwards downgraded"));
         machine.run("vxmesh detach later; eventually vxmesh status --check; systemctl restart vxmesh");
         machine.run("say inside restarted; say outwards restarted");
     }

@@ -21,7 +21,7 @@ fn checksums_are_complete_until_the_receiver_is_upgraded(version: &str) {
     let [web, db] = ["web", "db"].map(Netns::new);
     pair.on_a("red", &web, "");
     let address = pair.on_b("red", &db, "").addresses[0].addr();
-    // A host of 0.3 needs no upgrade.
+    // A host of 0.3 or later needs no upgrade.
     if version < "0.3" {
         transfer(&web, &db, address, 1 << 20);
         assert_eq!(cable.partial_checksums(), 0);

@@ -10,7 +10,7 @@
 #![allow(clippy::all, reason = "it is generated, and frozen")]
 
 // A new release needs a function below.
-const _: () = assert!(crate::RELEASED.len() == 3);
+const _: () = assert!(crate::RELEASED.len() == 4);
 
 fn any<T>() -> T {
     unreachable!()
@@ -26,4 +26,8 @@ async fn written_against_0_2() {
 
 async fn written_against_0_3() {
     include!("0.3/library")
+}
+
+async fn written_against_0_4() {
+    include!("0.4/library")
 }

@@ -8,7 +8,7 @@
 //! | `record-library` | its part for the Rust library |
 //! | `VERSION/` | what was recorded of a release |
 //! | [`bytes`] | everything on disk and network is read and written as before |
-//! | [`lists`] | command line, API, metrics and configuration only grow |
+//! | [`lists`] | command line, API, schemas, metrics and configuration only grow |
 //! | [`library`] | programs for each release's Rust library compile |
 //! | [`new_types`] | the library's new types can grow |
 //! | [`states`] | today's daemons start on recorded states |
@@ -53,7 +53,7 @@ use support::netns::Output;
 support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
-const RELEASED: &[&str] = &["0.1", "0.2", "0.3"];
+const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4"];
 
 /// Returns today's version without its last number.
 fn release() -> &'static str {
@@ -98,8 +98,8 @@ use released;
 macro_rules! for_each_release {
     ($($test:ident),+ $(,)?) => {
         // A new release needs a test below.
-        const _: () = assert!($crate::RELEASED.len() == 3);
-        $($crate::for_releases!($test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3");)+
+        const _: () = assert!($crate::RELEASED.len() == 4);
+        $($crate::for_releases!($test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4");)+
     };
 }
 use for_each_release;

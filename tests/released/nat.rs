@@ -10,7 +10,7 @@ use support::{tool, wait_until};
 
 for_each_release!(forwarded_ports_work_and_a_missing_option_is_named);
 for_releases!(hidden_hosts_and_releases_exclude_each_other: with_0_1 = "0.1", with_0_2 = "0.2");
-for_releases!(hidden_hosts_of_both_versions_reach_each_other: with_0_3 = "0.3");
+for_releases!(hidden_hosts_of_both_versions_reach_each_other: with_0_3 = "0.3", with_0_4 = "0.4");
 
 fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     need!(tool("nft"));
@@ -85,6 +85,10 @@ fn hidden_hosts_of_both_versions_reach_each_other(version: &str) {
     let containers = [&server, &old, &new].map(|host| container(host, "app", ""));
     all_ping(&containers.each_ref());
 
+    // Invitations and intermittent hosts have come with 0.4.
+    if version >= "0.4" {
+        return;
+    }
     assert!(new.try_line(&format!("cluster invite {}", server.vtep)).err.contains("upgrade it"));
     new.terminate();
     new.arguments.push("--intermittent".to_owned());

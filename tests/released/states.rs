@@ -26,8 +26,10 @@ use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// A followed container that did not run when the state was recorded, and its address.
 const AWAY: (&str, &str) = ("away", "10.72.0.99");
-/// A member of the cluster of 0.3 whose state was not recorded.
-const ABSENT_HOST: &str = "h2";
+/// Members of the clusters of 0.3 and 0.4 whose states were not recorded.
+const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
+/// The releases whose states have a public and a hidden host. The others are as `tests/released/record` leaves them.
+const WITH_HIDDEN_HOST: [&str; 2] = ["0.3", "0.4"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 
 /// The unpacked files of a recorded host.
@@ -45,25 +47,24 @@ impl Files {
     fn of(version: &str) -> [Files; 2] {
         let dir = Arc::new(tempfile::Builder::new().prefix("vxmesh-released-").tempdir().unwrap());
         let mut tar = Command::new("tar");
-        tar.args(["--extract", "--gzip", "--no-same-owner", "--file"]);
+        // Root gets the recorded owners and modes, which a daemon with `--user` has set.
+        tar.args(["--extract", "--gzip", "--numeric-owner", "--file"]);
         tar.arg(recorded(version, "state.tar.gz")).arg("--directory").arg(dir.path());
         let output = Output::of(&mut tar);
         assert!(output.ok(), "{}", output.err);
-        let hosts = match version {
-            "0.3" => [
-                ("h1", "state-0.3/data", "state-0.3/expected"),
-                ("h4", "state-0.3/hidden", "state-0.3/expected-hidden"),
-            ],
-            // As `tests/released/record` leaves them.
-            _ => [("north", "north/data", "north"), ("south", "south/data", "south")],
-        };
-        let path = |relative| dir.path().join(relative);
-        hosts.map(|(name, data, printed)| Files {
+        let files = |name, data: &str, printed: &str| Files {
             name,
-            data: path(data),
-            printed: path(printed),
+            data: dir.path().join(data),
+            printed: dir.path().join(printed),
             _archive: dir.clone(),
-        })
+        };
+        if !WITH_HIDDEN_HOST.contains(&version) {
+            return [files("north", "north/data", "north"), files("south", "south/data", "south")];
+        }
+        [
+            files("h1", &format!("state-{version}/data"), &format!("state-{version}/expected")),
+            files("h4", &format!("state-{version}/hidden"), &format!("state-{version}/expected-hidden")),
+        ]
     }
 
     fn text(&self, file: &str) -> String {
@@ -202,10 +203,10 @@ fn without_prefix(netns: &str) -> &str {
     netns.trim_start_matches("rec-").trim_start_matches("bar-")
 }
 
-/// Removes the endpoints of [`ABSENT_HOST`] from a list. While a host is down, others show less of its endpoints.
+/// Removes the endpoints of [`ABSENT_HOSTS`] from a list. While a host is down, others show less of its endpoints.
 fn without_absent(mut list: Value) -> Value {
     if let Some(rows) = list.as_array_mut() {
-        rows.retain(|row| row["holder"]["remote"]["node"] != ABSENT_HOST);
+        rows.retain(|row| ABSENT_HOSTS.iter().all(|host| row["holder"]["remote"]["node"] != *host));
     }
     list
 }
@@ -274,7 +275,7 @@ const LISTS: [(&str, &str); 4] =
 #[test]
 fn a_recorded_cluster_goes_on_whole() {
     need!(root());
-    for version in RELEASED.iter().filter(|version| **version != "0.3") {
+    for version in RELEASED.iter().filter(|version| !WITH_HIDDEN_HOST.contains(version)) {
         println!("the state of {version}");
         let fabric = Fabric::new();
         let places = [1, 2].map(|number| (fabric.plug(number), Fabric::vtep(number), &[][..]));
@@ -291,13 +292,9 @@ fn a_recorded_cluster_goes_on_whole() {
     }
 }
 
-/// The state of 0.3 has a public host and a hidden one, with rules, labels, rates, edits from both sides of a
-/// partition, a history floor and lists of keys.
-#[test]
-fn a_public_and_a_hidden_host_of_0_3_go_on_whole() {
-    need!(root());
-    need!(fs::metadata("/etc/machine-id").map(drop).map_err(|e| format!("/etc/machine-id: {e}")));
-    let fabric = Fabric::new();
+/// Starts the public and the hidden host of a release in [`WITH_HIDDEN_HOST`], each with more arguments, and waits until
+/// both print what they printed then.
+fn restore_public_and_hidden(version: &str, fabric: &Fabric, program: &Path, arguments: [&[&str]; 2]) -> Restored {
     let [public, hidden] = [1, 4].map(|number| {
         let ns = fabric.plug(number);
         ns.ip(&format!("address flush dev {UNDERLAY}"));
@@ -305,21 +302,28 @@ fn a_public_and_a_hidden_host_of_0_3_go_on_whole() {
         ns
     });
     hidden.ip("route add default via 192.0.2.250");
-    let places = [(public, [192, 0, 2, 1].into(), &[][..]), (hidden, AUTOMATIC, &["--behind-nat"][..])];
-    // On another machine, h1 would wait for a public member to tell it that it is no copy, and there is none.
-    let dir = tempfile::tempdir().unwrap();
-    let machine_id = dir.path().join("machine-id");
-    fs::write(&machine_id, "00000000000000000000000000000003\n").unwrap();
-    let (_dir, program) = with_mount(dir, &format!("--bind {} /etc/machine-id", machine_id.display()));
-    let cluster = Restored::start("0.3", &program, places);
+    let places = [(public, [192, 0, 2, 1].into(), arguments[0]), (hidden, AUTOMATIC, arguments[1])];
+    let cluster = Restored::start(version, program, places);
 
     let endpoints = cluster.files[0].list("endpoint");
     let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
-    let inspect = format!("endpoint inspect {}", ids.join(" "));
-    let more = [("endpoint", inspect.as_str()), ("policy", "policy ls"), ("cluster", "cluster inspect")];
-    // Peers, backends and paths follow the absent host's state, and a hidden host's control port is new at each start.
-    let ignored = [LIVE, &["Peers", "backends", "path", "control"]].concat();
-    cluster.wait_same_lists(&[&LISTS[..], &more].concat(), &ignored);
+    let inspect_endpoints = format!("endpoint inspect {}", ids.join(" "));
+    let networks = cluster.files[0].list("inspect");
+    let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
+    let inspect_networks = format!("network inspect {}", ids.join(" "));
+    let lists = [
+        ("inspect", inspect_networks.as_str()),
+        ("endpoint", inspect_endpoints.as_str()),
+        ("service", "service ls"),
+        ("node", "node ls"),
+        ("vtep", "vtep ls blue"),
+        ("policy", "policy ls"),
+        ("cluster", "cluster inspect"),
+    ];
+    // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each start.
+    let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();
+    cluster.wait_same_lists(&lists, &ignored);
+
     for (host, files) in cluster.hosts.iter().zip(&cluster.files) {
         assert_eq!(host.ok("export"), files.text("export.toml"));
         let token = files.data.with_extension("token");
@@ -327,6 +331,84 @@ fn a_public_and_a_hidden_host_of_0_3_go_on_whole() {
         let hash = Output::of(Command::new("sha256sum").arg(token)).out;
         assert_eq!(hash[..64], files.text("token.sha256")[..64]);
     }
+    cluster
+}
+
+fn can_change_machine_id() -> Result<(), String> {
+    root()?;
+    fs::metadata("/etc/machine-id").map(drop).map_err(|e| format!("/etc/machine-id: {e}"))
+}
+
+/// Writes a program that runs vxmesh on the machine of a recording. On another one, h1 would wait for a public member
+/// to tell it that it is no copy, and there is none.
+fn with_machine_id(id: u128) -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("machine-id");
+    fs::write(&file, format!("{id:032x}\n")).unwrap();
+    with_mount(dir, &format!("--bind {} /etc/machine-id", file.display()))
+}
+
+/// The state of 0.3 has a public host and a hidden one, with rules, labels, rates, edits from both sides of a
+/// partition, a history floor and lists of keys.
+#[test]
+fn a_public_and_a_hidden_host_of_0_3_go_on_whole() {
+    need!(can_change_machine_id());
+    let fabric = Fabric::new();
+    let (_dir, program) = with_machine_id(3);
+    let cluster = restore_public_and_hidden("0.3", &fabric, &program, [&[], &["--behind-nat"]]);
+    cluster.wait_same_lists(&[("network", "network ls")], &[LIVE, &["Peers"]].concat());
+
     cluster.ping("depot", "vault");
     cluster.start_the_followed_container();
+}
+
+/// The state of 0.4 has a public host that ran with `--user nobody`, and a laptop that has joined it by a name. They
+/// have rules about hosts and subnets, `prefer-local`, and a swarm's network and service. An empty `user` means root.
+fn hosts_of_0_4_go_on_whole(user: &str) {
+    need!(can_change_machine_id());
+    let fabric = Fabric::new();
+    let (_dir, program) = with_machine_id(4);
+    let user = format!("VXMESH_USER={user}");
+    let arguments: [&[&str]; 2] = [&[&user], &[&user, "--behind-nat", "--intermittent"]];
+    let mut cluster = restore_public_and_hidden("0.4", &fabric, &program, arguments);
+
+    cluster.ping("client", "home");
+    for host in &cluster.hosts {
+        assert_eq!(host.helper().is_some(), user != "VXMESH_USER=");
+        // The files `flows` and `connections` belong to nobody, and their loss would only be logged.
+        assert!(!host.log().contains("cannot re"), "{}", host.log());
+        for line in ["service rm stack_web", "network rm stack_net"] {
+            let refused = host.try_line(line);
+            assert!(refused.err.contains("Swarm"), "{line}: {refused:?}");
+        }
+    }
+
+    cluster.start_the_followed_container();
+    let shown: Value = serde_json::from_str(&cluster.hosts[0].ok("endpoint inspect away")).unwrap();
+    assert_eq!(shown[0]["labels"], json!({ "kind": "away" }));
+    assert_eq!(shown[0]["rate"], json!({ "out": 2_000_000 }));
+    let rules = cluster.hosts[0].ok("policy ls away");
+    for target in ["host:self:5432", "git.corp@10.0.5.0/24:22", "*.ads.example"] {
+        assert!(rules.contains(target), "{target}: {rules}");
+    }
+
+    // No command shows the names by which a host has joined.
+    cluster.hosts[1].terminate();
+    let join_hosts = records(&database(&cluster.files[1].data), "join_hosts");
+    assert_eq!(join_hosts[0].1[1], json!(["hub.example"]));
+}
+
+#[test]
+fn hosts_of_0_4_go_on_whole_as_root() {
+    hosts_of_0_4_go_on_whole("");
+}
+
+#[test]
+fn hosts_of_0_4_go_on_whole_as_the_recorded_user() {
+    hosts_of_0_4_go_on_whole("nobody");
+}
+
+#[test]
+fn hosts_of_0_4_go_on_whole_as_another_user() {
+    hosts_of_0_4_go_on_whole("daemon");
 }

@@ -6,11 +6,13 @@
 //! | `command-line` | verb, flag, argument and choice, and example from the help |
 //! | `configuration` | key and choice of `vxmesh.toml` |
 //! | `api` | route, and field of a request or an answer, with its type |
+//! | `schemas` | name of a schema in `docs/reference/openapi.json` |
 //! | `metrics` | metric with its labels |
 
 mod api;
 mod command_line;
 mod configuration;
+mod schemas;
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
