@@ -4,13 +4,44 @@ use crate::{for_each_release, for_releases, release, released};
 use support::cluster::{all_ping, container};
 use support::host::{AUTOMATIC, Host};
 use support::internet::{Internet, NatKind};
-use support::lab::{Family, wait_members, wait_network};
+use support::lab::{Family, UNDERLAY, wait_members, wait_network};
 use support::problems::wait_named;
 use support::{tool, wait_until};
 
 for_each_release!(forwarded_ports_work_and_a_missing_option_is_named);
 for_releases!(hidden_hosts_and_releases_exclude_each_other: with_0_1 = "0.1", with_0_2 = "0.2");
 for_releases!(hidden_hosts_of_both_versions_reach_each_other: with_0_3 = "0.3", with_0_4 = "0.4");
+for_releases!(an_announced_move_is_no_problem_for_a_released_server: with_0_3 = "0.3", with_0_4 = "0.4");
+
+fn an_announced_move_is_no_problem_for_a_released_server(version: &str) {
+    need!(tool("nft"));
+    let program = released!(version);
+    let internet = Internet::new(Family::V4);
+    let server = Host::start_program(&program, internet.site(1), internet.address(1, 2), &[], None);
+    let [wifi, cable] = [2, 3].map(|site| internet.router(site, NatKind::Home));
+    let laptop = wifi.hidden_member(2, &server);
+    server.ok("network create app");
+    wait_network("app", &[&laptop]);
+    let [here, there] = [&server, &laptop].map(|host| container(host, "app", ""));
+    all_ping(&[&here, &there]);
+
+    laptop.ns.run("sysctl -qw net.ipv4.conf.all.rp_filter=2");
+    cable.connect(&laptop.ns, "cable", 3);
+    wait_until("the laptop has moved", || laptop.status().underlay.interface == "cable");
+    all_ping(&[&here, &there]);
+
+    // The release follows once the old line has ended.
+    laptop.ns.ip(&format!("link del {UNDERLAY}"));
+    wait_until("the server sends by the cable", || {
+        server
+            .nodes()
+            .into_iter()
+            .any(|node| node.path.and_then(|path| path.address).is_some_and(|at| at.ip() == cable.public))
+    });
+    all_ping(&[&here, &there]);
+    assert_eq!(server.drops("sealed-malformed"), 0);
+    wait_until("the server has no problem", || server.status().problems.is_empty());
+}
 
 fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     need!(tool("nft"));

@@ -337,19 +337,21 @@ fn seed(target: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
     fs::write(format!("{folder}/{name}"), bytes)
 }
 
-/// One message of each kind, directly from a public host and through a relay from a hidden one.
+/// One message of each kind, directly from a public and from a hidden host, and through a relay.
 fn link_messages() -> io::Result<()> {
-    let messages: [&[u8]; 7] = [
+    let messages: [&[u8]; 8] = [
         &[1, 4, 5],
         &[2, 240, 32, 32, 32, 4, 5],
         &[3, 240, 32, 32, 32, 4, 5],
         &[4, 9, 9, 9, 9, 9, 9, 9, 9, 192, 0, 2, 7, 1, 2],
         &[5, 2, 192, 0, 2, 7, 1, 2],
         &[6, 1, 9, 9, 9, 9, 9, 9, 9, 9],
+        &[6, 2, 9, 9, 9, 9, 9, 9, 9, 9],
         &[7; 42],
     ];
     let all: Vec<u8> = messages.iter().flat_map(|message| [&[message.len() as u8][..], message].concat()).collect();
     seed("link_message", "direct", &[&[2], &all[..]].concat())?;
+    seed("link_message", "from-hidden", &[&[4], &all[..]].concat())?;
     seed("link_message", "relayed", &[&[14], &all[..]].concat())
 }
 

@@ -4,6 +4,7 @@ mod forwarded;
 mod hidden;
 mod household;
 mod long;
+mod moves;
 mod relayed;
 
 use std::io::{Read, Write};

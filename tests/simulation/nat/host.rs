@@ -17,6 +17,13 @@ use vxmesh::core::stats::drops::DropReason;
 use vxmesh::wire::sealed::{HEADROOM, Header, TAG};
 use vxmesh::wire::vxlan::Vni;
 
+/// An interface that still receives, although the default route has left it.
+#[derive(Clone, Copy)]
+pub(super) struct SecondLine {
+    pub(super) router: usize,
+    pub(super) address: IpAddr,
+}
+
 pub(super) struct LinkHost {
     pub(super) identity: NodeIdentity,
     /// Its address, or its name.
@@ -24,6 +31,9 @@ pub(super) struct LinkHost {
     /// The address of its interface, and the router in front of it.
     pub(super) address: IpAddr,
     pub(super) router: Option<usize>,
+    pub(super) second_line: Option<SecondLine>,
+    /// Datagrams that have arrived on it.
+    pub(super) second_line_datagrams: usize,
     /// Empty while the daemon is down.
     shards: Vec<ShardSessions>,
     pub(super) generation: u64,
@@ -48,6 +58,8 @@ impl LinkHost {
             vtep,
             address,
             router,
+            second_line: None,
+            second_line_datagrams: 0,
             shards,
             generation: 0,
             budget,

@@ -1,6 +1,7 @@
 //! Hosts behind NAT: the shipped links, relays and hole punching, between simulated routers.
 
 mod host;
+mod moves;
 mod router;
 mod stranger;
 mod world;

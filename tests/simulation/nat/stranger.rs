@@ -23,7 +23,7 @@ fn watched_cluster(seed: u64) -> NatWorld {
 }
 
 /// Replays or reflects a captured datagram, or sends it to a third host. Every other one is a handshake.
-fn replay(world: &mut NatWorld, stranger: SocketAddr) {
+pub(super) fn replay(world: &mut NatWorld, stranger: SocketAddr) {
     let capture = world.capture.as_ref().unwrap();
     let (at, other) = (world.dice.below(capture.len()), &capture[world.dice.below(capture.len())]);
     let wants_handshake = world.dice.chance(500);

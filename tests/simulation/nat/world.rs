@@ -11,7 +11,7 @@ use vxmesh::core::hidden::is_in_name_range;
 use vxmesh::core::seal::{PeerPath, SealConfig, SealDatagram, SealPeer, SendMode, SessionReport};
 use vxmesh::wire::vxlan::{PORT, Vni};
 
-use super::host::{FRAME_MARK, LinkHost, has_plaintext};
+use super::host::{FRAME_MARK, LinkHost, SecondLine, has_plaintext};
 use super::router::{NatKind, NatRouter};
 use support::sim::network::{Dice, Network};
 
@@ -155,9 +155,22 @@ impl NatWorld {
         self.tell_address(at);
     }
 
-    fn tell_address(&mut self, at: usize) {
-        let (now, address) = (self.now, self.hosts[at].address);
-        self.hosts[at].seal().into_iter().for_each(|seal| seal.set_local_addresses(now, vec![address]));
+    /// The host's default route goes to another line, and the present one stays up. Its daemon is not told.
+    pub(super) fn change_line(&mut self, at: usize, router: usize, last: u8) {
+        let address = self.private_address(last);
+        let host = &mut self.hosts[at];
+        host.second_line = host.router.map(|router| SecondLine { router, address: host.address });
+        host.router = Some(router);
+        host.address = address;
+    }
+
+    pub(super) fn tell_address(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        let mut addresses = vec![host.address];
+        addresses.extend(host.second_line.map(|line| line.address));
+        if let Some(seal) = host.seal() {
+            seal.set_local_addresses(self.now, addresses);
+        }
     }
 
     pub(super) fn report(&mut self, of: usize, on: usize) -> SessionReport {
@@ -272,7 +285,12 @@ impl NatWorld {
             (to, lan) = (inside, Some(router));
         }
         let is_there = |host: &LinkHost| (host.router, SocketAddr::new(host.address, PORT)) == (lan, to);
-        if let Some(at) = self.hosts.iter().position(is_there) {
+        let is_line = |line: SecondLine| (Some(line.router), SocketAddr::new(line.address, PORT)) == (lan, to);
+        let by_second_line = self.hosts.iter().position(|host| host.second_line.is_some_and(is_line));
+        if let Some(at) = by_second_line {
+            self.hosts[at].second_line_datagrams += 1;
+        }
+        if let Some(at) = self.hosts.iter().position(is_there).or(by_second_line) {
             self.hosts[at].receive(self.now, from, &mut bytes);
             self.end_turn(at);
         }

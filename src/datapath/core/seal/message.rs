@@ -27,6 +27,8 @@ const KIND_PADDED_GOSSIP: u8 = 7;
 
 const FLAG_ANSWER: u8 = 1;
 const FLAG_SYMMETRIC: u8 = 2;
+/// Of an echo. It is a flag, and no kind, because 0.3 and 0.4 ignore unknown flags and count unknown kinds as drops.
+const FLAG_MOVED: u8 = 2;
 
 /// The most addresses in one offer: four local ones, and two at which public members see the host.
 pub(super) const MAX_CANDIDATES: usize = 6;
@@ -68,6 +70,8 @@ pub enum LinkMessage<'a> {
         token: EchoToken,
         /// It follows an echo from a new address, and causes no further one.
         is_answer: bool,
+        /// The sender may have a new address, and asks to be followed to the source of its echoes.
+        has_moved: bool,
     },
     EchoReply {
         token: EchoToken,
@@ -96,7 +100,11 @@ impl<'a> LinkMessage<'a> {
             }
             KIND_ECHO => {
                 let (flags, token) = rest.split_first()?;
-                LinkMessage::Echo { token: token.try_into().ok()?, is_answer: flags & FLAG_ANSWER != 0 }
+                LinkMessage::Echo {
+                    token: token.try_into().ok()?,
+                    is_answer: flags & FLAG_ANSWER != 0,
+                    has_moved: flags & FLAG_MOVED != 0,
+                }
             }
             KIND_ECHO_REPLY => {
                 let (token, seen) = rest.split_first_chunk()?;
@@ -130,8 +138,8 @@ impl<'a> LinkMessage<'a> {
                 push_address(out, *address);
                 out.extend_from_slice(datagram);
             }
-            LinkMessage::Echo { token, is_answer } => {
-                out.extend([KIND_ECHO, flag(*is_answer, FLAG_ANSWER)]);
+            LinkMessage::Echo { token, is_answer, has_moved } => {
+                out.extend([KIND_ECHO, flag(*is_answer, FLAG_ANSWER) | flag(*has_moved, FLAG_MOVED)]);
                 out.extend(token);
             }
             LinkMessage::EchoReply { token, seen } => {
@@ -205,7 +213,8 @@ mod tests {
             LinkMessage::FromRelay { from: at.ip(), datagram },
             LinkMessage::EchoReply { token, seen: Some(at) },
             LinkMessage::Candidates(CandidateOffer { is_answer: false, is_symmetric: true, addresses: vec![at] }),
-            LinkMessage::Echo { token, is_answer: true },
+            LinkMessage::Echo { token, is_answer: true, has_moved: false },
+            LinkMessage::Echo { token, is_answer: false, has_moved: true },
             LinkMessage::Gossip { datagram, is_padded: true },
         ]
     }
@@ -219,13 +228,14 @@ mod tests {
     #[test]
     fn messages_are_as_written_above() {
         let at: SocketAddr = "192.0.2.7:258".parse().unwrap();
-        let expected: [&[u8]; 7] = [
+        let expected: [&[u8]; 8] = [
             &[1, 4, 5],
             &[2, 192, 0, 2, 7, 4, 5],
             &[3, 192, 0, 2, 7, 4, 5],
             &[4, 9, 9, 9, 9, 9, 9, 9, 9, 192, 0, 2, 7, 1, 2],
             &[5, 2, 192, 0, 2, 7, 1, 2],
             &[6, 1, 9, 9, 9, 9, 9, 9, 9, 9],
+            &[6, 2, 9, 9, 9, 9, 9, 9, 9, 9],
             &[&[7][..], &[0; 39], &[4, 5]].concat(),
         ];
         assert_eq!(samples(at).iter().map(|message| bytes(message, at.ip())).collect::<Vec<_>>(), expected);

@@ -16,6 +16,7 @@
 //! | `peer` | the sessions with one host, and their timers |
 //! | `message` | messages in a link: gossip, relayed datagrams, echoes, candidates |
 //! | `path`, `punch` | the path to one peer if either host is behind NAT; hole punching |
+//! | `migration` | when to follow a hidden peer whose old address still answers |
 //! | `traversal`, `links` | relays, this host's addresses, answers to messages; sending on a path |
 //! | `shard_sessions` | what any shard does with a datagram, also as a relay |
 //! | `handshake` | handles incoming handshake messages |
@@ -33,6 +34,7 @@ mod keys;
 pub mod lane;
 mod links;
 mod message;
+mod migration;
 mod noise;
 mod path;
 mod peer;
@@ -381,11 +383,13 @@ impl Seal {
         self.traversal.take_seen_address()
     }
 
-    /// Sets the addresses of this hidden host's interfaces. After a change, all paths are checked at once.
+    /// Sets the addresses of this hidden host's interfaces. After a change, it announces a move on all paths.
     pub fn set_local_addresses(&mut self, now: Now, addresses: Vec<IpAddr>) {
         if self.traversal.local != addresses {
             self.traversal.local = addresses;
-            self.links.iter_mut().filter_map(|link| link.nat.as_mut()).for_each(|path| path.check_now());
+            for path in self.links.iter_mut().filter_map(|link| link.nat.as_mut()) {
+                path.announce_move();
+            }
             self.wake = Some(now);
         }
     }

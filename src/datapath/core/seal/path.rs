@@ -3,13 +3,15 @@
 //! Each host chooses the path on which it sends, and sessions do not depend on paths. A path counts once the peer has
 //! answered an echo or a handshake message that *left* on it, as in QUIC's path validation (RFC 9000 section 8.2). The
 //! answer's source proves nothing: anybody can send a copy from anywhere. A stranger can also pass a challenge on, so
-//! another address gets none while the present path answers. The echoes also hold NAT mappings open.
+//! another address gets none while the present path answers, unless the peer has [moved](super::migration) there. The
+//! echoes also hold NAT mappings open.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::message::EchoToken;
+use super::migration::{EchoArrival, PeerMigration};
 use super::punch::{HolePunch, PunchStep, RelayReason};
 use crate::core::Now;
 
@@ -25,6 +27,8 @@ const LOST_ECHOES_TO_DOUBT: u8 = 2;
 const LOST_ECHOES_TO_HANDSHAKE: u8 = 3;
 /// After this many, the path is given up. That is 5 s after its end at the latest, and TCP retransmits after 6.2 s.
 const LOST_ECHOES_TO_GIVE_UP: u8 = 6;
+/// Answered echoes that announce a move. At [`ECHO_RETRY`], they last three times as long as the peer waits.
+const MOVE_ANNOUNCEMENTS: u8 = 6;
 /// A reply must show that the peer is on a path now, not that it once was.
 const ECHO_LIFETIME: Duration = Duration::from_secs(10);
 /// A round of hole punching sends up to 30.
@@ -114,6 +118,9 @@ pub(super) struct NatPath {
     pending_echoes: VecDeque<PendingEcho>,
     /// Whether the peer was heard from another address since the last echo.
     is_heard_elsewhere: bool,
+    /// How many more echoes must be answered on a direct path until the peer knows of this host's move.
+    announcements_left: u8,
+    migration: PeerMigration,
     /// The addresses in the peer's last offer of candidates.
     pub(super) offered: Vec<IpAddr>,
     /// Whether frames or gossip have left since the last echo.
@@ -142,6 +149,9 @@ impl NatPath {
             lost_echoes: 0,
             pending_echoes: VecDeque::new(),
             is_heard_elsewhere: false,
+            // A move renews all sessions, as a restart does, and the peer may still have the path from before either.
+            announcements_left: if kind == LinkKind::ToHidden { 0 } else { MOVE_ANNOUNCEMENTS },
+            migration: PeerMigration::default(),
             offered: Vec::new(),
             is_used: false,
             is_own_relay: false,
@@ -184,19 +194,56 @@ impl NatPath {
         self.kind == LinkKind::BetweenHidden && self.direct.is_none()
     }
 
-    pub(super) fn check_now(&mut self) {
+    fn check_now(&mut self) {
         self.checked_at = None;
+    }
+
+    /// This hidden host may have a new address. The old one may go on answering, so the peer must be told.
+    pub(super) fn announce_move(&mut self) {
+        self.announcements_left = MOVE_ANNOUNCEMENTS;
+        self.check_now();
+    }
+
+    pub(super) fn is_announcing(&self) -> bool {
+        self.announcements_left > 0
+    }
+
+    /// Notes where an echo of the peer has come from. `has_moved`: it announces a move.
+    pub(super) fn note_peer_echo(&mut self, arrival: EchoArrival, has_moved: bool) {
+        if self.direct == Some(arrival.source) {
+            self.migration = PeerMigration::default();
+            return;
+        }
+
+        self.migration.is_announced |= has_moved;
+        let may_follow = match self.kind {
+            // A public peer signs its new VTEP.
+            LinkKind::ToPublic => false,
+            LinkKind::ToHidden => true,
+            // Each chooses its own path, so two that always followed each other could swap paths for ever.
+            LinkKind::BetweenHidden => self.migration.is_announced,
+        };
+        if may_follow {
+            self.migration.note_echo(arrival);
+            self.is_heard_elsewhere = true;
+        }
+    }
+
+    /// Notes where the reply to a pending echo has come from.
+    pub(super) fn note_peer_reply(&mut self, arrival: EchoArrival) {
+        self.migration.note_reply(arrival);
     }
 
     /// The peer was heard from another address, so the present path may have ended (RFC 9000 section 9.3.3). Between
     /// two hidden hosts that is normal, since each chooses its own path.
     pub(super) fn check_soon(&mut self) {
-        self.is_heard_elsewhere = self.kind != LinkKind::BetweenHidden;
+        self.is_heard_elsewhere |= self.kind != LinkKind::BetweenHidden;
     }
 
     fn check_at(&self) -> Now {
         let interval = match self.lost_echoes {
             0 if self.is_heard_elsewhere => ECHO_RETRY,
+            0 if self.is_announcing() && self.direct.is_some() => ECHO_RETRY,
             0 if self.is_used || self.is_own_relay => BUSY_CHECK_INTERVAL,
             0 => IDLE_CHECK_INTERVAL,
             _ if self.is_silent => SILENT_ECHO_RETRY,
@@ -255,13 +302,15 @@ impl NatPath {
         if leaves {
             (self.direct, self.lost_echoes) = (None, 0);
             self.punch = HolePunch::new(now, reason);
+            // The peer takes the first candidate that answers, and that may be this host's second line.
+            self.announcements_left = MOVE_ANNOUNCEMENTS;
         }
         leaves
     }
 
     /// This host is seen at another address or port. Failed punches say nothing about the new router.
     pub(super) fn follow_own_move(&mut self, now: Now, is_other_ip: bool) {
-        self.check_now();
+        self.announce_move();
         if self.wants_direct() {
             self.punch = HolePunch::new(now, RelayReason::Idle);
         } else if is_other_ip && self.leave_direct(now, RelayReason::Punching) {
@@ -279,7 +328,7 @@ impl NatPath {
     /// that one is better than any other.
     pub(super) fn would_take(&self, address: SocketAddr) -> bool {
         let is_vtep = self.kind == LinkKind::ToPublic && address == self.home;
-        self.direct != Some(address) && (is_vtep || self.is_doubted())
+        self.direct != Some(address) && (is_vtep || self.is_doubted() || self.migration.has_moved_to(address))
     }
 
     /// Records an echo that leaves on this path.
@@ -307,6 +356,10 @@ impl NatPath {
         if self.current() == Some(path) {
             (self.lost_echoes, self.is_silent) = (0, false);
         }
+        // An echo through a relay shows the peer no address.
+        if self.direct.map(LinkPath::Direct) == Some(path) {
+            self.announcements_left = self.announcements_left.saturating_sub(1);
+        }
     }
 
     /// The peer has answered a handshake message that left on this path. `is_first`: there was no session before it.
@@ -327,6 +380,7 @@ impl NatPath {
 
     fn take_direct(&mut self, address: SocketAddr) {
         self.direct = Some(address);
+        self.migration = PeerMigration::default();
         self.punch = HolePunch::new(Now::ZERO, RelayReason::Idle);
     }
 }

@@ -22,6 +22,7 @@ use super::failure::HandshakeFailure;
 use super::gate::{COOKIE_LIFETIME, HandshakeCookie};
 use super::keys::{OpenedStats, SealedRoute, SealedStats};
 use super::message::{LinkMessage, message_vni};
+use super::migration::EchoArrival;
 use super::noise::{HANDSHAKE_MAC_LEN, HandshakeInitiator, InitiationStamp};
 use super::path::{LinkKind, LinkPath, NatPath};
 use super::session::SealSession;
@@ -306,6 +307,12 @@ impl PeerSessions {
             Some(path) => path.check_soon(),
             None => self.begin_at = Some(self.begin_at.map_or(soon, |at| at.min(soon))),
         }
+    }
+
+    /// The arrival of an echo or a reply on this path. `None` if it is relayed.
+    pub(super) fn echo_arrival(&self, now: Now, source: LinkPath) -> Option<EchoArrival> {
+        let replays = self.drops.get(DropReason::SealedReplay.name()).copied().unwrap_or(0);
+        Some(EchoArrival { at: now, source: source.direct()?, replays })
     }
 
     /// Whether the peer is public, and answers.

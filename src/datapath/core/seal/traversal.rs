@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::links::{Links, SendMode};
 use super::message::{CandidateOffer, EchoToken, LinkMessage, MAX_CANDIDATES};
-use super::path::{LinkKind, LinkPath, PathAction};
+use super::path::{LinkKind, LinkPath, NatPath, PathAction};
 use super::peer::{PeerSessions, SealPeer};
 use super::punch::{PunchStep, RelayReason};
 use super::seeds::SeedRatchet;
@@ -146,14 +146,28 @@ impl NatTraversal {
 
     /// Handles a message of the peer at `at`, which has come on this path.
     pub(super) fn receive(&mut self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), message: LinkMessage) {
-        let at = from.0;
+        let (at, source) = from;
         match message {
             LinkMessage::Gossip { datagram, .. } if self.received.len() < MAX_QUEUED_GOSSIP => {
                 self.received.push_back(datagram.to_vec());
             }
-            LinkMessage::Echo { token, is_answer } => self.answer_echo(now, links, from, token, is_answer),
+            LinkMessage::Echo { token, is_answer, has_moved } => {
+                let link = &mut links.all[at];
+                if let Some(arrival) = link.echo_arrival(now, source)
+                    && let Some(nat) = &mut link.nat
+                {
+                    nat.note_peer_echo(arrival, has_moved);
+                }
+                self.answer_echo(now, links, from, token, is_answer);
+            }
             LinkMessage::EchoReply { token, seen } => {
-                let Some(path) = links.all[at].nat.as_mut().and_then(|nat| nat.take_echo(now, token)) else { return };
+                let arrival = links.all[at].echo_arrival(now, source);
+                let Some(nat) = &mut links.all[at].nat else { return };
+                let Some(path) = nat.take_echo(now, token) else { return };
+                if let Some(arrival) = arrival {
+                    nat.note_peer_reply(arrival);
+                }
+
                 if let Some(seen) = seen {
                     self.note_seen(now, links, at, seen);
                 }
@@ -194,7 +208,8 @@ impl NatTraversal {
     fn echo(&mut self, now: Now, links: &mut Links<'_>, to: (usize, LinkPath), is_answer: bool, mode: SendMode) {
         let token = self.echo_tokens.number().to_be_bytes();
         links.all[to.0].nat.iter_mut().for_each(|nat| nat.note_echo(now, token, to.1));
-        links.tell(now, to, &LinkMessage::Echo { token, is_answer }, mode);
+        let has_moved = links.all[to.0].nat.as_ref().is_some_and(NatPath::is_announcing);
+        links.tell(now, to, &LinkMessage::Echo { token, is_answer, has_moved }, mode);
     }
 
     /// Notes where a public member sees this host. After a move, all peers must hear from the new address.
