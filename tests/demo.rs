@@ -19,7 +19,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use support::{need, root, tool};
+use support::{need, root, tool, wait_until};
 use tempfile::TempDir;
 
 support::ignore_without_root!();
@@ -43,11 +43,9 @@ fn no_process_is_left(directory: &Path) {
         fs::read(pid.join("cmdline"))
             .is_ok_and(|line| String::from_utf8_lossy(&line).contains(directory.to_str().unwrap()))
     };
-    let start = Instant::now();
-    while fs::read_dir("/proc").unwrap().any(|entry| mentions(&entry.unwrap().path())) {
-        assert!(start.elapsed() < Duration::from_secs(20), "a daemon outlived the demo");
-        thread::sleep(Duration::from_millis(10));
-    }
+    wait_until("the demo's daemons end", || {
+        !fs::read_dir("/proc").unwrap().any(|entry| mentions(&entry.unwrap().path()))
+    });
 }
 
 fn links_of_web_ui(url: &str) -> Vec<vxmesh::api::Link> {

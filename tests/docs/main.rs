@@ -29,11 +29,10 @@ mod reference;
 mod size;
 
 use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
 
 use support::docs::host::Hosts;
 use support::docs::page::{Block, Kind, Page};
+use support::{SHORT_WAIT, holds_within};
 
 support::ignore_without_root!();
 
@@ -105,13 +104,8 @@ fn the_lab_runs_and_leaves_nothing() {
     let before = hosts.inventory();
     hosts.follow(&page("docs/start/lab.md"), |_| true);
     // Killed processes need a moment to end.
-    let deadline = Instant::now() + Duration::from_secs(10);
-    let mut left = hosts.left(&before);
-    while !left.is_empty() && Instant::now() < deadline {
-        thread::sleep(Duration::from_millis(50));
-        left = hosts.left(&before);
-    }
-    assert!(left.is_empty(), "the page leaves {left:?}");
+    let is_clean = holds_within(SHORT_WAIT, || hosts.left(&before).is_empty());
+    assert!(is_clean, "the page leaves {:?}", hosts.left(&before));
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! dockerds without Swarm.
 
-use std::time::{Duration, Instant};
-
 use support::engines::{self, Host, Underlay, wait_until};
+use support::{SHORT_WAIT, holds_within};
 
 /// A service of each host. `NAME` and `PORT` differ.
 const COMPOSE: &str = "\
@@ -21,16 +20,12 @@ networks:
 
 /// Repeats a command until it succeeds.
 fn eventually(host: &Host, script: &str) -> String {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    loop {
-        let output = host.try_run(script);
-        if output.status.success() {
-            return String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        }
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(Instant::now() < deadline, "{script}: {said}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let mut last = None;
+    let succeeded = holds_within(SHORT_WAIT, || last.insert(host.try_run(script)).status.success());
+
+    let output = last.unwrap();
+    assert!(succeeded, "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn a_flood_above_the_rate_is_counted_and_holds_nobody_up() {
     host.attach("web", &one, "--ip 10.1.0.3");
     host.attach("web", &two, "--ip 10.1.0.4");
     let socket = slow.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    support::wait_until("datagrams are dropped", || {
+    support::wait_until_no_backoff("datagrams are dropped", || {
         (0..50).for_each(|_| _ = socket.send_to(&[0; 1400], "10.1.0.4:9"));
         host.drops("rate-limit") > 1000
     });

@@ -8,7 +8,7 @@ use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::netns::Netns;
-use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until, wait_until_no_backoff};
 
 /// Three hosts with network `red`.
 fn lab() -> (Fabric, [Host; 3]) {
@@ -153,7 +153,7 @@ fn a_host_is_killed_while_it_attaches() {
                     !victim.try_line(&line).ok()
                 })
             });
-            wait_until("some are attached", || {
+            wait_until_no_backoff("some are attached", || {
                 let of_round = format!("r{round}e");
                 victim.endpoints().iter().filter(|e| e.name.starts_with(&of_round)).count() > 2
             });

@@ -13,7 +13,7 @@ use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{attach_known, wait_network};
 use support::netns::{Netns, Output, command};
-use support::{SHORT_WAIT, root, tool, wait_until};
+use support::{SHORT_WAIT, root, tool, wait_until, wait_until_no_backoff};
 
 /// The most that a daemon may grow in each test, in KiB.
 const GROWTH: u64 = 32 << 10;
@@ -102,7 +102,7 @@ fn datagrams_of_strangers_get_no_answer() {
     };
     flood(0..20_000);
     // Most datagrams are lost if the member has no time to read them.
-    wait_until("a thousand are refused", || {
+    wait_until_no_backoff("a thousand are refused", || {
         flood(0..100);
         let refused = lab.hosts[0].status().cluster.refused;
         refused.iter().any(|r| r.node.is_empty() && r.count > 1000)

@@ -10,7 +10,7 @@ use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, call_in, see, talk};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::problems::{wait_named, wait_over};
-use support::{SHORT_WAIT, holds_within, root, wait_until};
+use support::{SHORT_WAIT, holds_within, root, wait_until, wait_until_no_backoff};
 
 /// The host's edge process, or `None` if there is not exactly one.
 fn edge_of(host: &Host) -> Option<Pid> {
@@ -45,7 +45,7 @@ fn one_edge_process_is_left_whatever_dies() {
     let faults: [(&str, EdgeFault); 6] = [
         ("it is killed twice", |host| {
             let first = strike(host, Signal::SIGKILL);
-            wait_until("the next one starts", || edge_of(host).is_some_and(|pid| pid != first));
+            wait_until_no_backoff("the next one starts", || edge_of(host).is_some_and(|pid| pid != first));
             strike(host, Signal::SIGKILL);
         }),
         ("it is killed, then the daemon", |host| {

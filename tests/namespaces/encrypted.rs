@@ -11,7 +11,7 @@ use support::lab::{Family, Pair, UNDERLAY, wait_network};
 use support::netns::{Netns, cable};
 use support::raw::PacketSocket;
 use support::transfer::{Transfer, pattern, transfer};
-use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::{CONVERGENCE_WAIT, holds_within, root, wait_until, wait_until_no_backoff};
 
 const VNI: u32 = 5000;
 const GOLD: &str = "--subnet 10.1.0.0/24 --opt encrypted";
@@ -164,7 +164,7 @@ fn a_flood_of_handshakes_is_not_noticed() {
         }
     }
     transfer.finish();
-    wait_until("the flood is counted", || {
+    wait_until_no_backoff("the flood is counted", || {
         // Most of the flood is lost if the host has no time to read it.
         let _ = stranger.send_to(&datagram, at);
         b.drops("handshake-forged") > before.0 + 1_000

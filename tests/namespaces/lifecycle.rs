@@ -12,7 +12,7 @@ use support::host::Host;
 use support::lab::{Family, Pair, one_host};
 use support::netns::{Netns, Output};
 use support::transfer::{BULK, Transfer};
-use support::{SHORT_WAIT, holds_within, root, wait_until};
+use support::{SHORT_WAIT, holds_within, root, wait_until, wait_until_no_backoff};
 
 const SECOND: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 3);
 
@@ -35,7 +35,7 @@ fn a_transfer_survives_kill_9() {
     let transfer = Transfer::start(&on_a, &on_b, SECOND, BULK);
     for host in [&mut hosts.a, &mut hosts.b] {
         let so_far = transfer.received();
-        wait_until("the transfer is under way", || transfer.received() > so_far);
+        wait_until_no_backoff("the transfer is under way", || transfer.received() > so_far);
         host.kill_9();
         host.start_again();
     }

@@ -48,7 +48,7 @@ mod long {
     use super::*;
     use support::cluster::memory;
     use support::host::Host;
-    use support::{CONVERGENCE_WAIT, holds_within, wait_until};
+    use support::{CONVERGENCE_WAIT, holds_within_no_backoff, wait_until};
 
     /// Returns the memory that the kernel itself uses, in bytes.
     fn kernel_memory() -> u64 {
@@ -94,7 +94,7 @@ mod long {
                 host.terminate();
                 host.restart();
             });
-            let is_back = holds_within(CONVERGENCE_WAIT, || {
+            let is_back = holds_within_no_backoff(CONVERGENCE_WAIT, || {
                 // A datagram says whether the restart was over. Sending may fail before.
                 let _ = sender.send_to(&[restart.is_finished().into()], at);
                 let mut over = [0];

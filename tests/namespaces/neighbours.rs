@@ -14,7 +14,7 @@ use vxmesh::lab::noisy_neighbour::{Attack, NoisyTenant, TenantContainer};
 
 use support::lab::{Family, Pair};
 use support::netns::Netns;
-use support::{root, wait_until};
+use support::{root, wait_until, wait_until_no_backoff};
 
 /// An attacker needs about this long to fill the queues.
 const FILLING: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ mod long {
             let (before, mut silence) = (moved(), Duration::ZERO);
             std::thread::scope(|scope| {
                 let running = scope.spawn(|| attack.start(&tenant).unwrap());
-                wait_until("the container counts as slow", || {
+                wait_until_no_backoff("the container counts as slow", || {
                     let has_begun = running.is_finished();
                     silence = silence.max(victim.measure(MEASURED).unwrap().silence);
                     has_begun && pair.a.log().contains("receives slowly")

@@ -15,7 +15,7 @@ use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::problems::{wait_named, wait_over};
-use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, http, resumed, root, wait_until};
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within_no_backoff, http, resumed, root, wait_until};
 
 /// Runs `work` while the daemon's workers stand still. The kernel lets them go on when the tracing thread ends.
 fn without_workers(host: &Host, work: impl FnOnce() + Send) {
@@ -131,5 +131,5 @@ fn a_pause_of_the_whole_daemon_is_no_stall() {
         assert_eq!(status.problems, []);
         status.uptime > before + 6
     };
-    assert!(holds_within(SHORT_WAIT, is_over));
+    assert!(holds_within_no_backoff(SHORT_WAIT, is_over));
 }

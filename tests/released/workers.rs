@@ -13,7 +13,7 @@ use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::numbered::Numbered;
 use support::transfer::Transfer;
-use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, wait_until};
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, holds_within_no_backoff, wait_until};
 
 /// Numbered datagrams from the first container of each host to all four of the other.
 fn numbered([ours, theirs]: &[[Container; 4]; 2], patience: Duration) -> [Numbered; 2] {
@@ -33,7 +33,7 @@ fn wait_more(datagrams: &[Numbered]) {
 fn move_groups(host: &Host) {
     let moved = || host.status().counters["groups_moved"];
     let before = moved();
-    let have_moved = holds_within(CONVERGENCE_WAIT, || {
+    let have_moved = holds_within_no_backoff(CONVERGENCE_WAIT, || {
         kill(host.pid(), Signal::SIGSTOP).unwrap();
         std::thread::sleep(Duration::from_millis(15));
         kill(host.pid(), Signal::SIGCONT).unwrap();

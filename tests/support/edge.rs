@@ -23,7 +23,7 @@ use vxmesh::core::edge::{EDGE_FLOW_PORT, EDGE_V4, EDGE_V6, EdgeFlowId};
 
 use crate::host::{binary, with_memory};
 use crate::netns::{Netns, Output, cable, command};
-use crate::wait_until;
+use crate::{wait_until, wait_until_no_backoff};
 
 /// Addresses outside, and the host's addresses in the same subnets.
 pub const OUTSIDE: [&str; 2] = ["198.51.100.2", "2001:db8:51::2"];
@@ -274,7 +274,7 @@ impl FakeEdgeDaemon {
     /// Waits until the edge has closed the connection.
     pub fn wait_end(&self) {
         let mut buffer = vec![0; MAX_EDGE_MESSAGE_LEN];
-        wait_until("the edge closes the connection", || {
+        wait_until_no_backoff("the edge closes the connection", || {
             let heard = rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty());
             heard.is_ok_and(|(length, _)| length == 0)
         });
@@ -283,7 +283,7 @@ impl FakeEdgeDaemon {
     /// Returns the reports up to the first that is wanted.
     pub fn until(&mut self, mut wanted: impl FnMut(&EdgeReport) -> bool) -> Vec<EdgeReport> {
         let mut heard = Vec::new();
-        wait_until("the edge reports what it should", || {
+        wait_until_no_backoff("the edge reports what it should", || {
             receive(&self.socket, &mut self.reports);
             while let Some(report) = self.reports.pop_front() {
                 heard.push(report);

@@ -34,6 +34,7 @@ pub mod mock_docker;
 pub mod netns;
 pub mod numbered;
 pub mod pages;
+mod poll;
 pub mod problems;
 pub mod raw;
 pub mod sim;
@@ -43,9 +44,10 @@ pub mod transfer;
 pub mod zone_server;
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub use ability::{restart_to_ignore_tests, root, skip, tool};
+pub use poll::{holds_within, holds_within_no_backoff, wait_until, wait_until_no_backoff};
 
 /// The top of the repository.
 pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -55,25 +57,6 @@ pub const SHORT_WAIT: Duration = Duration::from_secs(20);
 
 /// Long enough for probes, suspicions and repairs.
 pub const CONVERGENCE_WAIT: Duration = Duration::from_secs(60);
-
-/// Waits until `condition` holds, and panics with `what` if it never does.
-pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
-}
-
-/// Returns whether `condition` holds before `limit` has passed.
-pub fn holds_within(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
-    let end = Instant::now() + limit;
-    loop {
-        if condition() {
-            return true;
-        }
-        if Instant::now() >= end {
-            return false;
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
 
 /// Calls `receive` again if it was interrupted. The kernel does not resume receives with a timeout after this process
 /// was stopped, as a paused machine or container does.

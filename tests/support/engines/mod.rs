@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::ability;
 use crate::host::binary;
+use crate::{ability, holds_within};
 
 /// Longer than anything that dockerd does at its start, on a busy machine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -114,11 +114,7 @@ grep -v -e 'unknown to memberlist' -e 'kernel parameter' /var/log/dockerd.log | 
 
 /// Waits until `condition` holds, and panics with `what` if it never does.
 pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + ENGINE_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "not within {ENGINE_TIMEOUT:?}: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    assert!(holds_within(ENGINE_TIMEOUT, condition), "not within {ENGINE_TIMEOUT:?}: {what}");
 }
 
 /// Whether this machine can have Docker hosts.

@@ -1,0 +1,47 @@
+//! Waits for a condition by polling it.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::SHORT_WAIT;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Many conditions start a process, and would take the CPU from the daemons that they wait for.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Waits until `condition` holds, and panics with `what` if it never does. Polls back off from 10 to 250 ms.
+pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
+    assert!(holds_within(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
+}
+
+/// Returns whether `condition` holds before `limit` has passed. Polls back off from 10 to 250 ms.
+pub fn holds_within(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    poll(limit, MAX_POLL_INTERVAL, &mut condition)
+}
+
+/// As [`wait_until`], every 10 ms: for a state that is soon over, or a condition that itself sends or measures traffic.
+pub fn wait_until_no_backoff(what: &str, condition: impl FnMut() -> bool) {
+    assert!(holds_within_no_backoff(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
+}
+
+/// As [`holds_within`], every 10 ms. See [`wait_until_no_backoff`].
+pub fn holds_within_no_backoff(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    poll(limit, MIN_POLL_INTERVAL, &mut condition)
+}
+
+fn poll(limit: Duration, max_interval: Duration, condition: &mut dyn FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + limit;
+    let mut interval = MIN_POLL_INTERVAL;
+
+    while !condition() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() {
+            return false;
+        }
+
+        thread::sleep(interval.min(remaining));
+        interval = max_interval.min(2 * interval);
+    }
+    true
+}
