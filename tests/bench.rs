@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
-use support::{need, root};
+use support::{daemons, need, root};
 use tempfile::TempDir;
 
 support::ignore_without_root!();
@@ -31,6 +31,7 @@ fn is_empty(directory: &TempDir) -> bool {
 #[test]
 fn measures_and_leaves_nothing() {
     need!(root());
+    daemons::record_root();
     let (directory, results) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let plot = results.path().join("bench.svg");
     let output = bench(&directory)
@@ -75,6 +76,7 @@ fn measures_and_leaves_nothing() {
 #[test]
 fn compares_with_a_baseline_and_with_other_tunnels() {
     need!(root());
+    daemons::record_root();
     let directory = TempDir::new().unwrap();
     let output = bench(&directory)
         .args(["--quick", "--rounds", "1", "--format", "json"])
@@ -105,6 +107,7 @@ fn compares_with_a_baseline_and_with_other_tunnels() {
 #[test]
 fn a_slow_line_carries_no_more_than_its_rate() {
     need!(root());
+    daemons::record_root();
     let directory = TempDir::new().unwrap();
     let output = bench(&directory).args(["--quick", "--rounds", "1", "--format", "json", "--row", "uplink"]).output();
     let output = output.unwrap();
@@ -123,6 +126,7 @@ fn a_slow_line_carries_no_more_than_its_rate() {
 #[test]
 fn a_signal_takes_everything_down() {
     need!(root());
+    daemons::record_root();
     let directory = TempDir::new().unwrap();
     let mut child = bench(&directory).args(["--row", "tcp-1"]).stdout(Stdio::null()).spawn().unwrap();
     // The lab is up as soon as a daemon's directory is in the lab's directory.

@@ -19,7 +19,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use support::{need, root, tool, wait_until};
+use support::{daemons, need, root, tool, wait_until};
 use tempfile::TempDir;
 
 support::ignore_without_root!();
@@ -64,6 +64,7 @@ fn is_empty(directory: &TempDir) -> bool {
 #[test]
 fn passes_and_leaves_nothing() {
     need!(root());
+    daemons::record_root();
     let directory = TempDir::new().unwrap();
     let output = demo(&directory).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -93,6 +94,7 @@ fn on_a_terminal(arguments: &str) -> String {
 fn a_terminal_gets_one_screen_and_the_next_command_unless_verbose() {
     need!(root());
     need!(tool("script"));
+    daemons::record_root();
     let [short, full] = ["", "--verbose"].map(on_a_terminal);
     assert!(short.lines().count() <= 60, "{short}");
     for shown in ["policy allow web-2 db-1:80 pypi.example:80", "✓ web-2 connects to pypi.example", "vxmesh explain"]
@@ -111,6 +113,7 @@ fn a_terminal_gets_one_screen_and_the_next_command_unless_verbose() {
 #[test]
 fn a_signal_takes_everything_down() {
     need!(root());
+    daemons::record_root();
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let directory = TempDir::new().unwrap();
         let mut child = demo(&directory).spawn().unwrap();
@@ -125,6 +128,7 @@ fn a_signal_takes_everything_down() {
 #[test]
 fn even_sigkill_leaves_no_process() {
     need!(root());
+    daemons::record_root();
     let directory = TempDir::new().unwrap();
     let mut child = demo(&directory).spawn().unwrap();
     read_up_to(&mut child, "3. ");
@@ -136,6 +140,7 @@ fn even_sigkill_leaves_no_process() {
 #[test]
 fn keep_stays_with_traffic_and_a_web_ui_until_it_is_interrupted() {
     need!(root());
+    daemons::record_root();
     let directory = TempDir::new().unwrap();
     let mut child = demo(&directory).arg("--keep").spawn().unwrap();
     let out = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);

@@ -32,7 +32,7 @@ use std::path::Path;
 
 use support::docs::host::Hosts;
 use support::docs::page::{Block, Kind, Page};
-use support::{SHORT_WAIT, holds_within};
+use support::{SHORT_WAIT, daemons, holds_within};
 
 support::ignore_without_root!();
 
@@ -100,6 +100,7 @@ fn blocks_that_do_not_run_are_counted() {
 #[test]
 fn the_lab_runs_and_leaves_nothing() {
     need!(can_run());
+    daemons::record_root();
     let mut hosts = Hosts::new();
     let before = hosts.inventory();
     hosts.follow(&page("docs/start/lab.md"), |_| true);

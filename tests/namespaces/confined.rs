@@ -1,4 +1,4 @@
-//! `--user` and `--socket-group`. Half of all other tests run with `--user` too: see `tests/wrapper`.
+//! `--user` and `--socket-group`. About half of all other tests run with `--user` too: see `tests/wrapper`.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};

@@ -1,6 +1,7 @@
 //! Checks whether a test can run on this machine, and reports skipped tests.
 
 use std::env;
+use std::ffi::OsStr;
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -14,8 +15,16 @@ use std::process::Command;
 /// Without that file. The test harness knows only two results, and the test has not passed.
 pub fn skip(why: &str) {
     let Some(file) = env::var_os("VXMESH_SKIP_FILE") else { panic!("the test cannot run here: {why}") };
-    let [program, test] = ["NEXTEST_BINARY_ID", "NEXTEST_TEST_NAME"].map(|name| env::var(name).unwrap());
-    let line = format!("SKIPPED: {} {test}: {why}\n", program.trim_start_matches("vxmesh-tests::"));
+    append_to_report(&file, |test| format!("SKIPPED: {test}: {why}"));
+}
+
+/// Appends a line to a file that `tests/run` reads. `line` gets the calling test as `PROGRAM NAME`.
+pub(crate) fn append_to_report(file: &OsStr, line: impl FnOnce(&str) -> String) {
+    let [program, name] = ["NEXTEST_BINARY_ID", "NEXTEST_TEST_NAME"].map(|variable| env::var(variable).unwrap());
+    let test = format!("{} {name}", program.trim_start_matches("vxmesh-tests::"));
+
+    // One write, because other tests append at the same time.
+    let line = line(&test) + "\n";
     OpenOptions::new().create(true).append(true).open(file).unwrap().write_all(line.as_bytes()).unwrap();
 }
 

@@ -16,7 +16,7 @@ use vxmesh::api::{Endpoint, Holder, Network, Node, Status};
 
 use crate::http::{self, Answer};
 use crate::netns::{Netns, Output};
-use crate::{SHORT_WAIT, holds_within, wait_until};
+use crate::{SHORT_WAIT, daemons, holds_within, wait_until};
 
 /// Returns the path of the binary under test.
 pub fn binary() -> &'static str {
@@ -30,7 +30,7 @@ pub fn binary() -> &'static str {
     &PATH
 }
 
-/// The user that daemons become in this test, as `tests/wrapper` has chosen. Released versions ignore `VXMESH_USER`.
+/// The user that daemons become in this test, as `tests/wrapper` has chosen. Versions before 0.4 ignore it.
 pub fn daemon_user() -> Option<String> {
     std::env::var("VXMESH_TEST_USER").ok().filter(|user| !user.is_empty())
 }
@@ -92,6 +92,7 @@ impl Host {
     pub fn wait_ready(&mut self) {
         let ready = holds_within(SHORT_WAIT, || self.vx(&["status"]).ok() || self.has_ended());
         assert!(ready && !self.has_ended(), "the daemon does not answer:\n{}", self.log());
+        daemons::record_running();
     }
 
     pub fn has_ended(&mut self) -> bool {

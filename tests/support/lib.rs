@@ -18,6 +18,7 @@ mod ability;
 pub mod capture;
 pub mod client_hello;
 pub mod cluster;
+pub mod daemons;
 pub mod dns;
 pub mod docs;
 pub mod edge;

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use super::output::compare;
 use super::page::{Block, Kind, Page};
+use crate::daemons;
 use crate::host::binary;
 
 /// Printed after the output of each block.
@@ -136,6 +137,7 @@ impl Host {
             let (rest, ended) = line.strip_suffix(END).map_or((&*line, false), |rest| (rest, true));
             writeln!(printed, "{rest}").unwrap();
             if ended {
+                daemons::record_running();
                 return Ok(printed);
             }
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::host::binary;
-use crate::{ability, holds_within};
+use crate::{ability, daemons, holds_within};
 
 /// Longer than anything that dockerd does at its start, on a busy machine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -276,6 +276,7 @@ impl Host {
         let daemon = "setsid vxmesh daemon";
         self.run(&format!("{daemon} {option} >>{log} 2>&1 & echo $! >/run/vxmesh.pid"));
         wait_until("vxmesh answers", || self.try_run("vxmesh status").status.success());
+        daemons::record_running();
     }
 
     /// Ends the daemon as a crash does.
@@ -357,6 +358,8 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
+        // Some tests start the daemon by the command of a page.
+        daemons::record_running();
         if std::thread::panicking() {
             let state = self.try_run(STATE).stdout;
             eprintln!("host-{}:\n{}", self.number, String::from_utf8_lossy(&state));

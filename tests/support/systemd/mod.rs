@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
+use crate::daemons;
+
 /// Printed behind the output of each script.
 const END: &str = "--- end of the script ---";
 
@@ -59,6 +61,7 @@ impl Machine {
         let mut printed = String::new();
         for line in self.output.by_ref().lines().map_while(Result::ok) {
             if line == END {
+                daemons::record_running();
                 return Ok(printed);
             }
             writeln!(printed, "{line}").unwrap();
