@@ -55,7 +55,7 @@ fn play(hosts: &mut Hosts, what: u8, which: u8) {
         }
         7 => hosts.wait(Duration::from_millis(u64::from(which) * 10)),
         8 => hosts.wait(Duration::from_secs(u64::from(which))),
-        9 if which % 8 == 0 => hosts.restart(usize::from(which / 8) % 2),
+        9 if which.is_multiple_of(8) => hosts.restart(usize::from(which / 8) % 2),
         _ => hosts.run(Duration::from_millis(u64::from(which))),
     }
 }
