@@ -26,6 +26,24 @@ jobs:
           # tests/released builds earlier versions from their commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # The image's compiler changes with each Rust release, and reuses nothing of the one before.
+      - id: rustc
+        run: echo "version=$(rustc --version | cut -d ' ' -f 2)" >>"$GITHUB_OUTPUT"
+      - uses: actions/cache@v4
+        with:
+          path: |
+            target
+            /usr/local/cargo/registry
+          key: long-${{ matrix.parts }}-${{ steps.rustc.outputs.version }}-${{ hashFiles('**/Cargo.lock', 'Cargo.toml') }}
+          restore-keys: long-${{ matrix.parts }}-${{ steps.rustc.outputs.version }}-
       - if: matrix.parts == 'fuzz'
         run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
       - run: tests/long ${{ matrix.parts }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: failed-tests-${{ matrix.parts }}
+          path: |
+            target/failed-tests
+            fuzz/artifacts
+          if-no-files-found: ignore
