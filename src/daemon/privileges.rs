@@ -13,6 +13,7 @@ use super::problem::{ActiveProblem, codes};
 use super::systemd;
 use crate::host::config::DaemonOptions;
 use crate::host::confinement::{self, data_dir};
+use crate::host::descriptors;
 use crate::host::error::{Error, failed};
 use crate::host::helper::protocol::HelperSetup;
 use crate::host::helper::{self, HelperClient};
@@ -48,7 +49,8 @@ pub(super) fn drop_root(name: &str, options: &DaemonOptions, socket_group: Optio
         flow_log: options.flow_log.clone(),
     };
     let helper = helper::start(setup, options.log_format.name()).map_err(failed("cannot start the root helper"))?;
-    dataplane::reserve_rings(options.workers);
+    // Each ring is a descriptor, and those of workers that never start would be missing elsewhere.
+    dataplane::reserve_rings(descriptors::workers_within_limit(options.workers));
     let confinement = confinement::confine(&user, &[dir]).map_err(|e| {
         Error::Setup(format!(
             "cannot become user {name:?} ({e}): give the daemon CAP_SETUID and CAP_SETGID, or leave out --user"

@@ -32,18 +32,22 @@ pub(crate) fn inherited_limit() -> u64 {
     getrlimit(Resource::Nofile).current.map_or(WANTED_FD_LIMIT, |limit| limit.min(WANTED_FD_LIMIT))
 }
 
-/// The wanted number of workers, or 1 if the daemon may open only few files.
+/// The wanted number of workers, or 1 with a warning if the daemon may open only few files.
 pub fn affordable_workers(wanted: usize) -> usize {
-    match getrlimit(Resource::Nofile).current {
-        Some(limit) if wanted > 1 && limit < MIN_FDS_FOR_WORKERS => {
-            tracing::warn!(
-                "one worker runs instead of {wanted}, since the daemon may have {limit} files open: \
-                 raise LimitNOFILE of its unit, or its `ulimit -n`"
-            );
-            1
-        }
-        _ => wanted,
+    let workers = workers_within_limit(wanted);
+    if workers < wanted {
+        let limit = inherited_limit();
+        tracing::warn!(
+            "one worker runs instead of {wanted}, since the daemon may have {limit} files open: \
+             raise LimitNOFILE of its unit, or its `ulimit -n`"
+        );
     }
+    workers
+}
+
+/// As [`affordable_workers`], without the warning.
+pub(crate) fn workers_within_limit(wanted: usize) -> usize {
+    if inherited_limit() < MIN_FDS_FOR_WORKERS { wanted.min(1) } else { wanted }
 }
 
 /// Fails if a container's new descriptor is within `RESERVED_FDS` of the limit. The kernel returns the lowest free

@@ -63,8 +63,10 @@ fn restart_within(host: &mut Host, ulimit: &str) {
     host.terminate();
     let narrow = host.socket().with_file_name("narrow");
     let run = format!("exec setpriv --bounding-set=-sys_resource {} \"$@\"", binary());
-    // A daemon with --user has five connections to its helper, a ring, and a directory for Landlock.
-    let limit = if daemon_user().is_some() { 63 } else { 56 };
+    let has_user = daemon_user().is_some() || host.arguments.iter().any(|argument| argument.starts_with("--user="));
+    // Four more than the start needs. A daemon with --user also has five connections to its helper, a ring, and a
+    // directory for Landlock.
+    let limit = if has_user { 67 } else { 60 };
     fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} {limit}\n{run}\n")).unwrap();
     fs::set_permissions(&narrow, fs::Permissions::from_mode(0o755)).unwrap();
     host.program = narrow;
@@ -82,6 +84,21 @@ fn a_container_waits_for_a_daemon_that_may_open_more_files() {
     restart_within(&mut host, "-S -n");
     container.ping(GATEWAY);
     assert!(host.ok("status").starts_with("ok\n"));
+}
+
+#[test]
+fn a_confined_daemon_with_few_files_keeps_no_rings_for_more_workers() {
+    need!(root());
+    let mut host = one_host();
+    host.arguments = vec!["--user=nobody".to_owned(), "--workers=3".to_owned()];
+    restart_within(&mut host, "-n");
+    assert!(host.log().contains("one worker runs instead of 3"), "{}", host.log());
+
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", host.pid())).unwrap();
+    let targets = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    let rings = targets.filter(|target| target.ends_with("anon_inode:[io_uring]")).count();
+    // None, if the kernel has no io_uring.
+    assert!(rings <= 1, "{rings} rings");
 }
 
 #[test]
