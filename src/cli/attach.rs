@@ -1,6 +1,7 @@
 //! `vxmesh attach`: gives a container or a VM an interface on a network.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
 
 use clap::Args;
 use ipnet::IpNet;
@@ -104,15 +105,30 @@ pub(super) struct AttachArgs {
     ///
     /// The units are those of tc: kbit, mbit and gbit count bits, and kbps, mbps and gbps count bytes.
     #[arg(long, value_name = "RATE")]
-    rate: Option<api::BitRate>,
+    rate: Option<RateArg>,
     /// Limit what the container sends [default: --rate]
     #[arg(long, value_name = "RATE")]
-    rate_out: Option<api::BitRate>,
+    rate_out: Option<RateArg>,
     /// Limit what the container receives [default: --rate]
     #[arg(long, value_name = "RATE")]
-    rate_in: Option<api::BitRate>,
+    rate_in: Option<RateArg>,
     #[command(flatten)]
     output: FormatArg,
+}
+
+/// A rate, and what to say about the way that it was written.
+#[derive(Clone, Debug)]
+struct RateArg {
+    rate: api::BitRate,
+    warning: Option<String>,
+}
+
+impl FromStr for RateArg {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<RateArg, String> {
+        Ok(RateArg { rate: text.parse()?, warning: api::BitRate::unit_warning(text) })
+    }
 }
 
 /// Where the interface goes. The user gives exactly one option.
@@ -160,7 +176,13 @@ impl AttachArgs {
             ..Default::default()
         };
         let (labels, rules) = (self.label.into_iter().into_map(), self.rules.specs());
-        let rate = api::Bandwidth::new(self.rate_out.or(self.rate), self.rate_in.or(self.rate));
+
+        let rates = [self.rate, self.rate_out, self.rate_in];
+        let warnings: Vec<String> = rates.iter().flatten().filter_map(|arg| arg.warning.clone()).collect();
+        output::report("warning", &warnings);
+        let [both, egress, ingress] = rates.map(|arg| Some(arg?.rate));
+        let rate = api::Bandwidth::new(egress.or(both), ingress.or(both));
+
         send(client, &api::AttachWithPolicy { labels, rules, rate, ..request.into() }, &self.output)
     }
 }

@@ -62,6 +62,11 @@ pub(super) fn start(verbose: u8, level: &'static str, format: LogFormat) -> LogL
     LogLevelHandle { verbose, filter: handle }
 }
 
+/// Warnings on stderr, which an engine shows or logs. A plug-in's stdout has its answer.
+pub(super) fn start_for_plugin() {
+    registry().with(text().with_filter(LevelFilter::WARN)).init();
+}
+
 /// Lines for people, without the time if they go to systemd's journal, which adds its own.
 fn text() -> Box<dyn Layer<Registry> + Send + Sync> {
     let stderr = anstream::AutoStream::choice(&io::stderr());

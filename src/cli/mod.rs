@@ -174,9 +174,11 @@ pub fn main() -> ExitCode {
     // A multi-call binary: container engines run it through links with other names.
     let program = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
     if cni::is_called(&program) {
+        log::start_for_plugin();
         return cni::main(&program);
     }
     if netavark::is_called(&program) {
+        log::start_for_plugin();
         return netavark::main();
     }
     completers::answer_shell(Cli::command);

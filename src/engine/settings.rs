@@ -108,6 +108,10 @@ impl EngineSettings {
                 None if name == "rate-in" => settings.rate.ingress = rate()?,
                 None => both = rate()?,
             }
+
+            if let Some(warning) = BitRate::unit_warning(value) {
+                tracing::warn!("{what} {key}: {warning}");
+            }
         }
         settings.rate = settings.rate.or(Bandwidth::new(both, both));
         Ok(settings)

@@ -35,13 +35,14 @@ fn plain_docker(number: u8) {
     host.run("docker run -d --name old --network bridged busybox web");
     eventually(&host, "vxmesh policy deny old 192.0.2.9");
 
-    let labels = "--label vxmesh.rate=50mbit --label team=video --label com.docker.compose.project=shop";
+    let labels = "--label vxmesh.rate=6.25Mbps --label team=video --label com.docker.compose.project=shop";
     host.run(&format!("docker run -d --name web --network agents -p 8080:80 {labels} busybox web"));
     assert_eq!(host.run("docker exec web ls /sys/class/net | grep eth"), "eth0", "no interface on Docker's bridge");
     eventually(&host, "vxmesh endpoint inspect web");
     let web = inspect(&host, "web");
     assert_eq!(web["labels"], json!({ "com.docker.compose.project": "shop", "team": "video" }));
     assert_eq!(web["rate"], json!({ "out": 50_000_000, "in": 50_000_000 }));
+    assert!(host.api("/v1/events").to_string().contains("counts bytes, as in tc, and so means 50mbit"));
     assert!(underlay.run(&format!("curl -s --max-time 20 {}:8080/cgi-bin/page", host.address())).ends_with(".254"));
 
     assert_eq!(host.run(&format!("docker run --rm --network agents {CALLS}")), "81");
@@ -82,7 +83,9 @@ fn podmans_labels(host: &Host, network: &str) {
     host.run("tar -c -C /run/image . | podman import --quiet --change 'LABEL vxmesh.allow=host:22' - nosy");
     host.refuses(&format!("{run} --rm --network web nosy true"), "cannot open a port of the host");
     host.refuses(&format!("{run} --rm --network web -l vxmesh.alow=a.org busybox true"), "vxmesh.alow");
-    host.run(&format!("{run} -d --name db --network web -l vxmesh.rate-in=1mbit -l team=video busybox web"));
+    let labels = "-l vxmesh.rate-in=125kbps -l team=video";
+    let said = host.run(&format!("{run} -d --name db --network web {labels} busybox web 2>&1"));
+    assert!(said.contains("counts bytes, as in tc, and so means 1mbit"), "{said}");
     let db = inspect(host, "db");
     assert_eq!((&db["labels"], &db["rate"]), (&json!({ "team": "video" }), &json!({ "in": 1_000_000 })));
 }

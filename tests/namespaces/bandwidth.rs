@@ -38,6 +38,10 @@ fn tcp_reaches_a_containers_rates_and_no_more_also_after_a_restart() {
     let [slow, near, far] = ["slow", "near", "far"].map(Netns::new);
     let refused = pair.a.try_line(&format!("attach web --netns {} --rate 50MB", slow.name()));
     assert!(refused.err.contains("such as 50mbit"), "{}", refused.err);
+    let in_bytes = Netns::new("bytes");
+    let warned = pair.a.try_line(&format!("attach web --netns {} --ip 10.1.0.9 --rate-out 5Mbps", in_bytes.name()));
+    assert!(warned.ok() && warned.err.contains("counts bytes, as in tc, and so means 40mbit"), "{}", warned.err);
+
     attach_known(&pair.a, "web", &slow, "--ip 10.1.0.2 --rate 40mbit --rate-in 24mbit", &[&pair.b]);
     attach_known(&pair.a, "web", &near, "--ip 10.1.0.3", &[&pair.b]);
     attach_known(&pair.b, "web", &far, "--ip 10.1.0.4", &[&pair.a]);

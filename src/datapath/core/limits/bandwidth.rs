@@ -31,6 +31,16 @@ impl BitRate {
     pub fn bits_per_second(self) -> u64 {
         self.0
     }
+
+    /// A warning if `text` is a rate in bytes. tc reads "18Mbps" so, and a speed test means bits by it.
+    #[doc(hidden)]
+    pub fn unit_warning(text: &str) -> Option<String> {
+        let lower = text.trim().to_ascii_lowercase();
+        let in_bits = format!("{}bit", lower.strip_suffix("bps")?.replace(' ', ""));
+        let rate: BitRate = text.parse().ok()?;
+
+        Some(format!("{:?} counts bytes, as in tc, and so means {rate}: for bits, write {in_bits}", text.trim()))
+    }
 }
 
 impl TryFrom<u64> for BitRate {
@@ -115,6 +125,15 @@ impl fmt::Display for Bandwidth {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_rate_in_bytes_gets_a_warning() {
+        let warning = "\"18 Mbps\" counts bytes, as in tc, and so means 144mbit: for bits, write 18mbit";
+        assert_eq!(BitRate::unit_warning("18 Mbps ").as_deref(), Some(warning));
+        for quiet in ["18mbit", "18 Mbit/s", "18000", "bps", "off"] {
+            assert_eq!(BitRate::unit_warning(quiet), None, "{quiet}");
+        }
+    }
 
     #[test]
     fn rates_are_read_as_tc_reads_them() {
