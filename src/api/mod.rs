@@ -346,6 +346,9 @@ pub struct StatusDetails {
     /// What all versions have.
     #[serde(flatten)]
     pub status: Status,
+    /// The `--uplink` in force: `auto`, `off`, or a rate in bits such as `18mbit`. Absent before version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uplink: Option<String>,
     /// Only while frames wait for the line to other hosts. That is no problem, since each sender gets its share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub full_uplink: Option<FullUplink>,
@@ -378,6 +381,10 @@ pub struct FullUplink {
     pub bits_per_second: u64,
     /// The largest senders, the largest first.
     pub senders: Vec<UplinkSender>,
+    /// Whether frames pass the fair queues, because the kernel's queue stays long without them. `senders` is empty
+    /// then, and the rate lacks the outer Ethernet, IP and UDP headers.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub bypassed: bool,
 }
 
 /// A sender that has a share of a full uplink.
@@ -396,6 +403,15 @@ pub struct UplinkSender {
 impl std::fmt::Display for FullUplink {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let rate = |bits: u64| format!("{:.1} Mbit/s", bits as f64 / 1e6);
+        if self.bypassed {
+            return write!(
+                f,
+                "the uplink is full, and containers get {} without fair queues: other programs of this host fill it, \
+                 it is very slow, or the CPU is overloaded",
+                rate(self.bits_per_second)
+            );
+        }
+
         let sender = |it: &UplinkSender| match it.drops_per_second {
             0 => format!("{} {}", it.name, rate(it.bits_per_second)),
             drops => format!("{} {} ({drops} drops/s)", it.name, rate(it.bits_per_second)),

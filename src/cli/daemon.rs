@@ -54,7 +54,7 @@ impl DaemonArgs {
         let for_log = settings.as_ref().unwrap_or(&sources.flags);
         let format = for_log.log_format.unwrap_or_default();
         let level = log::start(verbose, for_log.log_level.unwrap_or_default().name(), format);
-        let options = settings.and_then(|settings| settings.resolve().map_err(Error::of_setup));
+        let options = settings.and_then(|settings| resolve(settings).map_err(Error::of_setup));
         let ended = options.and_then(|options| {
             sources.log_file();
             let options =
@@ -124,7 +124,7 @@ impl ConfigSources {
                 file.display()
             )));
         }
-        let options = self.load()?.resolve()?;
+        let options = resolve(self.load()?)?;
         self.log_file();
         Ok(options)
     }
@@ -141,6 +141,14 @@ impl ConfigSources {
             );
         }
     }
+}
+
+/// The options of these settings. Logs what was probably not meant.
+fn resolve(settings: DaemonSettings) -> Result<DaemonOptions, Error> {
+    for warning in settings.warnings() {
+        tracing::warn!("{warning}");
+    }
+    settings.resolve()
 }
 
 /// The default file, unless there is none. One that cannot be read is an error later.

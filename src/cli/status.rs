@@ -39,7 +39,8 @@ impl StatusArgs {
 }
 
 /// The verdict, the problems, and a summary or all sections that have something to say.
-fn page(api::StatusDetails { status: s, full_uplink, confinement }: &api::StatusDetails, all: bool) -> String {
+fn page(status: &api::StatusDetails, all: bool) -> String {
+    let api::StatusDetails { status: s, full_uplink, .. } = status;
     let bold = Style::new().bold();
     let colour = if s.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
     let style = bold.fg_color(Some(colour.into()));
@@ -51,7 +52,7 @@ fn page(api::StatusDetails { status: s, full_uplink, confinement }: &api::Status
     if !all {
         return format!("{page}\n{}", output::columns("  ", summary(s)));
     }
-    for (title, rows) in details(s, confinement.as_ref()).into_iter().filter(|(_, rows)| !rows.is_empty()) {
+    for (title, rows) in details(status).into_iter().filter(|(_, rows)| !rows.is_empty()) {
         page += &format!("\n{bold}{title}{bold:#}\n{}", output::columns("  ", rows));
     }
     page
@@ -95,12 +96,13 @@ fn summary(s: &api::Status) -> TableRows {
     rows
 }
 
-fn details(s: &api::Status, confinement: Option<&api::Confinement>) -> [(&'static str, TableRows); 13] {
+fn details(status: &api::StatusDetails) -> [(&'static str, TableRows); 13] {
+    let api::StatusDetails { status: s, uplink, confinement, .. } = status;
     [
         ("Node", node(s)),
-        ("Privileges", privileges(confinement)),
+        ("Privileges", privileges(confinement.as_ref())),
         ("Cluster", cluster(&s.cluster)),
-        ("Underlay", underlay(s)),
+        ("Underlay", underlay(s, uplink.as_deref())),
         ("Workers", workers(s)),
         ("Capacity", capacity(&s.cluster)),
         ("Refused", refused(&s.cluster)),
@@ -230,7 +232,7 @@ fn refused(c: &api::ClusterState) -> TableRows {
     c.refused.iter().map(of).collect()
 }
 
-fn underlay(s: &api::Status) -> TableRows {
+fn underlay(s: &api::Status, uplink: Option<&str>) -> TableRows {
     let u = &s.underlay;
     let mut rows = vec![
         row(["VTEP", &vtep(u)]),
@@ -238,6 +240,9 @@ fn underlay(s: &api::Status) -> TableRows {
         row(["interface", if u.interface.is_empty() { "none yet" } else { &u.interface }]),
         row(["MTU", &u.mtu.to_string()]),
     ];
+    if let Some(uplink) = uplink {
+        rows.push(row(["uplink", uplink]));
+    }
     rows.extend(behind_nat(u));
     rows
 }

@@ -167,7 +167,7 @@ impl Control {
             Ok(_) => None,
         };
         self.report_problems(ProblemSource::Address, Vec::from_iter(problem));
-        self.apply_uplink_limit();
+        self.apply_uplink();
         if self.options.behind_nat {
             let first = self.lock().underlay.vtep;
             // After an error, the next change of an address tries again.

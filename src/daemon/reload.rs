@@ -55,9 +55,10 @@ fn reload(control: &Control, load: &LoadOptions) {
         state.problems.report(ProblemSource::Config, Vec::new());
         state.allow_egress = new.allow_egress;
         state.allow_privileged_ports = new.allow_privileged_ports;
-        (state.log_level, state.uplink) = (new.log_level, new.uplink);
+        state.log_level = new.log_level;
+        state.uplink = new.uplink;
     }
-    control.apply_uplink_limit();
+    control.apply_uplink();
     control.edge.reconcile();
     if !fixed.is_empty() {
         let keys = fixed.join(", ");

@@ -164,6 +164,7 @@ fn removal(
 async fn status(State(control): ControlState) -> ApiResult {
     let status = move || api::StatusDetails {
         status: control.status(),
+        uplink: Some(control.uplink_mode().to_string()),
         full_uplink: control.full_uplink(),
         confinement: privileges::in_force(),
     };

@@ -26,6 +26,7 @@ use super::error::{Error, failed};
 use crate::api::DEFAULT_SOCKET;
 use crate::core::limits::bandwidth::BitRate;
 use crate::core::limits::relay::DEFAULT_RELAY_LIMIT;
+use crate::core::uplink::UplinkMode;
 use crate::wire::vxlan;
 pub(crate) use diagnostics::{invisible_character, most_similar};
 pub use settings::{CipherSetting, DaemonSettings, LogFormat, LogLevel, OffloadMode, RemoteCapture};
@@ -119,8 +120,8 @@ pub struct DaemonOptions {
     pub remote_capture: RemoteCapture,
     /// The most that this host relays between hidden hosts.
     pub relay_limit: BitRate,
-    /// The rate of a bottleneck beyond this host's links.
-    pub uplink: Option<BitRate>,
+    /// When frames to other hosts are queued fairly.
+    pub uplink: UplinkMode,
     pub fleet: Option<AutoJoinConfig>,
     /// How long a host may stay away before the others remove it.
     pub forget_after: Option<Duration>,
@@ -219,6 +220,15 @@ impl DaemonOptions {
 }
 
 impl DaemonSettings {
+    /// What is valid, but probably not what was meant.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let rates = [("relay-limit", &self.relay_limit), ("uplink", &self.uplink)];
+        let warning = |(key, rate): (&str, &Option<String>)| {
+            BitRate::unit_warning(rate.as_deref()?).map(|warning| format!("{key}: {warning}"))
+        };
+        rates.into_iter().filter_map(warning).collect()
+    }
+
     /// The options, with defaults for missing settings.
     pub fn resolve(self) -> Result<DaemonOptions, Error> {
         let name = match self.name {
@@ -292,7 +302,7 @@ impl DaemonSettings {
             remote_capture: self.remote_capture.unwrap_or_default(),
             relay_limit: (self.relay_limit.as_deref().map_or(DEFAULT_RELAY_LIMIT.try_into(), str::parse))
                 .map_err(|why| Error::invalid(format!("relay-limit: {why}")))?,
-            uplink: (self.uplink.as_deref().map(str::parse).transpose())
+            uplink: (self.uplink.as_deref().map_or(Ok(UplinkMode::Auto), str::parse))
                 .map_err(|why| Error::invalid(format!("uplink: {why}")))?,
             fleet,
             forget_after: self.forget_after.as_deref().map(parse_forget_after).transpose()?,

@@ -45,7 +45,7 @@ fn a_port_that_is_published_later_is_given_up() {
     need!(root());
     let (pair, near, far) = lab("3");
     let before = source_ports(&pair.a);
-    assert_eq!(before.len(), 81, "16 more are for a full uplink, and one sends probes");
+    assert_eq!(before.len(), 65, "one more sends probes");
     let taken: Vec<u16> = before.iter().copied().skip(1).step_by(16).collect();
     let publish: String = taken.iter().map(|port| format!(" --publish {port}:{PORT}/udp")).collect();
     // The other host publishes, so the first one hears of the ports by gossip.
@@ -58,7 +58,7 @@ fn a_port_that_is_published_later_is_given_up() {
         wait_until(&format!("{published} answers"), || see_udp(&pair.a.ns, published).is_ok());
     }
     let after = source_ports(&pair.a);
-    assert_eq!((after.len(), after.intersection(&before).count()), (81, 81 - taken.len()), "the others stay");
+    assert_eq!((after.len(), after.intersection(&before).count()), (65, 65 - taken.len()), "the others stay");
     transfer(&far, &near, ip(9), 1 << 20);
 }
 
@@ -70,7 +70,7 @@ fn reserved_ports_stay_free_even_if_no_other_is_left() {
     reserve(&pair.a, "1001,1003,1005,1007,1009,1011,1013,1015,49152-65535");
     wait_until("all source ports have moved", || {
         let ports = source_ports(&pair.a);
-        ports.len() == 33 && ports.iter().all(|port| *port < 49152)
+        ports.len() == 17 && ports.iter().all(|port| *port < 49152)
     });
     far.ping(ip(9));
 
@@ -81,11 +81,11 @@ fn reserved_ports_stay_free_even_if_no_other_is_left() {
     reserve(&pair.a, "32768-65535");
     pair.a.restart();
     assert_eq!(source_ports(&pair.a), BTreeSet::new());
-    assert!(pair.a.ok("status --all").contains("32 of 32 source ports are missing"));
+    assert!(pair.a.ok("status --all").contains("16 of 16 source ports are missing"));
     transfer(&far, &near, ip(9), 1 << 20);
     wait_until("probes arrive too", || pair.a.vx(&["ping", pair.b.ns.name()]).ok());
 
     reserve(&pair.a, "\n");
-    wait_until("the source ports are back", || source_ports(&pair.a).len() == 33);
+    wait_until("the source ports are back", || source_ports(&pair.a).len() == 17);
     assert!(!pair.a.ok("status --all").contains("source ports are missing"));
 }

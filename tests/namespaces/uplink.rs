@@ -1,5 +1,6 @@
 //! A line that is slower than the CPU. `core::uplink` has the tests of delays and shares, which need no clock.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -8,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
+use socket2::SockRef;
 
+use support::capture::Capture;
 use support::cluster::container;
 use support::host::Host;
 use support::internet::{Internet, NatKind};
@@ -17,14 +20,20 @@ use support::netns::Netns;
 use support::transfer::{Transfer, transfer};
 use support::{root, tool, wait_until};
 
+/// The codepoint of RFC 3168.
+const ECT_0: u32 = 2;
+
 fn can_run() -> Result<(), String> {
     root()?;
-    ["tc", "nft"].into_iter().try_for_each(tool)
+    ["tc", "nft", "tcpdump", "tshark"].into_iter().try_for_each(tool)
 }
 
 /// Gives a host's interface 8 Mbit/s, and a FIFO of ten seconds.
 fn slow_down(host: &Host) {
     host.ns.run(&format!("tc qdisc add dev {UNDERLAY} root tbf rate 8mbit burst 70000 limit 10000000"));
+
+    // The queues step aside if other tests keep their thread from the CPU. A container may not permit this priority.
+    host.ns.try_run(&format!("chrt --all-tasks --rr --pid 1 {}", host.pid()));
 }
 
 fn kernel_backlog(host: &Host) -> u64 {
@@ -34,12 +43,16 @@ fn kernel_backlog(host: &Host) -> u64 {
 
 /// The line of `status` about a full uplink, or nothing.
 fn note(host: &Host) -> String {
-    host.ok("status").lines().filter(|line| line.contains("note: the uplink is full at ")).collect()
+    host.ok("status").lines().filter(|line| line.contains("note: the uplink is full")).collect()
 }
 
 /// Sends about 30 Mbit/s while `work` runs.
 fn with_flood(from: &Netns, to: IpAddr, work: impl FnOnce()) {
     let socket = from.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    with_flood_from(socket, to, work);
+}
+
+fn with_flood_from(socket: UdpSocket, to: IpAddr, work: impl FnOnce()) {
     thread::scope(|scope| {
         let (_flooding, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
@@ -76,6 +89,103 @@ fn a_flood_waits_in_the_daemon_and_its_neighbour_gets_through() {
         assert_eq!(pair.b.drops("sealed-replay"), 0);
         wait_until("the note is gone", || note(&pair.a).is_empty());
     }
+}
+
+/// A container on each of two hosts, of which the first has a slow line.
+struct SlowLine {
+    pair: Pair,
+    near: Netns,
+    _far: Netns,
+    far_address: IpAddr,
+}
+
+impl SlowLine {
+    fn start(arguments: &[&str]) -> SlowLine {
+        let pair = Pair::start(Family::V4, arguments, &[]);
+        pair.create("red", 7, "--subnet 10.1.0.0/24");
+
+        let [near, far] = ["near", "far"].map(Netns::new);
+        pair.on_a("red", &near, "");
+        let far_address = pair.on_b("red", &far, "").addresses[0].addr();
+        near.ping(far_address);
+
+        slow_down(&pair.a);
+        SlowLine { pair, near, _far: far, far_address }
+    }
+}
+
+#[test]
+fn a_queued_flow_keeps_its_source_port_and_is_marked_inside() {
+    need!(can_run());
+    let line = SlowLine::start(&[]);
+    let Pair { a, b, .. } = &line.pair;
+
+    // The inner packet's ECN bits follow the UDP, VXLAN and Ethernet headers.
+    b.ns.run("nft add table ip seen");
+    b.ns.run("nft add chain ip seen input { type filter hook input priority 0 ; }");
+    b.ns.run("nft add rule ip seen input udp dport 4789 udp length > 1000 @th,254,2 3 counter");
+    let capture = Capture::start(&b.ns, UNDERLAY, "udp dst port 4789 and greater 1200 and udp[52:2] = 9");
+
+    let socket = line.near.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    SockRef::from(&socket).set_tos_v4(ECT_0).unwrap();
+    with_flood_from(socket, line.far_address, || {
+        wait_until("the flood is queued", || a.drops("uplink-full") > 1000);
+        wait_until("an inner packet is marked", || !b.ns.run("nft list table ip seen").contains("packets 0 "));
+    });
+
+    let source_ports: BTreeSet<Vec<String>> = capture.fields(&["udp.srcport"]).into_iter().collect();
+    assert_eq!(source_ports.len(), 1, "{source_ports:?}");
+}
+
+#[test]
+fn the_queues_step_aside_while_the_host_itself_fills_the_line() {
+    need!(can_run());
+    let line = SlowLine::start(&[]);
+    let Pair { a, b, .. } = &line.pair;
+
+    with_flood(&line.near, line.far_address, || {
+        wait_until("the flood is queued", || note(a).contains(line.near.name()));
+
+        with_flood(&a.ns, b.vtep, || {
+            wait_until("status says so", || note(a).contains("without fair queues"));
+            // The host's socket buffer is a fifth of that.
+            wait_until("the container has most of the FIFO", || kernel_backlog(a) > 1_000_000);
+        });
+    });
+}
+
+#[test]
+fn the_queues_are_switched_off_and_on_by_a_reload() {
+    need!(can_run());
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("vxmesh.toml");
+    fs::write(&config, "uplink = \"18Mbps\"").unwrap();
+
+    let line = SlowLine::start(&["--config", config.to_str().unwrap()]);
+    let host = &line.pair.a;
+    let in_force = || {
+        let status = host.ok("status --all");
+        status.lines().find_map(|line| Some(line.strip_prefix("  uplink ")?.trim().to_owned())).unwrap()
+    };
+    let reload = |mode: &str| {
+        fs::write(&config, format!("uplink = {mode:?}")).unwrap();
+        kill(host.pid(), Signal::SIGHUP).unwrap();
+        wait_until("status shows the mode", || in_force() == mode);
+    };
+
+    assert_eq!(in_force(), "144mbit");
+    assert!(host.log().contains("uplink: \"18Mbps\" counts bytes"), "{}", host.log());
+
+    with_flood(&line.near, line.far_address, || {
+        wait_until("the flood is queued", || host.drops("uplink-full") > 0);
+
+        reload("off");
+        wait_until("the flood waits in the kernel", || kernel_backlog(host) > 1_000_000);
+        let dropped = host.drops("uplink-full");
+
+        reload("auto");
+        wait_until("the flood is queued again", || host.drops("uplink-full") > dropped);
+    });
 }
 
 #[test]

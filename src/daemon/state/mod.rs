@@ -42,10 +42,10 @@ use crate::core::cluster::entry::NodeBody;
 use crate::core::cluster::secret::token::JoinToken;
 use crate::core::cluster::state::ClusterState;
 use crate::core::compact::CollectBTree;
-use crate::core::limits::bandwidth::BitRate;
 use crate::core::node::{Attachment, NamespaceId, NodeState};
 use crate::core::plan::{Plan, PortId};
 use crate::core::tables::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, Tables};
+use crate::core::uplink::UplinkMode;
 use crate::dataplane::{Dataplane, NoWaiting};
 use crate::host::config::{DaemonOptions, LogLevel};
 use crate::host::descriptors;
@@ -126,8 +126,8 @@ pub(super) struct DaemonState {
     pub(super) engine_ports: EnginePorts,
     /// The same for `log-level`.
     pub(super) log_level: LogLevel,
-    /// The same for `uplink`.
-    pub(super) uplink: Option<BitRate>,
+    /// `uplink`, as of the last SIGHUP.
+    pub(super) uplink: UplinkMode,
     /// Changes that are not on the disk yet.
     pub(super) journal: Journal,
 }

@@ -28,7 +28,7 @@ impl Counter {
         self.0.store(n, Relaxed);
     }
 
-    fn get(&self) -> u64 {
+    pub(super) fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
 }

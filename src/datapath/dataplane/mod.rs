@@ -94,6 +94,6 @@ pub use reply::{NoWaiting, PendingReply};
 pub use shaping::PortLimits;
 pub use source_ports::reserved_ports;
 pub use udp::{UNDERLAY_SOCKET_BUFFER, gso_distrust, gso_unsupported, never_fragment, try_underlay};
-pub use uplink::UplinkLimit;
+pub use uplink::UplinkSettings;
 
 released_names!(dataplane);

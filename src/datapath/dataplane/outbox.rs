@@ -30,7 +30,7 @@ use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::Encap;
 use crate::core::uplink::UplinkUser;
-use crate::wire::ecn::Ecn;
+use crate::wire::ecn::{self, Ecn};
 use crate::wire::frame::{Net, SMALLEST_MTU_V6, View, protocol};
 use crate::wire::gso::Split;
 use crate::wire::mac::Mac;
@@ -230,12 +230,12 @@ impl Outbox {
         let OutFrame { len, view, offload, port, .. } = *out;
         let (frame, tunnel) = (&self.memory[self.range(len)], out.tunnel(plan, vtep));
         let (flow, (head, tail)) = (self.hash.hash_one(flow_of(view)), margins(self.datagrams.layout(tunnel)));
-        let sender = sender_of(flow, view, self.shard.and(Some(out.shard)));
+        let flow_socket = Some(sender_of(flow, view, self.shard.and(Some(out.shard))));
         let mut put = |bytes: Box<[u8]>| {
-            let target = UplinkTarget::Frame { tunnel, sender, port, fragments: needs_fragments(view, bytes.len()) };
+            let target = UplinkTarget::Frame { tunnel, port, fragments: needs_fragments(view, bytes.len()) };
             let (user, ecn) = (port.map_or(UplinkUser::Ingress, UplinkUser::Port), Ecn::from_tos(view.tos));
             let wire_len = outer_headers(host) + head + bytes.len() + tail;
-            self.uplink.packets.push(QueuedPacket { user, host, flow, ecn, bytes, wire_len, target });
+            self.uplink.packets.push(QueuedPacket { user, host, flow, flow_socket, ecn, bytes, wire_len, target });
         };
         let takes_partial = plan.takes_partial_checksums(out.vni, vtep);
         match offload.gso.map(|gso| Split::new(frame, view, gso)) {
@@ -258,16 +258,21 @@ impl Outbox {
         true
     }
 
-    /// Queues a frame that has waited for the uplink. `socket` replaces the one of its flow.
-    pub(super) fn send_queued(&mut self, plan: &Plan, now: Now, packet: &QueuedPacket, socket: Option<usize>) {
-        if let UplinkTarget::Frame { tunnel, sender, port, fragments } = packet.target
-            && self.fill(plan, now, &packet.bytes)
-        {
-            let (hash, ecn, frame) = (packet.flow, packet.ecn, self.range(packet.bytes.len()));
-            let sender = socket.unwrap_or(sender);
-            self.keep(frame.len());
-            self.queue.push(QueuedFrame { hash, sender, tunnel, ecn, step: 0, frame, port, fragments });
+    /// Queues a frame that has waited for the uplink. `sender` is the index of its socket.
+    pub(super) fn send_queued(&mut self, plan: &Plan, now: Now, packet: &QueuedPacket, sender: usize) {
+        let QueuedPacket { flow: hash, ecn, ref bytes, target, .. } = *packet;
+        let UplinkTarget::Frame { tunnel, port, fragments } = target else { return };
+        if !self.fill(plan, now, bytes) {
+            return;
         }
+        let frame = self.range(bytes.len());
+        self.keep(frame.len());
+
+        // Many paths clear the outer header's mark.
+        if ecn == Ecn::Ce {
+            ecn::mark_congestion(&mut self.memory[frame.clone()]);
+        }
+        self.queue.push(QueuedFrame { hash, sender, tunnel, ecn, step: 0, frame, port, fragments });
     }
 
     fn send_now(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {

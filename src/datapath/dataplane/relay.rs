@@ -59,8 +59,16 @@ impl RelayQueue {
     /// own, since the two hosts' gossip and handshakes are among them.
     pub(super) fn queued(&self, from: IpAddr, to: SocketAddr, ecn: Ecn, datagram: &[u8]) -> QueuedPacket {
         let flow = self.hash.hash_one((from, to, datagram.len() <= MAX_RESERVED_DATAGRAM_BYTES));
-        let (wire_len, target) = (outer_headers(to.ip()) + datagram.len(), UplinkTarget::Relayed(to));
-        QueuedPacket { user: UplinkUser::Relay, host: to.ip(), flow, ecn, bytes: datagram.into(), wire_len, target }
+        QueuedPacket {
+            user: UplinkUser::Relay,
+            host: to.ip(),
+            flow,
+            flow_socket: None,
+            ecn,
+            bytes: datagram.into(),
+            wire_len: outer_headers(to.ip()) + datagram.len(),
+            target: UplinkTarget::Relayed(to),
+        }
     }
 
     /// A datagram above the path MTU is lost: the probes of its two hosts take the same way, and find the limit.

@@ -11,11 +11,10 @@ use super::gso_paths::GsoPaths;
 use super::mmsg::{self, UdpSendMessage};
 use super::source_ports::SourcePorts;
 use super::udp::{self, VXLAN_PORT_SOCKET};
-use super::uplink::StandingBacklog;
 use crate::core::Now;
 use crate::core::seal::{SealDatagram, SendMode};
 use crate::core::stats::drops::DropReason;
-use crate::core::uplink::backlog::BacklogWatch;
+use crate::core::uplink::backlog::{BacklogWatch, StandingBacklog};
 use crate::wire::ecn::Ecn;
 
 /// UDP_MAX_SEGMENTS of the oldest kernels with UDP_SEGMENT.
@@ -73,6 +72,11 @@ impl UnderlaySender {
         self.with_socket(sender, udp::send_backlog)
     }
 
+    /// See [`SourcePorts::close_twin`].
+    pub(super) fn close_twin(&self, sender: usize) {
+        self.sockets.close_twin(sender);
+    }
+
     /// Sends a datagram from the VXLAN port.
     pub(super) fn send_one(&mut self, now: Now, &SealDatagram { to, ref bytes, mode }: &SealDatagram) {
         let (sender, ecn, size) = (VXLAN_PORT_SOCKET, Ecn::NotEct, bytes.len().max(1));
@@ -113,18 +117,18 @@ impl UnderlaySender {
     pub(super) fn send(&mut self, now: Now, messages: &[UdpSendMessage<'_>]) -> Vec<usize> {
         for message in messages {
             let backlog = || self.sockets.with(message.sender, &self.receiver, udp::send_backlog);
-            if let Some(rate) = self.watch.note(now, message.to.ip(), message.bytes.len(), backlog) {
-                self.note_backlog(message, rate);
+            if let Some(standing) = self.watch.note(now, message.to.ip(), message.sender, message.bytes.len(), backlog)
+            {
+                self.note_backlog(message, standing);
             }
         }
         self.transmit(now, messages).too_big
     }
 
     #[cold]
-    fn note_backlog(&mut self, message: &UdpSendMessage<'_>, rate: f64) {
-        let (host, is_behind_nat) = (message.to.ip(), message.sender == VXLAN_PORT_SOCKET);
-        if self.backlogs.last().is_none_or(|last| last.host != host) {
-            self.backlogs.push(StandingBacklog { host, is_behind_nat, rate });
+    fn note_backlog(&mut self, message: &UdpSendMessage<'_>, standing: StandingBacklog) {
+        if self.backlogs.last().is_none_or(|last| last.host != standing.host) {
+            self.backlogs.push(StandingBacklog { is_behind_nat: message.sender == VXLAN_PORT_SOCKET, ..standing });
         }
     }
 
@@ -165,7 +169,8 @@ impl UnderlaySender {
         }
         // Without root, a flood fills the socket's buffer before its backlog counts as one.
         if error.kind() == io::ErrorKind::WouldBlock {
-            self.note_backlog(message, 0.0);
+            let standing = StandingBacklog { host: message.to.ip(), is_behind_nat: false, rate: 0.0, is_flood: true };
+            self.note_backlog(message, standing);
         }
         let reason = reason(error);
         if reason == DropReason::TooBig && message.fragments && self.send_in_fragments(message) {

@@ -12,6 +12,7 @@ use crossbeam::utils::CachePadded;
 use mio::Poll;
 use tokio::sync::watch;
 
+use super::counters::Counters;
 use super::heartbeat::Heartbeat;
 use super::mailbox::Mailbox;
 use super::uplink::SharedUplink;
@@ -54,6 +55,8 @@ pub(super) struct SharedByShards {
     /// One for each shard. With one worker, there is only the common shard.
     mailboxes: Vec<CachePadded<Mailbox>>,
     pub(super) loads: PerShard<CachePadded<ShardLoad>>,
+    /// One for each shard.
+    pub(super) counters: Vec<Arc<Counters>>,
     pub(super) heartbeats: PerShard<CachePadded<Heartbeat>>,
     pub(super) records: RecordCount,
     pub(super) queries: PerShard<ResolverQueue>,
@@ -76,6 +79,7 @@ impl SharedByShards {
             uplink: SharedUplink::default(),
             mailboxes: mailboxes.collect::<io::Result<_>>()?,
             loads: Default::default(),
+            counters: polls.iter().map(|_| Arc::default()).collect(),
             heartbeats: Default::default(),
             records: RecordCount::default(),
             queries: Default::default(),
@@ -104,6 +108,11 @@ impl SharedByShards {
 
     pub(super) fn is_stalled(&self, shard: ShardId) -> bool {
         self.heartbeats[shard.index()].is_stalled()
+    }
+
+    /// The UDP payload that all shards have sent to other hosts.
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.counters.iter().map(|counters| counters.udp_send_bytes.get()).sum()
     }
 
     /// Wakes every shard.

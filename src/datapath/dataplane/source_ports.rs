@@ -3,6 +3,8 @@
 //! Any port will do, so every other use of a port wins: a published port, and one in `ip_local_reserved_ports`. The
 //! socket then moves to another port while the workers go on sending. Without any free port, its flows leave from the
 //! VXLAN port.
+//!
+//! A socket can have twins at the same port, each with a send backlog of its own, for [`crate::core::uplink`].
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -18,6 +20,7 @@ use rand_core::{Rng, SeedableRng};
 use socket2::Socket;
 
 use crate::core::shard::ShardId;
+use crate::core::uplink::UPLINK_SOCKETS;
 
 /// Where ports are taken from, the best first. RFC 7348 section 5 recommends the dynamic range of RFC 6335, all of
 /// which coturn publishes. The second is the rest of Linux's ephemeral range. Servers listen below that.
@@ -29,15 +32,18 @@ const SOURCE_PORT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Counts for IPv6 too, and belongs to the reading thread's network namespace.
 const RESERVED_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
-/// Makes a socket that is ready to send from an address.
-type BindSourcePort = fn(SocketAddr) -> io::Result<Socket>;
+/// The indexes of twins count in steps of this, which is more than there are source ports.
+const TWIN_INDEX_STEP: usize = 256;
+
+/// Makes a socket with the options for sending from an address, and does not bind it.
+type OpenSocket = fn(SocketAddr) -> io::Result<Socket>;
 
 /// The sending sockets of one VTEP. All shards share them, so a flow keeps its source port.
 #[derive(Debug)]
 pub(super) struct SourcePorts {
     vtep: IpAddr,
     seed: u64,
-    bind: BindSourcePort,
+    open: OpenSocket,
     /// A port has the same lowest four bits as its index: they name the receiving shard.
     slots: Box<[ArcSwapOption<BoundSourcePort>]>,
 }
@@ -46,21 +52,76 @@ pub(super) struct SourcePorts {
 struct BoundSourcePort {
     port: u16,
     socket: Socket,
+    /// They live here, so that they give up the port together with `socket`.
+    twins: [ArcSwapOption<Socket>; UPLINK_SOCKETS],
+}
+
+/// The index of a twin of the socket `index`. `slot` is below [`UPLINK_SOCKETS`].
+pub(super) fn twin_index(index: usize, slot: usize) -> usize {
+    index + (slot + 1) * TWIN_INDEX_STEP
+}
+
+impl BoundSourcePort {
+    /// The inverse of [`twin_index`].
+    fn twin_slot(&self, index: usize) -> Option<&ArcSwapOption<Socket>> {
+        self.twins.get((index / TWIN_INDEX_STEP).checked_sub(1)?)
+    }
 }
 
 impl SourcePorts {
     /// Binds as many of `count` sockets as there are free ports for.
-    pub(super) fn bind(vtep: IpAddr, seed: u64, count: usize, bind: BindSourcePort) -> SourcePorts {
+    pub(super) fn bind(vtep: IpAddr, seed: u64, count: usize, open: OpenSocket) -> SourcePorts {
         let slots = (0..count).map(|_| ArcSwapOption::empty()).collect();
-        let ports = SourcePorts { vtep, seed, bind, slots };
+        let ports = SourcePorts { vtep, seed, open, slots };
         ports.vacate(&|_| false);
         ports
     }
 
     /// Calls `send` with the socket of this index, or with `fallback` if there is none.
     pub(super) fn with<T>(&self, index: usize, fallback: &Socket, send: impl FnOnce(&Socket) -> T) -> T {
-        let Some(slot) = self.slots.get(index) else { return send(fallback) };
-        send(slot.load().as_ref().map_or(fallback, |bound| &bound.socket))
+        let Some(slot) = self.slots.get(index % TWIN_INDEX_STEP) else { return send(fallback) };
+        let bound = slot.load();
+        let Some(bound) = bound.as_ref() else { return send(fallback) };
+
+        let twin = if index < TWIN_INDEX_STEP { None } else { self.twin(bound, index) };
+        send(twin.as_deref().unwrap_or(&bound.socket))
+    }
+
+    /// Binds the twin at its first use. `None` if the kernel refuses, for example without a free descriptor.
+    #[inline(never)]
+    fn twin(&self, bound: &BoundSourcePort, index: usize) -> Option<Arc<Socket>> {
+        let slot = bound.twin_slot(index)?;
+        if slot.load().is_none() {
+            slot.store(self.bind_twin(bound).ok().map(Arc::new));
+        }
+        slot.load_full()
+    }
+
+    /// SO_REUSEADDR is set only for the moment: with it, other programs could bind the port too. SO_REUSEPORT would
+    /// fail after `--user` has changed the daemon's user.
+    fn bind_twin(&self, bound: &BoundSourcePort) -> io::Result<Socket> {
+        let at = SocketAddr::new(self.vtep, bound.port);
+        let twin = (self.open)(at)?;
+        twin.set_reuse_address(true)?;
+
+        let twins: Vec<Arc<Socket>> = bound.twins.iter().filter_map(ArcSwapOption::load_full).collect();
+        let holders = || twins.iter().map(Arc::as_ref).chain([&bound.socket]);
+        let shared = holders().try_for_each(|socket| socket.set_reuse_address(true));
+        let result = shared.and_then(|()| twin.bind(&at.into()));
+
+        for socket in holders().chain([&twin]) {
+            socket.set_reuse_address(false)?;
+        }
+        result.map(|()| twin)
+    }
+
+    /// What the twin has given to the kernel is still sent.
+    pub(super) fn close_twin(&self, index: usize) {
+        if let Some(bound) = self.slots.get(index % TWIN_INDEX_STEP).and_then(ArcSwapOption::load_full)
+            && let Some(twin) = bound.twin_slot(index)
+        {
+            twin.store(None);
+        }
     }
 
     /// Moves sockets away from ports that are `wanted` or reserved, and binds missing sockets. The ports are free on
@@ -88,8 +149,10 @@ impl SourcePorts {
 
     fn bind_first(&self, mut ports: impl Iterator<Item = u16>) -> Option<BoundSourcePort> {
         ports.find_map(|port| {
-            let socket = (self.bind)(SocketAddr::new(self.vtep, port)).ok()?;
-            Some(BoundSourcePort { port, socket })
+            let at = SocketAddr::new(self.vtep, port);
+            let socket = (self.open)(at).ok()?;
+            socket.bind(&at.into()).ok()?;
+            Some(BoundSourcePort { port, socket, twins: std::array::from_fn(|_| ArcSwapOption::empty()) })
         })
     }
 
@@ -135,12 +198,15 @@ fn parse_ranges(text: &str) -> Vec<RangeInclusive<u16>> {
 mod tests {
     use std::collections::BTreeSet;
     use std::net::{Ipv4Addr, UdpSocket};
+    use std::os::fd::AsRawFd;
+
+    use socket2::{Domain, Type};
 
     use super::*;
 
     fn pool(seed: u64) -> SourcePorts {
-        let bind = |at| UdpSocket::bind(at).map(Socket::from);
-        SourcePorts::bind(Ipv4Addr::LOCALHOST.into(), seed, 64, bind)
+        let open = |_| Socket::new(Domain::IPV4, Type::DGRAM, None);
+        SourcePorts::bind(Ipv4Addr::LOCALHOST.into(), seed, 64, open)
     }
 
     fn ports(pool: &SourcePorts) -> Vec<u16> {
@@ -178,6 +244,28 @@ mod tests {
 
         pool.vacate(&|_| false);
         assert!(names_groups(&ports(&pool)));
+    }
+
+    #[test]
+    fn twins_share_their_port_with_nobody_else_and_move_with_it() {
+        let pool = pool(103);
+        let vxlan_port = Socket::from(UdpSocket::bind("127.0.0.1:0").unwrap());
+        let address = |index| pool.with(index, &vxlan_port, |socket| socket.local_addr().unwrap());
+        let descriptor = |index| pool.with(index, &vxlan_port, Socket::as_raw_fd);
+        let indexes = [5, twin_index(5, 0), twin_index(5, UPLINK_SOCKETS - 1)];
+
+        let before = address(5);
+        assert!(indexes.iter().all(|index| address(*index) == before));
+        assert_eq!(BTreeSet::from(indexes.map(descriptor)).len(), 3);
+
+        let stranger = Socket::new(Domain::IPV4, Type::DGRAM, None).unwrap();
+        stranger.set_reuse_address(true).unwrap();
+        assert_eq!(stranger.bind(&before).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+
+        let old = Arc::downgrade(&pool.slots[5].load_full().unwrap().twins[0].load_full().unwrap());
+        pool.vacate(&|port| port == before.as_socket().unwrap().port());
+        assert!(old.upgrade().is_none());
+        assert!(address(5) != before && address(indexes[1]) == address(5));
     }
 
     #[test]

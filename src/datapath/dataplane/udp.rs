@@ -20,7 +20,6 @@ use super::fallback::KernelFeature;
 use super::source_ports::SourcePorts;
 use super::steering;
 use crate::core::shard::ShardId;
-use crate::core::uplink::UPLINK_SOCKETS;
 
 /// How many source ports a host with one worker uses.
 pub(super) const VXLAN_SOURCE_PORTS: usize = 16;
@@ -63,15 +62,15 @@ impl UnderlaySockets {
             .inspect_err(|e| KernelFeature::UdpGro.note_missing(e))
             .err()
             .map(|e| format!("the kernel does not join received datagrams (UDP_GRO): {e}"));
-        let senders = SourcePorts::bind(vtep, seed, flow_sockets(grouped) + UPLINK_SOCKETS, sender);
+        let senders = SourcePorts::bind(vtep, seed, flow_sockets(grouped), sender);
         let prober = Arc::new(SourcePorts::bind(vtep, !seed, 1, prober));
         let receivers = receivers.into_iter().map(Arc::new).collect();
         Ok(UnderlaySockets { receivers, senders: senders.into(), prober, no_gro })
     }
 }
 
-/// How many sending sockets flows are spread over. Those of the uplink's queues follow them.
-pub(super) fn flow_sockets(grouped: bool) -> usize {
+/// How many sending sockets flows are spread over.
+fn flow_sockets(grouped: bool) -> usize {
     if grouped { SOURCE_PORTS_PER_SHARD * ShardId::COUNT } else { VXLAN_SOURCE_PORTS }
 }
 
@@ -205,7 +204,7 @@ fn unbound(at: SocketAddr) -> io::Result<Socket> {
 }
 
 fn sender(at: SocketAddr) -> io::Result<Socket> {
-    let socket = socket(at)?;
+    let socket = unbound(at)?;
     // Nothing is read from this socket, so the receive buffer is as small as the kernel allows.
     socket.set_recv_buffer_size(1)?;
     set_sending(&socket, at.ip())?;
@@ -213,7 +212,7 @@ fn sender(at: SocketAddr) -> io::Result<Socket> {
 }
 
 fn prober(at: SocketAddr) -> io::Result<Socket> {
-    let socket = socket(at)?;
+    let socket = unbound(at)?;
     never_fragment(&socket, at.ip())?;
     Ok(socket)
 }

@@ -13,45 +13,39 @@ use crossbeam::queue::SegQueue;
 use ipnet::IpNet;
 
 use super::encap::TunnelKey;
-use crate::core::limits::bandwidth::BitRate;
 use crate::core::plan::PortId;
-use crate::core::uplink::{UplinkPacket, UplinkReport};
+use crate::core::uplink::backlog::StandingBacklog;
+use crate::core::uplink::{UplinkMode, UplinkPacket, UplinkReport};
 
 /// The most bytes on their way to the common shard.
 const MAX_UPLINK_INBOX_BYTES: usize = 16 << 20;
 
 /// `--uplink`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UplinkLimit {
-    pub rate: BitRate,
-    /// The subnets of this host's links, which lie before the bottleneck.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UplinkSettings {
+    pub mode: UplinkMode,
+    /// The subnets of this host's links. They lie before the bottleneck, so a rate does not apply to them.
     pub on_link: Vec<IpNet>,
 }
 
 /// How a queued packet leaves.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum UplinkTarget {
-    /// `sender` is its flow's usual socket.
-    Frame { tunnel: TunnelKey, sender: usize, port: Option<PortId>, fragments: bool },
+    Frame {
+        tunnel: TunnelKey,
+        port: Option<PortId>,
+        fragments: bool,
+    },
     /// It is sealed already.
     Relayed(SocketAddr),
 }
 
 pub(super) type QueuedPacket = UplinkPacket<UplinkTarget>;
 
-/// Datagrams to a host stand in the kernel.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct StandingBacklog {
-    pub(super) host: IpAddr,
-    pub(super) is_behind_nat: bool,
-    /// Bytes a second.
-    pub(super) rate: f64,
-}
-
 pub(super) enum UplinkMessage {
     Packets(Vec<QueuedPacket>),
     Backlog(StandingBacklog),
-    Limit(Option<UplinkLimit>),
+    Settings(UplinkSettings),
 }
 
 /// Whose frames go to the queues.
@@ -59,12 +53,12 @@ pub(super) enum UplinkMessage {
 pub(super) struct QueuedHosts {
     /// In order.
     pub(super) backlogged: Vec<IpAddr>,
-    pub(super) limit: Option<UplinkLimit>,
+    pub(super) settings: UplinkSettings,
 }
 
 #[derive(Default)]
 pub(super) struct SharedUplink {
-    /// `None` while the line has room. Only the common shard writes this, and `report`.
+    /// `None` while the line has room and `--uplink` is `auto`. Only the common shard writes this, and `report`.
     pub(super) hosts: ArcSwapOption<QueuedHosts>,
     pub(super) report: ArcSwapOption<UplinkReport>,
     inbox: SegQueue<(usize, UplinkMessage)>,
@@ -80,11 +74,18 @@ pub(super) struct UplinkIntake {
 
 impl QueuedHosts {
     pub(super) fn is_shaped(&self, host: IpAddr) -> bool {
-        self.limit.as_ref().is_some_and(|limit| !limit.on_link.iter().any(|net| net.contains(&host)))
+        let UplinkSettings { mode, on_link } = &self.settings;
+        mode.rate().is_some() && !on_link.iter().any(|net| net.contains(&host))
     }
 }
 
 impl UplinkIntake {
+    /// Whether the common shard should hear of a backlog to this host.
+    pub(super) fn wants_backlog(&self, host: IpAddr) -> bool {
+        let is_off = self.hosts.as_ref().is_some_and(|hosts| hosts.settings.mode == UplinkMode::Off);
+        !is_off && !self.takes(host)
+    }
+
     pub(super) fn takes(&self, host: IpAddr) -> bool {
         self.hosts.as_ref().is_some_and(|hosts| hosts.is_shaped(host) || hosts.backlogged.binary_search(&host).is_ok())
     }
@@ -96,7 +97,7 @@ impl SharedUplink {
         let bytes = match &message {
             UplinkMessage::Packets(packets) => packets.iter().map(QueuedPacket::memory).sum(),
             UplinkMessage::Backlog(_) => size_of::<UplinkMessage>(),
-            UplinkMessage::Limit(_) => 0,
+            UplinkMessage::Settings(_) => 0,
         };
         let has_room = bytes == 0 || self.inbox_bytes.load(Relaxed) < MAX_UPLINK_INBOX_BYTES;
         if has_room {

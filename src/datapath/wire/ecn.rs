@@ -47,12 +47,26 @@ pub fn decapsulate(outer: Ecn, frame: &mut [u8], view: &View) -> Result<(), Cong
         (Ecn::Ect0, Ecn::Ect1) => Ecn::Ect1,
         _ => return Ok(()),
     };
+    put_mark(frame, view, mark);
+    Ok(())
+}
+
+/// Marks a frame's packet as CE, if it is ECN capable.
+pub(crate) fn mark_congestion(frame: &mut [u8]) {
+    if let Ok(view) = View::parse(frame)
+        && matches!(view.net, Net::V4 | Net::V6)
+        && Ecn::from_tos(view.tos) != Ecn::NotEct
+    {
+        put_mark(frame, &view, Ecn::Ce);
+    }
+}
+
+fn put_mark(frame: &mut [u8], view: &View, mark: Ecn) {
     let ip = &mut frame[View::L3..];
     match view.net {
         Net::V4 => checksum::put_in_ipv4(ip, 0, u16::from_be_bytes([ip[0], ip[1] & !3 | mark as u8])),
         _ => ip[1] = ip[1] & !0x30 | (mark as u8) << 4,
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::DaemonOptions;
 use crate::core::compact::CollectBTree;
+use crate::core::uplink::UplinkMode;
 
 impl DaemonOptions {
     /// Each key with its value. `null` stands for a feature that is off. The token is not an option; only its file is.
@@ -75,7 +76,8 @@ impl DaemonOptions {
             ("flow-log", json!(flow_log.as_ref().map(|file| file.to_string_lossy()))),
             ("remote-capture", word(remote_capture)),
             ("relay-limit", json!(relay_limit.to_string())),
-            ("uplink", json!(uplink.map(|rate| rate.to_string()))),
+            // Version 0.4 shows `null` without a rate.
+            ("uplink", json!((*uplink != UplinkMode::Auto).then(|| uplink.to_string()))),
             ("join", json!(fleet.as_ref().map(|fleet| &fleet.join))),
             ("token-file", json!(fleet.as_ref().map(|fleet| fleet.token_file.to_string_lossy()))),
             ("forget-after", json!(forget_after.map(|time| humantime::format_duration(time).to_string()))),

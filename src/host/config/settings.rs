@@ -104,9 +104,9 @@ pub struct DaemonSettings {
     /// The most that this host relays between hosts behind NAT, such as 100mbit [default: 10gbit]
     #[arg(long, value_name = "RATE")]
     pub relay_limit: Option<String>,
-    /// Send no faster to hosts behind a router, such as 18mbit for an uplink of 20 Mbit/s, so that the router's queue
-    /// stays empty
-    #[arg(long, value_name = "RATE")]
+    /// Share a full line to other hosts fairly: auto, off, or a rate such as 18mbit if the bottleneck is a router with
+    /// 20 Mbit/s [default: auto]
+    #[arg(long, value_name = "auto|off|RATE")]
     pub uplink: Option<String>,
     /// How to write the log: for people, or as one JSON object a line [default: text]
     #[arg(long, value_enum, value_name = "FORMAT")]

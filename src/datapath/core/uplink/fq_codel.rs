@@ -1,26 +1,53 @@
 //! FQ-CoDel (RFC 8290) in two levels: senders take turns, and within a sender its flows do.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::mem;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::shares::{QueueShares, QueueUsage};
 use crate::core::Now;
 use crate::core::plan::PortId;
 use crate::wire::ecn::Ecn;
 
-/// The values of RFC 8289 section 4.
-const CODEL_TARGET: Duration = Duration::from_millis(5);
-const CODEL_INTERVAL: Duration = Duration::from_millis(100);
-/// CoDel needs minutes to tame a flood, so a packet that has waited this long is dropped at once.
-const MAX_UPLINK_DELAY: Duration = Duration::from_millis(250);
-/// Unless fewer are behind it: a slow line must not cut TCP's initial window (RFC 6928).
+/// No packet is dropped as stale if fewer are behind it: a slow line must not cut TCP's initial window (RFC 6928).
 const MIN_FLOW_PACKETS: usize = 16;
 const DRR_QUANTUM: isize = 1600;
+/// Bounds the rounds for one packet.
+const MIN_DRR_QUANTUM: isize = DRR_QUANTUM / 64;
 /// The flows of one sender share so many queues.
 const FLOW_BUCKETS: u64 = 1024;
-pub(super) const MAX_QUEUE_BYTES: usize = 4 << 20;
 /// Charged to each packet beyond its length, for its place in the queue.
 const PACKET_OVERHEAD: usize = 176;
+
+/// How long a flow's packets may wait.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DelayLimits {
+    target: Duration,
+    interval: Duration,
+    /// CoDel needs minutes to tame a flood, so a packet that has waited this long is dropped at once.
+    stale: Duration,
+}
+
+impl DelayLimits {
+    /// The values of RFC 8289 section 4.
+    pub(super) const SHORT: DelayLimits = DelayLimits::from_millis(5, 100, 250);
+    /// About what the kernel's FIFO would hold. A flow's queue delays no other flow, and its sender keeps the
+    /// congestion window that it needs if another program begins to fill that FIFO. From a few packets, CUBIC would
+    /// take half a minute to win its share back.
+    pub(super) const AS_FIFO: DelayLimits = DelayLimits::from_millis(100, 300, 400);
+    /// Nothing is dropped or marked.
+    pub(super) const NONE: DelayLimits =
+        DelayLimits { target: Duration::MAX, interval: Duration::ZERO, stale: Duration::MAX };
+
+    const fn from_millis(target: u64, interval: u64, stale: u64) -> DelayLimits {
+        DelayLimits {
+            target: Duration::from_millis(target),
+            interval: Duration::from_millis(interval),
+            stale: Duration::from_millis(stale),
+        }
+    }
+}
 
 /// Who gets a share of a full uplink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,6 +67,8 @@ pub(crate) struct UplinkPacket<T> {
     pub(crate) host: IpAddr,
     /// A keyed hash.
     pub(crate) flow: u64,
+    /// The index of the socket that has its flow's source port. `None` for the VXLAN port.
+    pub(crate) flow_socket: Option<usize>,
     pub(crate) ecn: Ecn,
     /// An allocation of its own, since a buffer for each flow would keep its largest size.
     pub(crate) bytes: Box<[u8]>,
@@ -84,6 +113,9 @@ struct Codel {
 #[derive(Debug)]
 pub(super) struct FqCodel<T> {
     users: RoundRobin<UplinkUser, RoundRobin<u64, FlowQueue<T>>>,
+    usage: BTreeMap<UplinkUser, QueueUsage>,
+    /// The bytes in each round of the users that want more than their share.
+    quanta: BTreeMap<UplinkUser, isize>,
     memory: usize,
 }
 
@@ -100,7 +132,12 @@ impl<K: Copy + Ord, Q> RoundRobin<K, Q> {
         &mut self.members.entry(key).or_insert_with(join).1
     }
 
-    fn pop<T>(&mut self, mut take: impl FnMut(&mut Q) -> Option<UplinkPacket<T>>) -> Option<UplinkPacket<T>> {
+    /// `quantum` gives a member's bytes for a round.
+    fn pop<T>(
+        &mut self,
+        quantum: impl Fn(K) -> isize,
+        mut take: impl FnMut(&mut Q) -> Option<UplinkPacket<T>>,
+    ) -> Option<UplinkPacket<T>> {
         loop {
             let is_new = !self.new.is_empty();
             let list = if is_new { &mut self.new } else { &mut self.old };
@@ -112,7 +149,7 @@ impl<K: Copy + Ord, Q> RoundRobin<K, Q> {
                 return Some(packet);
             }
             list.pop_front();
-            *deficit += if has_turn { 0 } else { DRR_QUANTUM };
+            *deficit += if has_turn { 0 } else { quantum(key) };
             // An empty new member waits a round, or a sender could always be new and starve the old ones.
             match !has_turn || is_new && !self.old.is_empty() {
                 true => self.old.push_back(key),
@@ -124,19 +161,19 @@ impl<K: Copy + Ord, Q> RoundRobin<K, Q> {
 
 impl Codel {
     /// Whether to drop or mark the packet that leaves now (RFC 8289 section 5.5).
-    fn signals(&mut self, now: Now, is_late: bool) -> bool {
-        self.due = is_late.then(|| self.due.unwrap_or(now + CODEL_INTERVAL));
+    fn signals(&mut self, now: Now, is_late: bool, interval: Duration) -> bool {
+        self.due = is_late.then(|| self.due.unwrap_or(now + interval));
         self.is_dropping &= is_late;
         let Some(mut due) = self.due.filter(|due| *due <= now) else { return false };
-        if std::mem::replace(&mut self.is_dropping, true) {
+        if mem::replace(&mut self.is_dropping, true) {
             self.count = self.count.saturating_add(1);
         } else {
             // Soon after the last dropping, its rate is a good guess.
-            let is_soon = now < self.signalled_at + 16 * CODEL_INTERVAL;
+            let is_soon = now < self.signalled_at + 16 * interval;
             self.count = if is_soon { (self.count - self.first_count).max(1) } else { 1 };
             (self.first_count, due) = (self.count, now);
         }
-        (self.due, self.signalled_at) = (Some(due + CODEL_INTERVAL.div_f64(f64::from(self.count).sqrt())), now);
+        (self.due, self.signalled_at) = (Some(due + interval.div_f64(f64::from(self.count).sqrt())), now);
         true
     }
 }
@@ -146,16 +183,16 @@ impl<T> FlowQueue<T> {
         self.packets.pop_front().inspect(|(_, packet)| self.memory -= packet.memory())
     }
 
-    fn pop(&mut self, now: Now, dropped: &mut Vec<UplinkPacket<T>>) -> Option<UplinkPacket<T>> {
+    fn pop(&mut self, now: Now, limits: DelayLimits, dropped: &mut Vec<UplinkPacket<T>>) -> Option<UplinkPacket<T>> {
         // The places of a long queue count as memory only while they are used.
         if self.packets.capacity() > 4 * self.packets.len().max(MIN_FLOW_PACKETS) {
             self.packets.shrink_to(2 * self.packets.len());
         }
         while let Some((came, mut packet)) = self.pop_front() {
             let (waited, behind) = (now.saturating_sub(came), self.packets.len());
-            let is_stale = waited > MAX_UPLINK_DELAY && behind >= MIN_FLOW_PACKETS;
+            let is_stale = waited > limits.stale && behind >= MIN_FLOW_PACKETS;
             // On a slow line, two packets take longer than the target.
-            if !is_stale && !self.codel.signals(now, waited >= CODEL_TARGET && behind >= 2) {
+            if !is_stale && !self.codel.signals(now, waited >= limits.target && behind >= 2, limits.interval) {
                 return Some(packet);
             }
             if !is_stale && packet.ecn != Ecn::NotEct {
@@ -170,34 +207,89 @@ impl<T> FlowQueue<T> {
 
 impl<T> FqCodel<T> {
     pub(super) fn new() -> FqCodel<T> {
-        FqCodel { users: RoundRobin::new(), memory: 0 }
+        FqCodel { users: RoundRobin::new(), usage: BTreeMap::new(), quanta: BTreeMap::new(), memory: 0 }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.memory == 0
+    }
+
+    #[cfg(test)]
     pub(super) fn memory(&self) -> usize {
         self.memory
     }
 
-    /// The users that have a turn coming.
-    pub(super) fn users(&self) -> impl Iterator<Item = UplinkUser> {
-        self.users.members.keys().copied()
+    /// What each user has done since the last call.
+    pub(super) fn take_usage(&mut self) -> BTreeMap<UplinkUser, QueueUsage> {
+        let mut usage = mem::take(&mut self.usage);
+        for (user, (_, flows)) in &self.users.members {
+            if flows.members.values().any(|(_, flow)| flow.packets.len() > 1) {
+                usage.entry(*user).or_default().is_busy = true;
+            }
+        }
+        usage
     }
 
-    pub(super) fn push(&mut self, now: Now, packet: UplinkPacket<T>, dropped: &mut Vec<UplinkPacket<T>>) {
+    /// Users get the queue's rate in proportion to these shares. Any other counts as the largest.
+    pub(super) fn set_shares(&mut self, shares: &QueueShares) {
+        let largest = shares.values().copied().fold(0.0, f64::max);
+        let quantum = |share: f64| MIN_DRR_QUANTUM.max((DRR_QUANTUM as f64 * share / largest) as isize);
+        self.quanta = shares.iter().map(|(user, share)| (*user, quantum(*share))).collect();
+    }
+
+    pub(super) fn push(
+        &mut self,
+        now: Now,
+        packet: UplinkPacket<T>,
+        max_bytes: usize,
+        dropped: &mut Vec<UplinkPacket<T>>,
+    ) {
         let empty = || FlowQueue { packets: VecDeque::new(), memory: 0, codel: Codel::default() };
         let flow = self.users.member(packet.user, RoundRobin::new).member(packet.flow % FLOW_BUCKETS, empty);
+        if flow.packets.len() == 1 {
+            self.usage.entry(packet.user).or_default().is_busy = true;
+        }
+
         flow.memory += packet.memory();
         self.memory += packet.memory();
         flow.packets.push_back((now, packet));
-        if self.memory > MAX_QUEUE_BYTES {
+        if self.memory > max_bytes {
             self.shed(dropped);
         }
     }
 
-    pub(super) fn pop(&mut self, now: Now, dropped: &mut Vec<UplinkPacket<T>>) -> Option<UplinkPacket<T>> {
+    pub(super) fn pop(
+        &mut self,
+        now: Now,
+        limits: DelayLimits,
+        dropped: &mut Vec<UplinkPacket<T>>,
+    ) -> Option<UplinkPacket<T>> {
         let before = dropped.len();
-        let packet = self.users.pop(|flows| flows.pop(|flow| flow.pop(now, dropped)));
-        self.memory -= dropped[before..].iter().chain(&packet).map(UplinkPacket::memory).sum::<usize>();
-        packet
+        let quantum = |user| self.quanta.get(&user).copied().unwrap_or(DRR_QUANTUM);
+        let packet = self.users.pop(quantum, |flows| flows.pop(|_| DRR_QUANTUM, |flow| flow.pop(now, limits, dropped)));
+
+        self.memory -= dropped[before..].iter().map(UplinkPacket::memory).sum::<usize>();
+        packet.inspect(|packet| self.count_sent(packet))
+    }
+
+    /// A packet that waits alone in its flow, of a user within its share. It need not wait for the pause that other
+    /// users of the queue have earned.
+    pub(super) fn pop_sparse(&mut self) -> Option<UplinkPacket<T>> {
+        if self.quanta.is_empty() {
+            return None;
+        }
+
+        let within_share = self.users.members.iter_mut().filter(|(user, _)| !self.quanta.contains_key(user));
+        let mut flows = within_share.flat_map(|(_, (_, flows))| flows.members.values_mut()).map(|(_, flow)| flow);
+        let (_, packet) = flows.find(|flow| flow.packets.len() == 1)?.pop_front()?;
+
+        self.count_sent(&packet);
+        Some(packet)
+    }
+
+    fn count_sent(&mut self, packet: &UplinkPacket<T>) {
+        self.memory -= packet.memory();
+        self.usage.entry(packet.user).or_default().sent_bytes += packet.wire_len;
     }
 
     /// Drops the oldest eighth of the largest user's large flows. The search is too slow to repeat for each packet.

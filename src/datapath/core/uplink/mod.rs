@@ -2,190 +2,112 @@
 //!
 //! | file | what it does |
 //! | --- | --- |
+//! | `mode` | the values of `--uplink` |
 //! | `backlog` | notices that datagrams to a host stand in the kernel |
-//! | `mod` | gives each such host a queue and a socket, so that a dead or slow one holds up no other |
+//! | `hosts` | gives each source port of such a host a socket, so that a full link or a dead host holds up no other |
+//! | `mod` | serves the sockets' queues |
+//! | `socket_queue`, `window`, `in_flight` | decide how much of a queue the kernel gets |
+//! | `shares` | divides the line among the users, over all queues |
 //! | `fq_codel` | decides which packet leaves next, and which is dropped |
-//! | `window` | decides how much the kernel gets |
+//! | `bypass` | steps aside if the kernel's delay stays long all the same |
+//! | `report` | counts the senders' shares |
 //!
-//! While the line has room, frames pass none of this. Gossip, handshakes and probes never do.
+//! The queues must never cost throughput: where they cannot keep the kernel's delay short, frames pass them. So they do
+//! while the line has room. Gossip, handshakes and probes always do.
 
 pub(crate) mod backlog;
+mod bypass;
 mod fq_codel;
+mod hosts;
+mod in_flight;
+mod mode;
+mod report;
+mod shares;
+mod socket_queue;
 #[cfg(test)]
 mod tests;
 mod window;
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use self::fq_codel::FqCodel;
+use self::backlog::{HostRateMeter, MAX_SCHEDULED_RATE, StandingBacklog};
+use self::bypass::QueueBypass;
+use self::fq_codel::DelayLimits;
 pub(crate) use self::fq_codel::UplinkPacket;
 pub use self::fq_codel::UplinkUser;
-use self::window::{KernelDelay, SocketWindow};
+use self::hosts::QueuedHostTable;
+pub(crate) use self::hosts::{UPLINK_SOCKETS, UplinkSocket};
+pub use self::mode::UplinkMode;
+use self::report::UplinkTally;
+pub use self::report::{UPLINK_REPORT_INTERVAL, UplinkReport, UplinkShare};
+use self::socket_queue::{SocketQueue, UPLINK_POLL_INTERVAL};
+use self::window::{KernelDelay, WindowDemand};
 use crate::core::Now;
 use crate::core::limits::bandwidth::BitRate;
 
-pub(crate) const UPLINK_SOCKETS: usize = 16;
-/// Further hosts share these sockets, since each one lengthens the kernel's queue. The rest are for hosts that must be
-/// parted from a slow one.
-const USUAL_SOCKETS: usize = 8;
-/// Sockets behind one FIFO send their windows equally often. One that takes this much longer has a dead or slow host.
-const SLOW_SOCKET_FACTOR: f64 = 2.0;
-/// After so many epochs, the hosts of a slow socket are parted, and those of a sound one may share another.
-const EPOCHS_UNTIL_SPLIT: u32 = 3;
-const EPOCHS_UNTIL_MERGE: u32 = 30;
 const MAX_QUEUED_HOSTS: usize = 4096;
-const UPLINK_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// A queue in which nothing has waited for so long is closed.
-const QUEUE_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A backlog that stands still for so long waits for ARP, and not for the line.
+/// The memory of one queue, and of all together.
+const MAX_QUEUE_BYTES: usize = 4 << 20;
+const MAX_TOTAL_QUEUE_BYTES: usize = 64 << 20;
+/// How often queues that are not needed any more are closed.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
+/// A shared socket's backlog that stands still for so long waits for ARP, and says nothing about the line.
 const STUCK_BACKLOG_TIME: Duration = Duration::from_millis(100);
-/// The kernel drops what waits for a neighbour after three requests, a second apart.
-const ARP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The kernel sends a UDP_SEGMENT message as a whole, so none may take longer than this.
 const MAX_MESSAGE_TIME: Duration = Duration::from_micros(250);
 /// A thread that comes late may make up for this much of `--uplink`.
 const SHAPED_BURST: Duration = Duration::from_millis(4);
-pub const UPLINK_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// A queue that sends less in an interval stands for a dead host, and not for a full line.
-const MIN_REPORTED_BYTES: u64 = 32 << 10;
 
-/// By which socket a queue's packets leave.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum UplinkSocket {
-    /// One of [`UPLINK_SOCKETS`], which send nothing else.
-    Own(usize),
-    /// That of the VXLAN port, for all hosts behind NAT.
-    VxlanPort,
-    /// Each by its flow's usual socket, at the rate of `--uplink`.
-    Shaped,
-}
-
-/// An interval in which packets have waited for most of the time.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UplinkReport {
-    pub ended: Now,
-    /// The largest first.
-    pub shares: Vec<UplinkShare>,
-}
-
-/// What a user has got of the line in a second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UplinkShare {
-    pub user: UplinkUser,
-    pub bits: u64,
-    pub dropped_packets: u64,
-}
-
-/// The counts for the next [`UplinkReport`].
-#[derive(Debug, Default)]
-struct UplinkTally {
-    start: Now,
-    waited: Duration,
-    /// The bytes that each user has sent, and the packets that it has lost.
-    users: BTreeMap<UplinkUser, (u64, u64)>,
-}
-
-#[derive(Debug)]
-struct SocketQueue<T> {
-    packets: FqCodel<T>,
-    window: SocketWindow,
-    /// When packets were last left waiting.
-    waited_at: Now,
-    /// The kernel's backlog at the last look, and since when it has that size.
-    backlog: (usize, Now),
-    /// The part of the backlog that is stuck, and when that was found.
-    stuck: (usize, Now),
-    is_waiting: bool,
-    /// Whether packets have waited all through this epoch.
-    is_backlogged: bool,
-    /// For how many such epochs in a row it has been slow, or has not.
-    slow_epochs: u32,
-    sound_epochs: u32,
-}
-
-/// What a call has decided about packets.
+/// What the caller must do after [`UplinkScheduler::serve`], in this order.
 #[derive(Debug)]
 pub(crate) struct UplinkOutput<T> {
+    pub(crate) dropped: Vec<UplinkPacket<T>>,
     /// Without a socket, a packet leaves as if there were no queue.
     pub(crate) sent: Vec<(Option<UplinkSocket>, UplinkPacket<T>)>,
-    pub(crate) dropped: Vec<UplinkPacket<T>>,
+    pub(crate) closed: Vec<UplinkSocket>,
 }
 
 #[derive(Debug)]
 pub(crate) struct UplinkScheduler<T> {
+    hosts: QueuedHostTable,
     queues: BTreeMap<UplinkSocket, SocketQueue<T>>,
-    hosts: BTreeMap<IpAddr, UplinkSocket>,
     delay: KernelDelay,
-    /// `--uplink`.
-    pub(crate) limit: Option<BitRate>,
+    bypass: QueueBypass,
+    host_rate: HostRateMeter,
+    /// The rate of `--uplink`.
+    limit: Option<BitRate>,
     /// When all shaped packets so far have been paid for.
     shaped_until: Now,
     served_at: Now,
+    swept_at: Now,
     due: Option<Now>,
     tally: UplinkTally,
-    /// The caller empties it after each [`UplinkScheduler::serve`].
     pub(crate) output: UplinkOutput<T>,
-}
-
-impl UplinkSocket {
-    fn is_own(self) -> bool {
-        matches!(self, UplinkSocket::Own(_))
-    }
-}
-
-impl<T> SocketQueue<T> {
-    fn new(now: Now, rate: f64) -> SocketQueue<T> {
-        SocketQueue {
-            packets: FqCodel::new(),
-            window: SocketWindow::new(rate),
-            waited_at: now,
-            backlog: (0, now),
-            stuck: (0, now),
-            is_waiting: false,
-            is_backlogged: false,
-            slow_epochs: 0,
-            sound_epochs: 0,
-        }
-    }
-
-    /// How many bytes to give the kernel, which has `backlog`.
-    fn budget(&mut self, now: Now, backlog: usize, delay: &mut KernelDelay) -> usize {
-        if backlog == 0 && self.is_waiting {
-            delay.starved();
-        }
-        if backlog == self.backlog.0 && now >= self.backlog.1 + STUCK_BACKLOG_TIME && self.is_waiting {
-            self.stuck = (backlog, now);
-        }
-        self.stuck.0 = if now < self.stuck.1 + ARP_TIMEOUT { self.stuck.0.min(backlog) } else { 0 };
-        let budget = self.window.bytes(delay).saturating_sub(backlog - self.stuck.0);
-        if backlog != self.backlog.0 || budget > 0 {
-            self.backlog = (backlog, now);
-        }
-        budget
-    }
 }
 
 impl<T> UplinkScheduler<T> {
     pub(crate) fn new() -> UplinkScheduler<T> {
         UplinkScheduler {
+            hosts: QueuedHostTable::default(),
             queues: BTreeMap::new(),
-            hosts: BTreeMap::new(),
             delay: KernelDelay::new(Now::ZERO),
+            bypass: QueueBypass::default(),
+            host_rate: HostRateMeter::default(),
             limit: None,
             shaped_until: Now::ZERO,
             served_at: Now::ZERO,
+            swept_at: Now::ZERO,
             due: None,
             tally: UplinkTally::default(),
-            output: UplinkOutput { sent: Vec::new(), dropped: Vec::new() },
+            output: UplinkOutput { dropped: Vec::new(), sent: Vec::new(), closed: Vec::new() },
         }
     }
 
     /// The hosts whose packets must come to [`UplinkScheduler::push`], in order.
     pub(crate) fn hosts(&self) -> impl ExactSizeIterator<Item = IpAddr> {
-        self.hosts.keys().copied()
+        self.hosts.addresses()
     }
 
     /// When to call [`UplinkScheduler::serve`] without new packets.
@@ -193,167 +115,241 @@ impl<T> UplinkScheduler<T> {
         self.due
     }
 
-    /// Gives a host a queue, unless it has one. `rate` is a guess, in bytes a second.
-    pub(crate) fn open(&mut self, now: Now, host: IpAddr, is_behind_nat: bool, rate: f64) {
-        if self.hosts.contains_key(&host) || self.hosts.len() >= MAX_QUEUED_HOSTS {
+    /// Queues a host's packets from now on, if that helps. `sent_bytes` is all that this host has sent to others.
+    pub(crate) fn on_backlog(&mut self, now: Now, backlog: &StandingBacklog, sent_bytes: u64) {
+        let sample = self.host_rate.update(now, sent_bytes);
+
+        if self.bypass.contains(now, backlog.host) {
+            if let Some(sample) = sample {
+                self.tally.bypassed.time += sample.time;
+                self.tally.bypassed.bytes += sample.bytes;
+            }
             return;
         }
-        let is_sound = |(socket, queue): &(&UplinkSocket, &SocketQueue<T>)| socket.is_own() && queue.slow_epochs == 0;
-        let sound: Vec<UplinkSocket> = self.queues.iter().filter(is_sound).map(|(socket, _)| *socket).collect();
-        let socket = match self.free_sockets().next() {
-            _ if is_behind_nat => UplinkSocket::VxlanPort,
-            Some(free) if sound.len() < USUAL_SOCKETS => free,
-            _ => sound.get(self.hosts.len() % sound.len().max(1)).copied().unwrap_or(UplinkSocket::Own(0)),
-        };
-        self.hosts.insert(host, socket);
-        self.queues.entry(socket).or_insert_with(|| SocketQueue::new(now, rate));
+
+        let is_slow_enough = self.host_rate.rate().is_some_and(|rate| rate <= MAX_SCHEDULED_RATE);
+        if !is_slow_enough && !backlog.is_flood {
+            return;
+        }
+
+        if self.hosts.is_empty() {
+            self.delay.resume(now);
+        }
+        self.hosts.open(now, backlog);
     }
 
-    fn free_sockets(&self) -> impl Iterator<Item = UplinkSocket> {
-        (0..UPLINK_SOCKETS).map(UplinkSocket::Own).filter(|socket| !self.queues.contains_key(socket))
+    /// Packets that need not wait in this mode leave at once.
+    pub(crate) fn set_mode(&mut self, now: Now, mode: UplinkMode) {
+        self.limit = mode.rate();
+        if mode == UplinkMode::Off {
+            self.hosts = QueuedHostTable::default();
+        }
+        self.close_unused_queues(now);
     }
 
-    /// Queues a packet. `is_shaped`: `--uplink` applies to its host.
+    /// Queues a packet. `is_shaped`: the rate of `--uplink` applies to its host.
     pub(crate) fn push(&mut self, now: Now, is_shaped: bool, packet: UplinkPacket<T>) {
-        let socket = if is_shaped { Some(UplinkSocket::Shaped) } else { self.hosts.get(&packet.host).copied() };
+        let socket = match is_shaped {
+            true => Some(UplinkSocket::Shaped),
+            false => self.hosts.socket_for(packet.host, packet.flow_socket),
+        };
         let Some(socket) = socket else { return self.output.sent.push((None, packet)) };
-        let queue = self.queues.entry(socket).or_insert_with(|| SocketQueue::new(now, 0.0));
-        queue.packets.push(now, packet, &mut self.output.dropped);
+
+        let max_bytes = MAX_QUEUE_BYTES.min(MAX_TOTAL_QUEUE_BYTES / (self.queues.len() + 1));
+        let new_queue = || SocketQueue::new(now, self.hosts.rate_per_socket(packet.host));
+        let queue = self.queues.entry(socket).or_insert_with(new_queue);
+        queue.packets.push(now, packet, max_bytes, &mut self.output.dropped);
     }
 
     /// The most bytes of its packets that should leave as one message.
     pub(crate) fn message_bytes(&self) -> usize {
-        let shaped = self.limit.map_or(0.0, |limit| limit.bits_per_second() as f64 / 8.0);
-        let rate = shaped.max(self.queues.values().map(|queue| queue.window.rate).sum());
+        let queued_rate: f64 = self.queues.values().map(|queue| queue.window.rate).sum();
+        let rate = queued_rate.max(self.shaped_rate().unwrap_or(0.0));
         (rate * MAX_MESSAGE_TIME.as_secs_f64()) as usize
     }
 
-    /// Takes from each queue what the kernel has room for. `backlog` says how many bytes of a socket it holds.
-    pub(crate) fn serve(&mut self, now: Now, mut backlog: impl FnMut(UplinkSocket) -> usize) -> Option<UplinkReport> {
-        let (has_waited, mut is_backlogged) = (self.queues.values().any(|queue| queue.is_waiting), false);
-        let UplinkOutput { sent, dropped } = &mut self.output;
+    /// Bytes a second.
+    fn shaped_rate(&self) -> Option<f64> {
+        self.limit.map(|limit| limit.bits_per_second() as f64 / 8.0)
+    }
+
+    /// Takes from each queue what the kernel has room for. `backlog` reads a socket's SIOCOUTQ. The caller carries out
+    /// the output, and then calls [`UplinkScheduler::on_sent`].
+    pub(crate) fn serve(&mut self, now: Now, backlog: impl FnMut(UplinkSocket) -> usize) -> Option<UplinkReport> {
+        let pause = now - self.served_at;
+        self.served_at = now;
+        if self.queues.values().any(|queue| queue.is_waiting) {
+            self.tally.queued.time += pause;
+        }
+
+        self.serve_shaped(now);
+        self.serve_windows(now, pause, backlog);
+
+        let epoch_bytes = self.queues.values().map(|queue| queue.window.completed).sum();
+        if self.delay.is_epoch_over(now, epoch_bytes) {
+            self.end_epoch(now);
+        }
+        if now >= self.swept_at + SWEEP_INTERVAL {
+            self.sweep(now);
+        }
+        self.due = self.next_due(now);
+
+        for packet in &self.output.dropped {
+            self.tally.count_dropped(packet.user);
+        }
+        self.tally.report(now)
+    }
+
+    /// Notes how much the kernel has charged for the packets of the last [`UplinkScheduler::serve`].
+    pub(crate) fn on_sent(&mut self, now: Now, mut backlog: impl FnMut(UplinkSocket) -> usize) {
+        for (socket, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.just_sent > 0) {
+            queue.in_flight.on_sent(now, queue.just_sent, backlog(*socket));
+            queue.just_sent = 0;
+        }
+    }
+
+    fn serve_shaped(&mut self, now: Now) {
+        let Some(rate) = self.shaped_rate() else { return };
+        let Some(queue) = self.queues.get_mut(&UplinkSocket::Shaped) else { return };
+
         self.shaped_until = self.shaped_until.max(now.saturating_sub(SHAPED_BURST));
-        for (socket, queue) in self.queues.iter_mut().filter(|(_, queue)| queue.packets.memory() > 0) {
-            // Bytes a second. Packets that wait when `--uplink` is taken away leave at once.
-            let rate = self.limit.map_or(1e12, |limit| limit.bits_per_second() as f64 / 8.0);
-            let budget = match socket {
-                UplinkSocket::Shaped => (now.saturating_sub(self.shaped_until).as_secs_f64() * rate).ceil() as usize,
-                _ => queue.budget(now, backlog(*socket), &mut self.delay),
+        let budget = (now.saturating_sub(self.shaped_until).as_secs_f64() * rate).ceil() as usize;
+        let sent = dequeue(now, UplinkSocket::Shaped, queue, budget, &mut self.output, &mut self.tally);
+        self.shaped_until += Duration::from_secs_f64(sent as f64 / rate);
+    }
+
+    /// `pause` is the time since the last call.
+    fn serve_windows(&mut self, now: Now, pause: Duration, mut backlog: impl FnMut(UplinkSocket) -> usize) {
+        let mut has_waited = false;
+        let mut is_kernel_busy = false;
+        let mut is_backlogged = false;
+
+        for (socket, queue) in self.queues.iter_mut().filter(|(socket, _)| **socket != UplinkSocket::Shaped) {
+            let budget = match queue.wants_poll(now) {
+                true => Some(queue.budget(now, backlog(*socket), &self.delay)),
+                false => None,
             };
-            let mut bytes = 0;
-            while bytes < budget
-                && let Some(packet) = queue.packets.pop(now, dropped)
-            {
-                bytes += packet.wire_len;
-                self.tally.users.entry(packet.user).or_default().0 += packet.wire_len as u64;
-                sent.push((Some(*socket), packet));
+            has_waited |= queue.is_waiting && budget.is_some();
+            is_kernel_busy |= queue.is_waiting && queue.in_flight.bytes() > 0.0;
+
+            if let Some(budget) = budget {
+                queue.just_sent = dequeue(now, *socket, queue, budget, &mut self.output, &mut self.tally);
             }
-            queue.is_waiting = queue.packets.memory() > 0;
-            queue.is_backlogged &= queue.is_waiting;
-            queue.waited_at = if queue.is_waiting { now } else { queue.waited_at };
-            if *socket == UplinkSocket::Shaped {
-                self.shaped_until += Duration::from_secs_f64(bytes as f64 / rate);
-            } else {
-                queue.window.sent += bytes;
-                is_backlogged |= queue.is_waiting;
-            }
+            is_backlogged |= queue.is_waiting;
+        }
+
+        if has_waited && !is_kernel_busy {
+            self.delay.on_starved(now, pause);
         }
         self.delay.is_backlogged &= is_backlogged;
-        if self.delay.is_epoch_over(now, self.queues.values().map(|queue| queue.window.sent).sum()) {
-            self.regroup_hosts(now);
-            self.adapt_windows(now);
-        }
-        self.output.dropped.iter().for_each(|packet| self.tally.users.entry(packet.user).or_default().1 += 1);
-        self.close_idle(now, backlog);
-        let since = std::mem::replace(&mut self.served_at, now);
-        self.report(now, if has_waited { now - since } else { Duration::ZERO })
     }
 
-    /// A socket's backlog does not say whose datagrams stand. So the hosts of a slow socket move to two others, until
-    /// the one that is to blame has its own. While few sockets are in use, the slow one may have none to compare with.
-    fn regroup_hosts(&mut self, now: Now) {
-        let turnover = |queue: &SocketQueue<T>| queue.window.sent as f64 / queue.window.bytes(&self.delay) as f64;
-        let best = self.queues.values().map(turnover).fold(0.0, f64::max);
-        let (has_few, mut suspects, mut sound) = (self.queues.len() < USUAL_SOCKETS, Vec::new(), Vec::new());
-        for (socket, queue) in self.queues.iter_mut().filter(|(socket, _)| socket.is_own()) {
-            let is_backlogged = std::mem::replace(&mut queue.is_backlogged, true);
-            let is_slow = SLOW_SOCKET_FACTOR * turnover(queue) < best;
-            queue.slow_epochs = if is_backlogged && is_slow { queue.slow_epochs.saturating_add(1) } else { 0 };
-            queue.sound_epochs = if is_backlogged && !is_slow { queue.sound_epochs.saturating_add(1) } else { 0 };
-            suspects.extend((queue.slow_epochs >= EPOCHS_UNTIL_SPLIT || is_backlogged && has_few).then_some(*socket));
-            sound.extend((queue.sound_epochs >= EPOCHS_UNTIL_MERGE).then_some(*socket));
-        }
-        if let Some((usual, [.., spare])) = sound.split_at_checked(USUAL_SOCKETS) {
-            self.move_hosts(now, *spare, usual);
-        }
-        for old in suspects {
-            let free: Vec<UplinkSocket> = self.free_sockets().take(2).collect();
-            if free.len() == 2 && self.hosts.values().filter(|socket| **socket == old).count() > 1 {
-                self.move_hosts(now, old, &free);
+    fn end_epoch(&mut self, now: Now) {
+        let mut usage = Vec::with_capacity(self.queues.len());
+        let mut queues = Vec::with_capacity(self.queues.len());
+        for (socket, queue) in &mut self.queues {
+            let used = queue.packets.take_usage();
+            if *socket != UplinkSocket::Shaped {
+                usage.push(used);
+                queues.push(queue);
             }
         }
-    }
 
-    /// Spreads a socket's hosts over others, with their packets.
-    fn move_hosts(&mut self, now: Now, old: UplinkSocket, new: &[UplinkSocket]) {
-        let Some(mut queue) = self.queues.remove(&old) else { return };
-        for (socket, new) in self.hosts.values_mut().filter(|socket| **socket == old).zip(new.iter().cycle()) {
-            *socket = *new;
-            self.queues.entry(*new).or_insert_with(|| SocketQueue::new(now, queue.window.rate));
+        let mut demands = Vec::with_capacity(queues.len());
+        for (queue, shares) in queues.into_iter().zip(shares::fair_shares(&usage)) {
+            queue.packets.set_shares(&shares);
+            demands.push(WindowDemand { window: &mut queue.window, share: shares.values().sum() });
         }
-        while let Some(packet) = queue.packets.pop(now, &mut self.output.dropped) {
-            self.push(now, false, packet);
-        }
-        self.queues.insert(old, SocketQueue::new(now, 0.0));
+        self.delay.end_epoch(now, &mut demands);
     }
 
-    fn adapt_windows(&mut self, now: Now) {
-        // A user that waits in several queues has one share in all of them together.
-        let mut counts: BTreeMap<UplinkUser, f64> = BTreeMap::new();
-        let queues = self.queues.iter_mut().filter(|(socket, _)| **socket != UplinkSocket::Shaped);
-        let queues: Vec<&mut SocketQueue<T>> = queues.map(|(_, queue)| queue).collect();
-        queues.iter().flat_map(|queue| queue.packets.users()).for_each(|user| *counts.entry(user).or_default() += 1.0);
-        let with_users = queues.into_iter().map(|queue| {
-            let users = queue.packets.users().filter_map(|user| Some(1.0 / counts.get(&user)?)).sum();
-            (&mut queue.window, users)
-        });
-        self.delay.adapt(now, &mut with_users.collect::<Vec<_>>());
-    }
+    /// Gives up the hosts that need no queue any more, and those that a queue does not help.
+    fn sweep(&mut self, now: Now) {
+        self.swept_at = now;
 
-    /// Closes the queues that are not needed any more, and sets the timer for the others. No other host gets a socket
-    /// whose datagrams are stuck.
-    fn close_idle(&mut self, now: Now, mut backlog: impl FnMut(UplinkSocket) -> usize) {
-        let before = self.queues.len();
-        self.queues.retain(|socket, queue| {
-            if now >= queue.waited_at + QUEUE_IDLE_TIMEOUT && socket.is_own() && backlog(*socket) > 0 {
-                queue.waited_at = now;
+        let mut unhelped = Vec::new();
+        for (socket, queue) in &self.queues {
+            let is_stalled = queue.is_waiting && queue.in_flight.stalled_for(now) >= STUCK_BACKLOG_TIME;
+            let is_stuck = is_stalled && socket.is_shared();
+            if is_stuck || queue.in_flight.is_delay_lasting(now) || self.delay.is_exhausted {
+                unhelped.extend(self.hosts.close_users_of(*socket));
             }
-            now < queue.waited_at + QUEUE_IDLE_TIMEOUT
-        });
-        if self.queues.len() < before {
-            self.hosts.retain(|_, socket| self.queues.contains_key(socket));
         }
-        let due = |(socket, queue): (&UplinkSocket, &SocketQueue<T>)| match socket {
-            _ if !queue.is_waiting => queue.waited_at + QUEUE_IDLE_TIMEOUT,
-            UplinkSocket::Shaped => self.shaped_until.max(now + UPLINK_POLL_INTERVAL),
-            // A line that takes long for each datagram, or a dead host, is asked less often.
-            _ => now + UPLINK_POLL_INTERVAL.max((now - queue.backlog.1) / 4),
+
+        // The probes may have raised the target for their line.
+        if !unhelped.is_empty() || self.delay.is_exhausted {
+            self.delay = KernelDelay::new(now);
+        }
+        for host in unhelped {
+            self.bypass.insert(now, host);
+        }
+
+        self.hosts.close_idle(now, &self.queues);
+        self.close_unused_queues(now);
+    }
+
+    /// Their packets leave at once, as if there had been no queue.
+    fn close_unused_queues(&mut self, now: Now) {
+        let in_use = self.hosts.sockets();
+        let is_unused = |socket: &UplinkSocket, queue: &mut SocketQueue<T>| match socket {
+            UplinkSocket::Shaped => self.limit.is_none() || queue.packets.is_empty(),
+            _ => !in_use.contains(socket),
         };
-        self.due = self.queues.iter().map(due).min();
+
+        for (socket, mut queue) in self.queues.extract_if(.., is_unused) {
+            while let Some(packet) = queue.packets.pop(now, DelayLimits::NONE, &mut self.output.dropped) {
+                self.output.sent.push((None, packet));
+            }
+            self.output.closed.push(socket);
+        }
     }
 
-    fn report(&mut self, now: Now, waited: Duration) -> Option<UplinkReport> {
-        self.tally.waited += waited;
-        let length = Some(now - self.tally.start).filter(|length| *length >= UPLINK_REPORT_INTERVAL)?;
-        let next = UplinkTally { start: now, ..UplinkTally::default() };
-        let UplinkTally { waited, users, .. } = std::mem::replace(&mut self.tally, next);
-        (waited > length / 2 && users.values().map(|(bytes, _)| bytes).sum::<u64>() >= MIN_REPORTED_BYTES).then(|| {
-            let rate = |count: u64| (count as f64 / length.as_secs_f64()) as u64;
-            let share =
-                |(user, (bytes, lost))| UplinkShare { user, bits: rate(8 * bytes), dropped_packets: rate(lost) };
-            let mut shares: Vec<UplinkShare> = users.into_iter().map(share).collect();
-            shares.sort_by_key(|share| Reverse(share.bits));
-            UplinkReport { ended: now, shares }
-        })
+    fn next_due(&self, now: Now) -> Option<Now> {
+        if self.hosts.is_empty() && self.queues.is_empty() {
+            return None;
+        }
+
+        let waiting = self.queues.iter().filter(|(_, queue)| queue.is_waiting);
+        let polls = waiting.map(|(socket, queue)| match socket {
+            UplinkSocket::Shaped => self.shaped_until.max(now + UPLINK_POLL_INTERVAL),
+            _ => queue.next_poll(now),
+        });
+        polls.chain([self.swept_at + SWEEP_INTERVAL]).min()
     }
+}
+
+/// Sends a queue's packets until they have reached `budget`. Returns their bytes.
+fn dequeue<T>(
+    now: Now,
+    socket: UplinkSocket,
+    queue: &mut SocketQueue<T>,
+    budget: usize,
+    output: &mut UplinkOutput<T>,
+    tally: &mut UplinkTally,
+) -> usize {
+    let limits = match socket {
+        UplinkSocket::Shaped => DelayLimits::SHORT,
+        // The queue is probably about to step aside, and drops would shrink the senders' windows just before that.
+        _ if queue.in_flight.is_delayed() => DelayLimits::NONE,
+        _ => DelayLimits::AS_FIFO,
+    };
+
+    let mut bytes = 0;
+    let mut next =
+        if budget > 0 { queue.packets.pop(now, limits, &mut output.dropped) } else { queue.packets.pop_sparse() };
+    while let Some(packet) = next {
+        bytes += packet.wire_len;
+        queue.packet_len = queue.packet_len.max(packet.wire_len);
+        tally.count_sent(packet.user, packet.wire_len);
+        output.sent.push((Some(socket), packet));
+
+        next = if bytes < budget { queue.packets.pop(now, limits, &mut output.dropped) } else { None };
+    }
+
+    queue.polled_at = now;
+    queue.is_waiting = !queue.packets.is_empty();
+    if queue.is_waiting {
+        queue.waited_at = now;
+    }
+    bytes
 }

@@ -365,7 +365,7 @@ impl ShardForwarder {
         if count > 0 && !shared.uplink.put(UplinkMessage::Packets(packets)) {
             self.counters.dropped_many(DropReason::WorkerBusy, count);
         }
-        for backlog in sender.backlogs.drain(..).filter(|backlog| !uplink.takes(backlog.host)) {
+        for backlog in sender.backlogs.drain(..).filter(|backlog| uplink.wants_backlog(backlog.host)) {
             shared.uplink.put(UplinkMessage::Backlog(backlog));
         }
         if self.shard != ShardId::COMMON {

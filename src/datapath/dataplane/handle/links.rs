@@ -10,7 +10,7 @@ use crate::core::shard::ShardId;
 use crate::core::uplink::{UPLINK_REPORT_INTERVAL, UplinkReport};
 use crate::dataplane::command::ShardCommand;
 use crate::dataplane::shared::LinkGossip;
-use crate::dataplane::uplink::{UplinkLimit, UplinkMessage};
+use crate::dataplane::uplink::{UplinkMessage, UplinkSettings};
 
 impl Dataplane {
     /// Sends a gossip datagram or a path probe in the link with a VTEP, if either host is hidden. A probe also
@@ -48,9 +48,9 @@ impl Dataplane {
         self.shared.relay_budget.set_limit(limit.bits_per_second());
     }
 
-    /// Shapes what leaves for other hosts, or ends that.
-    pub fn set_uplink_limit(&self, limit: Option<UplinkLimit>) {
-        self.shared.uplink.put(UplinkMessage::Limit(limit));
+    /// Says when frames to other hosts are queued.
+    pub fn set_uplink(&self, settings: UplinkSettings) {
+        self.shared.uplink.put(UplinkMessage::Settings(settings));
         self.shared.mailbox(ShardId::COMMON).wake();
     }
 

@@ -157,7 +157,7 @@ impl Dataplane {
         let shard = ShardId::numbered(self.shards.len());
         let DataplaneConfig { seed, port, generation, ref offer, ref secret, .. } = *config;
         let (grouped, receiver) = (self.shared.is_sharded(), &underlay.receivers[shard.index()]);
-        let counters = Arc::new(Counters::default());
+        let counters = self.shared.counters[shard.index()].clone();
         let paths = GsoPaths::new(self.no_gso.is_some(), self.gso_refused.clone());
         let sender = UnderlaySender::new(underlay.senders.clone(), receiver.clone(), port, paths, counters.clone());
         let seal = || Seal::new(Now::ZERO, grouped, offer.clone(), generation, **secret);

@@ -1,0 +1,79 @@
+//! Divides an epoch's bytes max-min fairly: among the users, and each user's part among its queues.
+
+use std::collections::BTreeMap;
+
+use super::UplinkUser;
+
+/// What a user has done in one queue during an epoch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct QueueUsage {
+    pub(super) sent_bytes: usize,
+    /// Whether several packets of one flow have waited. TCP's queue is empty at times, and a ping waits alone.
+    pub(super) is_busy: bool,
+}
+
+/// The users of one queue who want more than their share, each with its part of all bytes.
+pub(super) type QueueShares = BTreeMap<UplinkUser, f64>;
+
+/// The shares of each of these queues, in their order.
+pub(super) fn fair_shares(queues: &[BTreeMap<UplinkUser, QueueUsage>]) -> Vec<QueueShares> {
+    let usages = || queues.iter().flatten();
+    let total = usages().map(|(_, usage)| usage.sent_bytes).sum::<usize>().max(1) as f64;
+
+    let mut demands: BTreeMap<UplinkUser, Vec<f64>> = BTreeMap::new();
+    for (user, usage) in usages() {
+        demands.entry(*user).or_default().push(usage.demand());
+    }
+
+    let user_level = water_level(total, demands.values().map(|demands| demands.iter().sum()).collect());
+    let queue_levels: BTreeMap<UplinkUser, f64> =
+        demands.into_iter().map(|(user, demands)| (user, water_level(user_level, demands))).collect();
+
+    let shares_of = |queue: &BTreeMap<UplinkUser, QueueUsage>| {
+        let limited = queue.iter().filter(|(user, usage)| usage.demand() > queue_levels[user]);
+        limited.map(|(user, _)| (*user, queue_levels[user] / total)).collect()
+    };
+    queues.iter().map(shares_of).collect()
+}
+
+impl QueueUsage {
+    fn demand(&self) -> f64 {
+        if self.is_busy { f64::INFINITY } else { self.sent_bytes as f64 }
+    }
+}
+
+/// The most that one demand gets of `capacity`, if what the small ones leave goes to the others in equal parts.
+/// Infinite if all are met.
+fn water_level(capacity: f64, mut demands: Vec<f64>) -> f64 {
+    demands.sort_by(f64::total_cmp);
+
+    let mut left = capacity;
+    for (met, demand) in demands.iter().enumerate() {
+        let level = left / (demands.len() - met) as f64;
+        if *demand > level {
+            return level;
+        }
+        left -= demand;
+    }
+    f64::INFINITY
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn light_queues_count_against_their_user_and_a_ping_is_not_limited() {
+        let [many, one] = [UplinkUser::Ingress, UplinkUser::Relay];
+        let light = |sent_bytes| QueueUsage { sent_bytes, is_busy: false };
+        let busy = |sent_bytes| QueueUsage { sent_bytes, is_busy: true };
+
+        let queues = [
+            BTreeMap::from([(many, light(400)), (one, light(20))]),
+            BTreeMap::from([(many, light(300))]),
+            BTreeMap::from([(many, light(100)), (one, busy(180))]),
+        ];
+        let expected = [[(many, 0.2)], [(many, 0.2)], [(one, 0.48)]];
+        assert_eq!(fair_shares(&queues), expected.map(BTreeMap::from));
+    }
+}
