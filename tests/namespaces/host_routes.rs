@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use crate::edges::{AddressMirror, EgressLab, PORT, addresses, see};
 use support::fabric::Fabric;
 use support::host::{Host, with_resolver};
-use support::lab::{UNDERLAY, wait_members};
+use support::lab::{UNDERLAY, one_host, wait_members};
 use support::netns::{Netns, cable};
 use support::problems::{wait_named, wait_over};
 use support::{root, tool, wait_until};
@@ -192,4 +192,22 @@ fn a_route_goes_when_it_would_hide_a_vtep() {
     host.ok("vtep add red 10.7.0.77");
     wait_named(&host, "would hide the VTEP 10.7.0.77");
     assert!(!is_routed_to_containers(&host, "10.7.0.77"));
+}
+
+#[test]
+fn the_halves_of_a_vpn_are_default_routes_and_a_private_range_is_none() {
+    need!(root());
+    let host = one_host();
+    host.ns.ip("link add vpn0 up type veth peer name vpn1");
+    host.ns.ip("link set vpn1 up");
+    for route in ["0.0.0.0/1", "128.0.0.0/1", "::/1", "8000::/1", "172.16.0.0/12"] {
+        host.ns.ip(&format!("route add {route} dev vpn0"));
+    }
+
+    host.ok("network create chosen");
+    host.ok("network create given --subnet 192.168.9.0/24 --subnet fd00:9::/64");
+    host.ok("network update given --subnet 192.168.10.0/24");
+
+    let refused = host.try_line("network create private --subnet 172.16.9.0/24");
+    assert!(refused.err.contains("overlaps this host's route to 172.16.0.0/12"), "{}", refused.err);
 }

@@ -139,6 +139,25 @@ fn only_allowed_names_pass_and_the_summary_names_the_rest() {
 }
 
 #[test]
+fn routes_of_a_vpn_or_a_modem_do_not_stop_the_command() {
+    need!(can_run());
+    let lab = Lab::new();
+    serve_http(lab.outside.bind(|| TcpListener::bind(("::", 80))));
+
+    lab.host.ip("link add vpn0 up type veth peer name vpn1");
+    lab.host.ip("link set vpn1 up");
+    lab.host.ip("address add 192.0.0.2/27 dev vpn0");
+    for route in ["0.0.0.0/1", "fc00::/7"] {
+        lab.host.ip(&format!("route add {route} dev vpn0"));
+    }
+
+    for uid in [USER, 0] {
+        let fetched = lab.run(uid, "--allow good.test:80,six.test:80", "curl -sS good.test six.test");
+        assert_eq!((&*fetched.out, &*fetched.err), ("hello\nhello\n", ""));
+    }
+}
+
+#[test]
 fn the_last_bytes_of_a_command_arrive_outside_and_at_a_host_port() {
     need!(can_run());
     let lab = Lab::new();

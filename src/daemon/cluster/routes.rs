@@ -27,8 +27,13 @@ const VPC_PREFIX_LEN: u8 = 16;
 const LAN_PREFIX_LEN: u8 = 24;
 
 impl Control {
-    /// The destinations of this host's own routes, without default routes.
+    /// The destinations of this host's own routes, without default routes. No network may overlap them.
     pub(in crate::daemon) fn host_routes(&self) -> Result<Vec<IpNet>, Error> {
+        // The daemon of `vxmesh run` has no peers and adds no route. Its user cannot choose another subnet, and a VPN's
+        // fc00::/7 or a modem's 192.0.0.2/27 overlaps its own.
+        if self.is_rootless() && self.lock().vtep().is_loopback() {
+            return Ok(Vec::new());
+        }
         self.own.run(|| underlay::host_routes(&Netlink::open()?))
     }
 
