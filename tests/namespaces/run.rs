@@ -158,6 +158,21 @@ fn routes_of_a_vpn_or_a_modem_do_not_stop_the_command() {
 }
 
 #[test]
+fn proc_may_be_mounted_with_any_atime_option() {
+    need!(can_run());
+    let lab = Lab::new();
+
+    for options in ["noatime", "strictatime", "relatime,nodiratime"] {
+        let script = format!(
+            "mount -o remount,bind,{options} /proc && \
+             exec setpriv --reuid {USER} --regid {USER} --clear-groups vxmesh run --allow good.test -- echo ran"
+        );
+        let output = lab.host.enter(|| Output::of(&mut lab.program(0, &["sh", "-c", &script])));
+        assert_eq!((&*output.out, &*output.err), ("ran\n", ""), "{options}");
+    }
+}
+
+#[test]
 fn the_last_bytes_of_a_command_arrive_outside_and_at_a_host_port() {
     need!(can_run());
     let lab = Lab::new();

@@ -14,6 +14,7 @@ use anyhow::Context;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
+use rustix::fs::StatVfsMountFlags;
 
 use crate::host::dns::sandbox_resolv_conf;
 use crate::host::netns::Namespace;
@@ -60,14 +61,29 @@ pub(super) fn pin_namespace(namespace: &Namespace, state: &Path) -> io::Result<P
 /// Gives an init a mount namespace, with the /proc of its PID namespace.
 pub(super) fn mount_own_proc() -> anyhow::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
-    mount(
-        Some("proc"),
-        "/proc",
-        Some("proc"),
-        MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC,
-        None::<&str>,
+
+    let atime = atime_flags("/proc").context("cannot read how /proc is mounted")?;
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | atime;
+    mount(Some("proc"), "/proc", Some("proc"), flags, None::<&str>).context(
+        "cannot mount /proc; in a container, uncover it, as Docker's --security-opt systempaths=unconfined does",
     )
-    .context("cannot mount /proc; in a container, uncover it, as Docker's --security-opt systempaths=unconfined does")
+}
+
+/// In a user namespace, the kernel refuses a new /proc whose atime flags differ from those of the host's.
+fn atime_flags(mount_point: &str) -> io::Result<MsFlags> {
+    // statvfs(3). It has another value than MS_RELATIME.
+    const ST_RELATIME: u64 = 0x1000;
+    let mounted = rustix::fs::statvfs(mount_point)?.f_flag;
+
+    let mut flags = if mounted.contains(StatVfsMountFlags::NOATIME) {
+        MsFlags::MS_NOATIME
+    } else if mounted.bits() & ST_RELATIME != 0 {
+        MsFlags::MS_RELATIME
+    } else {
+        MsFlags::MS_STRICTATIME
+    };
+    flags.set(MsFlags::MS_NODIRATIME, mounted.contains(StatVfsMountFlags::NODIRATIME));
+    Ok(flags)
 }
 
 /// Hides the state and the host's unix sockets, and points resolv.conf at the embedded DNS server.
