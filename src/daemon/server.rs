@@ -1,6 +1,5 @@
 //! The HTTP server for [`crate::api`]: its Unix socket, routes and handlers.
 
-use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path as FsPath;
@@ -45,7 +44,8 @@ impl ApiSocket {
             helper.open(&HelperRequest::ListenApi).map(|listener| (listener.into(), SocketFile::adopt(path)))
         } else {
             let dir = path.parent().unwrap_or(FsPath::new(""));
-            fs::create_dir_all(dir).map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
+            socket_file::create_directories(path, group)
+                .map_err(failed(format!("cannot make the socket's directory {}", dir.display())))?;
             socket_file::listen_for_group(path, group)
         };
         let bound = bound.and_then(|(listener, file)| {

@@ -71,6 +71,23 @@ pub(crate) fn listen_for_group(path: &Path, group: Option<u32>) -> io::Result<(U
     Ok(bound)
 }
 
+/// Makes the missing directories above a socket. With a group, all may search those, whatever the umask: the socket's
+/// own mode decides who connects.
+pub(crate) fn create_directories(socket: &Path, group: Option<u32>) -> io::Result<()> {
+    let above = socket.ancestors().skip(1).filter(|directory| !directory.as_os_str().is_empty());
+    let missing: Vec<&Path> = above.take_while(|directory| !directory.exists()).collect();
+
+    for directory in missing.into_iter().rev() {
+        match fs::create_dir(directory) {
+            Ok(()) if group.is_some() => fs::set_permissions(directory, fs::Permissions::from_mode(0o755))?,
+            Ok(()) => {}
+            Err(e) if e.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
+}
+
 /// Removes a file if it is a socket, also one that is open. Use this only for names in the data directory.
 pub(crate) fn remove(path: &Path) {
     if inode(path).is_some() {

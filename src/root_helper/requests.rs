@@ -1,6 +1,6 @@
 //! Runs the daemon's requests, with the checks that need a look at the system.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -101,7 +101,7 @@ impl RootHelper {
             HelperRequest::PortHolder { port, udp } => HelperReply::of(bindings::holder(port, udp)),
 
             HelperRequest::ListenApi => {
-                api_socket.parent().map_or(Ok(()), fs::create_dir_all)?;
+                socket_file::create_directories(api_socket, *socket_group)?;
                 let (listener, file) = socket_file::listen_for_group(api_socket, *socket_group)?;
                 file.keep();
                 HelperReply::of_fd(listener)

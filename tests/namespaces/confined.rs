@@ -6,14 +6,14 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::thread;
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Group, User};
+use nix::unistd::{Group, Pid, User};
 use serde_json::Value;
 use vxmesh::host::confinement::confine;
 
@@ -21,7 +21,7 @@ use support::fabric::Fabric;
 use support::host::{Host, binary};
 use support::netns::{Netns, Output};
 use support::transfer::transfer;
-use support::{root, wait_until};
+use support::{SHORT_WAIT, holds_within, root, wait_until};
 
 /// Every distribution has this user.
 const USER: &str = "nobody";
@@ -188,5 +188,33 @@ fn members_of_the_sockets_group_use_the_api() {
         let status = |group| Output::of(as_user(dir.path(), group).arg("status").arg("--socket").arg(host.socket()));
         assert!(status(group).ok());
         assert!(status(group + 1).err.contains("--socket-group"));
+    }
+}
+
+#[test]
+fn the_sockets_group_gets_through_new_directories_under_a_strict_umask() {
+    need!(root());
+    let (ns, dir) = (Netns::new("host"), tempfile::tempdir().unwrap());
+    let group = Group::from_name("daemon").unwrap().unwrap().gid.as_raw();
+    with_mode(dir.path().to_owned(), 0o755);
+
+    for (name, user) in [("root", ""), ("confined", USER)] {
+        let socket = dir.path().join(name).join("run/sock");
+        let mut daemon = Command::new("sh");
+        daemon.args(["-c", "umask 027; exec \"$@\"", "sh", binary(), "daemon", "--advertise", "127.0.0.1"]);
+        daemon.args(["--socket-group", "daemon", "--socket"]).arg(&socket);
+        daemon.arg("--data-dir").arg(dir.path().join(format!("{name}-data")));
+        if !user.is_empty() {
+            daemon.args(["--user", user]);
+        }
+        let mut daemon = ns.enter(|| daemon.stderr(Stdio::null()).spawn().unwrap());
+
+        let mut as_member = as_user(dir.path(), group);
+        as_member.arg("status").arg("--socket").arg(&socket);
+        let is_answered = holds_within(SHORT_WAIT, || Output::of(&mut as_member).ok());
+
+        kill(Pid::from_raw(daemon.id().cast_signed()), Signal::SIGTERM).unwrap();
+        daemon.wait().unwrap();
+        assert!(is_answered, "{name}: {}", Output::of(&mut as_member).err);
     }
 }
