@@ -44,6 +44,14 @@ kill $holder
 eventually systemctl is-active vxmesh
 vxmesh status
 
+# The filter of systemd 239 lacks these calls. The daemon and its helper must start threads without them.
+printf '[Service]\nSystemCallFilter=~clone3 rseq\n' >/run/systemd/system/vxmesh.service.d/old.conf
+systemctl daemon-reload
+systemctl restart vxmesh
+vxmesh status
+rm /run/systemd/system/vxmesh.service.d/old.conf
+systemctl daemon-reload
+
 # Without a place for the sockets that only Docker needs, everything else works.
 echo 'docker = "unix:///run/docker.sock"' >>$config
 touch /run/vxmesh/docker.sock
