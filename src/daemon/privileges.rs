@@ -7,17 +7,17 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::unistd::{AccessFlags, access, geteuid};
+use nix::unistd::geteuid;
 
 use super::problem::{ActiveProblem, codes};
 use super::systemd;
 use crate::host::config::DaemonOptions;
 use crate::host::confinement::{self, data_dir};
-use crate::host::descriptors;
 use crate::host::error::{Error, failed};
 use crate::host::helper::protocol::HelperSetup;
 use crate::host::helper::{self, HelperClient};
 use crate::host::user_dirs::UserDirs;
+use crate::host::{data_path, descriptors};
 use crate::{api, dataplane};
 
 /// The helper only removes some sockets before it exits.
@@ -40,6 +40,7 @@ pub(super) fn drop_root(name: &str, options: &DaemonOptions, socket_group: Optio
     let (user, dir) = (confinement::find_user(name)?, &options.data_dir);
     let token_file = options.fleet.as_ref().map(|fleet| fleet.token_file.clone());
     data_dir::share(dir, user.gid.as_raw(), &options.config_file)?;
+    data_path::pin(dir).map_err(failed(format!("cannot open the data directory {}", dir.display())))?;
     let setup = HelperSetup {
         data_dir: dir.clone(),
         api_socket: options.socket.clone(),
@@ -57,16 +58,7 @@ pub(super) fn drop_root(name: &str, options: &DaemonOptions, socket_group: Optio
         ))
     })?;
     CONFINEMENT.get_or_init(|| confinement);
-    let guard = watch(helper)?;
-    access(dir, AccessFlags::W_OK).map_err(|e| {
-        Error::Setup(format!(
-            "user {name:?} cannot write in {} ({}): let all users search the directories above it, or give another \
-             --data-dir",
-            dir.display(),
-            e.desc()
-        ))
-    })?;
-    Ok(guard)
+    watch(helper)
 }
 
 /// Ends the daemon if the helper ends first: only root could start another.

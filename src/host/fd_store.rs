@@ -27,7 +27,7 @@ use rustix::process::getuid;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::helper::{self, HelperRequest};
-use super::socket_file;
+use super::{data_path, socket_file};
 use crate::core::tables::Id;
 
 /// The socket in the data directory.
@@ -48,7 +48,7 @@ pub(crate) struct FdStoreClient(Socket);
 impl FdStoreClient {
     /// Spawns the holder, with the listener as its stdin.
     pub(crate) fn start(dir: &Path) -> io::Result<FdStoreClient> {
-        let path = dir.join(FD_STORE_SOCKET);
+        let path = data_path::resolve(dir).join(FD_STORE_SOCKET);
         // A killed process leaves its socket.
         socket_file::remove(&path);
         let address = SockAddr::unix(&path)?;
@@ -80,7 +80,7 @@ impl FdStoreClient {
 
 /// Takes the TAPs that the previous daemon has left open. The caller must reopen those that are missing.
 pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
-    let path = dir.join(FD_STORE_SOCKET);
+    let path = data_path::resolve(dir).join(FD_STORE_SOCKET);
     let mut taken = Vec::new();
     // The holder of an unconfined daemon admits only root.
     let line = match helper::client() {

@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::data_path;
 use super::error::{Error, failed};
 use crate::core::balance::SaveScope;
 use crate::core::compact::CollectBTree;
@@ -41,7 +42,7 @@ pub(crate) fn restore_connections(dataplane: &Dataplane, dir: &Path) -> BTreeSet
 
 fn read_file(dir: &Path, name: &str) -> Vec<u8> {
     let path = dir.join(name);
-    fs::read(&path).unwrap_or_else(|e| {
+    fs::read(data_path::resolve(&path)).unwrap_or_else(|e| {
         if e.kind() != io::ErrorKind::NotFound {
             tracing::warn!("cannot restore saved {name} from {}: {e}", path.display());
         }
@@ -136,7 +137,9 @@ pub(crate) fn save_at_exit(dir: &Path, flows: &[u8], connections: &[u8]) -> Resu
 
 /// Replaces a file atomically. Only the owner can read it.
 fn save(dir: &Path, name: &str, content: &[u8], durable: Fsync) -> Result<(), Error> {
-    let (path, new) = (dir.join(name), dir.join(format!("{name}.new")));
+    let shown = dir.join(format!("{name}.new"));
+    let new = data_path::resolve(&shown);
+    let path = new.with_file_name(name);
     if content.is_empty() && !path.metadata().is_ok_and(|file| file.len() > 0) {
         return Ok(());
     }
@@ -150,7 +153,7 @@ fn save(dir: &Path, name: &str, content: &[u8], durable: Fsync) -> Result<(), Er
         }
         fs::rename(&new, &path)
     };
-    replace().map_err(failed(format!("cannot save the {name} for the next start in {}", new.display())))
+    replace().map_err(failed(format!("cannot save the {name} for the next start in {}", shown.display())))
 }
 
 #[cfg(test)]

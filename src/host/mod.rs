@@ -7,6 +7,7 @@
 //! | `user_dirs`, `podman_userns` | without root: the user's paths, and the namespaces of rootless Podman |
 //! | `privilege` | gets capabilities by a user namespace, or explains what is missing |
 //! | [`confinement`], `helper` | `--user`: gives up root; asks the root helper for what still needs it |
+//! | `data_path` | `--user`: reaches a data directory below one that only root can search |
 //! | [`text`] | decodes UTF-8 and UTF-16 files |
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
@@ -43,6 +44,7 @@ pub(crate) mod bodies;
 pub mod ciphers;
 pub mod config;
 pub mod confinement;
+pub(crate) mod data_path;
 pub mod descriptors;
 pub mod dns;
 pub mod doctor;

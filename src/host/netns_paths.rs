@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 
 use super::helper::{self, HelperRequest};
-use super::netns;
+use super::{data_path, netns};
 use crate::core::compact::CollectBTree;
 use crate::core::node::{NamespaceId, Sandbox};
 
@@ -44,7 +44,7 @@ impl NetnsPaths {
     pub(crate) fn open(data_dir: &Path, own: NamespaceId, runtime_dirs: Vec<PathBuf>) -> NetnsPaths {
         let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let boot = format!("{} {}", boot_id.trim(), own.ino);
-        let file = data_dir.join(NETNS_PATHS_FILE);
+        let file = data_path::resolve(data_dir).join(NETNS_PATHS_FILE);
         let stored = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         // No namespace outlives a boot.
         let record = stored.filter(|stored: &SeenNetnsPaths| stored.boot == boot);

@@ -19,7 +19,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::{Error, failed};
-use super::{flows, helper};
+use super::{data_path, flows, helper};
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
 use crate::core::tables::Id;
 
@@ -86,7 +86,7 @@ pub struct Store {
     _lock: File,
 }
 
-const LOCK_FILE: &str = "lock";
+pub(crate) const LOCK_FILE: &str = "lock";
 const STATE_FILE: &str = "state.redb";
 const LAST_COMMIT_FILE: &str = "last-commit";
 /// The files that a store opens for writing. Empty ones count as missing.
@@ -98,11 +98,11 @@ pub struct StoreTransaction<'a>(&'a WriteTransaction);
 impl Store {
     /// Opens and locks the data directory. Makes the directory and its files if they are missing.
     pub fn open(dir: &Path) -> Result<Store, Error> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_path::resolve(dir));
         made.map_err(failed(format!("cannot make the data directory {}", dir.display())))?;
         let (mut lock, was_used) = lock(dir)?;
         let path = dir.join(STATE_FILE);
-        if was_used && fs::metadata(&path).map_or(0, |file| file.len()) == 0 {
+        if was_used && fs::metadata(data_path::resolve(&path)).map_or(0, |file| file.len()) == 0 {
             return Err(Error::Setup(format!(
                 "the state in {} is missing or empty, but a daemon has used {} before: \
                  put a copy from a backup in its place, or move the whole directory away to start as a new host",
@@ -334,7 +334,7 @@ const REDB_CACHE_SIZE: usize = 4 << 20;
 /// Opens the database and checks every page, so that damage is found before anything is read. If
 /// the last change was torn, the one before it counts.
 fn open(path: &Path) -> Result<Database, DatabaseError> {
-    let path = path.to_owned();
+    let path = data_path::resolve(path);
     let opener = thread::Builder::new().name(STORE_OPENER_THREAD.to_owned()).spawn(move || {
         drop(open_private(&path).map_err(StorageError::Io)?);
         let mut database = Database::builder()
@@ -355,6 +355,7 @@ fn open(path: &Path) -> Result<Database, DatabaseError> {
 /// Opens a file that only its owner can open, and makes it if it is missing. The state holds keys,
 /// and whoever can open the lock can take it.
 fn open_private(path: &Path) -> io::Result<File> {
+    let path = data_path::resolve(path);
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     // Root owns the files of a confined daemon, and has set their mode.
@@ -382,13 +383,14 @@ const MIN_FREE_DISK_SPACE: u64 = 1 << 20;
 
 /// Whether the disk of a directory is full, or nearly so.
 pub fn is_full(dir: &Path) -> bool {
-    rustix::fs::statvfs(dir).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_SPACE)
+    let disk = rustix::fs::statvfs(data_path::resolve(dir));
+    disk.is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_SPACE)
 }
 
 /// If other users can write to a directory, returns the command that fixes this.
 pub fn exposure(dir: &Path) -> Option<String> {
     let (user, mode) = if helper::client().is_some() { (0, "770") } else { (nix::unistd::geteuid().as_raw(), "700") };
-    let found = fs::metadata(dir).ok()?;
+    let found = fs::metadata(data_path::resolve(dir)).ok()?;
     let (group, dir) = (nix::unistd::getegid().as_raw(), dir.display());
     match (found.uid(), found.mode() & 0o022) {
         (owner, _) if ![0, user].contains(&owner) => Some(format!("chown -R {user} {dir}")),
@@ -404,24 +406,28 @@ pub fn exposure(dir: &Path) -> Option<String> {
 fn lock(dir: &Path) -> Result<(File, bool), Error> {
     let path = dir.join(LOCK_FILE);
     let mut file = open_private(&path).map_err(failed(format!("cannot open {}", path.display())))?;
-    match lock_soon(&file) {
-        Ok(()) => {}
+    acquire_lock(&mut file, dir)?;
+
+    let signed = file.metadata().is_ok_and(|file| file.len() > 0);
+    Ok((file, signed || data_path::resolve(dir).join(flows::FLOWS_FILE).exists()))
+}
+
+/// Locks `file`, the open [`LOCK_FILE`] of `dir`, or names the daemon that has it.
+pub(crate) fn acquire_lock(file: &mut File, dir: &Path) -> Result<(), Error> {
+    match lock_soon(file) {
+        Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
             let mut pid = String::new();
             // An unreadable pid makes the sentence poorer, not wrong.
             let _ = file.read_to_string(&mut pid);
-            return Err(Error::conflict(format!(
+            Err(Error::conflict(format!(
                 "the data directory {} is in use by the daemon with process id {}: stop it, or give another --data-dir",
                 dir.display(),
                 pid.trim()
-            )));
+            )))
         }
-        Err(TryLockError::Error(e)) => {
-            return Err(failed(format!("cannot lock {}", path.display()))(e));
-        }
+        Err(TryLockError::Error(e)) => Err(failed(format!("cannot lock {}", dir.join(LOCK_FILE).display()))(e)),
     }
-    let signed = file.metadata().is_ok_and(|file| file.len() > 0);
-    Ok((file, signed || dir.join(flows::FLOWS_FILE).exists()))
 }
 
 /// Writes the PID into the lock file. A lock file that is not empty also shows that the directory has had a state.

@@ -86,6 +86,59 @@ fn each_thread_is_confined_and_the_fast_paths_are_those_of_root() {
 }
 
 #[test]
+fn a_state_below_a_directory_that_only_root_can_search_is_used() {
+    need!(root());
+    let (fabric, disk) = (Fabric::new(), tempfile::tempdir().unwrap());
+    let data = with_mode(disk.path().to_owned(), 0o750).join("data");
+    let mut host = Host::start_on(fabric.plug(1), Fabric::vtep(1).into(), &["VXMESH_USER="], Some(&data));
+    let [web, db] = ["web", "db"].map(Netns::new);
+    host.ok("network create blue");
+    host.attach("blue", &web, "");
+    host.terminate();
+
+    host.arguments = vec![format!("--user={USER}"), "-v".to_owned()];
+    host.restart();
+    let address = host.attach("blue", &db, "").addresses[0].addr();
+    web.ping(address);
+    assert!(host.terminate().success(), "{}", host.log());
+    assert!(!host.log().contains("Permission denied"), "{}", host.log());
+    assert!(fs::read_to_string(data.join("netns-paths")).unwrap().contains(db.name()));
+
+    host.restart();
+    web.ping(address);
+    assert_eq!(host.status().problems, []);
+    assert_eq!(host.status().data_dir, data.to_str().unwrap());
+}
+
+#[test]
+fn a_snapshot_of_hard_links_stays_as_it_is() {
+    need!(root());
+    let (fabric, snapshot) = (Fabric::new(), tempfile::tempdir().unwrap());
+    let mut host = Host::start(fabric.plug(1), Fabric::vtep(1), &["VXMESH_USER="]);
+    host.ok("network create blue");
+    for name in ["lock", "state.redb", "last-commit"] {
+        fs::hard_link(host.data_dir().join(name), snapshot.path().join(name)).unwrap();
+    }
+    let saved = snapshot.path().join("state.redb");
+
+    let mut second = Command::new(binary());
+    second.args(["daemon", "--user", USER, "--data-dir"]).arg(host.data_dir());
+    second.arg("--socket").arg(snapshot.path().join("sock"));
+    let refused = host.ns.enter(|| Output::of(&mut second));
+    assert!(refused.err.contains("is in use by the daemon"), "{refused:?}");
+    assert_eq!(saved.metadata().unwrap().nlink(), 2, "the running daemon has lost its file");
+
+    host.terminate();
+    let before = fs::read(&saved).unwrap();
+    host.arguments = vec![format!("--user={USER}")];
+    host.restart();
+    host.ok("network create red");
+    assert_eq!(host.networks().len(), 2);
+    assert!(fs::read(&saved).unwrap() == before, "the snapshot has changed");
+    assert_eq!(saved.metadata().unwrap().mode() & 0o777, 0o600);
+}
+
+#[test]
 fn the_daemon_and_its_helper_end_together() {
     need!(root());
     let fabric = Fabric::new();
@@ -157,8 +210,7 @@ fn as_user(dir: &Path, group: u32) -> Command {
 fn a_wrong_user_or_group_is_refused_with_status_78() {
     need!(root());
     let (dir, ns) = (tempfile::tempdir().unwrap(), Netns::new("host"));
-    fs::create_dir(dir.path().join("closed")).unwrap();
-    with_mode(dir.path().join("closed"), 0o700);
+    fs::write(dir.path().join("foreign"), "").unwrap();
     let refuses = |mut command: Command, data: &str, option: &str, words: &str| {
         command.args(["daemon", option, "--data-dir", data, "--socket", "sock"]);
         let ended = ns.enter(|| command.current_dir(dir.path()).output().unwrap());
@@ -170,7 +222,6 @@ fn a_wrong_user_or_group_is_refused_with_status_78() {
     refuses(as_root(), "data", "--user=no-such-user", "there is no user \"no-such-user\"");
     refuses(as_root(), "data", "--user=root", "has the user id or group id of root");
     refuses(as_root(), "data", "--socket-group=no-such-group", "there is no group \"no-such-group\"");
-    refuses(as_root(), "closed/data", "--user=nobody", "cannot write in closed/data");
     refuses(as_root(), ".", "--user=nobody", "a directory of its own");
     refuses(as_user(dir.path(), user().gid.as_raw()), "data", "--user=nobody", "only root can become");
 }

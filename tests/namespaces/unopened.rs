@@ -64,9 +64,9 @@ fn restart_within(host: &mut Host, ulimit: &str) {
     let narrow = host.socket().with_file_name("narrow");
     let run = format!("exec setpriv --bounding-set=-sys_resource {} \"$@\"", binary());
     let has_user = daemon_user().is_some() || host.arguments.iter().any(|argument| argument.starts_with("--user="));
-    // Four more than the start needs. A daemon with --user also has five connections to its helper, a ring, and a
-    // directory for Landlock.
-    let limit = if has_user { 67 } else { 60 };
+    // Four more than the start needs. A daemon with --user also has five connections to its helper, a ring, its data
+    // directory, and a directory for Landlock.
+    let limit = if has_user { 68 } else { 60 };
     fs::write(&narrow, format!("#!/bin/sh\nulimit {ulimit} {limit}\n{run}\n")).unwrap();
     fs::set_permissions(&narrow, fs::Permissions::from_mode(0o755)).unwrap();
     host.program = narrow;

@@ -23,7 +23,7 @@ use crate::host::descriptors;
 use crate::host::edge_process::{self, EDGE_RESPONSE_TIMEOUT, connect};
 use crate::host::error::{Error, failed};
 use crate::host::netns::Namespace;
-use crate::host::socket_file;
+use crate::host::{data_path, socket_file};
 
 /// The binary that an edge process runs.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ pub(super) fn open(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
 fn start(path: &Path, log: LogFormat) -> Result<EdgeProcess, Error> {
     kill_all_but(None, path)?;
     // A killed process leaves its socket.
-    socket_file::remove(path);
+    socket_file::remove(&data_path::resolve(path));
     let pid = spawn(path, log, None)?;
     EdgeProcess::greet(connect_with_retry(path, pid)?)
 }

@@ -13,7 +13,7 @@ use super::orders::order;
 use crate::core::edge::message::EdgeOrder;
 use crate::daemon::problem::{ActiveProblem, codes};
 use crate::host::error::{Error, failed};
-use crate::host::{edge_process, socket_file};
+use crate::host::{data_path, edge_process, socket_file};
 
 /// How long an edge process may take to end.
 const EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub(super) fn end(path: &Path, control: &Socket) -> Result<(), Error> {
     wait_for_hangup(control);
     kill_all_but(None, path)?;
     // The process may not do this itself, for lack of privileges.
-    socket_file::remove(path);
+    socket_file::remove(&data_path::resolve(path));
     Ok(())
 }
 

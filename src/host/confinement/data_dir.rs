@@ -6,10 +6,13 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::host::error::Error;
-use crate::host::store::STORE_FILES;
+use crate::host::store::{self, LOCK_FILE, STORE_FILES};
+
+/// The copy of a file with hard links, until it is whole.
+const UNFINISHED_COPY: &str = "copy.new";
 
 /// Makes the directory and the store's files where they are missing, and lets `group` write them. Root obeys the file
 /// `config` at the next start, so it must lie elsewhere.
@@ -32,23 +35,64 @@ pub(crate) fn share(dir: &Path, group: u32, config: &Path) -> Result<(), Error> 
              directory of its own"
         )));
     }
-    let open_up = || {
-        give(&File::open(dir)?, group, 0o770)?;
-        let files = entries.iter().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
-        let missing = STORE_FILES.map(|name| dir.join(name)).into_iter().filter(|path| !path.exists());
-        files.map(fs::DirEntry::path).chain(missing).try_for_each(|path| share_file(&path, group))
-    };
-    open_up().map_err(unusable)
+
+    give(&File::open(dir).map_err(unusable)?, group, 0o770).map_err(unusable)?;
+
+    // A running daemon would go on writing to the files that the copies replace.
+    let mut lock = open_nofollow(&dir.join(LOCK_FILE)).map_err(unusable)?;
+    store::acquire_lock(&mut lock, dir)?;
+    for path in state_files(dir).map_err(unusable)? {
+        share_file(&path, group).map_err(unusable)?;
+    }
+    Ok(())
 }
 
-/// An earlier daemon may have been compromised, so no link must lead to a file elsewhere.
-fn share_file(path: &Path, group: u32) -> io::Result<()> {
-    let flags = libc::O_CREAT | libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let file = File::options().read(true).custom_flags(flags).mode(0o600).open(path)?;
-    match file.metadata()?.nlink() {
-        1 => give(&file, group, 0o660),
-        _ => Err(io::Error::other(format!("{} has a hard link", path.display()))),
+/// The regular files, and the store's missing ones. The lock is last, since its copy is not locked.
+fn state_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+        if is_file && entry.file_name() != LOCK_FILE && entry.file_name() != UNFINISHED_COPY {
+            files.push(entry.path());
+        }
     }
+
+    let of_store = STORE_FILES.iter().filter(|name| **name != LOCK_FILE).map(|name| dir.join(name));
+    files.extend(of_store.filter(|path| !path.exists()));
+    files.push(dir.join(LOCK_FILE));
+    Ok(files)
+}
+
+/// Makes the file if it is missing. An earlier daemon may have been compromised, so no symbolic link is followed.
+fn open_nofollow(path: &Path) -> io::Result<File> {
+    let flags = libc::O_CREAT | libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    File::options().read(true).custom_flags(flags).mode(0o600).open(path)
+}
+
+fn share_file(path: &Path, group: u32) -> io::Result<()> {
+    let mut file = open_nofollow(path)?;
+
+    // As after `cp -al`. The file's other names must not become writable for the group.
+    if file.metadata()?.nlink() > 1 {
+        file = replace_by_copy(path, &mut file)?;
+    }
+    give(&file, group, 0o660)
+}
+
+/// Returns the copy.
+fn replace_by_copy(path: &Path, original: &mut File) -> io::Result<File> {
+    let unfinished = path.with_file_name(UNFINISHED_COPY);
+    // A crash may have left one. If it stays, `create_new` fails.
+    let _ = fs::remove_file(&unfinished);
+    let mut copy = File::options().write(true).create_new(true).mode(0o600).open(&unfinished)?;
+    io::copy(original, &mut copy)?;
+    copy.sync_all()?;
+
+    fs::rename(&unfinished, path)?;
+    // Otherwise a power cut could bring the original back, without the commits that follow.
+    File::open(path.with_file_name("."))?.sync_all()?;
+    Ok(copy)
 }
 
 fn give(file: &File, group: u32, mode: u32) -> io::Result<()> {
