@@ -39,6 +39,9 @@ pub(super) struct DaemonArgs {
     #[allow(rustdoc::broken_intra_doc_links)]
     // the comment is the help, with the default in brackets
     config: Option<PathBuf>,
+    /// Become this user unless --user or the configuration names one; the unit of the deb and the rpm gives it
+    #[arg(long, value_name = "NAME")]
+    default_user: Option<String>,
     #[command(flatten)]
     flags: DaemonSettings,
 }
@@ -48,7 +51,8 @@ impl DaemonArgs {
     pub(super) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         let started = Instant::now();
         let flags = DaemonSettings { socket, docker: self.flags.docker.map(docker_host), ..self.flags };
-        let sources = ConfigSources { flags, config: self.config, user: UserDirs::find() };
+        let sources =
+            ConfigSources { flags, config: self.config, default_user: self.default_user, user: UserDirs::find() };
         // This may start the program anew, so it comes before a configuration is read from a pipe.
         let settings = sources.enter_podman().and_then(|()| sources.load().map_err(Error::of_setup));
         let for_log = settings.as_ref().unwrap_or(&sources.flags);
@@ -77,6 +81,7 @@ impl DaemonArgs {
 struct ConfigSources {
     flags: DaemonSettings,
     config: Option<PathBuf>,
+    default_user: Option<String>,
     user: Option<UserDirs>,
 }
 
@@ -108,7 +113,8 @@ impl ConfigSources {
 
     fn load(&self) -> Result<DaemonSettings, Error> {
         let file = self.file().as_deref().map(DaemonSettings::load).transpose()?;
-        let settings = self.flags.clone().over(file.unwrap_or_default());
+        let defaults = DaemonSettings { user: self.default_user.clone(), ..DaemonSettings::default() };
+        let settings = self.flags.clone().over(file.unwrap_or_default()).over(defaults);
         let Some(user) = &self.user else { return Ok(settings) };
         if settings.docker.is_some() {
             return Err(Error::invalid("Docker needs a daemon with root: run `sudo vxmesh daemon --docker`"));

@@ -32,11 +32,20 @@ pub(super) struct HelperGuard {
 }
 
 /// Confines this process as user `name`. It must have one thread, because the kernel keeps privileges for each.
-pub(super) fn drop_root(name: &str, options: &DaemonOptions, socket_group: Option<u32>) -> Result<HelperGuard, Error> {
+/// `None` for root, by which a configuration overrides `--default-user`.
+pub(super) fn drop_root(
+    name: &str,
+    options: &DaemonOptions,
+    socket_group: Option<u32>,
+) -> Result<Option<HelperGuard>, Error> {
     // Under `podman unshare`, a plain user has the id 0.
     if !geteuid().is_root() || UserDirs::find().is_some() {
         return Err(Error::Setup(format!("only root can become user {name:?}: run this as root, or leave out --user")));
     }
+    if name == "root" {
+        return Ok(None);
+    }
+
     let (user, dir) = (confinement::find_user(name)?, &options.data_dir);
     let token_file = options.fleet.as_ref().map(|fleet| fleet.token_file.clone());
     data_dir::share(dir, user.gid.as_raw(), &options.config_file)?;
@@ -58,7 +67,7 @@ pub(super) fn drop_root(name: &str, options: &DaemonOptions, socket_group: Optio
         ))
     })?;
     CONFINEMENT.get_or_init(|| confinement);
-    watch(helper)
+    watch(helper).map(Some)
 }
 
 /// Ends the daemon if the helper ends first: only root could start another.

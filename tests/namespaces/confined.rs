@@ -139,6 +139,24 @@ fn a_snapshot_of_hard_links_stays_as_it_is() {
 }
 
 #[test]
+fn the_configuration_overrides_the_user_of_the_package() {
+    need!(root());
+    let (fabric, config) = (Fabric::new(), tempfile::NamedTempFile::new().unwrap());
+    let arguments = ["VXMESH_USER=", "--default-user", USER, "--config", config.path().to_str().unwrap()];
+    let mut host = Host::start(fabric.plug(1), Fabric::vtep(1), &arguments);
+    let confined_as = |host: &Host| host.api("GET", "/v1/status", &Value::Null).body["confinement"]["user"].clone();
+    assert_eq!(confined_as(&host), USER);
+
+    for (name, expected) in [("daemon", Value::from("daemon")), ("root", Value::Null)] {
+        host.terminate();
+        fs::write(config.path(), format!("user = '{name}'")).unwrap();
+        host.restart();
+        assert_eq!(confined_as(&host), expected);
+    }
+    assert_eq!(host.helper(), None);
+}
+
+#[test]
 fn the_daemon_and_its_helper_end_together() {
     need!(root());
     let fabric = Fabric::new();
@@ -220,7 +238,6 @@ fn a_wrong_user_or_group_is_refused_with_status_78() {
     };
     let as_root = || Command::new(binary());
     refuses(as_root(), "data", "--user=no-such-user", "there is no user \"no-such-user\"");
-    refuses(as_root(), "data", "--user=root", "has the user id or group id of root");
     refuses(as_root(), "data", "--socket-group=no-such-group", "there is no group \"no-such-group\"");
     refuses(as_root(), ".", "--user=nobody", "a directory of its own");
     refuses(as_user(dir.path(), user().gid.as_raw()), "data", "--user=nobody", "only root can become");

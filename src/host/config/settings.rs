@@ -24,7 +24,8 @@ pub struct DaemonSettings {
     /// Let this group's members use the API's socket, and so do all that root can do with vxmesh
     #[arg(long, value_name = "GROUP")]
     pub socket_group: Option<String>,
-    /// Become this user after the start, confined by seccomp and Landlock; a small helper process keeps root
+    /// Become this user after the start, confined by seccomp and Landlock; a small helper process keeps root. With
+    /// root, the daemon is not confined
     #[arg(long, value_name = "NAME", env = "VXMESH_USER", hide_env_values = true)]
     pub user: Option<String>,
     /// The node's name [default: the host's]
