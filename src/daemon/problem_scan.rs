@@ -50,6 +50,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(service::view::all_warnings(control, state));
     found.extend(view::without_labels(state));
     found.extend(state.userspace_stacks.values().flatten().cloned());
+    found.extend(control.dns.resolv_conf_error().map(codes::resolv_conf_unreadable));
     found.extend(view::without_names(control, state));
     found
 }

@@ -8,6 +8,7 @@
 //! | `privilege` | gets capabilities by a user namespace, or explains what is missing |
 //! | [`confinement`], `helper` | `--user`: gives up root; asks the root helper for what still needs it |
 //! | `data_path` | `--user`: reaches a data directory below one that only root can search |
+//! | `system_files` | reads the host's resolv.conf, hosts and machine-id, also if only root can |
 //! | [`text`] | decodes UTF-8 and UTF-16 files |
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
@@ -80,6 +81,7 @@ pub(crate) mod sockets;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 pub mod static_glibc;
 pub mod store;
+pub(crate) mod system_files;
 pub mod text;
 pub(crate) mod tx_stats;
 pub mod underlay;

@@ -20,7 +20,7 @@ use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
 use crate::host::netns::{self, Namespace};
-use crate::host::{bindings, flow_log_file, interface, netns_paths, socket_file};
+use crate::host::{bindings, flow_log_file, interface, netns_paths, socket_file, system_files};
 
 /// One runs, one takes over, and the others are about to be killed.
 const MAX_EDGE_PROCESSES: usize = 4;
@@ -61,6 +61,7 @@ impl RootHelper {
                 Ok(HelperReply { fds: dataplane::load_queue_filter()?.into(), ..HelperReply::default() })
             }
 
+            HelperRequest::ReadSystemFile(file) => HelperReply::of(system_files::read(file)?),
             HelperRequest::ReadResolverFile(path) => HelperReply::of(nofollow::read(&path)?),
             // Root would obey a file of this name in /etc/modprobe.d or /etc/tmpfiles.d.
             HelperRequest::WriteResolvConf(path, _) if !is_in_etc_netns(&path) && !is_resolv_conf(&path)? => {

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
@@ -15,11 +16,14 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Group, Pid, User};
 use serde_json::Value;
+use tempfile::TempDir;
 use vxmesh::host::confinement::confine;
 
+use support::dns::{self, ELSEWHERE, Manner, Upstream};
 use support::fabric::Fabric;
-use support::host::{Host, binary};
+use support::host::{Host, binary, with_mount};
 use support::netns::{Netns, Output};
+use support::problems::{wait_named, wait_over};
 use support::transfer::transfer;
 use support::{SHORT_WAIT, holds_within, root, wait_until};
 
@@ -154,6 +158,78 @@ fn the_configuration_overrides_the_user_of_the_package() {
         assert_eq!(confined_as(&host), expected);
     }
     assert_eq!(host.helper(), None);
+}
+
+/// A host whose file /etc/NAME is a link to a place that only root can reach. The file is missing at first.
+struct LinkedEtc {
+    target: PathBuf,
+    program: PathBuf,
+    _dir: TempDir,
+}
+
+impl LinkedEtc {
+    fn new(name: &str) -> LinkedEtc {
+        let dir = tempfile::tempdir().unwrap();
+        let [etc, closed] = ["etc", "closed"].map(|name| dir.path().join(name));
+        fs::create_dir_all(etc.join("netns")).unwrap();
+        fs::create_dir(&closed).unwrap();
+        fs::copy("/etc/passwd", etc.join("passwd")).unwrap();
+        let target = with_mode(closed, 0o700).join(name);
+        symlink(&target, etc.join(name)).unwrap();
+
+        let (dir, program) = with_mount(dir, &format!("--bind {} /etc", etc.display()));
+        LinkedEtc { target, program, _dir: dir }
+    }
+}
+
+#[test]
+fn a_resolv_conf_that_only_root_can_read_is_followed() {
+    need!(dns::can());
+    let (fabric, etc) = (Fabric::new(), LinkedEtc::new("resolv.conf"));
+    let host = Host::start_program(&etc.program, fabric.plug(1), Fabric::vtep(1).into(), &["--user", USER], None);
+    let upstream = Upstream::start(&host.ns, Ipv4Addr::new(127, 0, 0, 53), Manner::Honest);
+    let container = Netns::new("box");
+    host.ok("network create blue");
+    host.attach("blue", &container, "");
+
+    fs::write(&etc.target, b"# Gr\xfc\xdfe\nnameserver 127.0.0.53\n").unwrap();
+    dns::wait_name(&container, "www.example.com", ELSEWHERE);
+    // No route leads to the address, but the daemon has asked for it.
+    host.try_line(&format!("cluster join --token {} member.example", host.token()));
+    assert!(upstream.heard(b"\x06member\x07example\0"));
+
+    // A link to itself, in one step: a missing file would mean that there are no resolvers.
+    let endless = etc.target.with_extension("new");
+    symlink(&etc.target, &endless).unwrap();
+    fs::rename(&endless, &etc.target).unwrap();
+    wait_named(&host, "/etc/resolv.conf cannot be read");
+    assert_eq!(dns::data(&container, "other.example.com"), [ELSEWHERE]);
+    fs::remove_file(&etc.target).unwrap();
+    wait_over(&host, "/etc/resolv.conf cannot be read");
+}
+
+#[test]
+fn a_machine_id_that_only_root_can_read_keeps_the_node() {
+    need!(root());
+    let (fabric, etc) = (Fabric::new(), LinkedEtc::new("machine-id"));
+    fs::write(&etc.target, "1".repeat(32)).unwrap();
+    let mut host = Host::start_program(&etc.program, fabric.plug(1), Fabric::vtep(1).into(), &["VXMESH_USER="], None);
+    let token = host.token();
+    host.arguments = vec![format!("--user={USER}")];
+    let mut token_after_restart = || {
+        host.terminate();
+        host.restart();
+        host.token()
+    };
+    assert_eq!(token_after_restart(), token);
+
+    fs::remove_file(&etc.target).unwrap();
+    fs::create_dir(&etc.target).unwrap();
+    assert_eq!(token_after_restart(), token, "an error is no other machine");
+
+    fs::remove_dir(&etc.target).unwrap();
+    fs::write(&etc.target, "2".repeat(32)).unwrap();
+    assert_ne!(token_after_restart(), token);
 }
 
 #[test]

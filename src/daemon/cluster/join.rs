@@ -1,7 +1,7 @@
 //! Joins a cluster by its token.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr};
 
 use super::{admission, causes};
 use crate::api;
@@ -14,6 +14,7 @@ use crate::core::hidden::hidden_name;
 use crate::daemon::Control;
 use crate::daemon::peer_query::{PeerQuery, UnderlayAnswer};
 use crate::daemon::state::{DaemonState, StoredIdentity};
+use crate::host::dns::look_up_host;
 use crate::host::error::Error;
 use crate::host::netlink::Netlink;
 use crate::host::peer_rpc::{self, is_hang_up, is_wrong_token};
@@ -259,10 +260,7 @@ pub(super) fn resolve(host: &str, default: u16) -> Result<Vec<SocketAddr>, Strin
         Some((_, port)) if port.parse::<u16>().is_ok() => host.to_owned(),
         _ => format!("{host}:{default}"),
     };
-    with_port
-        .to_socket_addrs()
-        .map(Iterator::collect)
-        .map_err(|e| format!("it has no address ({e}): give its underlay address"))
+    look_up_host(&with_port).map_err(|e| format!("it has no address ({e}): give its underlay address"))
 }
 
 /// Whether this host belongs to the cluster of a token already. Fails if the cluster has removed

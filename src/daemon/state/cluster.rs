@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -25,7 +24,9 @@ use crate::core::stats::traffic::TrafficTotals;
 use crate::daemon::problem::ActiveProblem;
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, failed};
+use crate::host::helper::protocol::SystemFile;
 use crate::host::store::{self, Store};
+use crate::host::system_files;
 use crate::host::underlay::HostUnderlay;
 
 /// This host's identity, and the callers that wait for other hosts. Under the state's lock.
@@ -141,7 +142,7 @@ impl Drop for StoredIdentity {
 
 impl StoredIdentity {
     pub(in crate::daemon) fn new() -> Result<StoredIdentity, Error> {
-        Ok(StoredIdentity { seed: random()?, generation: 0, tag: random()?, machine: machine_id() })
+        Ok(StoredIdentity { seed: random()?, generation: 0, tag: random()?, machine: machine_id(None) })
     }
 
     pub(in crate::daemon) fn identity(&self) -> NodeIdentity {
@@ -150,8 +151,17 @@ impl StoredIdentity {
 }
 
 /// A hash of the machine-id. Programs must not reveal the machine-id itself (machine-id(5)).
-fn machine_id() -> Option<[u8; 32]> {
-    let text = fs::read_to_string("/etc/machine-id").ok()?;
+///
+/// An error is no sign of another machine, so it yields `stored`.
+fn machine_id(stored: Option<[u8; 32]>) -> Option<[u8; 32]> {
+    let text = match system_files::read(SystemFile::MachineId) {
+        Ok(text) => text?,
+        Err(e) => {
+            tracing::warn!("cannot read /etc/machine-id, so a copy of the data directory may go unnoticed: {e}");
+            return stored;
+        }
+    };
+
     let id = text.trim();
     let digest = Blake2s256::new_with_prefix("vxmesh ").chain_update(id).finalize();
     (!id.is_empty() && id != "uninitialized").then(|| digest.into())
@@ -171,8 +181,10 @@ impl ClusterRuntime {
             return ClusterRuntime::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now);
         };
         let entries = store.entries()?;
-        let machine = machine_id();
-        let same_machine = stored_identity.machine == machine;
+        let machine = machine_id(stored_identity.machine);
+        // Version 0.4 stores none for a file that its user cannot open.
+        let was_unreadable = stored_identity.machine.is_none() && system_files::needs_helper(SystemFile::MachineId);
+        let same_machine = stored_identity.machine == machine || was_unreadable;
         if !same_machine && is_unused(&entries) {
             tracing::info!(
                 "the data directory comes from another machine and has no networks: this host is a new node with a \

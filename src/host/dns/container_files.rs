@@ -13,8 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::{etc_netns, nofollow, oci_bundle};
 use crate::core::compact::OrderBy;
 use crate::core::node::{Attachment, Sandbox};
+use crate::host::helper::protocol::SystemFile;
 use crate::host::helper::{self, HelperRequest};
-use crate::host::netns;
+use crate::host::{netns, system_files};
 
 /// Blocklists make hosts files long.
 const MAX_ETC_FILE_SIZE: u64 = 4 << 20;
@@ -41,11 +42,11 @@ impl ResolverFiles {
             return Some(ResolverFiles { resolv_conf: resolv_conf?, hosts });
         };
         // `ip netns exec` leaves the host's file where the namespace has none.
-        let of_host = |name: &str| read_in_root(Path::new("/"), name).unwrap_or_default();
+        let of_host = |file| system_files::read(file).ok().flatten().unwrap_or_default();
         let hosts = nofollow::read(&directory.join("hosts")).ok().flatten();
         Some(ResolverFiles {
-            resolv_conf: resolv_conf.unwrap_or_else(|| of_host("etc/resolv.conf")),
-            hosts: hosts.unwrap_or_else(|| of_host("etc/hosts")),
+            resolv_conf: resolv_conf.unwrap_or_else(|| of_host(SystemFile::ResolvConf)),
+            hosts: hosts.unwrap_or_else(|| of_host(SystemFile::Hosts)),
         })
     }
 }

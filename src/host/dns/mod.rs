@@ -57,7 +57,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(crate) use address::RESOLVER_IP;
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use bridge::BridgeResolvers;
 use bridge_watch::BridgeWatch;
 pub(crate) use client::DnsClient;
@@ -71,7 +71,7 @@ use resolv::ResolvConfRecord;
 pub(crate) use resolv::{host_resolvers, resolv_conf_path, sandbox_resolv_conf};
 use service::DnsResponder;
 use sockets::DnsServerTask;
-pub(crate) use stub::{StubLookup, local_query, look_up_inside};
+pub(crate) use stub::{StubLookup, local_query, look_up_host, look_up_inside};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -102,6 +102,8 @@ pub(crate) struct DnsServer {
     resolvers: ArcSwap<Vec<SocketAddr>>,
     /// See [`host_resolvers`].
     of_host: ArcSwap<Vec<IpAddr>>,
+    /// Why the host's resolv.conf cannot be read.
+    resolv_conf_error: ArcSwapOption<String>,
     /// The sandboxes whose first queries wait for their labels: an answer from before the rules would open nothing.
     paused: watch::Sender<BTreeSet<NamespaceId>>,
 }
@@ -140,6 +142,7 @@ impl DnsServer {
             ports: ArcSwap::default(),
             resolvers: ArcSwap::default(),
             of_host: ArcSwap::default(),
+            resolv_conf_error: ArcSwapOption::empty(),
             paused: watch::Sender::default(),
         };
         names.set_resolvers(resolvers);
@@ -164,11 +167,24 @@ impl DnsServer {
 
     /// Applies the configured resolvers, or else rereads the host's resolv.conf.
     pub(crate) fn follow_host(&self) {
-        self.of_host.store(Arc::new(host_resolvers()));
-        self.service.set_upstreams(match &self.resolvers.load()[..] {
-            [] => resolv::of_host(),
-            given => given.to_vec(),
-        });
+        let of_host = resolv::of_host();
+        self.resolv_conf_error.store(of_host.as_ref().err().map(|e| Arc::new(e.to_string())));
+        if let Ok(of_host) = &of_host {
+            self.of_host.store(Arc::new(resolv::with_stub_upstreams(of_host)));
+        }
+
+        let configured = self.resolvers.load();
+        // After an error, the resolvers that were read last stay in use.
+        if !configured.is_empty() {
+            self.service.set_upstreams(configured.to_vec());
+        } else if let Ok(of_host) = of_host {
+            self.service.set_upstreams(of_host);
+        }
+    }
+
+    /// Why the host's resolv.conf cannot be read, unless `--dns` takes its place.
+    pub(crate) fn resolv_conf_error(&self) -> Option<Arc<String>> {
+        self.resolv_conf_error.load_full().filter(|_| self.resolvers.load().is_empty())
     }
 
     /// Publishes each client's view: the zones of its networks.

@@ -84,7 +84,7 @@ pub(crate) fn read(path: &Path) -> io::Result<Option<String>> {
 }
 
 /// The first [`MAX_RESOLV_CONF_SIZE`] bytes of a file.
-pub(crate) fn text(file: File) -> io::Result<String> {
+fn text(file: File) -> io::Result<String> {
     let mut text = String::new();
     file.take(MAX_RESOLV_CONF_SIZE).read_to_string(&mut text)?;
     Ok(text)

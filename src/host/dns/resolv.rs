@@ -8,7 +8,6 @@
 //! be in a container's own directories, so [`nofollow`] opens them.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
@@ -21,13 +20,13 @@ use super::{etc_netns, nofollow};
 use crate::api::{self, Sandbox};
 use crate::core::dns::{CLUSTER_DOMAIN, forward};
 use crate::host::error::{Error, failed};
-use crate::host::helper;
+use crate::host::helper::protocol::SystemFile;
 use crate::host::store::{self, Store};
+use crate::host::{helper, system_files};
 
-const HOST_RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Where systemd-resolved, NetworkManager and Debian's dnsmasq list the resolvers that they ask.
-const STUB_UPSTREAM_FILES: [&str; 3] =
-    ["/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf", "/run/dnsmasq/resolv.conf"];
+const STUB_UPSTREAM_FILES: [SystemFile; 3] =
+    [SystemFile::ResolvedUpstreams, SystemFile::NetworkManagerUpstreams, SystemFile::DnsmasqUpstreams];
 /// The first line of each file that the daemon writes.
 const RESOLV_CONF_HEADER: &str = "# By vxmesh, while the namespace is attached.";
 /// The most resolvers that are used, more than anybody has.
@@ -46,17 +45,28 @@ pub(crate) struct ResolvConfRecord {
 
 /// The host's resolvers, in order. One on a loopback address works too, because the daemon asks from the host's
 /// namespace. If no resolver listens there, the query fails at once with ECONNREFUSED.
-pub(crate) fn of_host() -> Vec<SocketAddr> {
-    resolvers_in(&hosts_text())
+pub(crate) fn of_host() -> io::Result<Vec<SocketAddr>> {
+    let text = system_files::read(SystemFile::ResolvConf)?;
+    Ok(resolvers_in(&text.unwrap_or_default()))
 }
 
 /// The addresses of the host's resolvers, and of those behind a stub resolver on its loopback.
 pub(crate) fn host_resolvers() -> Vec<IpAddr> {
-    let direct = of_host();
-    let has_stub = direct.iter().any(|at| at.ip().is_loopback());
-    let files = STUB_UPSTREAM_FILES.iter().filter(|_| has_stub);
-    let texts = files.filter_map(|path| File::open(path).and_then(nofollow::text).ok());
-    direct.into_iter().chain(texts.flat_map(|text| resolvers_in(&text))).map(|at| at.ip()).collect()
+    with_stub_upstreams(&resolvers_in(&hosts_text()))
+}
+
+pub(super) fn with_stub_upstreams(direct: &[SocketAddr]) -> Vec<IpAddr> {
+    let mut resolvers = direct.to_vec();
+    if direct.iter().any(|at| at.ip().is_loopback()) {
+        for file in STUB_UPSTREAM_FILES {
+            match system_files::read(file) {
+                Ok(text) => resolvers.extend(resolvers_in(&text.unwrap_or_default())),
+                // Queries go to the stub, and still work.
+                Err(e) => tracing::debug!("cannot read {}: {e}", file.path()),
+            }
+        }
+    }
+    resolvers.iter().map(SocketAddr::ip).collect()
 }
 
 fn resolvers_in(text: &str) -> Vec<SocketAddr> {
@@ -72,9 +82,10 @@ pub(crate) fn sandbox_resolv_conf() -> String {
     text(&hosts_text())
 }
 
-/// The host's file, or nothing.
+/// The host's file, or nothing. Containers need their own file even then, and `DnsServer::follow_host` reports the
+/// error.
 pub(super) fn hosts_text() -> String {
-    File::open(HOST_RESOLV_CONF).and_then(nofollow::text).unwrap_or_default()
+    system_files::read(SystemFile::ResolvConf).ok().flatten().unwrap_or_default()
 }
 
 /// Parses a resolver's address, with its scope if it is link-local.

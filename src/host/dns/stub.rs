@@ -1,7 +1,7 @@
 //! Looks a name up from inside a container, at the resolvers of its own resolv.conf.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::time::{Duration, Instant};
 
 use hickory_proto::rr::RecordType;
@@ -9,6 +9,8 @@ use hickory_proto::rr::RecordType;
 use super::address::RESOLVER_PORT;
 use crate::core::dns::CLUSTER_DOMAIN;
 use crate::core::dns::stub::{self, STUB_PAYLOAD_LEN, StubConfig, StubReply};
+use crate::host::helper::protocol::SystemFile;
+use crate::host::system_files;
 
 /// For all names and resolvers together. The C libraries wait as long for one resolver.
 const STUB_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,6 +53,27 @@ pub(crate) fn look_up_inside(config: &StubConfig, name: &str) -> StubLookup {
         }
     }
     found
+}
+
+/// Resolves `NAME:PORT` on the host. Blocks.
+pub(crate) fn look_up_host(name_and_port: &str) -> io::Result<Vec<SocketAddr>> {
+    let error = match name_and_port.to_socket_addrs() {
+        Ok(addresses) => return Ok(addresses.collect()),
+        Err(e) => e,
+    };
+
+    // The C library takes a resolv.conf that it may not open for an empty one.
+    if system_files::needs_helper(SystemFile::ResolvConf)
+        && let Some((name, port)) = name_and_port.rsplit_once(':')
+        && let Ok(port) = port.parse()
+        && let Some(resolv_conf) = system_files::read(SystemFile::ResolvConf)?
+    {
+        let addresses = look_up_inside(&StubConfig::parse(&resolv_conf), name).addresses;
+        if !addresses.is_empty() {
+            return Ok(addresses.into_iter().map(|ip| SocketAddr::new(ip, port)).collect());
+        }
+    }
+    Err(error)
 }
 
 /// Asks for A and AAAA at once, and waits for both replies.

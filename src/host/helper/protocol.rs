@@ -50,6 +50,7 @@ pub(crate) enum HelperRequest {
     InNamespace(NamespaceRequest),
     LoadQueueFilter,
 
+    ReadSystemFile(SystemFile),
     ReadResolverFile(PathBuf),
     WriteResolvConf(PathBuf, String),
     RemoveResolvConf(PathBuf),
@@ -78,6 +79,30 @@ pub(crate) enum HelperRequest {
         rotate: bool,
     },
     Docker(DockerRequest),
+}
+
+/// The host's files that the helper reads wherever their links lead. The daemon can choose no path.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum SystemFile {
+    ResolvConf,
+    Hosts,
+    MachineId,
+    ResolvedUpstreams,
+    NetworkManagerUpstreams,
+    DnsmasqUpstreams,
+}
+
+impl SystemFile {
+    pub(crate) fn path(self) -> &'static str {
+        match self {
+            SystemFile::ResolvConf => "/etc/resolv.conf",
+            SystemFile::Hosts => "/etc/hosts",
+            SystemFile::MachineId => "/etc/machine-id",
+            SystemFile::ResolvedUpstreams => "/run/systemd/resolve/resolv.conf",
+            SystemFile::NetworkManagerUpstreams => "/run/NetworkManager/no-stub-resolv.conf",
+            SystemFile::DnsmasqUpstreams => "/run/dnsmasq/resolv.conf",
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
