@@ -30,6 +30,13 @@ use crate::host::netlink::{DefaultRoutePriority, InterfaceSetup, Netlink};
 use crate::host::netns::{self, Namespace};
 use crate::host::restarted;
 
+/// Who asks for an attach.
+#[derive(Clone, Copy)]
+enum AttachOrigin {
+    Client { pid: Option<i32> },
+    Reattacher,
+}
+
 impl Control {
     /// Creates a container's interface and attaches it to a network. `caller` is the PID of the API client.
     pub fn attach(&self, request: api::Attach, caller: Option<i32>) -> Result<api::Endpoint, Error> {
@@ -39,9 +46,18 @@ impl Control {
     /// As [`Control::attach`], with labels and rules that hold from the first packet.
     pub(super) fn attach_with_policy(
         &self,
-        mut whole: api::AttachWithPolicy,
+        whole: api::AttachWithPolicy,
         caller: Option<i32>,
     ) -> Result<api::Endpoint, Error> {
+        self.attach_for(AttachOrigin::Client { pid: caller }, whole)
+    }
+
+    /// Replays the request of a followed container that has restarted.
+    pub(super) fn reattach(&self, whole: api::AttachWithPolicy) -> Result<api::Endpoint, Error> {
+        self.attach_for(AttachOrigin::Reattacher, whole)
+    }
+
+    fn attach_for(&self, origin: AttachOrigin, mut whole: api::AttachWithPolicy) -> Result<api::Endpoint, Error> {
         let request = whole.endpoint.clone();
         check_container_id(request.container.as_deref())?;
         request.origin.iter().try_for_each(check_origin)?;
@@ -50,8 +66,15 @@ impl Control {
             return Err(Error::invalid(format!("a container has {MAX_STUB_SERVERS} resolvers at most: give fewer")));
         }
         let cgroup = if request.follow { restarted::cgroup_of(&request.sandbox)? } else { None };
+        let caller = match origin {
+            AttachOrigin::Client { pid } => pid,
+            AttachOrigin::Reattacher => None,
+        };
         let (namespace, given) = self.open_sandbox(&request, caller)?;
-        let resolv_conf = dns::resolv_conf_path(&request)?;
+        let resolv_conf = match origin {
+            AttachOrigin::Client { .. } => dns::resolv_conf_path(&request)?,
+            AttachOrigin::Reattacher => dns::followed_resolv_conf_path(&request),
+        };
         let labels = if whole.labels_unknown { EngineLabels::Unreadable } else { EngineLabels::Unread };
         let (attachment, endpoint) = loop {
             let ifname = given.clone().map_or_else(|| self.free_ifname(&namespace, &request.network), Ok)?;

@@ -51,6 +51,9 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(view::without_labels(state));
     found.extend(state.userspace_stacks.values().flatten().cloned());
     found.extend(control.dns.resolv_conf_error().map(codes::resolv_conf_unreadable));
+    for (file, why) in control.dns.unrestored_files().iter() {
+        found.push(codes::resolv_conf_unrestored(file.display(), why));
+    }
     found.extend(view::without_names(control, state));
     found
 }

@@ -29,7 +29,7 @@ impl Control {
         let kept = self.pass_on_late_rules().and(self.keep_followed_policies());
         for (id, container) in self.reattacher.away() {
             let attached = self.reattacher.find(&id, &container).and_then(|request| match request {
-                Some(request) => self.attach_with_policy(request, None).and_then(|_| self.reattacher.forget(&id)),
+                Some(request) => self.reattach(request).and_then(|_| self.reattacher.forget(&id)),
                 None => Ok(()),
             });
             self.reattacher.set_refused(&id, attached.err());

@@ -5,11 +5,13 @@
 //! | `host::helper::protocol` | the requests, and which names and paths they may have |
 //! | this one | the connections, their bounds, and the end of the process |
 //! | `requests` | runs a request |
+//! | `adopted_files` | the resolv.conf files of other names that a daemon with root has written |
 //! | `engine::docker::helper` | dockerd's socket: a fixed list of calls, and the proxy of Docker's context |
 //!
 //! A refused request is an error for its caller. A malformed one proves the daemon broken or compromised, and ends both
 //! processes.
 
+mod adopted_files;
 mod requests;
 
 use std::io::{self, ErrorKind};

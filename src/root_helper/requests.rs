@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use rustix::fs::{Mode, OFlags};
 use socket2::Socket;
 
+use super::adopted_files::AdoptedFiles;
 use crate::core::node::{NamespaceId, Sandbox};
 use crate::dataplane::{self, tap};
 use crate::engine::docker::helper::DockerHelper;
@@ -33,6 +34,7 @@ pub(super) struct RootHelper {
     starting_edge: Mutex<()>,
     /// One request at a time, so that its size bounds the number of files.
     gateway_files: Mutex<GatewayResolvConfs>,
+    adopted_files: AdoptedFiles,
 }
 
 impl RootHelper {
@@ -40,15 +42,35 @@ impl RootHelper {
     pub(super) fn new(setup: HelperSetup, log: LogFormat) -> RootHelper {
         let docker = setup.dockerd.as_deref().map(|dockerd| DockerHelper::new(dockerd, &setup));
         let gateway_files = GatewayResolvConfs::new(&setup.api_socket).into();
-        RootHelper { setup, log, docker, gateway_files, starting_edge: Mutex::default() }
+        RootHelper {
+            setup,
+            log,
+            docker,
+            gateway_files,
+            starting_edge: Mutex::default(),
+            adopted_files: AdoptedFiles::default(),
+        }
     }
 
     pub(super) fn docker(&self) -> io::Result<&DockerHelper> {
         self.docker.as_ref().ok_or_else(|| refusal("serves Docker only with --docker"))
     }
 
+    /// As [`HelperRequest::check`], but an adopted file may have any name.
+    fn check(&self, request: &HelperRequest) -> io::Result<()> {
+        let checked = request.check(&self.setup);
+        match request {
+            HelperRequest::ReadResolverFile(path) | HelperRequest::WriteResolvConf(path, _)
+                if checked.is_err() && self.adopted_files.adopt(path) =>
+            {
+                Ok(())
+            }
+            _ => checked,
+        }
+    }
+
     pub(super) fn answer(&self, request: HelperRequest, fds: Vec<OwnedFd>) -> io::Result<HelperReply> {
-        request.check(&self.setup)?;
+        self.check(&request)?;
         let HelperSetup { data_dir, api_socket, socket_group, flow_log, .. } = &self.setup;
         let edge = data_dir.join(EDGE_SOCKET);
         match request {

@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use support::host::Host;
 use support::lab::one_host;
 use support::netns::{Netns, Output};
+use support::problems::{wait_named, wait_over};
 use support::{root, wait_until};
 
 /// A container with a named namespace, which can start again.
@@ -134,4 +135,60 @@ fn a_container_without_a_name_is_found_by_its_cgroup() {
     // The endpoint is listed as soon as its address is reserved, which is before its interface is made.
     let inside = || Output::of(Command::new("nsenter").args(["-t", &pid, "-n", "ip", "addr"])).out;
     wait_until("the container has its address", || inside().contains("10.1.0.7/24"));
+}
+
+/// Attaches `container` by a daemon that is root, and restarts that with `--user`.
+fn confined_after_attach(container: &Netns, resolv_conf: &Path) -> Host {
+    let mut host = one_host();
+    host.terminate();
+    host.arguments = vec!["VXMESH_USER=".to_owned()];
+    host.restart();
+    host.ok("network create red --subnet 10.1.0.0/24");
+    host.attach("red", container, &format!("--follow --resolv-conf {}", resolv_conf.display()));
+
+    host.terminate();
+    host.arguments = vec!["--user=nobody".to_owned()];
+    host.restart();
+    host
+}
+
+#[test]
+fn a_container_with_a_resolv_conf_of_another_name_comes_back_to_a_confined_daemon() {
+    need!(root());
+    let (dir, container) = (tempfile::tempdir().unwrap(), Netns::new("box"));
+    let (file, original) = (dir.path().join("box.resolv"), "nameserver 192.0.2.53\n");
+    fs::write(&file, original).unwrap();
+    let mut host = confined_after_attach(&container, &file);
+    let text = || fs::read_to_string(&file).unwrap();
+
+    end(&container);
+    wait_until("the file is restored", || text() == original);
+    start(&container);
+    wait_until("the file is written again", || text().contains("127.0.0.11"));
+    assert!(container.has_interface("eth0"));
+
+    // The next helper has never seen vxmesh's header in the file.
+    end(&container);
+    wait_until("the file is restored", || text() == original);
+    host.terminate();
+    host.restart();
+    start(&container);
+    wait_until("the endpoint is back", || container.has_interface("eth0"));
+    wait_named(&host, &format!("cannot write nameserver 127.0.0.11 to {}", file.display()));
+    assert_eq!(text(), original);
+}
+
+#[test]
+fn a_resolv_conf_that_cannot_be_restored_is_a_problem() {
+    need!(root());
+    let (dir, container) = (tempfile::tempdir().unwrap(), Netns::new("box"));
+    // Root makes the file, and the helper removes none outside /etc/netns.
+    let file = dir.path().join("box.resolv");
+    let host = confined_after_attach(&container, &file);
+
+    host.ok(&format!("detach {}", container.name()));
+    let problem = format!("cannot restore {}", file.display());
+    wait_named(&host, &problem);
+    fs::remove_file(&file).unwrap();
+    wait_over(&host, &problem);
 }

@@ -93,6 +93,8 @@ fn files_and_processes_of_root_are_refused() {
     let other = Socket::new(Domain::UNIX, Type::SEQPACKET, None).unwrap();
     other.bind(&SockAddr::unix(helper.path("listener.sock")).unwrap()).and_then(|()| other.listen(1)).unwrap();
     fs::rename(helper.path("listener.sock"), helper.path("edge.sock")).unwrap();
+    let of_other_name = helper.path("box.resolv");
+    fs::write(&of_other_name, "nameserver 192.0.2.1\n").unwrap();
     let mut inside = container.enter(|| Command::new("sleep").arg("60").spawn().unwrap());
 
     for request in [
@@ -102,6 +104,8 @@ fn files_and_processes_of_root_are_refused() {
         json!({ "ReadResolverFile": secret }),
         json!({ "ReadResolverFile": link }),
         json!({ "WriteResolvConf": [secret, ""] }),
+        json!({ "ReadResolverFile": of_other_name }),
+        json!({ "WriteResolvConf": [of_other_name, ""] }),
         json!({ "WriteResolvConf": [link, ""] }),
         json!({ "WriteResolvConf": [new, ""] }),
         json!({ "WriteResolvConf": [of_tmpfiles, ""] }),

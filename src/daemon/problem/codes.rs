@@ -143,6 +143,7 @@ problems! {
             clients cache the answers";
         resolv_conf_unreadable(why) => "containers may not resolve outside names, because this host's /etc/resolv.conf \
             cannot be read ({why}): repair the file, or give the daemon --dns";
+        resolv_conf_unrestored[file](why) => "{why}; edit or remove {file}";
         resolver_unreachable[container](file) => "{container} finds no names, because it has a network stack of its \
             own, such as gVisor's, and asks 127.0.0.11: mount {file} on its /etc/resolv.conf, or give Podman or CNI \
             the option resolver=gateway";

@@ -68,7 +68,9 @@ pub(crate) use gateway_files::{GatewayResolvConfs, NetworkGateways};
 pub(crate) use lookup::{DnsLookupError, look_up};
 pub(crate) use query_log::{ClientAnswers, LoggedAnswer};
 use resolv::ResolvConfRecord;
-pub(crate) use resolv::{host_resolvers, resolv_conf_path, sandbox_resolv_conf};
+pub(crate) use resolv::{
+    RESOLV_CONF_HEADER, followed_resolv_conf_path, host_resolvers, resolv_conf_path, sandbox_resolv_conf,
+};
 use service::DnsResponder;
 use sockets::DnsServerTask;
 pub(crate) use stub::{StubLookup, local_query, look_up_host, look_up_inside};
@@ -104,6 +106,8 @@ pub(crate) struct DnsServer {
     of_host: ArcSwap<Vec<IpAddr>>,
     /// Why the host's resolv.conf cannot be read.
     resolv_conf_error: ArcSwapOption<String>,
+    /// The files of detached sandboxes that cannot be restored, each with the error.
+    unrestored: ArcSwap<BTreeMap<PathBuf, String>>,
     /// The sandboxes whose first queries wait for their labels: an answer from before the rules would open nothing.
     paused: watch::Sender<BTreeSet<NamespaceId>>,
 }
@@ -143,6 +147,7 @@ impl DnsServer {
             resolvers: ArcSwap::default(),
             of_host: ArcSwap::default(),
             resolv_conf_error: ArcSwapOption::empty(),
+            unrestored: ArcSwap::default(),
             paused: watch::Sender::default(),
         };
         names.set_resolvers(resolvers);
@@ -185,6 +190,10 @@ impl DnsServer {
     /// Why the host's resolv.conf cannot be read, unless `--dns` takes its place.
     pub(crate) fn resolv_conf_error(&self) -> Option<Arc<String>> {
         self.resolv_conf_error.load_full().filter(|_| self.resolvers.load().is_empty())
+    }
+
+    pub(crate) fn unrestored_files(&self) -> Arc<BTreeMap<PathBuf, String>> {
+        self.unrestored.load_full()
     }
 
     /// Publishes each client's view: the zones of its networks.
@@ -327,11 +336,14 @@ impl DnsServer {
         let wanted: BTreeMap<&PathBuf, NamespaceId> =
             wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).into_map();
         let stale = files.keys().filter(|path| !wanted.contains_key(path));
+        let mut unrestored = BTreeMap::new();
         for path in stale.cloned().collect::<Vec<PathBuf>>() {
             if let Err(e) = resolv::restore(store, &path, files) {
-                tracing::warn!("{e}");
+                unrestored.insert(path, e.to_string());
             }
         }
+        self.unrestored.store(Arc::new(unrestored));
+
         let mut unwritten = BTreeMap::new();
         for (path, sandbox) in wanted {
             if !files.contains_key(path)

@@ -8,7 +8,7 @@
 //! be in a container's own directories, so [`nofollow`] opens them.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
 use std::path::{Path, PathBuf};
 
@@ -28,7 +28,7 @@ use crate::host::{helper, system_files};
 const STUB_UPSTREAM_FILES: [SystemFile; 3] =
     [SystemFile::ResolvedUpstreams, SystemFile::NetworkManagerUpstreams, SystemFile::DnsmasqUpstreams];
 /// The first line of each file that the daemon writes.
-const RESOLV_CONF_HEADER: &str = "# By vxmesh, while the namespace is attached.";
+pub(crate) const RESOLV_CONF_HEADER: &str = "# By vxmesh, while the namespace is attached.";
 /// The most resolvers that are used, more than anybody has.
 const MAX_HOST_RESOLVERS: usize = 8;
 
@@ -136,6 +136,12 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
     }
 }
 
+/// As [`resolv_conf_path`], for a followed container that has restarted. It needs its network even if the file cannot
+/// be written now: [`write()`] tries again, and `status` says why it fails.
+pub(crate) fn followed_resolv_conf_path(request: &api::Attach) -> Option<PathBuf> {
+    request.resolv_conf.as_ref().map(PathBuf::from).or_else(|| of_namespace(&request.sandbox))
+}
+
 fn of_namespace(sandbox: &Sandbox) -> Option<PathBuf> {
     let Sandbox::Netns(path) = sandbox else { return None };
     let below = ["/run/netns/", "/var/run/netns/"].iter().find_map(|d| path.strip_prefix(d));
@@ -178,20 +184,43 @@ fn original(path: &Path, text: String) -> Option<String> {
 }
 
 /// Restores a file, and deletes its record. If somebody has changed the file since, it stays as it
-/// is.
+/// is. After an error, the record stays for another attempt.
 pub(crate) fn restore(
     store: &Store,
     path: &Path,
     files: &mut BTreeMap<PathBuf, ResolvConfRecord>,
 ) -> Result<(), Error> {
-    let Some(written) = files.remove(path) else { return Ok(()) };
-    // A file that cannot be read was replaced by somebody, or went with its directory.
-    let ours = nofollow::read(path).ok().flatten().as_ref() == Some(&written.text);
-    let undone = if ours { written.undo(path) } else { Ok(()) };
+    let Some(written) = files.get(path) else { return Ok(()) };
+    let unrestored = || failed(format!("cannot restore {}, which still names {RESOLVER_IP}", path.display()));
+    let is_ours = match nofollow::read(path) {
+        Ok(text) => text.as_ref() == Some(&written.text),
+        Err(e) if is_replaced(&e) => false,
+        Err(e) => return Err(unrestored()(e)),
+    };
+    if is_ours {
+        written.undo(path).map_err(unrestored())?;
+    }
     written.remove_directory(path);
+
     // Delete the record last: after a crash before this line, the next daemon repeats all of it.
-    store.commit(|c| c.delete(store::RESOLV_CONFS, &path.to_string_lossy()))?;
-    undone.map_err(failed(format!("cannot restore {}, which still names {RESOLVER_IP}", path.display())))
+    files.remove(path);
+    if let Err(e) = store.commit(|c| c.delete(store::RESOLV_CONFS, &path.to_string_lossy())) {
+        tracing::warn!("{e}");
+    }
+    Ok(())
+}
+
+/// Whether an error of [`nofollow::read`] proves that something else is in the place of our file.
+fn is_replaced(e: &io::Error) -> bool {
+    match e.raw_os_error() {
+        // A symbolic link, or a socket.
+        Some(number) => matches!(number, libc::ELOOP | libc::ENXIO),
+        // The root helper refuses a file of another name that has lost our header.
+        None => matches!(
+            e.kind(),
+            ErrorKind::InvalidData | ErrorKind::InvalidInput | ErrorKind::NotADirectory | ErrorKind::PermissionDenied
+        ),
+    }
 }
 
 impl ResolvConfRecord {

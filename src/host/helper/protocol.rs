@@ -205,10 +205,12 @@ pub(crate) enum HelperError {
     Custom(Option<usize>, String),
 }
 
-const ERROR_KINDS: [ErrorKind; 5] = [
+const ERROR_KINDS: [ErrorKind; 7] = [
     ErrorKind::AddrInUse,
     ErrorKind::AlreadyExists,
+    ErrorKind::InvalidData,
     ErrorKind::InvalidInput,
+    ErrorKind::NotADirectory,
     ErrorKind::NotFound,
     ErrorKind::PermissionDenied,
 ];
