@@ -58,7 +58,7 @@ pub(super) fn drop_root(
         readable: token_file.into_iter().chain([options.config_file.clone()]).collect(),
         flow_log: options.flow_log.clone(),
     };
-    let helper = helper::start(setup, options.log_format.name()).map_err(failed("cannot start the root helper"))?;
+    let helper = helper::start(&setup, options.log_format.name()).map_err(failed("cannot start the root helper"))?;
     // Each ring is a descriptor, and those of workers that never start would be missing elsewhere.
     dataplane::reserve_rings(descriptors::workers_within_limit(options.workers));
     let confinement = confinement::confine(&user, &[dir]).map_err(|e| {

@@ -7,14 +7,12 @@
 //! Both daemons connect to the same socket in the data directory. Later versions read these messages, so the format is
 //! frozen: the endpoints' ids, 32 bytes each, with a descriptor for each id.
 
-use std::fs::{self, Permissions};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::io::retry_on_intr;
@@ -46,26 +44,13 @@ const ENDPOINT_ID_LEN: usize = size_of::<Id>();
 pub(crate) struct FdStoreClient(Socket);
 
 impl FdStoreClient {
-    /// Spawns the holder, with the listener as its stdin.
+    /// Starts the holder, and connects to it.
     pub(crate) fn start(dir: &Path) -> io::Result<FdStoreClient> {
-        let path = data_path::resolve(dir).join(FD_STORE_SOCKET);
-        // A killed process leaves its socket.
-        socket_file::remove(&path);
-        let address = SockAddr::unix(&path)?;
-        let listener = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-        listener.bind(&address)?;
-        // Root connects for a confined daemon, and lacks CAP_DAC_OVERRIDE under systemd. The holder checks who it is.
-        if helper::client().is_some() {
-            fs::set_permissions(&path, Permissions::from_mode(0o666))?;
-        }
-        listener.listen(2)?;
-        let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
-        line.set_write_timeout(Some(FD_STORE_IO_TIMEOUT))?;
-        line.connect(&address)?;
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("vxmesh").arg("hold").stdin(OwnedFd::from(listener));
-        command.stdout(Stdio::null()).process_group(0).spawn()?;
-        Ok(FdStoreClient(line))
+        let connection = match helper::client() {
+            Some(helper) => helper.open(&HelperRequest::StartFdStore)?.into(),
+            None => spawn(dir)?.1,
+        };
+        Ok(FdStoreClient(connection))
     }
 
     /// Gives interfaces to the process. The caller can close its own descriptors afterwards.
@@ -78,11 +63,31 @@ impl FdStoreClient {
     }
 }
 
+/// Spawns the holder, with the listener as its stdin. Returns it with the first connection.
+pub(crate) fn spawn(dir: &Path) -> io::Result<(Child, Socket)> {
+    let path = dir.join(FD_STORE_SOCKET);
+    // A killed process leaves its socket.
+    socket_file::remove(&path);
+    let address = SockAddr::unix(&path)?;
+    let listener = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+    listener.bind(&address)?;
+    listener.listen(2)?;
+
+    let connection = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+    connection.set_write_timeout(Some(FD_STORE_IO_TIMEOUT))?;
+    connection.connect(&address)?;
+
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("vxmesh").arg("hold").stdin(OwnedFd::from(listener));
+    let holder = command.stdout(Stdio::null()).process_group(0).spawn()?;
+    Ok((holder, connection))
+}
+
 /// Takes the TAPs that the previous daemon has left open. The caller must reopen those that are missing.
 pub(crate) fn take(dir: &Path) -> Vec<(Id, OwnedFd)> {
     let path = data_path::resolve(dir).join(FD_STORE_SOCKET);
     let mut taken = Vec::new();
-    // The holder of an unconfined daemon admits only root.
+    // The holder admits only root.
     let line = match helper::client() {
         Some(helper) => helper.open(&HelperRequest::ConnectFdStore).map(Socket::from),
         None => connect(&path),

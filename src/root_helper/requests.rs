@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::process::Child;
 use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{Mode, OFlags};
@@ -21,7 +22,7 @@ use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
 use crate::host::netns::{self, Namespace};
-use crate::host::{bindings, flow_log_file, interface, netns_paths, socket_file, system_files};
+use crate::host::{bindings, flow_log_file, interface, iptables, netns_paths, socket_file, system_files};
 
 /// One runs, one takes over, and the others are about to be killed.
 const MAX_EDGE_PROCESSES: usize = 4;
@@ -35,6 +36,8 @@ pub(super) struct RootHelper {
     /// One request at a time, so that its size bounds the number of files.
     gateway_files: Mutex<GatewayResolvConfs>,
     adopted_files: AdoptedFiles,
+    /// The process `vxmesh hold` that was started last.
+    fd_store: Mutex<Option<Child>>,
 }
 
 impl RootHelper {
@@ -49,6 +52,7 @@ impl RootHelper {
             gateway_files,
             starting_edge: Mutex::default(),
             adopted_files: AdoptedFiles::default(),
+            fd_store: Mutex::default(),
         }
     }
 
@@ -118,6 +122,7 @@ impl RootHelper {
             HelperRequest::KillEdge(_) => Err(io::Error::from_raw_os_error(libc::ESRCH)),
             HelperRequest::RunsOwnBinary(pid) => HelperReply::of(edge_process::runs_own_binary(pid)?),
             HelperRequest::ConnectEdge => bound_as(edge_process::connect(&edge)?, EDGE_SOCKET),
+            HelperRequest::StartFdStore => self.start_fd_store(),
             HelperRequest::ConnectFdStore => {
                 bound_as(fd_store::connect(&data_dir.join(FD_STORE_SOCKET))?, FD_STORE_SOCKET)
             }
@@ -136,6 +141,19 @@ impl RootHelper {
             }
             HelperRequest::Docker(request) => self.docker()?.answer(request),
         }
+    }
+
+    /// A daemon asks once, when it ends. A compromised one gets only one process at a time.
+    fn start_fd_store(&self) -> io::Result<HelperReply> {
+        let mut holder = self.fd_store.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(mut earlier) = holder.take() {
+            earlier.kill()?;
+            earlier.wait()?;
+        }
+
+        let (process, connection) = fd_store::spawn(&self.setup.data_dir)?;
+        *holder = Some(process);
+        bound_as(connection, FD_STORE_SOCKET)
     }
 
     /// Removes the sockets that the daemon has closed, and cannot remove itself.
@@ -173,6 +191,7 @@ fn in_namespace(request: NamespaceRequest, fds: &[OwnedFd]) -> io::Result<Helper
         (NamespaceRequest::OpenTun, _) => HelperReply::of_fd(tap::open_tun()?),
         (NamespaceRequest::OpenPlainTap(name), _) => HelperReply::of_fd(tap::open_plain(&name)?),
         (NamespaceRequest::ThreadedNapi(name), _) => HelperReply::of(interface::enable_threaded_napi(&name)?),
+        (NamespaceRequest::Iptables(call), _) => HelperReply::of(iptables::run(call)?),
         (NamespaceRequest::SteerDns, [udp, tcp]) => HelperReply::of_fd(sk_lookup::steer(udp, tcp)?),
         (NamespaceRequest::SteerDns, _) => Err(ErrorKind::InvalidInput.into()),
     })

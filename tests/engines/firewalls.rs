@@ -24,6 +24,15 @@ case "$*" in
 esac
 "#;
 
+/// Stands in for iptables-legacy before 1.8.6, whose lock cannot be moved, and only root can open.
+const FOR_ROOT_ONLY: &str = r#"#!/bin/sh
+[ "$(id -u)" = 0 ] || { echo "Fatal: can't open lock file /run/xtables.lock: Permission denied" >&2; exit 4; }
+unset XTABLES_LOCKFILE
+exec iptables-legacy "$@"
+"#;
+
+const CONFINED: &str = concat!("#!/bin/sh\nVXMESH_USER=nobody exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
+
 /// Runs vxmesh where it finds no programs.
 const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("CARGO_BIN_EXE_vxmesh"), "' \"$@\"\n");
 
@@ -31,6 +40,15 @@ const WITHOUT_PROGRAMS: &str = concat!("#!/bin/sh\nPATH=/nowhere exec '", env!("
 fn names_are_found_beside_rules_of_iptables() {
     need!(engines::can_run().and_then(|()| support::tool("dig")));
     exercise(|_| {});
+}
+
+#[test]
+fn a_confined_daemon_serves_names_with_an_iptables_that_only_root_can_run() {
+    need!(engines::can_run().and_then(|()| ["iptables-legacy", "dig"].into_iter().try_for_each(support::tool)));
+    exercise(|host| {
+        replace(host, "vxmesh", CONFINED);
+        replace(host, "iptables", FOR_ROOT_ONLY);
+    });
 }
 
 #[test]

@@ -278,7 +278,9 @@ fn a_confined_thread_cannot_do_what_leads_to_root() {
             assert_eq!(setns(&mounts, flags), Err(Errno::ENOSYS));
         }
         assert_eq!(unshare(CloneFlags::CLONE_NEWNS), Err(Errno::ENOSYS));
-        for call in [libc::SYS_bpf, libc::SYS_io_uring_setup, libc::SYS_io_uring_register, libc::SYS_mount] {
+        for call in
+            [libc::SYS_bpf, libc::SYS_execve, libc::SYS_io_uring_setup, libc::SYS_io_uring_register, libc::SYS_mount]
+        {
             // SAFETY: with null pointers, the kernel would refuse each of these calls by another error.
             let result = unsafe { libc::syscall(call, 0usize, 0usize, 0usize, 0usize, 0usize) };
             assert_eq!((result, Errno::last()), (-1, Errno::ENOSYS), "system call {call}");

@@ -9,6 +9,7 @@ use ipnet::IpNet;
 
 use crate::core::tables::ListenSocket;
 use crate::daemon::problem::{ActiveProblem, codes};
+use crate::host::helper::protocol::{IptablesCall, IptablesListing};
 use crate::host::iptables;
 
 const DOCKER_USER_CHAIN: &str = "DOCKER-USER";
@@ -49,14 +50,16 @@ struct OpenPort {
 
 /// The tables whose DOCKER-USER closes something. Runs iptables, and finds nothing without it or without root.
 pub(super) fn tables() -> Vec<FilterTable> {
-    let read = |program: &'static str| {
-        let list =
-            |arguments: &str| Some(FilterTable::parse(program, &iptables::run(program, "filter", arguments).ok()?));
-        // The whole table can be long, and most hosts have only Docker's RETURN in the chain.
-        list(&format!("-S {DOCKER_USER_CHAIN}"))?.rules.iter().find(|rule| rule.target() != "RETURN")?;
-        list("-S").filter(|table| !table.closing_rules(|_| true).is_empty())
+    let list = |listing| {
+        let call = IptablesCall::List(listing);
+        Some(FilterTable::parse(iptables::program(call), &iptables::run(call).ok()?))
     };
-    ["iptables", "ip6tables"].into_iter().filter_map(read).collect()
+    let read = |is_ipv6| {
+        // The whole table can be long, and most hosts have only Docker's RETURN in the chain.
+        list(IptablesListing::DockerUser { is_ipv6 })?.rules.iter().find(|rule| rule.target() != "RETURN")?;
+        list(IptablesListing::FilterTable { is_ipv6 }).filter(|table| !table.closing_rules(|_| true).is_empty())
+    };
+    [false, true].into_iter().filter_map(read).collect()
 }
 
 /// For `install docker` and `doctor`: a sentence for each rule that closes something, whichever ports are open now.

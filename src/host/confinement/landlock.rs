@@ -8,13 +8,11 @@ use std::ptr;
 use rustix::fs::{FileType, Mode, OFlags, fstat, open};
 
 // LANDLOCK_ACCESS_FS_… of linux/landlock.h.
-const EXECUTE: u64 = 1;
 const WRITE_FILE: u64 = 1 << 1;
 const READ_FILE: u64 = 1 << 2;
 const READ_DIR: u64 = 1 << 3;
 const REMOVE_FILE: u64 = 1 << 5;
 const MAKE_REG: u64 = 1 << 8;
-const MAKE_SOCK: u64 = 1 << 9;
 const TRUNCATE: u64 = 1 << 14;
 
 const READ: u64 = READ_FILE | READ_DIR;
@@ -22,8 +20,8 @@ const OVERWRITE: u64 = WRITE_FILE | TRUNCATE;
 
 /// Resolvers keep their files in /run.
 const READABLE_DIRS: [&str; 4] = ["/etc", "/proc", "/run", "/sys"];
-/// The last two have all programs of Guix and NixOS.
-const PROGRAM_DIRS: [&str; 7] = ["/bin", "/lib", "/lib64", "/sbin", "/usr", "/gnu/store", "/nix/store"];
+/// glibc loads its NSS modules at the first lookup. The last two have all libraries of Guix and NixOS.
+const LIBRARY_DIRS: [&str; 5] = ["/lib", "/lib64", "/usr", "/gnu/store", "/nix/store"];
 const NETWORK_SYSCTLS: &str = "/proc/sys/net";
 
 /// `struct landlock_path_beneath_attr`.
@@ -43,19 +41,16 @@ pub(super) fn rules(writable: &[&Path]) -> io::Result<OwnedFd> {
 
     let mut rules: Vec<(PathBuf, u64)> = Vec::new();
     rules.extend(READABLE_DIRS.map(|dir| (dir.into(), READ)));
-    rules.extend(PROGRAM_DIRS.map(|dir| (dir.into(), READ | EXECUTE)));
-    // iptables may be anywhere in PATH.
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    rules.extend(std::env::split_paths(&path).filter(|dir| dir.is_absolute()).map(|dir| (dir, READ | EXECUTE)));
+    rules.extend(LIBRARY_DIRS.map(|dir| (dir.into(), READ)));
     // A symbolic link may lead out of /etc, as on WSL, and resolvers replace the file.
     let resolv_conf = Path::new("/etc/resolv.conf").canonicalize().ok();
     rules.extend(resolv_conf.as_deref().and_then(Path::parent).map(|dir| (dir.into(), READ_FILE)));
-    rules.push(("/proc/self/exe".into(), READ | EXECUTE));
+    rules.push(("/proc/self/exe".into(), READ));
     rules.push(("/dev/null".into(), READ | OVERWRITE));
     // In a static binary, the getrandom crate does not find getrandom(2), and reads these.
     rules.extend(["/dev/random", "/dev/urandom"].map(|device| (device.into(), READ)));
     rules.push((NETWORK_SYSCTLS.into(), OVERWRITE));
-    rules.extend(writable.iter().map(|dir| (dir.into(), READ | OVERWRITE | REMOVE_FILE | MAKE_REG | MAKE_SOCK)));
+    rules.extend(writable.iter().map(|dir| (dir.into(), READ | OVERWRITE | REMOVE_FILE | MAKE_REG)));
 
     for (path, rights) in rules {
         let Ok(file) = open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) else { continue };

@@ -47,7 +47,7 @@ pub(crate) fn find_group(name: &str) -> Result<u32, Error> {
     }
 }
 
-/// Confines the calling thread, and all threads and processes that it starts afterwards. It can then write only in the
+/// Confines the calling thread, and all threads that it starts afterwards. It can then write only in the
 /// directories `writable`. A kernel without Landlock or seccomp is no error: the result says what is missing.
 pub fn confine(user: &User, writable: &[&Path]) -> io::Result<api::Confinement> {
     // First, because the user may be unable to open the paths of the rules.
@@ -70,8 +70,7 @@ fn become_user(uid: Uid, gid: Gid) -> io::Result<()> {
     thread::set_thread_groups(&[])?;
     thread::set_thread_res_gid(gid, gid, gid)?;
     thread::set_thread_res_uid(uid, uid, uid)?;
-    thread::set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable: kept })?;
-    // Ambient capabilities survive execve(2). iptables needs them.
-    kept.iter().try_for_each(|capability| thread::configure_capability_in_ambient_set(capability, true))?;
+    let inheritable = CapabilitySet::empty();
+    thread::set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable })?;
     Ok(set_parent_process_death_signal(death_signal)?)
 }

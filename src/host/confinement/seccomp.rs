@@ -1,4 +1,4 @@
-//! The system calls of a confined daemon, and of its children: `vxmesh hold` and iptables.
+//! The system calls of a confined daemon. It has no execve(2): the root helper starts all programs.
 //!
 //! This list is what tames CAP_SYS_ADMIN. It has no bpf(2), mount(2), ptrace(2) or keyctl(2), and no namespace but the
 //! network's. Without io_uring_setup(2), there are only the rings that were restricted before. Without symlink(2) and
@@ -33,7 +33,7 @@ const ALLOWED_SYSCALLS: &[c_long] = &[
     SYS_brk, SYS_clock_getres, SYS_clock_gettime, SYS_clock_nanosleep, SYS_getrandom, SYS_gettimeofday, SYS_mmap,
     SYS_mprotect, SYS_mremap, SYS_munmap, SYS_nanosleep,
     // Threads, processes and signals.
-    SYS_capget, SYS_execve, SYS_exit, SYS_exit_group, SYS_futex, SYS_getegid, SYS_geteuid, SYS_getgid, SYS_getpid,
+    SYS_capget, SYS_exit, SYS_exit_group, SYS_futex, SYS_getegid, SYS_geteuid, SYS_getgid, SYS_getpid,
     SYS_getrusage, SYS_gettid, SYS_getuid, SYS_kill, SYS_prlimit64, SYS_restart_syscall, SYS_rseq, SYS_rt_sigaction,
     SYS_rt_sigprocmask, SYS_rt_sigreturn, SYS_sched_getaffinity, SYS_sched_yield, SYS_set_robust_list,
     SYS_set_tid_address, SYS_setpgid, SYS_sigaltstack, SYS_sysinfo, SYS_tgkill, SYS_tkill, SYS_uname, SYS_wait4,

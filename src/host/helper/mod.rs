@@ -33,7 +33,6 @@ static CLIENT: OnceLock<HelperClient> = OnceLock::new();
 
 #[derive(Debug)]
 pub(crate) struct HelperClient {
-    pub(crate) setup: HelperSetup,
     /// The helper ends when this connection does.
     first: Mutex<HelperChannel>,
     idle: Mutex<Vec<HelperChannel>>,
@@ -45,14 +44,14 @@ pub(crate) fn client() -> Option<&'static HelperClient> {
 }
 
 /// Starts the helper, which keeps this process's privileges.
-pub(crate) fn start(setup: HelperSetup, log_format: &str) -> io::Result<Child> {
+pub(crate) fn start(setup: &HelperSetup, log_format: &str) -> io::Result<Child> {
     let (ours, theirs) = UnixStream::pair()?;
     let mut command = Command::new("/proc/self/exe");
     command.arg0("vxmesh").args(["helper", "--log-format", log_format]);
     let child = command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).spawn()?;
     let first = HelperChannel(ours);
-    first.send(&setup, &[])?;
-    let helper = CLIENT.get_or_init(|| HelperClient { setup, first: first.into(), idle: Mutex::default() });
+    first.send(setup, &[])?;
+    let helper = CLIENT.get_or_init(|| HelperClient { first: first.into(), idle: Mutex::default() });
     // A helper that cannot start fails here, and an idle daemon always has the same number of descriptors.
     let idle = (0..MAX_IDLE_HELPER_CONNECTIONS).map(|_| helper.connect(HelperConnection::Requests).map(HelperChannel));
     *helper.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle.collect::<io::Result<_>>()?;

@@ -67,6 +67,7 @@ pub(crate) enum HelperRequest {
     KillEdge(i32),
     RunsOwnBinary(i32),
     ConnectEdge,
+    StartFdStore,
     ConnectFdStore,
     PortHolder {
         port: u16,
@@ -112,6 +113,47 @@ pub(crate) enum NamespaceRequest {
     ThreadedNapi(String),
     /// Also comes with a UDP socket and a TCP socket.
     SteerDns,
+    Iptables(IptablesCall),
+}
+
+/// All that vxmesh asks of iptables. No call has a text: an argument such as `--modprobe` would run a program as root.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum IptablesCall {
+    List(IptablesListing),
+    Insert(DnsRule),
+    Delete(DnsRule),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum IptablesListing {
+    NatOutput,
+    /// The chain with the rules of Docker's resolver.
+    DockerOutput,
+    FilterInput,
+    DockerUser {
+        is_ipv6: bool,
+    },
+    FilterTable {
+        is_ipv6: bool,
+    },
+}
+
+/// A rule in a sandbox for one of our ports at 127.0.0.11.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DnsRule {
+    pub(crate) kind: DnsRuleKind,
+    pub(crate) is_udp: bool,
+    pub(crate) port: u16,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DnsRuleKind {
+    /// Redirects the queries of applications to the port.
+    Dnat,
+    /// Redirects the daemon's queries too. Version 0.2 leaves such rules.
+    DnatOfAllSources,
+    /// Drops the packets to all other ports.
+    CloseOthers,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
