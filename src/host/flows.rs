@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::data_path;
 use super::error::{Error, failed};
+use super::{data_path, disk_reserve};
 use crate::core::balance::SaveScope;
 use crate::core::compact::CollectBTree;
 use crate::core::switch::FlowTally;
@@ -146,8 +146,8 @@ fn save(dir: &Path, name: &str, content: &[u8], durable: Fsync) -> Result<(), Er
     // A file that a crash has left would keep its mode.
     let _ = fs::remove_file(&new);
     let replace = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(content)?;
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+        disk_reserve::write_all_at(&file, content, 0)?;
         if durable == Fsync::Yes {
             file.sync_all()?;
         }

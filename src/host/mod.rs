@@ -9,6 +9,7 @@
 //! | [`confinement`], `helper` | `--user`: gives up root; asks the root helper for what still needs it |
 //! | `data_path` | `--user`: reaches a data directory below one that only root can search |
 //! | `system_files` | reads the host's resolv.conf, hosts and machine-id, also if only root can |
+//! | `disk_reserve` | `--user`: writes the state on a disk that is full but for root's reserve |
 //! | [`text`] | decodes UTF-8 and UTF-16 files |
 //! | [`store`], [`flows`] | the state on disk, and conntrack state that survives a restart |
 //! | [`netns`], [`netlink`], [`interface`] | namespaces, the kernel's network configuration, TAPs |
@@ -47,6 +48,7 @@ pub mod config;
 pub mod confinement;
 pub(crate) mod data_path;
 pub mod descriptors;
+pub(crate) mod disk_reserve;
 pub mod dns;
 pub mod doctor;
 pub(crate) mod edge_process;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use serde::{Deserialize, Serialize};
 
 use super::helper::{self, HelperRequest};
-use super::{data_path, netns};
+use super::{data_path, disk_reserve, netns};
 use crate::core::compact::CollectBTree;
 use crate::core::node::{NamespaceId, Sandbox};
 
@@ -67,8 +67,8 @@ impl NetnsPaths {
         }
         let unfinished = self.file.with_extension("new");
         let mut options = fs::File::options();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        file.write_all(&serde_json::to_vec(&new)?)?;
+        let file = options.write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
+        disk_reserve::write_all_at(&file, &serde_json::to_vec(&new)?, 0)?;
         fs::rename(unfinished, &self.file)?;
         self.record.store(Arc::new(new));
         Ok(())

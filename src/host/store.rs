@@ -4,7 +4,7 @@
 //! A change is atomic, and durable when [`Store::commit`] returns.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -18,6 +18,7 @@ use redb::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::disk_reserve::{self, ReserveBackend};
 use super::error::{Error, failed};
 use super::{data_path, flows, helper};
 use crate::core::cluster::entry::{EntryBody, EntryKey, NodeBody, NodeId, SignedEntry};
@@ -100,7 +101,7 @@ impl Store {
     pub fn open(dir: &Path) -> Result<Store, Error> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(data_path::resolve(dir));
         made.map_err(failed(format!("cannot make the data directory {}", dir.display())))?;
-        let (mut lock, was_used) = lock(dir)?;
+        let (lock, was_used) = lock(dir)?;
         let path = dir.join(STATE_FILE);
         if was_used && fs::metadata(data_path::resolve(&path)).map_or(0, |file| file.len()) == 0 {
             return Err(Error::Setup(format!(
@@ -120,7 +121,7 @@ impl Store {
             )),
         })?;
         // After this, a missing state counts as lost.
-        write_pid(&mut lock).map_err(failed(format!("cannot write {}", dir.join(LOCK_FILE).display())))?;
+        write_pid(&lock).map_err(failed(format!("cannot write {}", dir.join(LOCK_FILE).display())))?;
         let counter = dir.join(LAST_COMMIT_FILE);
         let last_commit = open_private(&counter).map_err(failed(format!("cannot open {}", counter.display())))?;
         let mut bytes = [0; 8];
@@ -191,7 +192,7 @@ impl Store {
             changes.put(FORMATS_TABLE, "commit", &number)?;
             transaction.commit().map_err(write_error)?;
             // A number that lags behind only hides a loss.
-            let _ = self.last_commit.write_all_at(&number.to_le_bytes(), 0);
+            let _ = disk_reserve::write_all_at(&self.last_commit, &number.to_le_bytes(), 0);
             Ok(())
         })
     }
@@ -336,13 +337,14 @@ const REDB_CACHE_SIZE: usize = 4 << 20;
 fn open(path: &Path) -> Result<Database, DatabaseError> {
     let path = data_path::resolve(path);
     let opener = thread::Builder::new().name(STORE_OPENER_THREAD.to_owned()).spawn(move || {
-        drop(open_private(&path).map_err(StorageError::Io)?);
-        let mut database = Database::builder()
-            .set_cache_size(REDB_CACHE_SIZE)
-            .set_repair_callback(|_| {
-                tracing::debug!("the state was not closed in good order: checking it");
-            })
-            .create(&path)?;
+        let file = open_private(&path).map_err(StorageError::Io)?;
+        let mut builder = Database::builder();
+        builder.set_cache_size(REDB_CACHE_SIZE);
+        builder.set_repair_callback(|_| tracing::debug!("the state was not closed in good order: checking it"));
+        let mut database = match helper::client() {
+            Some(_) => builder.create_with_backend(ReserveBackend(file))?,
+            None => builder.create_file(file)?,
+        };
         if !database.check_integrity()? {
             tracing::warn!("the state was damaged: going on from its last whole change");
         }
@@ -431,10 +433,11 @@ pub(crate) fn acquire_lock(file: &mut File, dir: &Path) -> Result<(), Error> {
 }
 
 /// Writes the PID into the lock file. A lock file that is not empty also shows that the directory has had a state.
-fn write_pid(lock: &mut File) -> io::Result<()> {
-    lock.set_len(0)?;
-    lock.rewind()?;
-    writeln!(lock, "{}", std::process::id())
+fn write_pid(lock: &File) -> io::Result<()> {
+    // In place: on a full disk, a truncated file may not get its block back.
+    let line = format!("{}\n", std::process::id());
+    disk_reserve::write_all_at(lock, line.as_bytes(), 0)?;
+    lock.set_len(line.len() as u64)
 }
 
 /// Locks a file, and waits [`STORE_LOCK_TIMEOUT`] for a lock that somebody else has.

@@ -22,7 +22,7 @@ use crate::host::helper::channel::HelperReply;
 use crate::host::helper::protocol::{HelperError, HelperSetup, is_in_etc_netns, refusal};
 use crate::host::helper::{HelperRequest, NamespaceRequest};
 use crate::host::netns::{self, Namespace};
-use crate::host::{bindings, flow_log_file, interface, iptables, netns_paths, socket_file, system_files};
+use crate::host::{bindings, disk_reserve, flow_log_file, interface, iptables, netns_paths, socket_file, system_files};
 
 /// One runs, one takes over, and the others are about to be killed.
 const MAX_EDGE_PROCESSES: usize = 4;
@@ -127,6 +127,10 @@ impl RootHelper {
                 bound_as(fd_store::connect(&data_dir.join(FD_STORE_SOCKET))?, FD_STORE_SOCKET)
             }
             HelperRequest::PortHolder { port, udp } => HelperReply::of(bindings::holder(port, udp)),
+            HelperRequest::AllocateBlocks { offset, length } => {
+                let file = File::from(fds.into_iter().next().ok_or(ErrorKind::InvalidInput)?);
+                HelperReply::of(disk_reserve::allocate(&file, offset, length, data_dir)?)
+            }
 
             HelperRequest::ListenApi => {
                 socket_file::create_directories(api_socket, *socket_group)?;

@@ -2,7 +2,10 @@
 
 use std::fs;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
@@ -13,7 +16,7 @@ use support::host::Host;
 use support::lab::{one_host, wait_members, wait_network};
 use support::netns::{Netns, Output};
 use support::problems::{wait_named, wait_over};
-use support::{holds_within, root, wait_until};
+use support::{holds_within, root, tool, wait_until};
 
 /// A small separate disk, unmounted when dropped.
 struct Disk(TempDir);
@@ -23,6 +26,29 @@ impl Disk {
         let disk = Disk(tempfile::Builder::new().prefix("vxmesh-disk-").tempdir().unwrap());
         mount(Some("vxmesh"), disk.path(), Some("tmpfs"), MsFlags::empty(), Some("size=6m,mode=700")).unwrap();
         disk
+    }
+
+    /// An ext4 that keeps a fifth of its blocks for root.
+    fn with_reserve() -> Result<Disk, String> {
+        tool("mkfs.ext4")?;
+        let disk = Disk(tempfile::Builder::new().prefix("vxmesh-disk-").tempdir().unwrap());
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(32 << 20).unwrap();
+        assert!(Output::of(Command::new("mkfs.ext4").args(["-q", "-b", "4096", "-m", "20"]).arg(image.path())).ok());
+
+        let mounted = Output::of(Command::new("mount").args(["-o", "loop"]).arg(image.path()).arg(disk.path()));
+        if mounted.ok() { Ok(disk) } else { Err(format!("cannot mount an ext4: {}", mounted.err)) }
+    }
+
+    /// Takes all blocks that are not kept for root.
+    fn fill_as_user(&self) {
+        fs::write(self.ballast(), "").unwrap();
+        chown(self.ballast(), Some(1), Some(1)).unwrap();
+        // Unlike write(2), fallocate(2) gets the last blocks too. It keeps them when it fails.
+        let mut fallocate = Command::new("fallocate");
+        fallocate.args(["--length", "32M"]).arg(self.ballast()).uid(1).gid(1);
+        let refused = Output::of(&mut fallocate);
+        assert!(rustix::fs::statvfs(self.path()).unwrap().f_bavail <= 1, "{refused:?}");
     }
 
     fn path(&self) -> &Path {
@@ -112,6 +138,31 @@ fn a_full_disk_is_said_and_recovered_from() {
         wait_agreement(&[&host, &other]);
         wait_over(&host, "is full, so changes are refused");
     }
+}
+
+#[test]
+fn a_confined_daemon_goes_on_while_only_roots_reserve_is_free() {
+    need!(root());
+    let disk = match Disk::with_reserve() {
+        Ok(disk) => disk,
+        Err(why) => return support::skip(&why),
+    };
+    // Even the first start finds no room.
+    disk.fill_as_user();
+    let data = disk.path().join("data");
+    let fabric = Fabric::new();
+    let mut host = Host::start_on(fabric.plug(1), Fabric::vtep(1), &["--user=nobody"], Some(&data));
+
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let boxes = [(); 2].map(|()| container(&host, "red", ""));
+    all_ping(&boxes.each_ref());
+    assert!(host.terminate().success(), "{}", host.log());
+    for name in ["connections", "netns-paths", "last-commit"] {
+        assert_ne!(data.join(name).metadata().unwrap().len(), 0, "{name}");
+    }
+
+    host.restart();
+    all_ping(&boxes.each_ref());
 }
 
 /// The daemon is killed while its disk is full, and started again with the full disk.

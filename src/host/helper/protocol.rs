@@ -74,6 +74,12 @@ pub(crate) enum HelperRequest {
         udp: bool,
     },
 
+    /// Comes with the descriptor of a file of the state.
+    AllocateBlocks {
+        offset: u64,
+        length: u64,
+    },
+
     ListenApi,
     OpenSettings(PathBuf),
     OpenFlowLog {
