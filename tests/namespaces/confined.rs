@@ -94,7 +94,7 @@ fn a_state_below_a_directory_that_only_root_can_search_is_used() {
     need!(root());
     let (fabric, disk) = (Fabric::new(), tempfile::tempdir().unwrap());
     let data = with_mode(disk.path().to_owned(), 0o750).join("data");
-    let mut host = Host::start_on(fabric.plug(1), Fabric::vtep(1).into(), &["VXMESH_USER="], Some(&data));
+    let mut host = Host::start_on(fabric.plug(1), Fabric::vtep(1), &["VXMESH_USER="], Some(&data));
     let [web, db] = ["web", "db"].map(Netns::new);
     host.ok("network create blue");
     host.attach("blue", &web, "");
@@ -186,7 +186,7 @@ impl LinkedEtc {
 fn a_resolv_conf_that_only_root_can_read_is_followed() {
     need!(dns::can());
     let (fabric, etc) = (Fabric::new(), LinkedEtc::new("resolv.conf"));
-    let host = Host::start_program(&etc.program, fabric.plug(1), Fabric::vtep(1).into(), &["--user", USER], None);
+    let host = Host::start_program(&etc.program, fabric.plug(1), Fabric::vtep(1), &["--user", USER], None);
     let upstream = Upstream::start(&host.ns, Ipv4Addr::new(127, 0, 0, 53), Manner::Honest);
     let container = Netns::new("box");
     host.ok("network create blue");
@@ -213,7 +213,7 @@ fn a_machine_id_that_only_root_can_read_keeps_the_node() {
     need!(root());
     let (fabric, etc) = (Fabric::new(), LinkedEtc::new("machine-id"));
     fs::write(&etc.target, "1".repeat(32)).unwrap();
-    let mut host = Host::start_program(&etc.program, fabric.plug(1), Fabric::vtep(1).into(), &["VXMESH_USER="], None);
+    let mut host = Host::start_program(&etc.program, fabric.plug(1), Fabric::vtep(1), &["VXMESH_USER="], None);
     let token = host.token();
     host.arguments = vec![format!("--user={USER}")];
     let mut token_after_restart = || {
