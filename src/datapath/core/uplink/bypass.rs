@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::MAX_QUEUED_HOSTS;
+use super::hosts::MAX_QUEUED_HOSTS;
 use crate::core::Now;
 
 /// Each try in vain holds the containers' packets back for a moment, so the time doubles up to the maximum.

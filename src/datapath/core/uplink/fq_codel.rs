@@ -5,9 +5,8 @@ use std::mem;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::shares::{QueueShares, QueueUsage};
+use super::shares::{QueueShares, QueueUsage, UplinkUser};
 use crate::core::Now;
-use crate::core::plan::PortId;
 use crate::wire::ecn::Ecn;
 
 /// No packet is dropped as stale if fewer are behind it: a slow line must not cut TCP's initial window (RFC 6928).
@@ -30,8 +29,8 @@ pub(super) struct DelayLimits {
 }
 
 impl DelayLimits {
-    /// The values of RFC 8289 section 4.
-    pub(super) const SHORT: DelayLimits = DelayLimits::from_millis(5, 100, 250);
+    /// CoDel's usual values.
+    pub(super) const RFC_8289: DelayLimits = DelayLimits::from_millis(5, 100, 250);
     /// About what the kernel's FIFO would hold. A flow's queue delays no other flow, and its sender keeps the
     /// congestion window that it needs if another program begins to fill that FIFO. From a few packets, CUBIC would
     /// take half a minute to win its share back.
@@ -47,16 +46,6 @@ impl DelayLimits {
             stale: Duration::from_millis(stale),
         }
     }
-}
-
-/// Who gets a share of a full uplink.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum UplinkUser {
-    Port(PortId),
-    /// Clients of published ports whose containers are on other hosts, and frames that this host makes itself.
-    Ingress,
-    /// Hosts behind NAT for which this host relays.
-    Relay,
 }
 
 /// `T` says how to send it.

@@ -1,17 +1,18 @@
 //! The hosts whose packets are queued, and the socket that each of their flows leaves by.
 //!
 //! A flow keeps its source port, since bonds, ECMP and the receiver's workers choose by it (RFC 7348 section 5). But a
-//! socket's backlog does not say whose datagrams stand. So each host gets a twin of the flow's socket, at the same port.
+//! socket's backlog does not say whose datagrams stand. So each host gets a twin of the flow's socket, which has
+//! the same port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::MAX_QUEUED_HOSTS;
 use super::backlog::StandingBacklog;
 use super::socket_queue::SocketQueue;
 use crate::core::Now;
 
+pub(super) const MAX_QUEUED_HOSTS: usize = 4096;
 /// The most twins. Each is a descriptor, and costs two system calls in a millisecond.
 pub(crate) const UPLINK_SOCKETS: usize = 64;
 /// A host is not queued any more if nothing has waited for so long, and a queue is closed if nothing has come.

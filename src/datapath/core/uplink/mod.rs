@@ -36,18 +36,17 @@ use self::backlog::{HostRateMeter, MAX_SCHEDULED_RATE, StandingBacklog};
 use self::bypass::QueueBypass;
 use self::fq_codel::DelayLimits;
 pub(crate) use self::fq_codel::UplinkPacket;
-pub use self::fq_codel::UplinkUser;
 use self::hosts::QueuedHostTable;
 pub(crate) use self::hosts::{UPLINK_SOCKETS, UplinkSocket};
 pub use self::mode::UplinkMode;
 use self::report::UplinkTally;
 pub use self::report::{UPLINK_REPORT_INTERVAL, UplinkReport, UplinkShare};
+pub use self::shares::UplinkUser;
 use self::socket_queue::{SocketQueue, UPLINK_POLL_INTERVAL};
 use self::window::{KernelDelay, WindowDemand};
 use crate::core::Now;
 use crate::core::limits::bandwidth::BitRate;
 
-const MAX_QUEUED_HOSTS: usize = 4096;
 /// The memory of one queue, and of all together.
 const MAX_QUEUE_BYTES: usize = 4 << 20;
 const MAX_TOTAL_QUEUE_BYTES: usize = 64 << 20;
@@ -328,7 +327,7 @@ fn dequeue<T>(
     tally: &mut UplinkTally,
 ) -> usize {
     let limits = match socket {
-        UplinkSocket::Shaped => DelayLimits::SHORT,
+        UplinkSocket::Shaped => DelayLimits::RFC_8289,
         // The queue is probably about to step aside, and drops would shrink the senders' windows just before that.
         _ if queue.in_flight.is_delayed() => DelayLimits::NONE,
         _ => DelayLimits::AS_FIFO,

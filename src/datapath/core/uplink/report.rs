@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::time::Duration;
 
-use super::UplinkUser;
+use super::shares::UplinkUser;
 use crate::core::Now;
 
 pub const UPLINK_REPORT_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,7 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::UplinkUser;
+use crate::core::plan::PortId;
+
+/// Who gets a share of a full uplink.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum UplinkUser {
+    Port(PortId),
+    /// Clients of published ports whose containers are on other hosts, and frames that this host makes itself.
+    Ingress,
+    /// Hosts behind NAT for which this host relays.
+    Relay,
+}
 
 /// What a user has done in one queue during an epoch.
 #[derive(Clone, Copy, Debug, Default)]
