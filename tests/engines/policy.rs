@@ -42,7 +42,7 @@ fn plain_docker(number: u8) {
     let web = inspect(&host, "web");
     assert_eq!(web["labels"], json!({ "com.docker.compose.project": "shop", "team": "video" }));
     assert_eq!(web["rate"], json!({ "out": 50_000_000, "in": 50_000_000 }));
-    assert!(host.api("/v1/events").to_string().contains("counts bytes, as in tc, and so means 50mbit"));
+    host.run("grep 'counts bytes, as in tc, and so means 50mbit' /var/log/vxmesh.log");
     assert!(underlay.run(&format!("curl -s --max-time 20 {}:8080/cgi-bin/page", host.address())).ends_with(".254"));
 
     assert_eq!(host.run(&format!("docker run --rm --network agents {CALLS}")), "81");
