@@ -1,4 +1,4 @@
-//! Closed, narrow and slow data paths are told apart, and neither delay nor loss closes or narrows one.
+//! Closed, narrow and slow data paths are told apart, and neither delay nor loss closes one or keeps it narrow.
 
 use std::time::Duration;
 
@@ -124,14 +124,32 @@ fn a_line_with_five_seconds_of_queue_is_slow_and_stays_in_use() {
     }
 }
 
+/// Probes cannot tell a narrow path from a run of lost large probes (RFC 8899, section 5.1.2). Such a run must be rare,
+/// and the next probes must correct it.
 #[test]
 fn a_far_and_lossy_path_is_well_and_its_requests_get_time() {
+    let mut runs = 0;
+    let mut narrowed_by_chance = 0;
+
     for mut world in worlds() {
+        runs += 1;
         (world.network.queue, world.network.weather.loss) = (Duration::from_millis(300), 50);
-        assert_always(&mut world, seconds(120), is_well);
+
+        let end = world.now + seconds(120);
+        while world.now < end {
+            assert_always(&mut world, STEP, |path| is_well(DataPathState { is_narrow: false, ..path }));
+
+            if paths(&world).any(|path| path.is_narrow) {
+                narrowed_by_chance += 1;
+                assert_within(&mut world, seconds(3), is_well);
+            }
+        }
+
         let slack = world.hosts[0].machine().unwrap().request_slack(&world.hosts[1].id());
         assert!(slack >= 16 * Duration::from_millis(600), "{slack:?}");
     }
+
+    assert!(narrowed_by_chance <= runs / 50, "{narrowed_by_chance} times in {runs} runs");
 }
 
 #[test]
