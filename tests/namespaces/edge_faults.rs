@@ -1,5 +1,6 @@
 //! The edge process dies or stands still, with the daemon or without.
 
+use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
@@ -20,7 +21,7 @@ fn edge_of(host: &Host) -> Option<Pid> {
 }
 
 fn comm(pid: Pid) -> String {
-    let comm = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let comm = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     comm.trim_end().to_owned()
 }
 
@@ -150,4 +151,50 @@ fn connections_are_reset_when_the_edge_process_dies() {
             }
         }
     }
+}
+
+/// Runs `tc` in the namespace of the edge's TAP, which only some of the edge's threads are in.
+fn tc_at_edge_tap(host: &Host, arguments: &str) -> String {
+    let mut tap_thread = None;
+    wait_until("the edge has its TAP", || {
+        let Some(edge) = edge_of(host) else { return false };
+        let threads = fs::read_dir(format!("/proc/{edge}/task")).unwrap();
+
+        tap_thread = threads.map(|thread| thread.unwrap().path()).find(|thread| {
+            let interfaces = fs::read_to_string(thread.join("net/dev")).unwrap_or_default();
+            interfaces.contains("vxmesh:")
+        });
+        tap_thread.is_some()
+    });
+
+    let namespace = tap_thread.unwrap().join("ns/net");
+    host.ns.run(&format!("nsenter --net={} tc {arguments}", namespace.display()))
+}
+
+/// Without a FIFO, the edge's kernel forgets a handshake whose SYN-ACK it repeats just after the daemon's end. The test
+/// reads the qdisc, because that moment lasts at most a second, and cannot be awaited.
+#[test]
+fn the_edges_tap_gets_a_fifo_also_if_an_older_daemon_has_made_it() {
+    need!(root());
+    let mut lab = EgressLab::<1>::new();
+    lab.network("");
+    let container = lab.container(0, "");
+    let host = &mut lab.hosts[0];
+    let has_fifo = |host: &Host| tc_at_edge_tap(host, "qdisc show dev vxmesh").starts_with("qdisc pfifo ");
+
+    wait_until("a new TAP has a FIFO", || has_fifo(host));
+
+    // An edge process with a connection outlives the daemon, and keeps its TAP.
+    let server = lab.outside.enter(|| TcpListener::bind(("0.0.0.0", PORT)).unwrap());
+    let to = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
+    let inside = container.enter(|| TcpStream::connect_timeout(&to, SHORT_WAIT).unwrap());
+    let mut connection = (inside, server.accept().unwrap().0);
+    talk(&mut connection);
+
+    tc_at_edge_tap(host, "qdisc replace dev vxmesh root noqueue");
+    host.terminate();
+    host.restart();
+
+    wait_until("the old TAP has a FIFO", || has_fifo(host));
+    talk(&mut connection);
 }
