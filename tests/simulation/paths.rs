@@ -124,8 +124,8 @@ fn a_line_with_five_seconds_of_queue_is_slow_and_stays_in_use() {
     }
 }
 
-/// Probes cannot tell a narrow path from a run of lost large probes (RFC 8899, section 5.1.2). Such a run must be rare,
-/// and the next probes must correct it.
+/// A run of lost large probes looks like a smaller path MTU (RFC 8899, section 5.1.2). That mistake must be rare, and
+/// the next probes must correct it.
 #[test]
 fn a_far_and_lossy_path_is_well_and_its_requests_get_time() {
     let mut runs = 0;
@@ -133,7 +133,8 @@ fn a_far_and_lossy_path_is_well_and_its_requests_get_time() {
 
     for mut world in worlds() {
         runs += 1;
-        (world.network.queue, world.network.weather.loss) = (Duration::from_millis(300), 50);
+        world.network.queue = Duration::from_millis(300);
+        world.network.weather.loss = 50;
 
         let end = world.now + seconds(120);
         while world.now < end {
