@@ -11,6 +11,7 @@ use vxmesh_controlplane::dns::forward::{DnsForwarder, UpstreamOutcome, at};
 use vxmesh_controlplane::dns::{
     DnsTransport, DnsVerdict, DnsView, DnsZone, ZoneEndpoint, ZoneService, ZoneTask, answer,
 };
+use vxmesh_controlplane::peer_state::PeerState;
 use vxmesh_controlplane::tables::Protocol;
 
 /// A network with two endpoints, with a hundred behind one alias, and with a service.
@@ -34,6 +35,8 @@ static VIEW: LazyLock<DnsView> = LazyLock::new(|| {
                 .into(),
             preferred: Vec::new(),
             running: vec![ZoneTask { name: "box", addresses: &both, weight: 1 }],
+            tasks_state: PeerState::Sound,
+            running_state: PeerState::Sound,
             ports: vec![(80, Protocol::Tcp)],
         }],
     );

@@ -9,6 +9,7 @@
 //! | [`cluster`] | membership, failure detection, replicated entries, quorum, range ownership |
 //! | [`node`] | a node's commands, health checks, and the tables that follow from the cluster's entries |
 //! | [`tables`] | networks, endpoints and services: their validation, and the plan |
+//! | [`peer_state`] | the verdict on another node, and which of several containers gets a client |
 //! | [`manifest`] | `apply` and `export`: the commands that make the records as a file says |
 //! | [`dns`] | DNS answers, and the upstream resolver for other names |
 //!
@@ -26,4 +27,5 @@ pub mod compact;
 pub mod dns;
 pub mod manifest;
 pub mod node;
+pub mod peer_state;
 pub mod tables;

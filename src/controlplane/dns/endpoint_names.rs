@@ -8,6 +8,7 @@ use vxmesh_datapath::core::collections::cow_map::CowMap;
 use vxmesh_datapath::core::collections::ranked_map::RankedMap;
 
 use crate::compact::CollectBTree;
+use crate::peer_state::PeerState;
 
 /// An endpoint with its names and addresses.
 #[derive(Clone, Copy, Debug)]
@@ -26,44 +27,28 @@ impl ZoneEndpoint<'_> {
     }
 }
 
-/// Which endpoints answer for a name that several have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NameTier {
-    First,
-    /// Only if no endpoint of the first tier has the name.
-    Fallback,
-}
-
-/// By name in lower case. Several endpoints may share a name.
-type AddressesByName = CowMap<Arc<str>, Arc<[IpAddr]>>;
+/// An endpoint's address, and the state of its host.
+pub(super) type HostedAddress = (IpAddr, PeerState);
 
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointNames {
-    first: AddressesByName,
-    fallback: AddressesByName,
+    /// By name in lower case. Several endpoints may share a name.
+    addresses: CowMap<Arc<str>, Arc<[HostedAddress]>>,
     pointers: RankedMap<IpAddr, Arc<str>>,
 }
 
 impl EndpointNames {
     pub(crate) fn new(seed: u64) -> EndpointNames {
-        EndpointNames { first: CowMap::new(seed), fallback: CowMap::new(seed), pointers: RankedMap::new(seed) }
-    }
-
-    fn addresses_in(&mut self, tier: NameTier) -> &mut AddressesByName {
-        match tier {
-            NameTier::First => &mut self.first,
-            NameTier::Fallback => &mut self.fallback,
-        }
+        EndpointNames { addresses: CowMap::new(seed), pointers: RankedMap::new(seed) }
     }
 
     /// If two endpoints claim an address, its name is that of the lower `rank`.
-    pub(crate) fn add(&mut self, tier: NameTier, rank: u32, endpoint: ZoneEndpoint<'_>) {
+    pub(crate) fn add(&mut self, host: PeerState, rank: u32, endpoint: ZoneEndpoint<'_>) {
         let own: Arc<str> = endpoint.name.into();
-        let addresses = self.addresses_in(tier);
         for name in endpoint.names() {
-            let others = addresses.get(name.as_str()).map_or(&[][..], |others| &**others);
-            let all = [others, endpoint.addresses].concat();
-            addresses.insert(if name == *own { own.clone() } else { name.into() }, all.into());
+            let others = self.addresses_of(&name).unwrap_or_default().iter().copied();
+            let all = others.chain(endpoint.addresses.iter().map(|ip| (*ip, host))).collect();
+            self.addresses.insert(if name == *own { own.clone() } else { name.into() }, all);
         }
         for ip in endpoint.addresses {
             self.pointers.claim(*ip, rank, own.clone());
@@ -71,17 +56,16 @@ impl EndpointNames {
     }
 
     /// Removes an endpoint, which must be as it was added.
-    pub(crate) fn remove(&mut self, tier: NameTier, rank: u32, endpoint: ZoneEndpoint<'_>) {
-        let addresses = self.addresses_in(tier);
+    pub(crate) fn remove(&mut self, host: PeerState, rank: u32, endpoint: ZoneEndpoint<'_>) {
         for name in endpoint.names() {
-            let mut left = addresses.remove(name.as_str()).unwrap_or_default().to_vec();
+            let mut left = self.addresses.remove(name.as_str()).unwrap_or_default().to_vec();
             for ip in endpoint.addresses {
-                if let Some(at) = left.iter().position(|other| other == ip) {
+                if let Some(at) = left.iter().position(|other| *other == (*ip, host)) {
                     left.swap_remove(at);
                 }
             }
             if !left.is_empty() {
-                addresses.insert(name.into(), left.into());
+                self.addresses.insert(name.into(), left.into());
             }
         }
         for ip in endpoint.addresses {
@@ -89,8 +73,8 @@ impl EndpointNames {
         }
     }
 
-    pub(super) fn addresses_of(&self, name: &str) -> Option<&[IpAddr]> {
-        self.first.get(name).or_else(|| self.fallback.get(name)).map(|addresses| &**addresses)
+    pub(super) fn addresses_of(&self, name: &str) -> Option<&[HostedAddress]> {
+        self.addresses.get(name).map(|addresses| &**addresses)
     }
 
     pub(super) fn name_of(&self, ip: IpAddr) -> Option<&str> {

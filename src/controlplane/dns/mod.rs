@@ -45,8 +45,8 @@ mod zone;
 
 use std::net::IpAddr;
 
+pub(crate) use endpoint_names::EndpointNames;
 pub use endpoint_names::ZoneEndpoint;
-pub(crate) use endpoint_names::{EndpointNames, NameTier};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -142,12 +142,11 @@ fn lookup<'a>(view: &'a DnsView, name: &Name, kind: RecordType) -> Option<DnsLoo
 
 /// Looks up a forward name.
 fn named<'a>(view: &'a DnsView, key: &str, kind: RecordType) -> Option<DnsLookup<'a>> {
-    if let Some((services, endpoints)) = view.find(key) {
+    if let Some(found) = view.find(key) {
         return Some(match kind {
             RecordType::A | RecordType::AAAA => {
                 let wants_ipv4 = kind == RecordType::A;
-                let all = services.addresses.iter().chain(endpoints).copied();
-                let addresses: Vec<IpAddr> = all.filter(|ip| ip.is_ipv4() == wants_ipv4).collect();
+                let addresses: Vec<IpAddr> = found.addresses().filter(|ip| ip.is_ipv4() == wants_ipv4).collect();
                 if addresses.is_empty() { DnsLookup::NoData } else { DnsLookup::Addresses(addresses) }
             }
             RecordType::ANY => any(),

@@ -6,6 +6,7 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use super::message::{DNS_TTL, DnsRequest, DnsTransport};
 use super::records::{DnsLookup, any, shuffle_and_take, to_name};
 use super::zone::{DnsView, NameRecords, SrvSet, SrvTarget};
+use crate::peer_state::split_yielding;
 
 /// Bytes before the target in an SRV record: priority, weight and port.
 const SRV_FIXED_LEN: usize = 6;
@@ -23,7 +24,7 @@ pub(super) fn lookup<'a>(view: &'a DnsView, key: &str, kind: RecordType) -> Opti
         return None;
     }
 
-    let Some((named, _)) = view.find(rest) else {
+    let Some(named) = view.find(rest).map(|found| found.services) else {
         return if view.is_known(rest) { Some(DnsLookup::NoName) } else { None };
     };
     Some(match labels[..] {
@@ -51,6 +52,7 @@ fn at_port<'a>(named: &'a NameRecords, port: &str, protocol: &str, kind: RecordT
     }
     let Ok(port) = port.parse() else { return DnsLookup::NoName };
 
+    let (offers, _) = split_yielding(offers, |offer| offer.targets.first().map(|_| offer.state));
     let targets: Vec<&SrvTarget> = offers.into_iter().flat_map(|offer| &offer.targets).collect();
     match kind {
         RecordType::SRV if !targets.is_empty() => DnsLookup::Targets(port, targets),

@@ -9,8 +9,9 @@ use ipnet::IpNet;
 use vxmesh_datapath::core::collections::cow_map::CowMap;
 use vxmesh_datapath::wire::protocol::Protocol;
 
-use super::endpoint_names::{EndpointNames, NameTier, ZoneEndpoint, lowered};
+use super::endpoint_names::{EndpointNames, HostedAddress, ZoneEndpoint, lowered};
 use crate::compact::OrderBy;
+use crate::peer_state::PeerState;
 
 /// A service. A service's names have either its virtual IPs or the addresses of its tasks. Names
 /// with `tasks.` before them always have the tasks' addresses, and those with `all.` the running ones'.
@@ -29,6 +30,10 @@ pub struct ZoneService<'a> {
     pub preferred: Vec<ZoneTask<'a>>,
     /// The endpoints whose containers run, healthy or not.
     pub running: Vec<ZoneTask<'a>>,
+    /// The best state among the hosts of the ready endpoints. If that is lost, `tasks` is empty.
+    pub tasks_state: PeerState,
+    /// The same for the running ones.
+    pub running_state: PeerState,
     pub ports: Vec<(u16, Protocol)>,
 }
 
@@ -78,16 +83,52 @@ pub type KnownNames = Arc<[(String, Arc<BTreeSet<Arc<str>>>)]>;
 /// As [`KnownNames`], with sets that are not copied for each new name.
 pub(crate) type KnownNameSets = Arc<[(String, CowMap<Arc<str>, ()>)]>;
 
-/// The records of the services with a name, and the addresses of the endpoints with it.
-type FoundName<'a> = (&'a NameRecords, &'a [IpAddr]);
+/// The services and endpoints that have a name on one network.
+#[derive(Clone, Copy)]
+pub(super) struct FoundName<'a> {
+    pub(super) services: &'a NameRecords,
+    endpoints: &'a [HostedAddress],
+}
 
-static NO_SERVICE: NameRecords = NameRecords { addresses: Vec::new(), offers: Vec::new(), exclusive: false };
+impl FoundName<'_> {
+    fn candidates(self) -> impl Iterator<Item = HostedAddress> {
+        let of_services =
+            self.services.offers.iter().flat_map(|offer| {
+                offer.targets.iter().flat_map(|target| &target.addresses).map(|ip| (*ip, offer.state))
+            });
+        of_services.chain(self.endpoints.iter().copied())
+    }
 
-/// The addresses and ports of the services with a name.
+    /// The best state among the hosts behind the addresses. `None` if there are none.
+    fn best_state(self) -> Option<PeerState> {
+        self.candidates().map(|(_, state)| state).min()
+    }
+
+    /// The addresses for a client, of both families.
+    pub(super) fn addresses(self) -> impl Iterator<Item = IpAddr> {
+        let best = self.best_state().unwrap_or(PeerState::Sound);
+        self.candidates().filter(move |(_, state)| !state.yields_to(best)).map(|(ip, _)| ip)
+    }
+}
+
+/// The first of a name's meanings, unless its hosts are down and a later one could answer.
+fn choose_meaning<'a>(mut meanings: impl Iterator<Item = FoundName<'a>>) -> Option<FoundName<'a>> {
+    let mut chosen = meanings.next()?;
+    // A service without addresses keeps its name, unless it has lost them with its hosts.
+    while let Some(state) = chosen.best_state().or_else(|| chosen.services.offers.iter().map(|o| o.state).max())
+        && state.is_down()
+        && let Some(rival) = meanings.find(|rival| rival.best_state().is_some_and(|rival| state.yields_to(rival)))
+    {
+        chosen = rival;
+    }
+    Some(chosen)
+}
+
+static NO_SERVICE: NameRecords = NameRecords { offers: Vec::new(), exclusive: false };
+
+/// The services with a name.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NameRecords {
-    /// Addresses of both families.
-    pub(super) addresses: Vec<IpAddr>,
     /// Ports and targets of services with this name.
     pub(super) offers: Vec<Arc<SrvSet>>,
     /// Whether nothing else may have this name.
@@ -99,6 +140,8 @@ pub(super) struct NameRecords {
 pub(super) struct SrvSet {
     pub(super) ports: Vec<(u16, Protocol)>,
     pub(super) targets: Vec<SrvTarget>,
+    /// The best state among the hosts behind the targets.
+    pub(super) state: PeerState,
 }
 
 /// The target of an SRV record.
@@ -146,7 +189,7 @@ impl DnsZone {
         }
 
         for endpoint in entries {
-            zone.endpoints.add(NameTier::First, 0, endpoint);
+            zone.endpoints.add(PeerState::Sound, 0, endpoint);
         }
         zone
     }
@@ -163,9 +206,9 @@ impl DnsZone {
 
     fn find(&self, name: &str) -> Option<FoundName<'_>> {
         match (self.names.get(name), self.endpoints.addresses_of(name)) {
-            (Some(services), _) if services.exclusive => Some((services, &[])),
-            (Some(services), endpoints) => Some((services, endpoints.unwrap_or_default())),
-            (None, endpoints) => Some((&NO_SERVICE, endpoints?)),
+            (Some(services), _) if services.exclusive => Some(FoundName { services, endpoints: &[] }),
+            (Some(services), endpoints) => Some(FoundName { services, endpoints: endpoints.unwrap_or_default() }),
+            (None, endpoints) => Some(FoundName { services: &NO_SERVICE, endpoints: endpoints? }),
         }
     }
 
@@ -173,9 +216,9 @@ impl DnsZone {
     /// must get no clients before it is healthy.
     fn find_addresses(&self, name: &str) -> Option<FoundName<'_>> {
         match self.names.get(name) {
-            Some(services) if services.addresses.is_empty() => None,
-            Some(services) => Some((services, &[])),
-            None => Some((&NO_SERVICE, self.endpoints.addresses_of(name)?)),
+            Some(services) if services.offers.iter().all(|offer| offer.targets.is_empty()) => None,
+            Some(services) => Some(FoundName { services, endpoints: &[] }),
+            None => self.find(name),
         }
     }
 
@@ -203,7 +246,6 @@ impl NameRecords {
             return;
         }
         self.exclusive = exclusive;
-        self.addresses.extend(offer.targets.iter().flat_map(|t| &t.addresses));
         self.offers.push(offer.clone());
     }
 }
@@ -321,19 +363,17 @@ impl DnsView {
         }
     }
 
-    /// Finds `name` or `name.network`. If several networks have the name, only the first one's
-    /// addresses are returned, in the order of the networks' names. The same name on two networks
-    /// may belong to different things.
+    /// Finds `name` or `name.network`. If several networks have the name, only one network's addresses are returned,
+    /// chosen in the order of the networks' names. The same name on two networks may belong to different things.
     pub(super) fn find(&self, name: &str) -> Option<FoundName<'_>> {
         if let Some(found) = self.find_exact(name) {
             return Some(found);
         }
 
         let service = name.strip_prefix("all.")?;
-        let plain = self.answering_zones().find_map(|zone| zone.running.get(service));
-        let running =
-            plain.or_else(|| self.answering_zones().find_map(|zone| zone.running.get(inside(service, &zone.name)?)))?;
-        Some((running, &[]))
+        let plain = self.answering_zones().filter_map(|zone| zone.running.get(service));
+        let qualified = self.answering_zones().filter_map(|zone| zone.running.get(inside(service, &zone.name)?));
+        choose_meaning(plain.chain(qualified).map(|services| FoundName { services, endpoints: &[] }))
     }
 
     fn answering_zones(&self) -> impl Iterator<Item = &Arc<DnsZone>> {
@@ -344,22 +384,16 @@ impl DnsView {
     fn find_exact(&self, name: &str) -> Option<FoundName<'_>> {
         // For a name that the ingress network has too, Docker's resolver may give the address there.
         let may_defer = !self.is_on_ingress(name);
-        let plain = self.answering_zones().find_map(|zone| self.find_in(zone, name, may_defer));
+        let mut plain = self.answering_zones().filter_map(|zone| self.find_in(zone, name, may_defer)).peekable();
+        let qualified =
+            self.answering_zones().filter_map(|zone| self.find_in(zone, inside(name, &zone.name)?, may_defer));
 
         // The search domain comes first, except for a service's own name.
-        if plain.is_none_or(|(services, _)| !services.exclusive)
-            && let Some(domain) = &self.domain
-            && !name.contains('.')
-        {
-            let in_domain = format!("{name}.{domain}");
-            if let Some(found) = self.answering_zones().find_map(|zone| self.find_in(zone, &in_domain, may_defer)) {
-                return Some(found);
-            }
-        }
+        let service = plain.next_if(|found| found.services.exclusive);
+        let full_name = self.domain.as_ref().filter(|_| !name.contains('.')).map(|domain| format!("{name}.{domain}"));
+        let in_domain = self.answering_zones().filter_map(|zone| self.find_in(zone, full_name.as_ref()?, may_defer));
 
-        plain.or_else(|| {
-            self.answering_zones().find_map(|zone| self.find_in(zone, inside(name, &zone.name)?, may_defer))
-        })
+        choose_meaning(service.into_iter().chain(in_domain).chain(plain).chain(qualified))
     }
 
     fn find_in<'a>(&self, zone: &'a DnsZone, name: &str, may_defer: bool) -> Option<FoundName<'a>> {
@@ -414,11 +448,7 @@ fn join_names(mut all: Vec<(&String, &Arc<NameRecords>)>) -> BTreeMap<String, Ar
         match names.get_mut(name) {
             None => _ = names.insert(name.clone(), records.clone()),
             Some(named) if named.exclusive => {}
-            Some(named) => {
-                let named = Arc::make_mut(named);
-                named.addresses.extend(&records.addresses);
-                named.offers.extend_from_slice(&records.offers);
-            }
+            Some(named) => Arc::make_mut(named).offers.extend_from_slice(&records.offers),
         }
     }
     names
@@ -436,25 +466,25 @@ struct ServiceOffers {
 
 impl ServiceOffers {
     fn new(network: &str, service: &ZoneService<'_>) -> ServiceOffers {
-        let tasks = offer_tasks(network, service, &service.tasks);
-        let running = offer_tasks(network, service, &service.running);
+        let tasks = offer_tasks(network, service, &service.tasks, service.tasks_state);
+        let running = offer_tasks(network, service, &service.running, service.running_state);
         let plain = match &service.vips {
             Some(vips) => offer_vips(network, service, vips),
             None if service.preferred.is_empty() => tasks.clone(),
-            None => offer_tasks(network, service, &service.preferred),
+            None => offer_tasks(network, service, &service.preferred, service.tasks_state),
         };
         ServiceOffers { plain, tasks, running }
     }
 }
 
 /// One target for each of `tasks`.
-fn offer_tasks(network: &str, service: &ZoneService<'_>, tasks: &[ZoneTask<'_>]) -> Arc<SrvSet> {
+fn offer_tasks(network: &str, service: &ZoneService<'_>, tasks: &[ZoneTask<'_>], state: PeerState) -> Arc<SrvSet> {
     let targets = tasks.iter().map(|task| SrvTarget {
         name: format!("{}.{network}", task.name),
         weight: task.weight,
         addresses: task.addresses.to_vec(),
     });
-    Arc::new(SrvSet { ports: service.ports.clone(), targets: targets.collect() })
+    Arc::new(SrvSet { ports: service.ports.clone(), targets: targets.collect(), state })
 }
 
 /// The service itself as the only target, with its virtual IPs.
@@ -468,5 +498,5 @@ fn offer_vips(network: &str, service: &ZoneService<'_>, vips: &[IpAddr]) -> Arc<
         true => Vec::new(),
         false => vec![SrvTarget { name: format!("{}.{network}", service.name), weight: 0, addresses }],
     };
-    Arc::new(SrvSet { ports: service.ports.clone(), targets })
+    Arc::new(SrvSet { ports: service.ports.clone(), targets, state: service.tasks_state })
 }

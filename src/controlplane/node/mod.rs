@@ -8,8 +8,7 @@
 //! | `records` | converts between records and entries with their extensions |
 //! | `edits`, `network_edits`, `service_edits` | merge concurrent updates of a network or a service |
 //! | `endpoint_owners` | which entry wins if several name one endpoint id |
-//! | `reachability` | nodes that are up, but unreachable on the data path |
-//! | `doubts` | nodes that may only have stalled, have had little time to answer, or lose frames |
+//! | `peer_states` | the verdict on each other node |
 //! | `undo` | rollback of changes that the disk has refused |
 //! | `range_request` | retries commands that need address ranges from other nodes |
 //! | `allocation` | IPAM: addresses, virtual IPs, subnets and VNIs |
@@ -35,7 +34,6 @@ mod availability;
 mod container_rules;
 mod default_route;
 mod departure;
-mod doubts;
 mod edits;
 mod endpoint_owners;
 mod endpoints;
@@ -47,8 +45,8 @@ mod network_seed;
 mod networks;
 mod orphans;
 mod parked_rules;
+mod peer_states;
 mod range_request;
-mod reachability;
 mod reconcile;
 mod records;
 mod rule_entries;
@@ -113,8 +111,8 @@ pub struct NodeState {
     pub stale: bool,
     /// Live nodes that lack a needed encrypted session, and since when.
     no_session_since: BTreeMap<NodeId, Now>,
-    /// Nodes that are silent or unreachable, and since when.
-    out_of_reach_since: BTreeMap<NodeId, Now>,
+    /// Nodes that are down, whatever the fault, and since when.
+    faulty_since: BTreeMap<NodeId, Now>,
     /// How each member's endpoints are in the tables. `None` if they may differ.
     shown: BTreeMap<NodeId, Option<NodePresence>>,
     /// Networks, services and ranges of this node that have changed, and may need further writes.
@@ -133,7 +131,6 @@ pub struct NodeState {
 struct NodePresence {
     /// `None` if this host carries no frames to the node.
     vtep: Option<IpAddr>,
-    silent: bool,
     /// Stands for the health of backends that the node has reported without an entry.
     disk_report: Option<u64>,
 }
@@ -177,7 +174,7 @@ impl NodeState {
             departed: BTreeMap::new(),
             stale: false,
             no_session_since: BTreeMap::new(),
-            out_of_reach_since: BTreeMap::new(),
+            faulty_since: BTreeMap::new(),
             shown: BTreeMap::new(),
             unsettled: BTreeSet::new(),
             rules: RuleFollower::default(),

@@ -91,6 +91,7 @@ impl NodeState {
 
         if changed.iter().any(|key| matches!(key, EntryKey::Node(_) | EntryKey::Member(_) | EntryKey::Decision(_))) {
             self.apply_releases();
+            self.apply_peer_states(now);
         }
         self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
         if changed.iter().any(may_change_drains) {
@@ -300,7 +301,7 @@ impl NodeState {
         if let Some((membership, health)) = endpoint.service.as_mut().zip(machine.reported_health(&owner.key(id))) {
             membership.standing = health;
         }
-        Some(EndpointRecord { silent: machine.is_silent(now, &node), ..endpoint })
+        Some(endpoint)
     }
 
     /// Where a node's endpoint is. `None` if this host has no recorded interface for its own endpoint, or carries
@@ -315,10 +316,10 @@ impl NodeState {
 
     fn presence(&self, now: Now, node: NodeId) -> NodePresence {
         let machine = &self.machine;
-        let silent = self.machine.is_silent(now, &node);
-        let is_carried = (silent || machine.is_visible(now, &node)) && machine.holds_its_vtep(&node);
+        let is_carried =
+            (machine.is_silent(now, &node) || machine.is_visible(now, &node)) && machine.holds_its_vtep(&node);
         let vtep = machine.replica().node(&node).filter(|_| is_carried).map(|node| node.vtep);
-        NodePresence { vtep, silent, disk_report: machine.disk_report_revision(&node) }
+        NodePresence { vtep, disk_report: machine.disk_report_revision(&node) }
     }
 
     /// Updates the endpoints of a node that has changed, joined, left or was removed.
@@ -338,7 +339,7 @@ impl NodeState {
             }
         }
         self.apply_drains();
-        self.apply_doubts(now);
+        self.apply_peer_states(now);
 
         // The endpoints of removed members go.
         let replica = self.machine.replica();

@@ -51,7 +51,7 @@ impl Tables {
         }
 
         if let Some(lookups) = self.cache.lookups.get_mut(&endpoint.network) {
-            lookups.change(change, endpoint, self.ports.get(id).copied(), endpoint.doubt(&self.doubts));
+            lookups.change(change, endpoint, self.ports.get(id).copied(), endpoint.host_state(&self.peer_states));
         }
         let is_open = self.networks.get(&endpoint.network).is_some_and(|network| !network.internal);
         if let Some(hairpin_clients) = self.cache.hairpin_clients.as_mut().filter(|_| is_open) {
@@ -72,6 +72,7 @@ impl Tables {
     /// Adds an endpoint from the cluster's tables, or updates its record. Returns whether the
     /// record has changed.
     pub fn put_endpoint(&mut self, endpoint: EndpointRecord) -> bool {
+        let endpoint = endpoint.with_silence(&self.peer_states);
         let id = endpoint.id;
         if self.endpoints.get(&id) == Some(&endpoint) {
             return false;

@@ -9,6 +9,7 @@ use vxmesh_datapath::core::frames::guest_nat::GuestAddress;
 use vxmesh_datapath::wire::mac::Mac;
 
 use super::{Id, NetworkRecord, Published, ServiceMembership, ServiceRecord};
+use crate::peer_state::{PeerFault, PeerState};
 
 /// The record of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +37,7 @@ pub struct EndpointRecord {
     /// Addresses that the endpoint may use besides its own.
     pub allowed: Vec<IpNet>,
     pub holder: EndpointLocation,
-    /// Whether the host that holds the endpoint does not answer. The data plane still carries
+    /// Whether its host has the fault [`PeerFault::Silent`]; the tables set this. The data plane still carries
     /// the endpoint's frames and flows, but [`super::Tables::endpoints`] leaves the endpoint out.
     pub silent: bool,
 }
@@ -54,31 +55,29 @@ pub enum EndpointLocation {
     Vtep(IpAddr),
 }
 
-/// Why a node that is up is unreachable on the data path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnreachableReason {
-    /// The VXLAN port is blocked in one direction, or both.
-    PathClosed,
-    /// The handshake fails, which affects encrypted networks only.
-    NoSession,
-}
-
-/// Why this host does not know whether another one answers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HostDoubt {
-    /// It has not answered since this daemon's start, a moment ago.
-    Unheard,
-    /// It is silent or unreachable, but not for long yet.
-    Stalled,
-    /// It answers, but its path loses many frames.
-    Lossy,
-}
-
 impl EndpointRecord {
-    /// The doubt about the endpoint's host, among `doubts` by VTEP.
-    pub(super) fn doubt(&self, doubts: &BTreeMap<IpAddr, HostDoubt>) -> Option<HostDoubt> {
-        let EndpointLocation::Vtep(vtep) = self.holder else { return None };
-        doubts.get(&vtep).copied()
+    /// The state of the endpoint's host as far as it concerns the endpoint, from `states` by VTEP.
+    pub(super) fn host_state(&self, states: &BTreeMap<IpAddr, PeerState>) -> PeerState {
+        let EndpointLocation::Vtep(vtep) = self.holder else { return PeerState::Sound };
+        match states.get(&vtep) {
+            // Programs that were written for 0.2 set no states, only this field.
+            None if self.silent => PeerState::Lost(PeerFault::Silent),
+            None | Some(PeerState::Presumed) => PeerState::Sound,
+            Some(state) if state.fault() == Some(PeerFault::NoSession) && !self.network.is_encrypted() => {
+                PeerState::Sound
+            }
+            Some(state) => *state,
+        }
+    }
+
+    /// The record with `silent` as `states` say.
+    pub(super) fn with_silence(self, states: &BTreeMap<IpAddr, PeerState>) -> EndpointRecord {
+        EndpointRecord { silent: self.host_state(states).fault() == Some(PeerFault::Silent), ..self }
+    }
+
+    /// Whether the endpoint has an address of the same family as `ip`.
+    pub(super) fn has_family_of(&self, ip: IpAddr) -> bool {
+        self.addresses.iter().any(|own| own.is_ipv4() == ip.is_ipv4())
     }
 
     /// The addresses with the prefix lengths of their subnets.

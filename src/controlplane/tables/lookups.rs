@@ -8,8 +8,9 @@ use vxmesh_datapath::core::collections::ranked_map::RankedMap;
 use vxmesh_datapath::core::plan::{self, ForwardTarget, ForwardingTables, Neighbor, PlannedEndpoint, PortId};
 
 use super::index::rank;
-use super::{EndpointLocation, EndpointRecord, HostDoubt};
-use crate::dns::{EndpointNames, NameTier, ZoneEndpoint};
+use super::{EndpointLocation, EndpointRecord};
+use crate::dns::{EndpointNames, ZoneEndpoint};
+use crate::peer_state::PeerState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LookupChange {
@@ -34,7 +35,7 @@ impl NetworkLookups {
         change: LookupChange,
         endpoint: &EndpointRecord,
         port: Option<PortId>,
-        doubt: Option<HostDoubt>,
+        host: PeerState,
     ) {
         let target = match (endpoint.holder, port) {
             (EndpointLocation::Vtep(vtep), _) => ForwardTarget::Vtep(vtep),
@@ -47,31 +48,21 @@ impl NetworkLookups {
         let neighbor = Neighbor { mac: endpoint.mac, target };
         let planned = PlannedEndpoint { rank, neighbor, addresses, allowed };
         let named = ZoneEndpoint { name, aliases, addresses };
-        let tier = name_tier(endpoint, doubt);
 
         match change {
             LookupChange::Add => {
                 self.forwarding.add(planned);
-                if let Some(tier) = tier {
-                    self.names.add(tier, rank, named);
+                if !host.is_gone() {
+                    self.names.add(host, rank, named);
                 }
             }
             LookupChange::Remove => {
                 self.forwarding.remove(planned);
-                if let Some(tier) = tier {
-                    self.names.remove(tier, rank, named);
+                if !host.is_gone() {
+                    self.names.remove(host, rank, named);
                 }
             }
         }
-    }
-}
-
-/// `None` if DNS does not know the endpoint.
-pub(super) fn name_tier(endpoint: &EndpointRecord, doubt: Option<HostDoubt>) -> Option<NameTier> {
-    match (endpoint.silent, doubt) {
-        (false, None | Some(HostDoubt::Stalled | HostDoubt::Lossy)) => Some(NameTier::First),
-        (false, Some(HostDoubt::Unheard)) | (true, Some(HostDoubt::Stalled)) => Some(NameTier::Fallback),
-        (true, _) => None,
     }
 }
 

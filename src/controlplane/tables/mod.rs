@@ -26,7 +26,7 @@
 //! | `frozen` | the records' form in entries |
 //! | `underlay`, `index`, `lookups`, `cache`, `policy_state` | the parts of the state |
 //! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
-//! | `change`, `isolation`, `known_names`, `mtu`, `reachability`, `drained`, `doubts` | mutations |
+//! | `change`, `isolation`, `known_names`, `mtu`, `drained`, `peer_states` | mutations |
 //! | `vips`, `published`, `policy_plan`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
 //! | `policy`, `peer_names` | rules and labels, and the names in rules |
 //! | `check` | validation of users' requests |
@@ -38,7 +38,6 @@ mod case_conflicts;
 mod change;
 mod check;
 mod clients;
-mod doubts;
 mod drained;
 mod endpoint;
 mod frozen;
@@ -52,13 +51,13 @@ mod mtu;
 mod name;
 mod network;
 mod peer_names;
+mod peer_states;
 mod policy;
 mod policy_plan;
 mod policy_state;
 mod port;
 mod projection;
 mod published;
-mod reachability;
 mod reference;
 mod refusal;
 mod service;
@@ -72,7 +71,7 @@ mod vips;
 pub use case_conflicts::pairs as namesakes;
 pub use clients::ClientShards;
 pub use endpoint::MAX_ALLOWED_PREFIXES;
-pub use endpoint::{EndpointLocation, EndpointRecord, HostDoubt, NewEndpoint, Origin, Sandbox, UnreachableReason};
+pub use endpoint::{EndpointLocation, EndpointRecord, NewEndpoint, Origin, Sandbox};
 pub use frozen::{EndpointBody, NetworkBody, ServiceBody};
 pub use index::EndpointsByAddress;
 pub use isolation::{ENCRYPTED_INGRESS_NETWORK, INGRESS_NETWORK};

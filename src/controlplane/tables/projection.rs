@@ -10,7 +10,7 @@ use vxmesh_datapath::core::plan::{self, ForwardingTables, Plan, PortId};
 
 use super::cache::NetworkRuntime;
 use super::index::rank;
-use super::lookups::{LookupChange, NetworkLookups, change_hairpin_clients, name_tier};
+use super::lookups::{LookupChange, NetworkLookups, change_hairpin_clients};
 use super::{Id, NetworkRecord, Tables};
 use crate::compact::{CollectBTree, OrderBy};
 use crate::dns::{DnsZone, EndpointNames, ZoneEndpoint};
@@ -75,7 +75,7 @@ impl Tables {
             let mut lookups = NetworkLookups { forwarding, names: EndpointNames::new(self.seed), planned: None };
             for endpoint in self.endpoints.of_network(*id) {
                 let port = self.ports.get(&endpoint.id).copied();
-                lookups.change(LookupChange::Add, endpoint, port, endpoint.doubt(&self.doubts));
+                lookups.change(LookupChange::Add, endpoint, port, endpoint.host_state(&self.peer_states));
             }
             lookups
         })
@@ -138,9 +138,7 @@ impl Tables {
         let left_out = self.services_on(id).into_iter().filter(|service| !self.is_in_zone(network, service));
         for e in left_out.flat_map(|s| self.backends_on(&s.id, *id)).filter(|e| self.is_made(e)) {
             let named = ZoneEndpoint { name: &e.name, aliases: &e.aliases, addresses: &e.addresses };
-            if let Some(tier) = name_tier(e, e.doubt(&self.doubts)) {
-                endpoints.remove(tier, rank(e), named);
-            }
+            endpoints.remove(self.host_state(e), rank(e), named);
         }
         Some(DnsZone::join(&network.name, network.internal, endpoints, &services).with_role(self.zone_role(network)))
     }

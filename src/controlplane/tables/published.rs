@@ -20,9 +20,9 @@ use sockets::{bind_addresses, bindings, sockets_with_targets};
 use vxmesh_datapath::core::plan::{IngressTarget, PublishedPorts};
 
 use super::cache::{PublishedCache, PublishedTargets};
-use super::doubts::EndpointReach;
 use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, ServiceRecord, Tables};
 use crate::compact::{CollectBTree, OrderBy};
+use crate::peer_state::{PeerState, split_yielding};
 
 impl Tables {
     /// Returns all published ports of services and endpoints (their owners), each with the sockets to open for it on
@@ -34,11 +34,12 @@ impl Tables {
         // them. `standby` maps each of the others to the network of the active one.
         let standby = self.standby_endpoints();
         let mut owners: Vec<PortPublisher<'_>> = self.publishers().collect();
-        // Oldest first, which is the order that `resolve_conflicts` needs to choose between two owners of one port.
+        // Of two owners of one port, `resolve_conflicts` chooses the first: the older one, unless its host is down.
         owners.order_by_key(|owner| owner.age());
+        let (serving, yielding) = split_yielding(owners, |owner| self.publisher_state(*owner));
 
         let mut port_states = Vec::new();
-        for owner in owners {
+        for owner in serving.into_iter().chain(yielding) {
             let served_on = standby.get(owner.id()).copied();
             for port_state in self.port_states_of(owner, served_on, &ready, own) {
                 port_states.push((owner, port_state));
@@ -47,6 +48,16 @@ impl Tables {
 
         conflicts::resolve_conflicts(&mut port_states);
         port_states.into_iter().map(|(_, port_state)| port_state).collect()
+    }
+
+    /// The best state among the hosts to which an owner's ports lead. `None` if it has no ready container.
+    fn publisher_state(&self, owner: PortPublisher<'_>) -> Option<PeerState> {
+        match owner {
+            PortPublisher::Endpoint(endpoint) => Some(self.host_state(endpoint)),
+            PortPublisher::Service(service) => {
+                self.best_backend_state(service, self.ingress_network_of(owner)?.id, |_| true)
+            }
+        }
     }
 
     /// The states of one owner's ports, regardless of conflicts with other owners. `served_on` is the network of
@@ -102,7 +113,7 @@ impl Tables {
         all
     }
 
-    /// The UDP sockets that are closed only because their containers' hosts are unreachable.
+    /// The UDP sockets that are closed, or lead to another container, while their containers' hosts are down.
     pub fn suspended_udp_bindings(
         &self,
         port_states: &[PublishedPortState],
@@ -110,8 +121,10 @@ impl Tables {
     ) -> Vec<(ListenSocket, IngressTarget)> {
         let mut all = Vec::new();
         for of_owner in port_states.chunk_by(|a, b| a.owner == b.owner) {
-            let mut idle =
-                of_owner.iter().filter(|state| state.port.protocol == Protocol::Udp && is_idle(state)).peekable();
+            let mut idle = of_owner
+                .iter()
+                .filter(|state| state.port.protocol == Protocol::Udp && (is_idle(state) || is_shared(state)))
+                .peekable();
             let Some((network, targets)) = idle.peek().and_then(|state| self.unreachable_targets(&state.owner)) else {
                 continue;
             };
@@ -126,11 +139,11 @@ impl Tables {
     /// The forwarding targets of a service or endpoint, if one of its containers is unreachable.
     fn unreachable_targets(&self, owner: &Id) -> Option<(&NetworkRecord, Vec<IpAddr>)> {
         let Some(service) = self.services.get(owner) else {
-            let endpoint = self.endpoints.get(owner).filter(|e| !self.is_reachable(e))?;
+            let endpoint = self.endpoints.get(owner).filter(|e| self.host_state(e).is_down())?;
             return Some((self.ingress_network_of(PortPublisher::Endpoint(endpoint))?, endpoint.addresses.clone()));
         };
         let network = self.ingress_network_of(PortPublisher::Service(service))?;
-        if self.endpoints.of_service(owner).all(|backend| self.is_reachable(backend)) {
+        if self.endpoints.of_service(owner).all(|backend| !self.host_state(backend).is_down()) {
             return None;
         }
         Some((network, self.vips(owner, &network.id).copied().collect()))
@@ -152,13 +165,17 @@ impl Tables {
 
         match (owner, mode) {
             (PortPublisher::Endpoint(endpoint), _) => {
-                let is_routable = mode == PublishMode::Ingress && self.reach(endpoint) != EndpointReach::Lost;
+                let is_routable = mode == PublishMode::Ingress && !self.host_state(endpoint).is_lost();
                 let is_local = self.port(&endpoint.id).is_some();
                 if is_routable || is_local { endpoint.addresses.clone() } else { Vec::new() }
             }
             (PortPublisher::Service(service), PublishMode::Ingress) => {
                 let vips = self.vips(&service.id, &network.id).copied();
-                vips.filter(|ip| ready.contains(&(service.id, *ip))).collect()
+                let vips = vips.filter(|ip| ready.contains(&(service.id, *ip))).collect();
+                // Outside clients can use the virtual IP of either family.
+                let state_of = |vip: &IpAddr| self.best_backend_state(service, network.id, |b| b.has_family_of(*vip));
+                let (serving, _) = split_yielding(vips, state_of);
+                serving
             }
             (PortPublisher::Service(service), PublishMode::Host) => {
                 self.local_backend(service, network.id).map(|backend| backend.addresses.clone()).unwrap_or_default()
@@ -236,8 +253,10 @@ impl Tables {
     fn choose_ingress_network(&self, service: &ServiceRecord) -> Option<Id> {
         let networks = service.networks.iter().filter_map(|id| self.networks.get(id));
         let open = networks.filter(|network| !network.internal).map(|network| network.id);
+        let state_of = |network: &Id| self.best_backend_state(service, *network, |backend| backend.default_route);
+        let (serving, _) = split_yielding(open.collect(), state_of);
         // Unlike `max_by_key`, this takes the first of equals.
-        open.min_by_key(|network| Reverse(self.count_default_routes(service, *network)))
+        serving.into_iter().min_by_key(|network| Reverse(self.count_default_routes(service, *network)))
     }
 
     /// How many backends have their default route on a network: of the ready ones, and of all.
@@ -349,6 +368,10 @@ impl Tables {
         }
         let endpoint = self.endpoints.get(&port_state.owner)?;
         let EndpointLocation::Vtep(vtep) = endpoint.holder else { return None };
+        // The address of a host that is down leads to the same container as this host's own.
+        if is_shared(port_state) && self.host_state(endpoint).is_down() {
+            return None;
+        }
         let network = self.network_of(endpoint)?;
         if port_state.port.bind.as_ref().is_some_and(|bind| !bind.covers(vtep)) {
             return None;
@@ -359,6 +382,10 @@ impl Tables {
 
 fn is_idle(state: &PublishedPortState) -> bool {
     state.bindings == Err(PortClosedReason::Idle)
+}
+
+fn is_shared(state: &PublishedPortState) -> bool {
+    matches!(state.bindings, Err(PortClosedReason::Shared(_)))
 }
 
 fn has_port_of_mode(owner: PortPublisher<'_>, mode: PublishMode) -> bool {

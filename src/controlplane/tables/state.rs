@@ -14,10 +14,9 @@ use super::cache::{NetworkRuntime, PlanCache};
 use super::index::{EndpointIndex, EndpointsByAddress};
 use super::labels::EndpointLabels;
 use super::policy_state::PolicyState;
-use super::{
-    EndpointLocation, EndpointRecord, HostDoubt, Id, LocalUnderlay, NetworkRecord, ServiceRecord, UnreachableReason,
-};
+use super::{EndpointLocation, EndpointRecord, Id, LocalUnderlay, NetworkRecord, ServiceRecord};
 use crate::compact::OrderBy;
+use crate::peer_state::PeerState;
 
 /// All networks, endpoints and services that this host knows.
 #[derive(Debug)]
@@ -34,10 +33,8 @@ pub struct Tables {
     pub(super) vms: BTreeSet<Id>,
     /// The measured path MTU to each VTEP, in bytes of underlay packet.
     pub(super) path_mtus: BTreeMap<IpAddr, u16>,
-    /// The VTEPs of nodes that are up, but unreachable on the data path.
-    pub(super) unreachable: BTreeMap<IpAddr, UnreachableReason>,
-    /// The VTEPs of nodes whose endpoints are used only while there are no better ones.
-    pub(super) doubts: BTreeMap<IpAddr, HostDoubt>,
+    /// The state of each other host, by VTEP.
+    pub(super) peer_states: BTreeMap<IpAddr, PeerState>,
     /// The hosts whose backends get no new flows.
     pub(super) drained: BTreeSet<EndpointLocation>,
     /// The VTEPs of nodes that take partial TCP checksums.
@@ -74,8 +71,7 @@ impl Tables {
             ports: BTreeMap::new(),
             vms: BTreeSet::new(),
             path_mtus: BTreeMap::new(),
-            unreachable: BTreeMap::new(),
-            doubts: BTreeMap::new(),
+            peer_states: BTreeMap::new(),
             drained: BTreeSet::new(),
             partial_checksums: BTreeSet::new(),
             completes_checksums: false,
@@ -203,7 +199,12 @@ impl Tables {
     /// The endpoints of a service on one network, by id, without those of hosts that have been silent for long.
     pub(super) fn backends_on(&self, service: &Id, network: Id) -> impl Iterator<Item = &EndpointRecord> {
         let on_network = self.endpoints.of_service(service).filter(move |backend| backend.network == network);
-        on_network.filter(|backend| !backend.silent || backend.doubt(&self.doubts) == Some(HostDoubt::Stalled))
+        on_network.filter(|backend| !self.host_state(backend).is_gone())
+    }
+
+    /// The state of an endpoint's host, as far as it concerns the endpoint's network.
+    pub fn host_state(&self, endpoint: &EndpointRecord) -> PeerState {
+        endpoint.host_state(&self.peer_states)
     }
 
     /// A service's virtual IPs on a network. The service keeps them when it leaves the network.

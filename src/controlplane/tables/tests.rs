@@ -1,5 +1,6 @@
 mod encrypted;
 mod incremental;
+mod peer_states;
 mod published;
 mod services;
 
@@ -16,6 +17,7 @@ use vxmesh_datapath::wire::mac::Mac;
 use vxmesh_datapath::wire::vxlan::Vni;
 
 use super::*;
+use crate::peer_state::{PeerFault, PeerState};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()

@@ -8,10 +8,10 @@ use std::time::Duration;
 use vxmesh_datapath::core::balance::{BackendHealth, FormerPort, Vip, VipBackend, VipSpec};
 
 use super::cache::ServiceZone;
-use super::doubts::EndpointReach;
 use super::{EndpointRecord, FormerTarget, Id, Mode, NetworkRecord, ServiceRecord, Tables};
 use crate::compact::CollectBTree;
 use crate::dns::{self, DnsZone};
+use crate::peer_state::PeerState;
 
 impl Tables {
     /// The DNS names of a network's services, a zone for each, the oldest first.
@@ -62,12 +62,14 @@ impl Tables {
 
     /// The DNS names of one service on one network.
     fn service_zone(&self, network: &NetworkRecord, service: &ServiceRecord, vips: &[IpAddr]) -> DnsZone {
-        let best = self.best_reach(service, self.backends_on(&service.id, network.id));
+        let best = self.best_backend_state(service, network.id, |_| true);
         let ready = self.tasks(network, service, |backend| {
-            backend.takes_flows(service) && self.reach(backend).is_used_beside(best) && !self.is_drained(backend)
+            backend.takes_flows(service) && self.is_in_rotation(backend, best) && !self.is_drained(backend)
         });
+        let all_running = self.endpoints.of_service(&service.id).filter(|e| e.network == network.id && is_running(e));
+        let running_state = all_running.map(|backend| self.host_state(backend)).min().unwrap_or(PeerState::Sound);
         let running = self.tasks(network, service, |backend| {
-            is_running(backend) && (!backend.silent || self.reach(backend).is_used_beside(best))
+            is_running(backend) && (!backend.silent || self.is_in_rotation(backend, best.or(Some(running_state))))
         });
         let preferred = self.preferred_backends(service, network.id);
 
@@ -78,6 +80,8 @@ impl Tables {
             tasks: ready,
             preferred: self.tasks(network, service, |backend| preferred.contains_key(&backend.id)),
             running,
+            tasks_state: best.unwrap_or(PeerState::Sound),
+            running_state,
             ports: service.published.iter().map(|port| (port.target, port.protocol)).collect(),
         };
         DnsZone::new(&network.name, network.internal, [], [named])
@@ -153,7 +157,7 @@ impl Tables {
                     version: self.cache.vip_version,
                     scheduler: service.scheduler,
                     affinity: service.affinity.map(|s| Duration::from_secs(s.into())),
-                    backends: self.backends_at(service, &network.id, ip.is_ipv4()),
+                    backends: self.backends_at(service, &network.id, ip),
                 };
                 let mut vip = Vip::preferring(spec, &preferred);
                 vip.former_ports = self.former_ports(service, network.id);
@@ -175,11 +179,10 @@ impl Tables {
         ports
     }
 
-    /// A service's endpoints on a network that have an address of one family.
-    fn backends_at(&self, service: &ServiceRecord, network: &Id, ipv4: bool) -> Vec<VipBackend> {
-        let on_network = self.backends_on(&service.id, *network);
-        let of_family = on_network.filter(|backend| backend.addresses.iter().any(|ip| ip.is_ipv4() == ipv4));
-        let best: EndpointReach = self.best_reach(service, of_family);
+    /// A service's endpoints on a network that have an address of the family of `vip`.
+    fn backends_at(&self, service: &ServiceRecord, network: &Id, vip: IpAddr) -> Vec<VipBackend> {
+        let best = self.best_backend_state(service, *network, |backend| backend.has_family_of(vip));
+        let has_live_backend = matches!(best, Some(PeerState::Sound | PeerState::Lossy));
 
         let mut backends = Vec::new();
         for endpoint in self.endpoints.of_service(&service.id) {
@@ -187,10 +190,12 @@ impl Tables {
                 continue;
             }
             let Some(membership) = &endpoint.service else { continue };
-            let Some(&ip) = endpoint.addresses.iter().find(|ip| ip.is_ipv4() == ipv4) else { continue };
+            let Some(&ip) = endpoint.addresses.iter().find(|ip| ip.is_ipv4() == vip.is_ipv4()) else { continue };
 
             let standing = match membership.standing {
-                _ if !self.reach(endpoint).is_used_beside(best) => BackendHealth::Silent,
+                // As after a failed health check, UDP flows move, and connections stay.
+                _ if has_live_backend && self.host_state(endpoint).is_down() => BackendHealth::Unhealthy,
+                _ if !self.is_in_rotation(endpoint, best) => BackendHealth::Silent,
                 BackendHealth::Ready if self.is_drained(endpoint) => BackendHealth::Draining,
                 standing => standing,
             };

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use vxmesh_controlplane::cluster::entry::{EntryKey, NodeId};
 use vxmesh_controlplane::cluster::state::{ClusterState, DataPathState, RemovalAdvice};
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::peer_state::PeerFault;
 use vxmesh_controlplane::tables::{self, Id};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_in_name_range;
@@ -81,9 +82,9 @@ fn own_losses(state: &DaemonState) -> Vec<ActiveProblem> {
 fn path_problems(state: &DaemonState, now: Now, data_port: u16) -> Vec<ActiveProblem> {
     let machine = &state.node.machine;
     let mut problems = Vec::new();
-    problems.extend(blocked_data_ports(state, data_port));
+    problems.extend(blocked_data_ports(state, now, data_port));
     problems.extend(path_mtu_problems(machine));
-    problems.extend(symptoms::problems(machine, now));
+    problems.extend(symptoms::problems(&state.node, now));
     for id in machine.data_peers() {
         if machine.is_up(&id) && machine.data_path(&id).is_some_and(|path| path.is_slow) {
             problems.push(codes::path_slow(machine.name_of(&id)));
@@ -168,7 +169,7 @@ fn unreached(state: &DaemonState, now: Now, id: &NodeId, options: &DaemonOptions
     if !matches!(cause, UnreachableCause::None | UnreachableCause::NoAnswer) {
         return causes::problem(&cause, machine.own(), peer?, options);
     }
-    if machine.is_up(id) || machine.is_excused(id) {
+    if super::view::liveness(state, now, *id) == crate::api::NodeState::Up || machine.is_excused(id) {
         return None;
     }
 
@@ -286,13 +287,13 @@ fn starved(machine: &ClusterState, now: Now) -> Vec<ActiveProblem> {
 }
 
 /// The directions in which frames do not arrive. Both hosts report the same.
-fn blocked_data_ports(state: &DaemonState, port: u16) -> Vec<ActiveProblem> {
+fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActiveProblem> {
     let machine = &state.node.machine;
     let me = machine.name_of(&machine.me());
     let mut outbound = Vec::new();
     let mut inbound = Vec::new();
 
-    for id in machine.data_peers().filter(|id| machine.is_up(id)) {
+    for id in machine.data_peers().filter(|id| state.node.peer_state(now, id).fault() == Some(PeerFault::PathClosed)) {
         let Some(path) = machine.data_path(&id) else { continue };
         if !is_tested_since_closed(state, &id, &path) {
             continue;

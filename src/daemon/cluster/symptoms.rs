@@ -1,11 +1,14 @@
 //! Problems of members that are up, by their symptoms and whatever the cause.
 
-use vxmesh_controlplane::cluster::state::{ClusterState, SyncFailure};
+use vxmesh_controlplane::cluster::state::SyncFailure;
+use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::peer_state::PeerFault;
 use vxmesh_datapath::core::Now;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
-pub(super) fn problems(machine: &ClusterState, now: Now) -> Vec<ActiveProblem> {
+pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
+    let machine = &node.machine;
     let mut problems = Vec::new();
 
     for (id, failure) in machine.out_of_sync(now) {
@@ -21,7 +24,11 @@ pub(super) fn problems(machine: &ClusterState, now: Now) -> Vec<ActiveProblem> {
 
     problems.extend(machine.failed_disks().map(|id| codes::node_cannot_write(machine.name_of(&id))));
 
-    for id in machine.data_peers() {
+    for id in machine.up() {
+        if node.peer_state(now, &id).fault() == Some(PeerFault::NoSession) {
+            problems.push(codes::no_session(machine.name_of(&id)));
+        }
+        // Also beside a fault: heavy loss closes a path again and again, each time too briefly for its own problem.
         if let Some(percent) = machine.lasting_loss(&id) {
             problems.push(codes::path_lossy(machine.name_of(&id), percent));
         }

@@ -8,6 +8,7 @@ use vxmesh_controlplane::cluster::entry::{IpamResource, NodeId};
 use vxmesh_controlplane::cluster::owned::{NumberRange, RangeSet};
 use vxmesh_controlplane::cluster::state::{ClusterState, DataPathState};
 use vxmesh_controlplane::compact::OrderBy;
+use vxmesh_controlplane::peer_state::{PeerFault, PeerState};
 use vxmesh_controlplane::tables::NetworkBody;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::pmtu::PathStatus;
@@ -71,17 +72,20 @@ pub(super) fn node(state: &DaemonState, now: Now, sessions: &SessionViews, id: N
     }
 }
 
-fn liveness(state: &DaemonState, now: Now, id: NodeId) -> api::NodeState {
+/// Whether a member answers, for `node ls` and `status`.
+pub(super) fn liveness(state: &DaemonState, now: Now, id: NodeId) -> api::NodeState {
     let machine = &state.node.machine;
     if id == machine.me() {
         return state.node.removed_by().map_or(api::NodeState::Up, |by| api::NodeState::Removed { by });
     }
-    if machine.is_up(&id) {
-        return api::NodeState::Up;
-    }
-    match machine.down_since(&id) {
-        Some(since) => api::NodeState::Down { seconds: now.saturating_sub(since).as_secs() },
-        None => api::NodeState::Unknown,
+    match state.node.peer_state(now, &id) {
+        PeerState::Presumed | PeerState::Unheard => api::NodeState::Unknown,
+        PeerState::Doubted(PeerFault::Silent) | PeerState::Lost(PeerFault::Silent) => match machine.down_since(&id) {
+            Some(since) => api::NodeState::Down { seconds: now.saturating_sub(since).as_secs() },
+            None => api::NodeState::Unknown,
+        },
+        // The other faults have fields of their own.
+        _ => api::NodeState::Up,
     }
 }
 

@@ -8,7 +8,6 @@
 //! | `reattach` | reattaches restarted containers |
 //! | `observer`, `policy_events` | local traffic: statistics, flow log, packet captures, refused connections |
 //! | `health`, `drain` | health checks and connection draining of backends |
-//! | `reachability` | keeps new flows away from nodes that are up but unreachable |
 //! | `seal` | encrypted networks: keys and sessions |
 //! | `uplink` | applies `--uplink`, and names who fills a full uplink |
 //! | [`settings`] | the settings in force, and how the configuration file differs |
@@ -22,7 +21,6 @@ pub(super) mod health;
 pub(super) mod observer;
 pub(super) mod policy_events;
 pub(super) mod privileges;
-pub(super) mod reachability;
 pub(super) mod reattach;
 pub(super) mod rootless;
 pub(super) mod sandboxes;

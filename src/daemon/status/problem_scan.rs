@@ -55,7 +55,6 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     // Endpoints and networks.
     found.extend(restore::unopened(state));
     found.extend(super::duplicate_ids::problems(state));
-    found.extend(crate::daemon::components::reachability::problems(state, control.now()));
     found.extend(crate::daemon::components::rootless::problems(control, state));
     found.extend(view::network_problems(state));
     found.extend(crate::daemon::endpoints::engine::swarms::problems(&state.node));

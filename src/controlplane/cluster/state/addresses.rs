@@ -189,11 +189,6 @@ impl ClusterState {
         changed
     }
 
-    /// The members that are up, but with which frames do not pass in both directions.
-    pub fn unusable_paths(&self) -> impl Iterator<Item = NodeId> {
-        self.data_peers().filter(|id| self.is_up(id) && self.data_path(id).is_some_and(|path| !path.is_usable()))
-    }
-
     /// The share of round trips that are lost, in percent, if the path to a member that is up has lasting loss.
     pub fn lasting_loss(&self, id: &NodeId) -> Option<u8> {
         let loss = self.data_path(id)?.loss;

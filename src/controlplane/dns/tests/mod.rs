@@ -14,6 +14,7 @@ use hickory_proto::rr::{DNSClass, Record};
 use proptest::prelude::*;
 
 use super::*;
+use crate::peer_state::PeerState;
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
@@ -120,6 +121,8 @@ fn a_name_is_looked_up_in_the_askers_domain_first() {
         tasks: vec![ZoneTask { name: "other", addresses: &ips[3], weight: 1 }],
         preferred: Vec::new(),
         running: Vec::new(),
+        tasks_state: PeerState::Sound,
+        running_state: PeerState::Sound,
         ports: Vec::new(),
     };
     let zone = Arc::new(DnsZone::new("net", false, pods, [service]));

@@ -24,6 +24,8 @@ fn services() -> DnsView {
         tasks,
         preferred: Vec::new(),
         running: Vec::new(),
+        tasks_state: PeerState::Sound,
+        running_state: PeerState::Sound,
         ports: vec![(80, Protocol::Tcp), (53, Protocol::Udp)],
     };
     let services = [
@@ -165,6 +167,8 @@ fn long_answers_fit_their_transport() {
             tasks: names[..count].iter().map(String::as_str).map(task).collect(),
             preferred: Vec::new(),
             running: Vec::new(),
+            tasks_state: PeerState::Sound,
+            running_state: PeerState::Sound,
             ports: vec![(80, Protocol::Tcp)],
         };
         DnsView::new(vec![DnsZone::new("web", false, [], [service]).into()], [].into())

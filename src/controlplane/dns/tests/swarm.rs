@@ -10,7 +10,17 @@ fn with_db(network: &str, subnet: u8, role: ZoneRole, alias: &str) -> Arc<DnsZon
     let endpoints = tasks.map(|task| ZoneEndpoint { name: task.name, aliases: &aliases, addresses: task.addresses });
     let (vips, running, tasks) = (Some(ips[2].to_vec()), tasks.to_vec(), tasks[..1].to_vec());
     let (ports, preferred) = Default::default();
-    let service = ZoneService { name: "db", aliases: &["store".to_owned()], vips, tasks, preferred, running, ports };
+    let service = ZoneService {
+        name: "db",
+        aliases: &["store".to_owned()],
+        vips,
+        tasks,
+        preferred,
+        running,
+        tasks_state: PeerState::Sound,
+        running_state: PeerState::Sound,
+        ports,
+    };
     Arc::new(DnsZone::new(network, false, endpoints, [service]).with_role(role))
 }
 
@@ -53,7 +63,17 @@ fn docker_is_asked_only_for_names_without_addresses() {
         names.iter().for_each(|name| assert_eq!(said(&view, name), answer, "{name}"));
     }
     let (tasks, preferred, running, ports) = Default::default();
-    let idle = ZoneService { name: "db", aliases: &[], vips: None, tasks, preferred, running, ports };
+    let idle = ZoneService {
+        name: "db",
+        aliases: &[],
+        vips: None,
+        tasks,
+        preferred,
+        running,
+        tasks_state: PeerState::Sound,
+        running_state: PeerState::Sound,
+        ports,
+    };
     let view = view_of(&[Arc::new(DnsZone::new("blue", false, [], [idle]).with_role(ZoneRole::Swarm))]).of_engine();
     assert_eq!([said(&view, "db."), said(&view, "db.blue.")], ["Refused"; 2]);
 }

@@ -39,25 +39,25 @@ fn bind_addresses_clash(a: IpAddr, b: IpAddr) -> bool {
     a.is_ipv4() == b.is_ipv4() && (a == b || a.is_unspecified() || b.is_unspecified())
 }
 
-/// Closes the ports that lose a conflict on this host. `port_states` come with their owners, the oldest first.
+/// Closes the ports that lose a conflict on this host. `port_states` come with their owners, the preferred first.
 ///
 /// Containers on several hosts may publish one port. Each host forwards it to its own container, or else to the
-/// oldest. Both sides of a partition may also have published the same service port. Then the older owner wins.
+/// first. Both sides of a partition may also have published the same service port. Then the first owner wins.
 pub(super) fn resolve_conflicts(port_states: &mut [(PortPublisher<'_>, PublishedPortState)]) {
     let mut local = SocketOwners::default();
     for (owner, port_state) in port_states.iter().filter(|(owner, _)| owner.is_here()) {
         local.add(*owner, port_state);
     }
 
-    let mut older = SocketOwners::default();
+    let mut earlier = SocketOwners::default();
     for (owner, port_state) in port_states {
         let local_winner = local.conflicting_owner(port_state).filter(|_| owner.is_elsewhere());
-        if let Some(winner) = local_winner.or_else(|| older.conflicting_owner(port_state)) {
+        if let Some(winner) = local_winner.or_else(|| earlier.conflicting_owner(port_state)) {
             let is_shared = owner.is_elsewhere() && winner.is_endpoint();
             let reason = if is_shared { PortClosedReason::Shared } else { PortClosedReason::Taken };
             port_state.bindings = Err(reason(winner.name()));
         }
-        older.add(*owner, port_state);
+        earlier.add(*owner, port_state);
     }
 }
 

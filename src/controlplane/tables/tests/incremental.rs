@@ -36,11 +36,19 @@ fn random_endpoint(step: u64) -> EndpointRecord {
     let mut endpoint = remote(network, 10 + pick(4, 8), &name, &[&address], &vtep);
     endpoint.mac = Mac([2, 0, 0, 0, 0, pick(5, 6)]);
     endpoint.service = backend_of(pick(6, 3));
-    (endpoint.silent, endpoint.default_route) = (pick(7, 4) == 0, pick(8, 2) == 0);
+    endpoint.default_route = pick(8, 2) == 0;
     endpoint.aliases.extend((pick(9, 3) == 0).then(|| "shared".to_owned()));
     endpoint.allowed.extend((pick(10, 3) == 0).then(|| net("10.1.0.9/32")));
     endpoint.published.extend((pick(11, 4) == 0).then(|| Published::tcp(2000, 81)));
     endpoint
+}
+
+fn random_peer_states(seed: u64) -> BTreeMap<IpAddr, PeerState> {
+    use PeerState::*;
+    let states =
+        [Sound, Lossy, Unheard, Doubted(PeerFault::Silent), Lost(PeerFault::Silent), Lost(PeerFault::PathClosed)];
+    let state_of = |host: u8| states[mix(seed * 8 + u64::from(host)) as usize % states.len()];
+    (2..5).map(|host| (IpAddr::from([192, 0, 2, host]), state_of(host))).collect()
 }
 
 /// All that the data plane and DNS say about the addresses, MACs and names of [`random_endpoint`].
@@ -85,7 +93,10 @@ fn tables_that_follow_changes_equal_those_that_are_built_anew() {
             0 => tables.remove_endpoint(&endpoint.id),
             _ => tables.put_endpoint(endpoint),
         };
+        tables.set_peer_states(random_peer_states(step / 4));
+
         let mut anew = with_services(2);
+        anew.set_peer_states(random_peer_states(step / 4));
         tables.endpoints.values().for_each(|endpoint| _ = anew.put_endpoint(endpoint.clone()));
         assert_eq!(answers(&mut tables), answers(&mut anew), "step {step}");
     }

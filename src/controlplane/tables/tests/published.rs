@@ -76,7 +76,7 @@ fn a_port_is_closed_while_its_containers_are_out_of_reach() {
     let there = EndpointRecord { service, published, ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") };
     tables.put_endpoint(there);
     assert!(port_states(&mut tables).iter().all(|opening| opening.starts_with("0.0.0.0:8")));
-    tables.set_unreachable([(ip("192.0.2.2"), UnreachableReason::PathClosed)].into());
+    tables.set_peer_states([(ip("192.0.2.2"), PeerState::Lost(PeerFault::PathClosed))].into());
     assert_eq!(port_states(&mut tables), ["no container is ready"; 2]);
 }
 
@@ -85,11 +85,10 @@ fn a_port_stays_open_during_a_stall_and_a_udp_socket_afterwards() {
     let mut tables = web();
     let published = vec![Published { protocol: Protocol::Udp, ..Published::tcp(81, 8080) }];
     tables.put_endpoint(EndpointRecord { published, ..remote(1, 9, "r", &["10.1.0.9"], "192.0.2.2") });
-    tables.set_unreachable([(ip("192.0.2.2"), UnreachableReason::PathClosed)].into());
-    tables.set_doubts([(ip("192.0.2.2"), HostDoubt::Stalled)].into());
+    tables.set_peer_states([(ip("192.0.2.2"), PeerState::Doubted(PeerFault::PathClosed))].into());
     assert_eq!(port_states(&mut tables), ["0.0.0.0:81>10.1.0.9:8080 [::]:81>10.1.0.9:8080"]);
 
-    tables.set_doubts([].into());
+    tables.set_peer_states([(ip("192.0.2.2"), PeerState::Lost(PeerFault::PathClosed))].into());
     assert_eq!(port_states(&mut tables), ["no container is ready"]);
     let states = tables.published_port_states(&own());
     assert_eq!(tables.suspended_udp_bindings(&states, &own()).len(), 2, "one for each family");
@@ -205,7 +204,7 @@ fn each_host_leads_a_port_to_its_own_container() {
     tables.remove_endpoint(&id(10));
     tables.put_endpoint(EndpointRecord { silent: true, ..far(2, &port) });
     let next = "0.0.0.0:80>10.1.0.3:8080 [::]:80>10.1.0.3:8080";
-    assert_eq!(port_states(&mut tables), ["no container is ready", next]);
+    assert_eq!(port_states(&mut tables), [next, "no container is ready"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use super::*;
 use crate::dns::{DnsTransport, DnsVerdict, DnsView, answer};
 
 /// The membership of a healthy endpoint in a service.
-fn of(n: u8) -> ServiceMembership {
+pub(super) fn of(n: u8) -> ServiceMembership {
     ServiceMembership { service: id(n), weight: 1, standing: BackendHealth::Ready }
 }
 
@@ -44,13 +44,13 @@ pub(super) fn join(tables: &mut Tables, n: u8, service: u8) {
     tables.bind(&id(n), PortId(n.into()));
 }
 
-fn vip(tables: &mut Tables, address: &str) -> Option<Arc<Vip>> {
+pub(super) fn vip(tables: &mut Tables, address: &str) -> Option<Arc<Vip>> {
     let plan = tables.plan();
     plan.network(Vni::new(4096).unwrap())?.vip(ip(address)).cloned()
 }
 
 /// The IPv4 addresses of a name for a client on all networks; `None` if there is no such name.
-fn resolve(tables: &mut Tables, name: &str) -> Option<Vec<IpAddr>> {
+pub(super) fn resolve(tables: &mut Tables, name: &str) -> Option<Vec<IpAddr>> {
     let view = DnsView::new(tables.zones().into_values().collect(), tables.subnets());
     let labels = name.split('.').flat_map(|l| [&[l.len() as u8][..], l.as_bytes()].concat());
     let name: Vec<u8> = labels.collect();
@@ -259,7 +259,7 @@ fn services_are_found_by_name_then_id_then_prefix() {
 
 /// The data plane still has the endpoint. People, DNS and other endpoints do not see it.
 #[test]
-fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
+fn an_endpoint_of_a_silent_host_keeps_its_connections_and_takes_no_new_ones() {
     let mut tables = web();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     join(&mut tables, 10, 2);
@@ -274,7 +274,7 @@ fn an_endpoint_of_a_silent_host_keeps_its_flows_and_takes_no_new_ones() {
     assert_eq!(standings(&mut tables), [BackendHealth::Ready; 2]);
 
     assert!(tables.put_endpoint(EndpointRecord { silent: true, ..far.clone() }));
-    assert_eq!(standings(&mut tables), [BackendHealth::Ready, BackendHealth::Silent]);
+    assert_eq!(standings(&mut tables), [BackendHealth::Ready, BackendHealth::Unhealthy]);
     let plan = tables.plan();
     let network = plan.network(Vni::new(4096).unwrap()).unwrap();
     assert!(network.is_member(ip("192.0.2.2")));
@@ -305,17 +305,17 @@ fn an_endpoint_out_of_reach_keeps_its_name_and_takes_no_new_flows() {
     tables.put_endpoint(far.clone());
     for (why, standing, tasks) in [
         (None, BackendHealth::Ready, 2),
-        (Some(UnreachableReason::PathClosed), BackendHealth::Silent, 1),
+        (Some(PeerFault::PathClosed), BackendHealth::Unhealthy, 1),
         // The network is not encrypted.
-        (Some(UnreachableReason::NoSession), BackendHealth::Ready, 2),
+        (Some(PeerFault::NoSession), BackendHealth::Ready, 2),
     ] {
-        tables.set_unreachable(why.map(|why| (ip("192.0.2.2"), why)).into_iter().collect());
+        tables.set_peer_states([(ip("192.0.2.2"), why.map_or(PeerState::Sound, PeerState::Lost))].into());
         assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends[1].standing, standing);
         assert_eq!(resolve(&mut tables, "tasks.shop").unwrap().len(), tasks);
         assert_eq!(resolve(&mut tables, "far"), Some(vec![ip("10.1.0.11")]));
     }
     let encrypted = EndpointRecord { network: Id::of_network([1; 32], true), ..far };
-    assert_eq!(tables.unreachable(&encrypted), Some(UnreachableReason::NoSession));
+    assert_eq!(tables.host_state(&encrypted).fault(), Some(PeerFault::NoSession));
 }
 
 /// The addresses of the backends that get new flows, without the fallback.
@@ -329,7 +329,7 @@ fn tasks_in_use(tables: &mut Tables) -> Vec<IpAddr> {
 
 #[test]
 fn a_doubted_host_keeps_its_flows_and_names_while_there_is_no_other() {
-    for (doubt, silent) in [(HostDoubt::Stalled, true), (HostDoubt::Unheard, false)] {
+    for (doubt, silent) in [(PeerState::Doubted(PeerFault::Silent), true), (PeerState::Unheard, false)] {
         let mut tables = web();
         add(&mut tables, 1, 10, endpoint("client")).unwrap();
         tables.bind(&id(10), PortId(10));
@@ -339,21 +339,24 @@ fn a_doubted_host_keeps_its_flows_and_names_while_there_is_no_other() {
             aliases: vec!["db".to_owned()],
             ..remote(1, n, &format!("c{n}"), &[address], vtep)
         };
-        tables.put_endpoint(EndpointRecord { silent, ..backend(11, "10.1.0.11", "192.0.2.2") });
+        tables.put_endpoint(backend(11, "10.1.0.11", "192.0.2.2"));
         tables.plan();
 
-        tables.set_doubts([(ip("192.0.2.2"), doubt)].into());
+        tables.set_peer_states([(ip("192.0.2.2"), doubt)].into());
         assert_eq!(tasks_in_use(&mut tables), [ip("10.1.0.11")]);
         assert_eq!(resolve(&mut tables, "shop"), Some(vec![ip("10.1.0.100")]));
         assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.11")]));
 
         tables.put_endpoint(backend(12, "10.1.0.12", "192.0.2.3"));
         assert_eq!(tasks_in_use(&mut tables), [ip("10.1.0.12")]);
-        assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.12")]));
+        let sharing = if silent { vec![ip("10.1.0.12")] } else { vec![ip("10.1.0.11"), ip("10.1.0.12")] };
+        assert_eq!(resolve(&mut tables, "db"), Some(sharing));
         assert_eq!(resolve(&mut tables, "c11"), Some(vec![ip("10.1.0.11")]));
 
         tables.remove_endpoint(&id(12));
-        tables.set_doubts([].into());
+        tables.set_peer_states(
+            [(ip("192.0.2.2"), if silent { PeerState::Lost(PeerFault::Silent) } else { PeerState::Sound })].into(),
+        );
         assert_eq!(tasks_in_use(&mut tables).is_empty(), silent);
         assert_eq!(resolve(&mut tables, "db").is_none(), silent);
     }

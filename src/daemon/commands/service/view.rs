@@ -5,8 +5,9 @@ use std::net::IpAddr;
 
 use vxmesh_controlplane::cluster::entry::{EndpointBody, NodeId};
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
+use vxmesh_controlplane::peer_state::PeerFault;
 use vxmesh_controlplane::tables::{
-    EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceMembership, ServiceRecord, UnreachableReason, listed,
+    EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceMembership, ServiceRecord, listed,
 };
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
@@ -175,7 +176,7 @@ impl<'a> ServiceIndex<'a> {
         if !node.tables.is_made(endpoint) {
             return (api::BackendState::Starting, Some("its interface is being made".to_owned()));
         }
-        if let Some(why) = node.tables.unreachable(endpoint) {
+        if let Some(why) = node.tables.host_state(endpoint).fault() {
             return (api::BackendState::Away, Some(why_unreachable(why, &node.node_of(endpoint))));
         }
 
@@ -282,10 +283,11 @@ fn why_unused(service: &ServiceRecord, standing: BackendHealth, weight: u16) -> 
     }
 }
 
-fn why_unreachable(why: UnreachableReason, node: &str) -> String {
+fn why_unreachable(why: PeerFault, node: &str) -> String {
     match why {
-        UnreachableReason::PathClosed => format!("frames to or from host {node} do not arrive"),
-        UnreachableReason::NoSession => format!("there is no encrypted session with host {node}"),
+        PeerFault::Silent => format!("host {node} does not answer"),
+        PeerFault::PathClosed => format!("frames to or from host {node} do not arrive"),
+        PeerFault::NoSession => format!("there is no encrypted session with host {node}"),
     }
 }
 
@@ -293,7 +295,7 @@ fn why_unreachable(why: UnreachableReason, node: &str) -> String {
 pub(in crate::daemon) fn membership(state: &DaemonState, endpoint: &EndpointRecord) -> Option<api::Membership> {
     let membership = endpoint.service.as_ref()?;
     let service = state.node.tables.get_service(&membership.service)?;
-    let backend_state = match state.node.tables.unreachable(endpoint) {
+    let backend_state = match state.node.tables.host_state(endpoint).fault() {
         _ if !service.is_on(&endpoint.network) => api::BackendState::OffNetwork,
         Some(_) => api::BackendState::Away,
         None if membership.standing == BackendHealth::Ready && state.node.tables.is_drained(endpoint) => {
@@ -374,7 +376,7 @@ fn is_starting(backend: &EndpointRecord) -> bool {
 fn is_usable(state: &DaemonState, service: &ServiceRecord) -> bool {
     let tables = &state.node.tables;
     tables.backends_of(&service.id).any(|backend| {
-        tables.unreachable(backend).is_none()
+        !tables.host_state(backend).is_down()
             && !tables.is_drained(backend)
             && backend.takes_flows(service)
             && service.is_on(&backend.network)

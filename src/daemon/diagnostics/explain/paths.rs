@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::state::DataPathState;
 use vxmesh_controlplane::compact::CollectBTree;
+use vxmesh_controlplane::peer_state::{PeerFault, PeerState};
 use vxmesh_controlplane::tables::Id;
 
 use super::route::TraceTarget;
@@ -53,9 +54,9 @@ pub(super) async fn test(control: &Arc<Control>, targets: &[TraceTarget]) -> Vec
     let mut findings = Vec::new();
     for ((&node, network), checked) in network_by_node.iter().zip(checks) {
         findings.push(match checked {
-            Ok((ping, state)) => {
+            Ok((ping, probed)) => {
                 let lack_of_session = lack_of_session(sessions.as_ref(), &ping.node, network);
-                judge(node, &ping, state, &control.options.name, lack_of_session)
+                judge(node, &ping, probed, &control.options.name, lack_of_session)
             }
             Err(why) => {
                 let found = format!("cannot ping the host: {why}");
@@ -66,8 +67,15 @@ pub(super) async fn test(control: &Arc<Control>, targets: &[TraceTarget]) -> Vec
     findings
 }
 
+/// What the daemon's own probes have found of a node that is up.
+#[derive(Clone, Copy)]
+struct ProbedPeer {
+    state: PeerState,
+    path: DataPathState,
+}
+
 /// A ping for the times and the cause, and the path's state after a fresh check. `None` if the path is not probed.
-async fn check(control: &Control, node: &NodeId) -> Result<(api::Ping, Option<DataPathState>), Error> {
+async fn check(control: &Control, node: &NodeId) -> Result<(api::Ping, Option<ProbedPeer>), Error> {
     control.change_nowait(|state| {
         let machine = &mut state.node.machine;
         machine.check_paths(control.now(), machine.replica().node(node).map(|node| node.vtep).as_slice());
@@ -82,19 +90,20 @@ async fn check(control: &Control, node: &NodeId) -> Result<(api::Ping, Option<Da
         tokio::time::sleep(PATH_POLL_INTERVAL).await;
     }
 
-    let machine = &control.lock().node.machine;
-    Ok((ping, machine.data_path(node).filter(|_| machine.is_up(node))))
+    let here = &control.lock().node;
+    let path = here.machine.data_path(node).filter(|_| here.machine.is_up(node));
+    Ok((ping, path.map(|path| ProbedPeer { state: here.peer_state(control.now(), node), path })))
 }
 
 /// Judges for `explain` whether VXLAN frames pass between this host, named `here`, and `node`, and how well.
 ///
-/// `ping` is a test that was just made of the node's control ports and VXLAN port. `state` is what the daemon's own
+/// `ping` is a test that was just made of the node's control ports and VXLAN port. `probed` is what the daemon's own
 /// probing knows of the path; if there is one, it outweighs the ping. `lack_of_session` is the reason why an encrypted
 /// network has no session with the node, if it has none.
 fn judge(
     node: NodeId,
     ping: &api::Ping,
-    state: Option<DataPathState>,
+    probed: Option<ProbedPeer>,
     here: &str,
     lack_of_session: Option<&str>,
 ) -> PathFinding {
@@ -102,8 +111,8 @@ fn judge(
     // What the user can do about the first fault that the ping has found; `None` if it has found none.
     let advice = ping.advice(here);
 
-    let frames_pass = match state {
-        Some(state) => state.is_usable(),
+    let frames_pass = match probed {
+        Some(probed) => probed.state.fault() != Some(PeerFault::PathClosed),
         None => ping.data_there.is_some() && ping.data_back.is_some(),
     };
     if !frames_pass {
@@ -118,15 +127,19 @@ fn judge(
         return PathFinding { node, result: StepResult::Failed, found, problem: Some(problem) };
     }
 
-    // `state` says that frames pass, but this ping got no reply on the VXLAN port, so there is no time to show.
+    let problem = match probed {
+        Some(ProbedPeer { state: PeerState::Lossy, path }) => Some(codes::path_lossy(peer, path.loss.percent).what),
+        Some(ProbedPeer { path, .. }) if path.is_slow => Some(codes::path_slow(peer).what),
+        _ => advice,
+    };
+
+    // `probed` says that frames pass, but this ping got no reply on the VXLAN port, so there is no time to show.
     let Some(round_trip_micros) = ping.data_there else {
         let found = format!("frames pass to {peer} and back");
-        return PathFinding { node, result: StepResult::Impaired, found, problem: advice };
+        return PathFinding { node, result: StepResult::Impaired, found, problem };
     };
 
     let found = describe_measurements(ping, round_trip_micros);
-    let is_slow = state.is_some_and(|state| state.is_slow);
-    let problem = if is_slow { Some(codes::path_slow(peer).what) } else { advice };
     let result = if problem.is_some() { StepResult::Impaired } else { StepResult::Ok };
     PathFinding { node, result, found, problem }
 }

@@ -50,7 +50,8 @@ pub enum BackendHealth {
     Starting,
     /// The endpoint takes flows.
     Ready,
-    /// The endpoint has failed its health checks: it takes no new flows.
+    /// The endpoint has failed its health checks, or its host is down and another's is up: it takes no new flows, and
+    /// keeps only its connections.
     Unhealthy,
     /// The endpoint is about to be detached: it takes no new flows, and keeps its old ones.
     Draining,

@@ -94,7 +94,8 @@ fn a_closed_data_port_is_known_to_both_hosts_and_its_end_too() {
 
 fn closed_paths(mesh: &Mesh, from: usize) -> Vec<NodeId> {
     let host = &mesh.hosts[from];
-    let unusable = Vec::from_iter(host.unusable_paths());
+    let unusable =
+        Vec::from_iter(host.up().into_iter().filter(|id| host.data_path(id).is_some_and(|path| !path.is_usable())));
     assert!(unusable.iter().all(|id| host.data_path(id).unwrap().closed_since.is_some()));
     unusable
 }

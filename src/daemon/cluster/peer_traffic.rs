@@ -1,9 +1,12 @@
-//! Detects one-way traffic: if a peer is sent frames and returns none, its data path is probed at once. If it
-//! returns few, the probes show whether the upload fills a queue. Paths without any frames may rest.
+//! Tells the control plane what the data plane sees of each peer: missing sessions, and one-way traffic.
+//!
+//! If a peer is sent frames and returns none, its data path is probed at once. If it returns few, the probes show
+//! whether the upload fills a queue. Paths without any frames may rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_datapath::core::stats::traffic::TrafficTotals;
 
 use crate::daemon::Control;
@@ -41,6 +44,22 @@ impl Control {
         if !unheard.is_empty() {
             state.node.machine.check_paths(self.now(), &unheard);
             self.wake.notify_one();
+        }
+    }
+
+    /// Reports the missing sessions, and updates the peers' states. Call this once a second. Blocks.
+    pub(in crate::daemon) fn update_reachability(&self) {
+        let is_encrypted = self.lock().node.tables.networks().any(|network| network.encrypted());
+        let sessions = if is_encrypted { self.dataplane.sessions() } else { Vec::new() };
+        let has_work = {
+            let state = &mut *self.lock();
+            let missing = sessions.iter().filter(|report| report.session.is_none()).map(|report| report.node);
+            let needed = missing.filter(|node| state.last_peer_config.wants(node)).into_set();
+            state.node.update_reachability(self.now(), &needed)
+        };
+        if has_work {
+            // Publishes the plan if it is stale.
+            self.change_nowait(|_| ());
         }
     }
 }

@@ -1,0 +1,68 @@
+//! The verdict on another node, and the rule that chooses between containers on several nodes.
+
+/// Whether a node's containers will answer this host's clients, the best first.
+/// [`NodeState::peer_state`](crate::node::NodeState::peer_state) decides it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerState {
+    Sound,
+    /// This daemon has just started, and takes the node for sound before the failure detector has seen it.
+    Presumed,
+    /// It answers, but its path loses many frames.
+    Lossy,
+    /// This daemon has just started, and the node is late with its first answer.
+    Unheard,
+    /// Down, but it may only have stalled. Clients that have nothing else wait for it, as on any network.
+    Doubted(PeerFault),
+    /// Down for so long that clients are refused.
+    Lost(PeerFault),
+}
+
+/// Why a node is down for this host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PeerFault {
+    /// Handshakes fail, which affects only encrypted networks.
+    NoSession,
+    /// The VXLAN port is blocked in one direction, or both.
+    PathClosed,
+    /// The failure detector gets no answer.
+    Silent,
+}
+
+impl PeerState {
+    /// The rule for ports, names, aliases and backends: a candidate on a host that is down counts only if nothing else
+    /// could answer. `rival` is the state of another candidate for the same client.
+    pub fn yields_to(self, rival: PeerState) -> bool {
+        match self {
+            PeerState::Doubted(_) => !rival.is_down(),
+            PeerState::Lost(_) => !rival.is_lost(),
+            _ => false,
+        }
+    }
+
+    pub fn fault(self) -> Option<PeerFault> {
+        match self {
+            PeerState::Doubted(fault) | PeerState::Lost(fault) => Some(fault),
+            _ => None,
+        }
+    }
+
+    pub fn is_down(self) -> bool {
+        self.fault().is_some()
+    }
+
+    pub fn is_lost(self) -> bool {
+        matches!(self, PeerState::Lost(_))
+    }
+
+    /// Whether the node's containers have lost their names too. Behind a closed port, they are known to run.
+    pub(crate) fn is_gone(self) -> bool {
+        self == PeerState::Lost(PeerFault::Silent)
+    }
+}
+
+/// Splits candidates into those that count, and those that yield to one of them. Both keep their order. `state_of` is
+/// `None` for a candidate without a container: it neither yields nor makes others yield.
+pub(crate) fn split_yielding<T>(candidates: Vec<T>, state_of: impl Fn(&T) -> Option<PeerState>) -> (Vec<T>, Vec<T>) {
+    let best = candidates.iter().filter_map(&state_of).min();
+    candidates.into_iter().partition(|it| state_of(it).zip(best).is_none_or(|(state, best)| !state.yields_to(best)))
+}

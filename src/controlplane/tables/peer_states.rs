@@ -1,0 +1,78 @@
+//! The states of the other hosts, and which backends of a service they leave in use.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::lookups::LookupChange;
+use super::{EndpointLocation, EndpointRecord, Id, ServiceRecord, Tables};
+use crate::compact::CollectBTree;
+use crate::peer_state::PeerState;
+
+impl Tables {
+    /// Sets the states of the other hosts, by VTEP. Returns whether that changes anything for an endpoint.
+    pub fn set_peer_states(&mut self, states: BTreeMap<IpAddr, PeerState>) -> bool {
+        // A large cluster's hosts come up one by one, and must not each cost a pass over all endpoints.
+        let is_impaired = |(_, state): &(&IpAddr, &PeerState)| **state > PeerState::Presumed;
+        if states.iter().filter(is_impaired).eq(self.peer_states.iter().filter(is_impaired)) {
+            self.peer_states = states;
+            return false;
+        }
+
+        let changed = self.endpoints.values().filter(|e| e.host_state(&states) != self.host_state(e));
+        let changed: Vec<EndpointRecord> = changed.cloned().collect();
+
+        for endpoint in &changed {
+            self.change_lookups(&endpoint.id, LookupChange::Remove);
+        }
+        self.peer_states = states;
+        for endpoint in &changed {
+            self.endpoints.insert(endpoint.clone().with_silence(&self.peer_states));
+            self.change_lookups(&endpoint.id, LookupChange::Add);
+        }
+        !changed.is_empty()
+    }
+
+    /// The best state among the hosts of those ready backends on a network that `is_meant`. `None` if there are none.
+    pub(super) fn best_backend_state(
+        &self,
+        service: &ServiceRecord,
+        network: Id,
+        is_meant: impl Fn(&EndpointRecord) -> bool,
+    ) -> Option<PeerState> {
+        let states = || self.ready_backends(service, network).filter(|b| is_meant(b)).map(|b| self.host_state(b));
+        // A service may have thousands of backends, and nearly always the first is sound.
+        states().find(|state| *state == PeerState::Sound).or_else(|| states().min())
+    }
+
+    /// Whether a backend's host lets it take new flows. `best` is from [`Tables::best_backend_state`].
+    pub(super) fn is_in_rotation(&self, backend: &EndpointRecord, best: Option<PeerState>) -> bool {
+        match self.host_state(backend) {
+            // Backends are interchangeable, so a restart need not risk clients on a host that may be long dead.
+            PeerState::Unheard => best == Some(PeerState::Unheard),
+            state => !state.is_lost() && best.is_none_or(|best| !state.yields_to(best)),
+        }
+    }
+
+    /// The backends that get all new flows on a network, while the others are only a fallback: the local ones with
+    /// `--prefer-local`, or else those whose path is not lossy. Empty if all are alike.
+    pub(super) fn preferred_backends(&self, service: &ServiceRecord, network: Id) -> BTreeMap<Id, &EndpointRecord> {
+        let ready = || self.ready_backends(service, network).map(|backend| (backend.id, backend));
+        if service.prefer_local && ready().any(|(_, backend)| backend.holder == EndpointLocation::Here) {
+            ready().filter(|(_, backend)| backend.holder == EndpointLocation::Here).into_map()
+        } else if ready().any(|(_, backend)| self.host_state(backend) == PeerState::Lossy) {
+            ready().filter(|(_, backend)| self.host_state(backend) == PeerState::Sound).into_map()
+        } else {
+            BTreeMap::new()
+        }
+    }
+
+    /// The backends that would take new flows if their hosts were sound.
+    fn ready_backends<'a>(&'a self, service: &ServiceRecord, network: Id) -> impl Iterator<Item = &'a EndpointRecord> {
+        self.endpoints.of_service(&service.id).filter(move |backend| {
+            backend.network == network
+                && backend.takes_flows(service)
+                && self.is_made(backend)
+                && !self.is_drained(backend)
+        })
+    }
+}

@@ -1,0 +1,124 @@
+//! What the state of a host moves to other hosts.
+
+use vxmesh_datapath::core::balance::BackendHealth;
+
+use super::services::{of, put, resolve, service, vip};
+use super::*;
+
+const FIRST_HOST: &str = "192.0.2.2";
+const SECOND_HOST: &str = "192.0.2.3";
+
+/// A client on the networks `web` and `yard`.
+fn two_networks() -> Tables {
+    let mut tables = web();
+    create(&mut tables, 5, named("yard", &["10.5.0.0/24"])).unwrap();
+    for (network, n) in [(1, 8), (5, 9)] {
+        add(&mut tables, network, n, endpoint("client")).unwrap();
+        tables.bind(&id(n), PortId(n.into()));
+    }
+    tables
+}
+
+fn backend(network: u8, n: u8, address: &str, host: &str, service: u8) -> EndpointRecord {
+    let endpoint = remote(network, n, &format!("c{n}"), &[address], host);
+    EndpointRecord { service: Some(of(service)), default_route: true, ..endpoint }
+}
+
+fn port_targets(tables: &mut Tables) -> Vec<IpAddr> {
+    let sockets = tables.published_port_states(&[]).into_iter().flat_map(|port| port.bindings.unwrap_or_default());
+    Vec::from_iter(BTreeSet::from_iter(sockets.map(|(_, target)| target.to.ip())))
+}
+
+/// Checks that clients get `moved` if the first host is down and the second is not, and `usual` otherwise.
+#[track_caller]
+fn assert_moves(mut tables: Tables, ask: impl Fn(&mut Tables) -> Vec<IpAddr>, usual: &[&str], moved: &str) {
+    use PeerFault::*;
+    use PeerState::*;
+    for (first, second, moves) in [
+        (Sound, Sound, false),
+        (Lossy, Sound, false),
+        (Unheard, Sound, false),
+        // The networks are not encrypted.
+        (Doubted(NoSession), Sound, false),
+        (Doubted(Silent), Doubted(PathClosed), false),
+        (Doubted(Silent), Sound, true),
+        (Doubted(PathClosed), Lossy, true),
+        (Lost(PathClosed), Sound, true),
+        (Lost(Silent), Doubted(Silent), true),
+        (Presumed, Sound, false),
+    ] {
+        tables.set_peer_states([(ip(FIRST_HOST), first), (ip(SECOND_HOST), second)].into());
+        let expected = if moves { vec![ip(moved)] } else { usual.iter().map(|text| ip(text)).collect() };
+        assert_eq!(ask(&mut tables), expected, "{first:?} beside {second:?}");
+    }
+}
+
+#[test]
+fn a_port_of_two_containers_leaves_only_a_host_that_is_down() {
+    let mut tables = web();
+    for (n, address, host) in [(11, "10.1.0.11", FIRST_HOST), (12, "10.1.0.12", SECOND_HOST)] {
+        let published = vec![Published::tcp(80, 80)];
+        tables.put_endpoint(EndpointRecord { published, ..remote(1, n, &format!("c{n}"), &[address], host) });
+    }
+    assert_moves(tables, port_targets, &["10.1.0.11"], "10.1.0.12");
+}
+
+#[test]
+fn a_services_port_takes_the_family_and_the_network_of_a_live_backend() {
+    for (network, address, usual, moved) in [
+        (1, "fd00::12", &["10.1.0.100", "fd00::100"][..], "fd00::100"),
+        (5, "10.5.0.12", &["10.1.0.100"], "10.5.0.100"),
+    ] {
+        let mut tables = two_networks();
+        let published = vec![Published::tcp(80, 80)];
+        let shop = ServiceRecord { published, networks: vec![id(1), id(5)], ..service(2, "shop") };
+        put(&mut tables, shop, &["10.1.0.100", "fd00::100"]);
+        tables.put_vips(&id(2), &id(5), [ip("10.5.0.100")].into());
+        tables.put_endpoint(backend(1, 11, "10.1.0.11", FIRST_HOST, 2));
+        tables.put_endpoint(backend(network, 12, address, SECOND_HOST, 2));
+        assert_moves(tables, port_targets, usual, moved);
+    }
+}
+
+#[test]
+fn an_alias_of_two_services_leaves_only_a_host_that_is_down() {
+    let mut tables = two_networks();
+    for (n, host) in [(2, FIRST_HOST), (3, SECOND_HOST)] {
+        let version = ServiceRecord { aliases: vec!["api".into()], ..service(n, &format!("v{n}")) };
+        put(&mut tables, version, &[&format!("10.1.0.10{n}")]);
+        tables.put_endpoint(backend(1, 10 + n, &format!("10.1.0.1{n}"), host, n));
+    }
+    assert_moves(tables, |tables| resolve(tables, "api").unwrap(), &["10.1.0.102", "10.1.0.103"], "10.1.0.103");
+}
+
+#[test]
+fn a_name_on_two_networks_leaves_only_a_host_that_is_down() {
+    for (name, usual) in [("c11", "10.1.0.11"), ("shop", "10.1.0.100")] {
+        let mut tables = two_networks();
+        put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
+        tables.put_endpoint(backend(1, 11, "10.1.0.11", FIRST_HOST, 2));
+        tables.put_endpoint(remote(5, 12, name, &["10.5.0.12"], SECOND_HOST));
+        assert_moves(tables, |tables| resolve(tables, name).unwrap(), &[usual], "10.5.0.12");
+    }
+}
+
+/// The balancer moves the UDP flows of an unhealthy backend, and keeps those that a silent one has answered.
+#[test]
+fn udp_flows_leave_only_a_host_that_is_down_and_only_for_a_live_one() {
+    let mut tables = two_networks();
+    put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
+    tables.put_endpoint(backend(1, 11, "10.1.0.11", FIRST_HOST, 2));
+    tables.put_endpoint(backend(1, 12, "10.1.0.12", SECOND_HOST, 2));
+
+    let doubted = PeerState::Doubted(PeerFault::Silent);
+    for (first, second, standing) in [
+        (doubted, PeerState::Sound, BackendHealth::Unhealthy),
+        (doubted, PeerState::Unheard, BackendHealth::Silent),
+        (doubted, doubted, BackendHealth::Ready),
+        (PeerState::Unheard, PeerState::Sound, BackendHealth::Silent),
+        (PeerState::Lossy, PeerState::Sound, BackendHealth::Ready),
+    ] {
+        tables.set_peer_states([(ip(FIRST_HOST), first), (ip(SECOND_HOST), second)].into());
+        assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends[0].standing, standing, "{first:?}, {second:?}");
+    }
+}
