@@ -1,5 +1,7 @@
 //! Partial faults on real daemons: what users see of them. `tests/simulation/partial` has the times and the orders.
 
+use std::net::{IpAddr, UdpSocket};
+
 use serde_json::Value;
 use vxmesh::api::NodeDetails;
 
@@ -8,6 +10,7 @@ use support::dns::{can, data};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
+use support::netns::Netns;
 use support::pages::{Page, calls};
 use support::problems::wait_over;
 use support::slow_disk::Disk;
@@ -86,6 +89,59 @@ fn a_client_waits_for_the_only_backend_while_its_host_is_silent() {
     assert!(holds_within(CONVERGENCE_WAIT, is_connected));
 }
 
+/// A client that asks from one socket for ever, as nginx's resolver does.
+struct SteadyUdpClient(UdpSocket);
+
+impl SteadyUdpClient {
+    fn new(ns: &Netns, server: IpAddr, port: u16) -> SteadyUdpClient {
+        let socket = ns.bind(|| UdpSocket::bind("0.0.0.0:0"));
+        socket.connect((server, port)).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        SteadyUdpClient(socket)
+    }
+
+    #[track_caller]
+    fn wait_answer_of(&self, page: &Page) {
+        let is_answered = || {
+            // Until the port is open, this fails with the ICMP error of the question before.
+            _ = self.0.send(b"?");
+            let mut reply = [0; 100];
+            self.0.recv(&mut reply).is_ok_and(|len| reply[..len] == *format!("{} 1", page.name()).as_bytes())
+        };
+        assert!(holds_within(CONVERGENCE_WAIT, is_answered), "{:?} does not reach {}", self.0, page.name());
+    }
+}
+
+#[test]
+fn udp_clients_with_one_socket_move_from_a_dead_host_to_a_replacement() {
+    need!(can());
+    let fabric = Fabric::new();
+    let hosts = fabric.cluster::<3>();
+    create_shop(&hosts, "--publish 5300:80/udp");
+    let start = |host| Page::start_with(host, "red", "--service shop --publish 5301:80/udp");
+    let first = start(&hosts[1]);
+    let inside = container(&hosts[0], "red", "");
+    let outside = fabric.plug(9);
+    wait_ready(&hosts[0], "1/1");
+
+    let mut clients = vec![SteadyUdpClient::new(&inside.ns, vip(&hosts[0]), 80)];
+    for ns in [&outside, &inside.ns] {
+        clients.extend([5300, 5301].map(|port| SteadyUdpClient::new(ns, Fabric::vtep(1), port)));
+    }
+    clients.iter().for_each(|client| client.wait_answer_of(&first));
+
+    fabric.cut(&[2]);
+    wait_down(&hosts[0], &hosts[1]);
+    let replacement = start(&hosts[2]);
+
+    clients.iter().for_each(|client| client.wait_answer_of(&replacement));
+    assert_eq!(
+        data(&inside.ns, first.name()),
+        [first.ip().to_string()],
+        "they have moved before the host was given up"
+    );
+}
+
 #[test]
 fn a_backend_that_fails_beside_a_hanging_disk_gets_no_clients() {
     need!(can().and_then(|()| tool("cc")));
@@ -132,6 +188,10 @@ fn a_lossy_path_is_shown_and_its_backend_is_avoided() {
     wait_until("ping shows it", || {
         let pinged = hosts[0].try_line(&format!("ping {lossy}"));
         pinged.out.contains("loss, there and back") && pinged.err.contains("loses packets")
+    });
+    wait_until("explain shows it", || {
+        let explained = hosts[0].try_line(&format!("explain {} {}:80 --format json", client.name(), pages[1].name()));
+        explained.out.contains("% of all round trips")
     });
     let metrics = hosts[0].metrics();
     assert!(metrics.contains(&format!("vxmesh_peer_loss_ratio{{peer=\"{lossy}\"}} 0.")), "{metrics}");

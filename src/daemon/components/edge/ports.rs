@@ -131,6 +131,7 @@ impl RunningEdge {
         let mut wanted = wanted_ports(shared, port_states);
         self.close_if_local_address_changed(shared);
         failed.retain(|binding, _| wanted.contains_key(binding));
+        self.close_if_target_has_yielded(shared, &suspended, &wanted);
         self.linger(suspended, &mut wanted);
         // The ports that exceed the edge's limit on open files move from `wanted` to `failed`.
         if let Some(room) = self.port_room.get() {
@@ -171,6 +172,26 @@ impl RunningEdge {
             let mut kept = self.bindings.clone();
             kept.retain(|binding, _| binding.at.ip() != public);
             self.close_all_but(&kept);
+        }
+    }
+
+    /// Closes the UDP sockets that pass from a container whose host is down to another one, to bind them anew.
+    /// The edge forgets their clients with them. Otherwise a client with one socket would stay with the dead container.
+    fn close_if_target_has_yielded(
+        &mut self,
+        shared: &DaemonShared,
+        suspended: &[(ListenSocket, IngressTarget)],
+        wanted: &BTreeMap<ListenSocket, IngressTarget>,
+    ) {
+        let plan = shared.plan.load();
+        for (socket, down) in suspended {
+            if let Some(&listener) = self.bindings.get(socket)
+                && plan.ingress_target(listener) == Some(*down)
+                && wanted.get(socket).is_some_and(|next| next != down)
+                && order(&self.socket, &EdgeOrder::Unlisten { listener }, None)
+            {
+                self.bindings.remove(socket);
+            }
         }
     }
 

@@ -20,6 +20,9 @@ use crate::wire::vxlan::Vni;
 /// after 30 s of silence too.
 const UDP_REPLY_TIMEOUT_SECS: u32 = 30;
 
+/// A UDP client that still sends so many seconds after the last reply is taken to wait for one.
+const UDP_RETRY_SECS: u32 = 3;
+
 /// Acknowledgement numbers this close to a SYN may belong to its connection.
 const SYN_ACK_WINDOW: u32 = 1 << 20;
 
@@ -274,6 +277,15 @@ impl ConntrackEntry {
     pub(super) fn is_answered(&self, now: Now) -> bool {
         let recent = seconds(now).saturating_sub(self.heard) <= UDP_REPLY_TIMEOUT_SECS;
         !self.state.is_opening() && (recent || self.has_connection())
+    }
+
+    /// Whether the client asks in vain, and has no connection to lose. `is_syn`: it has just sent its SYN again.
+    #[inline]
+    pub(super) fn is_waiting(&self, is_syn: bool) -> bool {
+        match self.has_connection() {
+            true => is_syn && self.state.is_opening(),
+            false => self.seen.saturating_sub(self.heard) >= UDP_RETRY_SECS,
+        }
     }
 
     /// Seconds since the last packet.

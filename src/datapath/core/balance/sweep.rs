@@ -11,7 +11,7 @@ use super::flow::ConntrackEntry;
 use super::reset;
 use super::slab::FlowIndex;
 use crate::core::Now;
-use crate::core::plan::{BackendHealth, ForwardTarget, NetworkPlan, Plan, Vip, VipBackend};
+use crate::core::plan::{BackendHealth, ForwardTarget, IngressTarget, NetworkPlan, Plan, Vip, VipBackend};
 use crate::wire::frame::tcp::{ACK, RST};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -64,7 +64,8 @@ impl Balancer {
     pub(super) fn fate(&self, network: Option<&NetworkPlan>, flow: &ConntrackEntry, now: Now, again: bool) -> FlowFate {
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
         if !flow.has_service() && there {
-            return FlowFate::Keep(0);
+            let is_stuck = flow.is_waiting(again) && network.is_some_and(|network| has_port_moved(network, flow));
+            return if is_stuck { FlowFate::Forget } else { FlowFate::Keep(0) };
         }
 
         let vip = network.and_then(|network| service(network, flow));
@@ -266,10 +267,20 @@ fn is_abandoned(network: Option<&NetworkPlan>, flow: &ConntrackEntry) -> bool {
 /// The service behind the flow's original destination: a virtual IP, or a host's published port.
 pub(super) fn service<'a>(network: &'a NetworkPlan, flow: &ConntrackEntry) -> Option<&'a Arc<Vip>> {
     network.vip(flow.called()).or_else(|| {
-        let called = SocketAddr::new(flow.called(), flow.ports().1);
-        let ingress = network.exit.as_ref()?.binding(called, flow.protocol)?;
+        let ingress = published_target(network, flow)?;
         network.vip(ingress.to.ip()).filter(|_| ingress.vni == network.vni)
     })
+}
+
+/// Where the host's published port leads now, if the client has called one.
+fn published_target(network: &NetworkPlan, flow: &ConntrackEntry) -> Option<IngressTarget> {
+    let called = SocketAddr::new(flow.called(), flow.ports().1);
+    network.exit.as_ref()?.binding(called, flow.protocol)
+}
+
+/// Whether the published port of a flow leads to another container now, as after the death of the first one's host.
+fn has_port_moved(network: &NetworkPlan, flow: &ConntrackEntry) -> bool {
+    published_target(network, flow).is_some_and(|target| target.to.ip() != flow.backend())
 }
 
 /// Decides the fate of a flow whose backend still belongs to the virtual IP.
