@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use vxmesh_controlplane::tables::{Refusal, check_options};
+use vxmesh_controlplane::tables::{NetworkRecord, Refusal, check_options};
 use vxmesh_datapath::core::policy::RuleSpec;
 use vxmesh_datapath::wire::vxlan::Vni;
 
@@ -34,6 +34,20 @@ pub(super) fn translate(options: &mut BTreeMap<String, String>) -> Result<(Optio
     first
         .map(|vni| (Some(vni), rules))
         .ok_or_else(|| Refusal::Invalid(format!("{VXLANID_LIST}={list} is no VNI: give a number up to {}", Vni::MAX)))
+}
+
+/// What stands between the VNI and the record's id in an offer.
+const OFFER_SEPARATOR: &str = ",vxmesh:";
+
+/// Names the cluster's record in the options with which the daemon offers a network to dockerd. Labels do not reach a
+/// driver, and Compose 1 refuses a network with an option that its file lacks, except for this one.
+pub(super) fn name_offer(options: &mut BTreeMap<String, String>, network: &NetworkRecord) {
+    options.insert(VXLANID_LIST.to_owned(), format!("{}{OFFER_SEPARATOR}{}", network.vni, network.id));
+}
+
+/// The id that [`name_offer`] has written. `None` for a user's new network.
+pub(super) fn offered_id(options: &BTreeMap<String, String>) -> Option<&str> {
+    options.get(VXLANID_LIST)?.split_once(OFFER_SEPARATOR).map(|(_, id)| id)
 }
 
 /// Whether an option is left out of the cluster's record, although Docker shows it.

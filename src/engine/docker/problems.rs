@@ -112,8 +112,8 @@ impl DockerDriver {
     async fn problems(&self) -> Result<Vec<ActiveProblem>, DockerApiError> {
         let swarm = self.swarm().await?;
         let mut problems = unplugged::problems(self).await?;
+        problems.extend(self.known().name_conflicts.iter().cloned());
         if swarm.local_node_state != "active" {
-            problems.extend(self.known().name_conflicts.iter().cloned());
             return Ok(problems);
         }
 

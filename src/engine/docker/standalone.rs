@@ -1,4 +1,4 @@
-//! Reconciles the cluster's networks with a standalone dockerd (no Swarm). A network that is created on any host
+//! Reconciles the networks that were made without Swarm with dockerd, in a swarm too. One that is created on any host
 //! appears in every host's Docker, and disappears there when the cluster removes it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,8 @@ const IGNORED_OPTION_LABEL: &str = "vxmesh.option.";
 struct NetworkListItem {
     name: String,
     id: String,
+    #[serde(default)]
+    scope: String,
     labels: Option<BTreeMap<String, String>>,
     options: Option<BTreeMap<String, String>>,
 }
@@ -82,18 +84,8 @@ impl DockerDriver {
             ));
         }
 
-        // While the daemon creates a network of the cluster in Docker, the subnets tell whether this call is for it.
-        let offered = self.known().offered;
-        let offered = offered.and_then(|id| self.control.known_network(&id));
-        let network = match offered.filter(|offered| new.pools().any(|pool| has_subnet(offered, pool.pool))) {
-            Some(network) if new.pools().all(|pool| has_subnet(&network, pool.pool)) => network,
-            // dockerd has added a subnet.
-            Some(_) => {
-                return Err(Error::invalid(
-                    "Docker before version 28 needs IPv4 on each network: add a subnet with `vxmesh network update \
-                     NETWORK --subnet CIDR`",
-                ));
-            }
+        let network = match options::offered_id(&new.options()) {
+            Some(id) => self.offered_network(id, new)?,
             None => self.create_cluster_network(new)?,
         };
 
@@ -101,6 +93,23 @@ impl DockerDriver {
         self.remember_network(&new.id, network.id)?;
         self.networks_changed.notify_one();
         Ok(())
+    }
+
+    /// The record that the daemon's own request has named. It may have been removed while dockerd was busy.
+    fn offered_network(&self, id: &str, new: &messages::DriverNetworkRequest) -> Result<NetworkRecord, Error> {
+        let Some(network) = self.control.all_networks().into_iter().find(|network| network.id.to_string() == id) else {
+            return Err(Error::invalid(format!(
+                "the cluster has removed network {id:.12}: for a new one, leave out the option vxlanid_list"
+            )));
+        };
+        // dockerd has added a subnet.
+        if !new.pools().all(|pool| has_subnet(&network, pool.pool)) {
+            return Err(Error::invalid(
+                "Docker before version 28 needs IPv4 on each network: add a subnet with `vxmesh network update \
+                 NETWORK --subnet CIDR`",
+            ));
+        }
+        Ok(network)
     }
 
     fn create_cluster_network(&self, new: &messages::DriverNetworkRequest) -> Result<NetworkRecord, Error> {
@@ -146,7 +155,7 @@ impl DockerDriver {
         docker_ids.into_iter().try_for_each(|docker_id| self.forget_network(docker_id))
     }
 
-    /// Makes the networks of a dockerd without Swarm match those of the vxmesh cluster, so that a network created on
+    /// Makes dockerd's local networks match those of the vxmesh cluster, so that a network created on
     /// one host appears on all. Removes from Docker what the cluster no longer has, resolves name conflicts, and
     /// creates what Docker lacks.
     ///
@@ -155,11 +164,10 @@ impl DockerDriver {
         &self,
         declined: &mut BTreeMap<Id, (NetworkRecord, Instant)>,
     ) -> Result<(), DockerApiError> {
-        if self.swarm().await?.local_node_state != "inactive" {
-            return Ok(());
-        }
+        let mut listed: Vec<NetworkListItem> = self.api.get(OWN_NETWORKS_PATH).await?;
+        // `--scope swarm` makes a network Swarm's, whatever its driver. Removing it here would remove it everywhere.
+        listed.retain(|network| network.scope != "swarm");
 
-        let listed: Vec<NetworkListItem> = self.api.get(OWN_NETWORKS_PATH).await?;
         let in_docker = self.review_docker_networks(listed).await;
         self.create_missing_networks(&in_docker, declined).await
     }
@@ -230,6 +238,7 @@ impl DockerDriver {
 
             match self.create_in_docker(&network).await {
                 Ok(()) => tracing::info!(network = network.name, "created in Docker"),
+                Err(DockerApiError::Refused(..)) if self.control.known_network(&network.id).is_none() => {}
                 Err(DockerApiError::Refused(_, why)) => {
                     let next = (network.clone(), Instant::now() + REFUSED_NETWORK_BACKOFF);
                     let is_first_refusal = declined.insert(network.id, next).is_none();
@@ -290,12 +299,7 @@ impl DockerDriver {
 
     async fn create_in_docker(&self, network: &NetworkRecord) -> Result<(), DockerApiError> {
         let body = creation_request(network).to_string().into();
-
-        // dockerd calls CreateNetwork meanwhile, which must not take this for a user's new network.
-        self.known().offered = Some(network.id);
-        let created = self.api.ask(Method::POST, "/networks/create", "application/json", body).await;
-        self.known().offered = None;
-        created.map(drop)
+        self.api.ask(Method::POST, "/networks/create", "application/json", body).await.map(drop)
     }
 }
 
@@ -310,6 +314,7 @@ fn creation_request(network: &NetworkRecord) -> Value {
             None => labels.insert(key, value),
         };
     }
+    options::name_offer(&mut options, network);
 
     let mut subnets = Vec::new();
     for pool in &network.pools {

@@ -25,7 +25,7 @@ pub(super) struct DockerDriver {
     known: Mutex<DockerDriverState>,
     /// Wakes the task that asks Swarm about networks and services.
     pub(super) changed: Notify,
-    /// Wakes the task that reconciles networks with a standalone dockerd.
+    /// Wakes the task that reconciles the networks that were made without Swarm.
     pub(super) networks_changed: Notify,
     /// Wakes the task that follows the ports of Docker's bridges.
     pub(super) host_ports_changed: Notify,
@@ -51,8 +51,6 @@ pub(super) struct DockerDriverState {
     pub(super) swarm_problems: Vec<ActiveProblem>,
     /// The problems of names that mean different networks in this Docker and in the cluster.
     pub(super) name_conflicts: Vec<ActiveProblem>,
-    /// The cluster's network that is being created in dockerd.
-    pub(super) offered: Option<Id>,
     /// The names of containers that mount the proxy's socket, by their process ids.
     pub(super) socket_mounters: BTreeMap<u32, String>,
     /// The containers with settings among their labels, by id, each with its networks once they are known.
