@@ -252,7 +252,7 @@ fn next_commands(token: &api::Token, has_context: bool) -> String {
 On the next host, run:
 
 {invitation}
-Create a network for the containers of a swarm:
+After `docker swarm init`, create a network for the containers of the swarm:
 
 {make_context}    docker context use vxmesh
     docker network create -d overlay --attachable my-net

@@ -76,7 +76,7 @@ fn docker_follows_the_page() {
 }
 
 fn with_swarm(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
-    a.run(&format!("docker swarm init --advertise-addr {}", a.address()));
+    page.run(a);
     b.run(&a.run("docker swarm join-token worker | grep docker"));
     page.run(a);
     page.run(a);
@@ -121,7 +121,6 @@ fn move_a_stack(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
     assert_eq!(a.run(driver), "overlay");
     assert_eq!(a.api("/services/blog_web")["Endpoint"]["Ports"][0]["PublishedPort"], 8082);
     a.run("docker service rm blog_web");
-    eventually(a, "docker network rm vxmesh-ingress");
 }
 
 fn without_swarm(page: &mut Reader) {

@@ -12,6 +12,8 @@ use super::client::ProxyClient;
 use super::dockerd::DockerdUpstream;
 use super::error::ProxyError;
 use super::fields::each;
+use super::label::PUBLISH_LABEL;
+use super::mounts::ORIGINAL_SOCKET_LABEL;
 use super::{early_response, ingress, networks, options, relay, services, stacks};
 use crate::host::http::bodies;
 
@@ -62,7 +64,7 @@ fn without_version(path: &str) -> &str {
 /// something are rewritten back to what the user wrote.
 pub(super) async fn answer(
     client: Arc<ProxyClient>,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
 ) -> Result<Response<ProxyBody>, ProxyError> {
     let dockerd = &client.dockerd;
     let call = ProxyRoute::of(request.method(), request.uri().path());
@@ -80,17 +82,12 @@ pub(super) async fn answer(
         ProxyRoute::ChangeService => {
             let (head, mut spec) = read(request).await?;
             options::check_service(&spec)?;
-            client.mounts.redirect(&mut spec);
             // Label a stack's service, so that `status` can tell that it was deployed through this proxy.
             stacks::mark(&mut spec);
-            change_service(dockerd, head, spec).await
+            change_service(&client, head, spec).await
         }
 
-        ProxyRoute::ShowNetworks => {
-            // A filter for the driver `overlay` must find vxmesh's networks too.
-            widen_filter(request.uri_mut());
-            ask_and_rewrite_answer(&client, call, request).await
-        }
+        ProxyRoute::ShowNetworks => show_networks(&client, request).await,
         ProxyRoute::ShowServices | ProxyRoute::ShowTasks | ProxyRoute::ListContainers | ProxyRoute::ShowContainer => {
             ask_and_rewrite_answer(&client, call, request).await
         }
@@ -114,6 +111,26 @@ async fn create_network(
     dockerd.ask(Request::from_parts(head, body::json(&network))).await
 }
 
+async fn show_networks(
+    client: &ProxyClient,
+    mut request: Request<Incoming>,
+) -> Result<Response<ProxyBody>, ProxyError> {
+    let asked = request.uri().clone();
+    // A filter for the driver `overlay` must find vxmesh's networks too.
+    widen_filter(request.uri_mut());
+    let answer = ask_and_rewrite_answer(client, ProxyRoute::ShowNetworks, request).await?;
+
+    // Docker's client looks up a service's networks like this, and gives up before it has sent the service.
+    let is_for_service = asked.query().is_some_and(|query| query.split('&').any(|pair| pair == "scope=swarm"));
+    if is_for_service
+        && answer.status() == StatusCode::NOT_FOUND
+        && let Ok(local) = client.dockerd.read("", asked.path()).await
+    {
+        networks::check_takes_services(&local)?;
+    }
+    Ok(answer)
+}
+
 async fn is_in_swarm(dockerd: &DockerdUpstream, version: &str) -> Result<bool, ProxyError> {
     Ok(dockerd.read(version, "/info").await?["Swarm"]["LocalNodeState"] != "inactive")
 }
@@ -121,10 +138,28 @@ async fn is_in_swarm(dockerd: &DockerdUpstream, version: &str) -> Result<bool, P
 /// Creates or updates a service, with its ports of the routing mesh moved into a label, so that vxmesh opens them.
 /// `typed` is the specification as the user wrote it.
 async fn change_service(
-    dockerd: &DockerdUpstream,
+    client: &ProxyClient,
     head: Parts,
-    typed: Value,
+    mut typed: Value,
 ) -> Result<Response<ProxyBody>, ProxyError> {
+    let dockerd = &client.dockerd;
+    let version = version_of(head.uri.path());
+
+    // Swarm replaces all tasks for a change of mounts or networks. So a service that has not moved to vxmesh gets
+    // neither, and keeps those that it has already.
+    let is_foreign = ingress::has_only_foreign_networks(dockerd, version, &typed).await?;
+    let stored = match head.uri.path().strip_suffix("/update") {
+        Some(service) if is_foreign => dockerd.read("", service).await?,
+        _ => Value::Null,
+    };
+    let has_change = |label: &str| stored["Spec"]["Labels"].get(label).is_some();
+    if !is_foreign || has_change(ORIGINAL_SOCKET_LABEL) {
+        client.mounts.redirect(&mut typed);
+    }
+    if is_foreign && !has_change(ingress::INGRESS_LABEL) && typed["Labels"].get(PUBLISH_LABEL).is_none() {
+        return dockerd.ask(Request::from_parts(head, body::json(&typed))).await;
+    }
+
     let mut spec = typed.clone();
     let ports = services::take_ports(&mut spec)?;
     if ports.is_empty() {
@@ -132,7 +167,6 @@ async fn change_service(
     }
 
     let _numbers = dockerd.numbers.lock().await;
-    let version = version_of(head.uri.path());
     let mut services = dockerd.read(version, "/services").await?;
     for service in each(&mut services) {
         services::show(service);

@@ -17,7 +17,7 @@ use super::networks;
 use crate::engine::docker::ids::SWARM_DRIVER;
 
 /// The label of a service that the proxy has put on the network. Its value is the network's id.
-const INGRESS_LABEL: &str = "vxmesh.ingress";
+pub(super) const INGRESS_LABEL: &str = "vxmesh.ingress";
 
 /// Swarm allocates a network within milliseconds, unless it has no leader or no free subnet.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,6 +52,22 @@ pub(super) async fn join(dockerd: &DockerdUpstream, version: &str, spec: &mut Va
     };
     add(spec, &id);
     Ok(true)
+}
+
+/// Whether a service has networks, and none of them is vxmesh's. Fails for a network that services cannot use.
+pub(super) async fn has_only_foreign_networks(
+    dockerd: &DockerdUpstream,
+    version: &str,
+    spec: &Value,
+) -> Result<bool, ProxyError> {
+    if !has_items(spec, list(spec)) {
+        return Ok(false);
+    }
+
+    let known = read_allocated_networks(dockerd, version, spec, Instant::now() + ALLOCATION_TIMEOUT).await?;
+    let own = networks_of(spec, known.as_array().map_or(&[][..], Vec::as_slice));
+    own.iter().flatten().try_for_each(|network| networks::check_takes_services(network))?;
+    Ok(own.iter().flatten().all(|network| network["Driver"] != SWARM_DRIVER))
 }
 
 /// Lists the networks, once Swarm has allocated the service's own and `ingress`.
@@ -131,9 +147,9 @@ fn networks_of<'a>(spec: &Value, known: &'a [Value]) -> Vec<Option<&'a Value>> {
 
 /// Docker takes a name, an id, or an id's prefix.
 fn find_network<'a>(known: &'a [Value], target: &str) -> Option<&'a Value> {
-    known
-        .iter()
-        .find(|network| network["Name"] == target || network["Id"].as_str().is_some_and(|id| id.starts_with(target)))
+    // The name `db` may also be the start of another network's id.
+    let named = known.iter().find(|network| network["Name"] == target);
+    named.or_else(|| known.iter().find(|network| network["Id"].as_str().is_some_and(|id| id.starts_with(target))))
 }
 
 /// Where a specification has its networks. Older clients write them beside the template.

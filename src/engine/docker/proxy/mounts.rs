@@ -9,7 +9,7 @@ use super::fields::{remove_label, set_label};
 use crate::engine::docker::paths::{is_same_socket, root_of_dockerd};
 
 /// The label of a container or service whose mount was changed. Its value is the source that the user named.
-const ORIGINAL_SOCKET_LABEL: &str = "vxmesh.socket";
+pub(super) const ORIGINAL_SOCKET_LABEL: &str = "vxmesh.socket";
 
 /// Where a container, an inspected container and a service list their mounts.
 const MOUNT_LISTS: [&str; 4] =

@@ -1,8 +1,10 @@
 //! Rewrites the network driver: `overlay` to vxmesh's in requests, and back in responses.
 
 use form_urlencoded::Serializer;
+use hyper::StatusCode;
 use serde_json::{Value, json};
 
+use super::error::ProxyError;
 use super::fields::{at, remove_label, set_label};
 use crate::engine::docker::ids::{STANDALONE_DRIVER, SWARM_DRIVER};
 
@@ -35,6 +37,20 @@ pub(super) fn use_standalone_drivers(network: &mut Value) {
     {
         *ipam = STANDALONE_DRIVER.into();
     }
+}
+
+/// Refuses a service on a network that was made without Swarm. The context shows it as an overlay, so dockerd's own
+/// "not found" would be a riddle.
+pub(super) fn check_takes_services(network: &Value) -> Result<(), ProxyError> {
+    if network["Driver"] != STANDALONE_DRIVER || network["Scope"] == "swarm" {
+        return Ok(());
+    }
+    let name = network["Name"].as_str().unwrap_or_default();
+    let message = format!(
+        "network {name} was made without Swarm, so services cannot use it: run `docker swarm init` if there is no \
+         swarm yet, remove the network with `vxmesh network rm {name}`, and create it again with `-d overlay`"
+    );
+    Err(ProxyError(StatusCode::FORBIDDEN, message))
 }
 
 /// Shows a network with the driver that the user named.
