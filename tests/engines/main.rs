@@ -19,6 +19,7 @@
 //! | [`ports`] | published ports and names beside an engine's other networks; Swarm's services |
 //! | [`pages`] | the commands of the pages about engines and virtual machines |
 //! | [`proxy`] | the socket on which `overlay` means vxmesh |
+//! | [`way_in_and_out`] | networks from before the swarm, users of the context, services that have not moved |
 //! | [`run_inside`] | `vxmesh run` in a container |
 //! | [`install`] | `vxmesh install docker`, and a plug-in whose daemon is away |
 
@@ -47,5 +48,6 @@ mod proxy;
 mod run_inside;
 mod swarm;
 mod user;
+mod way_in_and_out;
 
 support::ignore_without_root!();

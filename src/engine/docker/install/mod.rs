@@ -6,6 +6,7 @@
 //! | `systemd` | the daemon's configuration, and the start order of the units |
 //! | `managed` | the plug-in that dockerd manages |
 //! | `context` | the Docker context in which `overlay` means vxmesh |
+//! | `socket_mounters` | containers and services that need the context's socket |
 //! | `bundle` | the files of this plug-in |
 //! | `dockerd` | a blocking client of dockerd's API |
 
@@ -13,6 +14,7 @@ mod bundle;
 mod context;
 mod dockerd;
 mod managed;
+mod socket_mounters;
 mod systemd;
 
 use std::path::{Path, PathBuf};
@@ -130,6 +132,10 @@ pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> an
     let dockerd = BlockingDockerApi::new(&socket)?;
     managed::uninstall(&dockerd, steps)?;
     context::uninstall(steps)?;
+    for note in socket_mounters::notes(&dockerd, &paths::proxy(host.daemon.socket(), &socket))? {
+        steps.note(&note);
+    }
+
     if systemd::is_in_charge() {
         systemd::uninstall(steps)?;
     }
