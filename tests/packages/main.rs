@@ -9,6 +9,7 @@ use std::process::Command;
 
 use support::need;
 use support::systemd::Machine;
+use vxmesh_datapath::core::release::Release;
 
 support::ignore_without_root!();
 
@@ -128,8 +129,8 @@ fn upgrade_released(version: &str) {
     };
     let Some(mut machine) = machine() else { return };
     // The state of the earlier ones gets records that they cannot read.
-    let goes_back = version >= "0.3";
-    let released_user = if version >= "0.4" { "vxmesh" } else { "root" };
+    let goes_back = Release::of(version) >= Release::of("0.3");
+    let released_user = if Release::of(version) >= Release::of("0.4") { "vxmesh" } else { "root" };
     upgrade(&mut machine, &install(&released), &install(&format!("{}/vxmesh_*.deb", packages())));
     let version = machine.run("vxmesh --version; vxmesh node inspect host-a --format json");
     assert_eq!(version.matches(env!("CARGO_PKG_VERSION")).count(), 2, "{version}");

@@ -1,6 +1,7 @@
 //! Only nodes that have announced it get TCP segments with partial checksums.
 
 use vxmesh_controlplane::node::TapKind;
+use vxmesh_datapath::core::release::Release;
 
 use crate::{for_each_release, released};
 use support::faulty_cable::FaultyCable;
@@ -22,7 +23,7 @@ fn checksums_are_complete_until_the_receiver_is_upgraded(version: &str) {
     pair.on_a("red", &web, "");
     let address = pair.on_b("red", &db, "").addresses[0].addr();
     // A host of 0.3 or later needs no upgrade.
-    if version < "0.3" {
+    if Release::of(version) < Release::of("0.3") {
         transfer(&web, &db, address, 1 << 20);
         assert_eq!(cable.partial_checksums(), 0);
         pair.b.terminate();

@@ -5,6 +5,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 use vxmesh::api::Service;
+use vxmesh_datapath::core::release::Release;
 
 use crate::tables::compare;
 use crate::{RELEASED, for_each_release, host_of, released};
@@ -97,7 +98,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
     mixed.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64 --opt encrypted");
     ["red", "blue"].iter().for_each(|name| wait_network(name, &mixed.all()));
     // Hosts before 0.3 would not obey rules.
-    if version < "0.3" {
+    if Release::of(version) < Release::of("0.3") {
         for line in ["policy deny red private", "network create green --allow pypi.org"] {
             let told = mixed.hosts[1].try_line(line);
             assert!(!told.ok() && told.err.contains(mixed.hosts[0].ns.name()), "{told:?}");

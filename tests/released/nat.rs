@@ -1,5 +1,7 @@
 //! Hosts behind NAT, beside a public host of a release.
 
+use vxmesh_datapath::core::release::Release;
+
 use crate::{for_each_release, for_releases, release, released};
 use support::cluster::{all_ping, container};
 use support::host::{AUTOMATIC, Host};
@@ -60,7 +62,7 @@ fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     let joined = untold.try_line(&format!("cluster join --token {} {}", old.token(), old.vtep));
     assert!(joined.err.contains("behind NAT"), "{joined:?}");
     // From 0.3 on, a member tells a newcomer where it sees it, and refuses. Earlier ones admit it.
-    assert_eq!(joined.ok(), version < "0.3", "{joined:?}");
+    assert_eq!(joined.ok(), Release::of(version) < Release::of("0.3"), "{joined:?}");
     if joined.ok() {
         wait_named(&untold, "behind NAT");
     }
@@ -117,7 +119,7 @@ fn hidden_hosts_of_both_versions_reach_each_other(version: &str) {
     all_ping(&containers.each_ref());
 
     // Invitations and intermittent hosts have come with 0.4.
-    if version >= "0.4" {
+    if Release::of(version) >= Release::of("0.4") {
         return;
     }
     assert!(new.try_line(&format!("cluster invite {}", server.vtep)).err.contains("upgrade it"));
