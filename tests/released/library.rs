@@ -5,12 +5,15 @@
 //!
 //! From 0.3 on, a record has only `api`, `client` and `wire`. It also builds, destructures and matches each exhaustive
 //! type in full, so a new field or variant fails here. Such a type grows by a wrapper, as `api::EndpointDetails` does.
+//!
+//! From 0.5 on, it has the traits that each type implements, and calls each generic function from one with the same
+//! bounds, so a stricter bound fails too.
 
 #![allow(unused, reason = "the recorded code is compiled, and never called")]
 #![allow(clippy::all, reason = "it is generated, and frozen")]
 
 // A new release needs a function below.
-const _: () = assert!(crate::RELEASED.len() == 4);
+const _: () = assert!(crate::RELEASED.len() == 5);
 
 fn any<T>() -> T {
     unreachable!()
@@ -30,4 +33,8 @@ async fn written_against_0_3() {
 
 async fn written_against_0_4() {
     include!("0.4/library")
+}
+
+async fn written_against_0_5() {
+    include!("0.5/library")
 }

@@ -11,9 +11,6 @@ use crate::{RELEASED, recorded};
 
 const DOCUMENTED_MODULES: [&str; 3] = ["api", "client", "wire"];
 
-/// Released types, by the names that they have now.
-const RENAMED_TYPES: [&str; 2] = ["IpFragment", "KnownOrLater"];
-
 /// Returns the Rust files below a directory.
 fn sources(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
@@ -58,7 +55,7 @@ fn released_names() -> BTreeSet<String> {
     let paths = records.lines().filter_map(|line| line.strip_prefix("use vxmesh::")?.strip_suffix(" as _;"));
     let paths = paths.filter(|path| DOCUMENTED_MODULES.contains(&words(path).next().unwrap()));
     let names = paths.map(|path| words(path).last().unwrap());
-    names.chain(RENAMED_TYPES).map(str::to_owned).collect()
+    names.map(str::to_owned).collect()
 }
 
 #[test]

@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::IpAddr;
-use std::os::unix::fs::MetadataExt;
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use nix::net::if_::if_nametoindex;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use vxmesh_controlplane::cluster::entry::{EntryKey, SignedEntry};
+use vxmesh_controlplane::cluster::entry::{EntryBody, EntryKey, SignedEntry};
+use vxmesh_controlplane::cluster::extensions::{ExtensionContent, OtherClusterReport};
 use vxmesh_controlplane::cluster::replica::Replica;
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 
@@ -22,14 +24,16 @@ use support::fabric::Fabric;
 use support::host::{AUTOMATIC, Host, binary, with_mount};
 use support::lab::{UNDERLAY, wait_members};
 use support::netns::{Netns, Output};
-use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
+use support::problems::wait_named;
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, wait_until};
 
 /// A followed container that did not run when the state was recorded, and its address.
 const AWAY: (&str, &str) = ("away", "10.72.0.99");
-/// Members of the clusters of 0.3 and 0.4 whose states were not recorded.
+/// Members of the clusters from 0.3 on whose latest states were not recorded.
 const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
-/// The releases whose states have a public and a hidden host. The others are as `tests/released/record` leaves them.
-const WITH_HIDDEN_HOST: [&str; 2] = ["0.3", "0.4"];
+/// The releases whose states have what was new in them, and tests of their own. The others are as
+/// `tests/released/record` leaves them.
+const WITH_OWN_TESTS: [&str; 3] = ["0.3", "0.4", "0.5"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 
 /// The unpacked files of a recorded host.
@@ -37,8 +41,8 @@ struct Files {
     name: &'static str,
     /// The data directory.
     data: PathBuf,
-    /// What the commands of the released program printed on this host.
-    printed: PathBuf,
+    /// What the commands of the released program printed on this host. `None` for a backup.
+    printed: Option<PathBuf>,
     _archive: Arc<TempDir>,
 }
 
@@ -52,23 +56,26 @@ impl Files {
         tar.arg(recorded(version, "state.tar.gz")).arg("--directory").arg(dir.path());
         let output = Output::of(&mut tar);
         assert!(output.ok(), "{}", output.err);
-        let files = |name, data: &str, printed: &str| Files {
+
+        let mut top = dir.path().to_owned();
+        if WITH_OWN_TESTS.contains(&version) {
+            top.push(format!("state-{version}"));
+        }
+        let files = |name, data: &str, printed: Option<&str>| Files {
             name,
-            data: dir.path().join(data),
-            printed: dir.path().join(printed),
+            data: top.join(data),
+            printed: printed.map(|printed| top.join(printed)),
             _archive: dir.clone(),
         };
-        if !WITH_HIDDEN_HOST.contains(&version) {
-            return [files("north", "north/data", "north"), files("south", "south/data", "south")];
+        match version {
+            "0.3" | "0.4" => [files("h1", "data", Some("expected")), files("h4", "hidden", Some("expected-hidden"))],
+            "0.5" => [files("h1", "data", Some("expected")), files("h3", "backup", None)],
+            _ => [files("north", "north/data", Some("north")), files("south", "south/data", Some("south"))],
         }
-        [
-            files("h1", &format!("state-{version}/data"), &format!("state-{version}/expected")),
-            files("h4", &format!("state-{version}/hidden"), &format!("state-{version}/expected-hidden")),
-        ]
     }
 
     fn text(&self, file: &str) -> String {
-        fs::read_to_string(self.printed.join(file)).unwrap()
+        fs::read_to_string(self.printed.as_ref().unwrap().join(file)).unwrap()
     }
 
     fn list(&self, what: &str) -> Value {
@@ -89,19 +96,23 @@ fn records(database: &Database, table: &str) -> Vec<(String, Value)> {
     table.iter().unwrap().map(|row| record(row.unwrap())).collect()
 }
 
+fn entries(database: &Database) -> BTreeMap<EntryKey, SignedEntry> {
+    let entries = TableDefinition::<&[u8], &[u8]>::new("entries");
+    let table = database.begin_read().unwrap().open_table(entries).unwrap();
+    let decoded = table.iter().unwrap().map(|row| {
+        let (_, value) = row.unwrap();
+        let entry: SignedEntry = postcard::from_bytes(value.value()).unwrap();
+        (entry.key, entry)
+    });
+    decoded.collect()
+}
+
 /// The entries that no list shows, such as ranges and votes, must be there too.
 #[test]
 fn no_rule_refuses_a_recorded_entry() {
     for (version, files) in RELEASED.iter().flat_map(|version| Files::of(version).map(|files| (version, files))) {
         let (host, database) = (files.name, database(&files.data));
-        let entries = TableDefinition::<&[u8], &[u8]>::new("entries");
-        let table = database.begin_read().unwrap().open_table(entries).unwrap();
-        let decoded = table.iter().unwrap().map(|row| {
-            let (_, value) = row.unwrap();
-            let entry: SignedEntry = postcard::from_bytes(value.value()).unwrap();
-            (entry.key, entry)
-        });
-        let entries: BTreeMap<EntryKey, SignedEntry> = decoded.collect();
+        let entries = entries(&database);
         assert!(entries.len() > 20, "{version} {host}: only {} entries", entries.len());
 
         let seed = records(&database, "node")[0].1["seed"].clone();
@@ -157,8 +168,12 @@ impl Containers {
         changes.fold(text.to_owned(), |text, (old, new)| text.replace(&old, &new))
     }
 
+    fn find(&self, name: &str) -> Option<&Netns> {
+        self.0.iter().find(|(old, _)| without_prefix(old) == name).map(|(_, ns)| ns)
+    }
+
     fn get(&self, name: &str) -> &Netns {
-        self.0.iter().find(|(old, _)| without_prefix(old) == name).unwrap().1
+        self.find(name).unwrap()
     }
 
     /// Makes the interface of an attachment, as the daemon left it, and notes its namespace and index.
@@ -220,11 +235,12 @@ struct Restored {
 
 impl Restored {
     /// Starts each host in its namespace, with its address to advertise and more arguments.
-    fn start(version: &str, program: &Path, places: [(Netns, IpAddr, &[&str]); 2]) -> Restored {
-        let files = Files::of(version);
+    fn start(files: [Files; 2], program: &Path, places: [(Netns, IpAddr, &[&str]); 2]) -> Restored {
         let containers = [0, 1].map(|i| Containers::restore(&files[i], &places[i].0));
         // This container starts later.
-        places[0].0.run(&format!("ip netns del {}", containers[0].get(AWAY.0).name()));
+        if let Some(away) = containers[0].find(AWAY.0) {
+            places[0].0.run(&format!("ip netns del {}", away.name()));
+        }
         let hosts = std::thread::scope(|scope| {
             let mut files = files.iter();
             let starts = places.map(|(ns, vtep, more)| {
@@ -237,10 +253,16 @@ impl Restored {
         Restored { hosts, containers, files }
     }
 
+    /// The hosts whose output was recorded.
+    fn hosts_with_output(&self) -> impl Iterator<Item = (&Host, &Containers, &Files)> {
+        let hosts = [0, 1].map(|i| (&self.hosts[i], &self.containers[i], &self.files[i]));
+        hosts.into_iter().filter(|(_, _, files)| files.printed.is_some())
+    }
+
     /// Waits until each host prints what it printed then, but for the `ignored` fields. `lists` has the name of each
     /// recorded list, and its command.
     fn wait_same_lists(&self, lists: &[(&str, &str)], ignored: &[&str]) {
-        for ((host, containers), files) in self.hosts.iter().zip(&self.containers).zip(&self.files) {
+        for (host, containers, files) in self.hosts_with_output() {
             let mut differences = Vec::new();
             let same = holds_within(CONVERGENCE_WAIT, || {
                 differences.clear();
@@ -253,6 +275,36 @@ impl Restored {
                 differences.is_empty()
             });
             assert!(same, "{differences:#?}\n{}", host.log());
+        }
+    }
+
+    /// Compares the lists, the export and the token, which each state in [`WITH_OWN_TESTS`] has.
+    fn wait_same_output(&self) {
+        let endpoints = self.files[0].list("endpoint");
+        let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
+        let inspect_endpoints = format!("endpoint inspect {}", ids.join(" "));
+        let networks = self.files[0].list("inspect");
+        let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
+        let inspect_networks = format!("network inspect {}", ids.join(" "));
+        let lists = [
+            ("inspect", inspect_networks.as_str()),
+            ("endpoint", inspect_endpoints.as_str()),
+            ("service", "service ls"),
+            ("node", "node ls"),
+            ("policy", "policy ls"),
+            ("cluster", "cluster inspect"),
+        ];
+        // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each
+        // start.
+        let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();
+        self.wait_same_lists(&lists, &ignored);
+
+        for (host, _, files) in self.hosts_with_output() {
+            assert_eq!(host.ok("export"), files.text("export.toml"));
+            let token = files.data.with_extension("token");
+            fs::write(&token, host.ok("cluster token -q")).unwrap();
+            let hash = Output::of(Command::new("sha256sum").arg(token)).out;
+            assert_eq!(hash[..64], files.text("token.sha256")[..64]);
         }
     }
 
@@ -275,11 +327,11 @@ const LISTS: [(&str, &str); 4] =
 #[test]
 fn a_recorded_cluster_goes_on_whole() {
     need!(root());
-    for version in RELEASED.iter().filter(|version| !WITH_HIDDEN_HOST.contains(version)) {
+    for version in RELEASED.iter().filter(|version| !WITH_OWN_TESTS.contains(version)) {
         println!("the state of {version}");
         let fabric = Fabric::new();
         let places = [1, 2].map(|number| (fabric.plug(number), Fabric::vtep(number), &[][..]));
-        let cluster = Restored::start(version, binary().as_ref(), places);
+        let cluster = Restored::start(Files::of(version), binary().as_ref(), places);
         wait_members(&cluster.hosts.each_ref());
         cluster.wait_same_lists(&[&LISTS[..], &[("endpoint", "endpoint ls")]].concat(), LIVE);
         for (host, files) in cluster.hosts.iter().zip(&cluster.files) {
@@ -292,45 +344,28 @@ fn a_recorded_cluster_goes_on_whole() {
     }
 }
 
-/// Starts the public and the hidden host of a release in [`WITH_HIDDEN_HOST`], each with more arguments, and waits until
-/// both print what they printed then.
+/// The address of a host of a release in [`WITH_OWN_TESTS`].
+fn recorded_vtep(number: u8) -> IpAddr {
+    [192, 0, 2, number].into()
+}
+
+fn plug_as_recorded(fabric: &Fabric, number: u8) -> Netns {
+    let ns = fabric.plug(number);
+    ns.ip(&format!("address flush dev {UNDERLAY}"));
+    ns.address(&format!("{}/24", recorded_vtep(number)), UNDERLAY);
+    ns
+}
+
+/// Starts the public and the hidden host of 0.3 or 0.4, each with more arguments, and waits until both print what they
+/// printed then.
 fn restore_public_and_hidden(version: &str, fabric: &Fabric, program: &Path, arguments: [&[&str]; 2]) -> Restored {
-    let [public, hidden] = [1, 4].map(|number| {
-        let ns = fabric.plug(number);
-        ns.ip(&format!("address flush dev {UNDERLAY}"));
-        ns.address(&format!("192.0.2.{number}/24"), UNDERLAY);
-        ns
-    });
+    let [public, hidden] = [1, 4].map(|number| plug_as_recorded(fabric, number));
     hidden.ip("route add default via 192.0.2.250");
-    let places = [(public, [192, 0, 2, 1].into(), arguments[0]), (hidden, AUTOMATIC, arguments[1])];
-    let cluster = Restored::start(version, program, places);
+    let places = [(public, recorded_vtep(1), arguments[0]), (hidden, AUTOMATIC, arguments[1])];
+    let cluster = Restored::start(Files::of(version), program, places);
 
-    let endpoints = cluster.files[0].list("endpoint");
-    let ids: Vec<&str> = endpoints.as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap()).collect();
-    let inspect_endpoints = format!("endpoint inspect {}", ids.join(" "));
-    let networks = cluster.files[0].list("inspect");
-    let ids: Vec<&str> = networks.as_array().unwrap().iter().map(|it| it["Id"].as_str().unwrap()).collect();
-    let inspect_networks = format!("network inspect {}", ids.join(" "));
-    let lists = [
-        ("inspect", inspect_networks.as_str()),
-        ("endpoint", inspect_endpoints.as_str()),
-        ("service", "service ls"),
-        ("node", "node ls"),
-        ("vtep", "vtep ls blue"),
-        ("policy", "policy ls"),
-        ("cluster", "cluster inspect"),
-    ];
-    // Peers, backends and paths follow the absent hosts' state, and a hidden host's control port is new at each start.
-    let ignored = [LIVE, &["Containers", "Peers", "backends", "path", "control"]].concat();
-    cluster.wait_same_lists(&lists, &ignored);
-
-    for (host, files) in cluster.hosts.iter().zip(&cluster.files) {
-        assert_eq!(host.ok("export"), files.text("export.toml"));
-        let token = files.data.with_extension("token");
-        fs::write(&token, host.ok("cluster token -q")).unwrap();
-        let hash = Output::of(Command::new("sha256sum").arg(token)).out;
-        assert_eq!(hash[..64], files.text("token.sha256")[..64]);
-    }
+    cluster.wait_same_output();
+    cluster.wait_same_lists(&[("vtep", "vtep ls blue")], LIVE);
     cluster
 }
 
@@ -411,4 +446,68 @@ fn hosts_of_0_4_go_on_whole_as_the_recorded_user() {
 #[test]
 fn hosts_of_0_4_go_on_whole_as_another_user() {
     hosts_of_0_4_go_on_whole("daemon");
+}
+
+/// Makes the saved flows as young as at an upgrade. The file begins with its time, in seconds since the epoch.
+fn redate_flows(data: &Path) {
+    let file = fs::File::options().write(true).open(data.join("flows")).unwrap();
+    file.write_all_at(&UNIX_EPOCH.elapsed().unwrap().as_secs().to_be_bytes(), 0).unwrap();
+}
+
+/// The state of 0.5 has a host that ran with `--user nobody`, with clients of a service with affinity, and a swarm's
+/// service in the middle of an update. The other host starts from a backup, which lacks its container `kept`.
+#[test]
+fn a_host_and_a_backup_of_0_5_go_on_whole() {
+    need!(can_change_machine_id());
+    let fabric = Fabric::new();
+    let (_dir, program) = with_machine_id(5);
+    let files = Files::of("0.5");
+    redate_flows(&files[0].data);
+    let places = [1, 3].map(|number| (plug_as_recorded(&fabric, number), recorded_vtep(number), &[][..]));
+    let mut cluster = Restored::start(files, &program, places);
+
+    cluster.wait_same_output();
+    let [first, from_backup] = &mut cluster.hosts;
+    let containers = &cluster.containers[0];
+    assert!(!first.log().contains("cannot re"), "{}", first.log());
+
+    // All clients have met the backend `old`. Their hashes alone would send some to `new`, which refuses.
+    let _servers = ["old", "task"].map(|name| containers.get(name).bind(|| TcpListener::bind("0.0.0.0:80")));
+    let connect = |from: &Netns, to: &str| from.enter(|| TcpStream::connect_timeout(&to.parse().unwrap(), SHORT_WAIT));
+    for client in (1..=8).map(|number| format!("c{number}")) {
+        connect(containers.get(&client), "10.70.0.2:80").expect(&client);
+    }
+
+    // The service's target port is 81 by now.
+    wait_until("the task is reached at its former target port", || connect(&from_backup.ns, "192.0.2.1:8081").is_ok());
+
+    // Only the first host's entries have the settings of `kept`.
+    wait_named(from_backup, "endpoint kept has no network, since this host's state is older");
+    let kept = Netns::new("kept");
+    from_backup.ok(&format!("attach blue --netns {} --name kept", kept.name()));
+    let shown: Value = serde_json::from_str(&from_backup.ok("endpoint inspect kept")).unwrap();
+    assert_eq!(shown[0]["addresses"], json!(["10.70.0.30/24"]));
+    assert_eq!(shown[0]["aliases"], json!(["held"]));
+    assert_eq!(shown[0]["labels"], json!({ "tier": "data" }));
+    assert_eq!(shown[0]["rate"], json!({ "out": 2_000_000, "in": 3_000_000 }));
+    assert!(from_backup.ok("policy ls kept").contains("pypi.example:443"));
+
+    // Without the first host, only the spare VNIs and subnets are left.
+    first.terminate();
+    from_backup.ok("network create spare");
+}
+
+/// Without daemons, because the report's author withdraws it as soon as it runs again.
+#[test]
+fn a_report_of_0_5_about_another_cluster_is_read() {
+    let [first, _] = Files::of("0.5");
+    let report = entries(&database(&first.data)).into_values().find_map(|entry| match (entry.key, entry.body) {
+        (EntryKey::Extension(key), Some(EntryBody::Extension(bytes))) if key.kind == OtherClusterReport::KIND => {
+            Some(bytes)
+        }
+        _ => None,
+    });
+
+    let report: OtherClusterReport = postcard::from_bytes(&report.unwrap()).unwrap();
+    assert_eq!(report.control, (recorded_vtep(4), 7946).into());
 }

@@ -178,6 +178,14 @@ mod long {
         }
         assert_no_failure(&counts);
     }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn no_lookup_and_no_connection_fails_over_an_upgrade_from_0_5_and_back_under_load() {
+        let released = released!("0.5");
+        let mut lab = RestartLab::start(&released, "", &[3, 1]);
+        assert_no_failure(&lab.restart_in_turn(&[binary().as_ref(), &released]));
+    }
 }
 
 #[test]
