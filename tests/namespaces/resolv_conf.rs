@@ -30,6 +30,53 @@ fn ping_finds_names_in_a_fresh_namespace() {
     assert!(!db.etc().join("resolv.conf").exists() && db.etc().join("hosts").exists());
 }
 
+/// Sets the resolv.conf of a container. `None` removes it, with its directory.
+fn set_file(container: &Netns, text: Option<&str>) {
+    if let Some(text) = text {
+        fs::create_dir_all(container.etc()).unwrap();
+        fs::write(container.etc().join("resolv.conf"), text).unwrap();
+    } else if container.etc().exists() {
+        fs::remove_dir_all(container.etc()).unwrap();
+    }
+}
+
+fn file_of(container: &Netns) -> Option<String> {
+    fs::read_to_string(container.etc().join("resolv.conf")).ok()
+}
+
+#[test]
+fn a_write_that_a_crash_has_interrupted_is_repeated() {
+    need!(can());
+    let mut host = host(&[]);
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let own = Some("search a.example\n");
+    // The file before the attach, and as the crash leaves it.
+    let cases = [(None, None), (None, Some("")), (own, own), (own, Some(""))].map(|(before, left)| {
+        let container = Netns::new("box");
+        set_file(&container, before);
+        host.attach("red", &container, "");
+        let written = file_of(&container).unwrap();
+        (container, before, written, left)
+    });
+    let edited = Netns::new("edited");
+    host.attach("red", &edited, "");
+
+    host.kill_9();
+    for (container, _, _, left) in &cases {
+        set_file(container, *left);
+    }
+    set_file(&edited, own);
+    host.restart();
+
+    for (container, before, written, left) in cases {
+        assert_eq!(file_of(&container), Some(written), "{before:?}, then {left:?}");
+        host.ok(&format!("detach {}", container.name()));
+        assert_eq!(file_of(&container).as_deref(), before, "after {left:?}");
+        assert_eq!(container.etc().exists(), before.is_some());
+    }
+    assert_eq!(file_of(&edited).as_deref(), own, "an edit is no interrupted write");
+}
+
 #[test]
 fn a_namespace_that_is_deleted_leaves_no_file() {
     need!(can());

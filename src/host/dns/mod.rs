@@ -338,9 +338,16 @@ impl DnsServer {
         let wanted: BTreeMap<&PathBuf, NamespaceId> =
             wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).into_map();
 
-        let stale = files.keys().filter(|path| !wanted.contains_key(path));
+        // An interrupted write is rolled back here, and repeated below.
+        let mut stale = Vec::new();
+        for (path, record) in files.iter_mut() {
+            if !wanted.contains_key(path) || record.check_interrupted(path) {
+                stale.push(path.clone());
+            }
+        }
+
         let mut unrestored = BTreeMap::new();
-        for path in stale.cloned().collect::<Vec<PathBuf>>() {
+        for path in stale {
             if let Err(e) = resolv::restore(store, &path, files) {
                 unrestored.insert(path, e.to_string());
             }

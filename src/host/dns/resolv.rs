@@ -2,7 +2,8 @@
 //!
 //! A sandbox's file is written in place, because engines and `ip netns exec` bind-mount its inode over
 //! /etc/resolv.conf. The daemon stores the old text before overwriting it, and restores it when the last endpoint goes,
-//! unless somebody has changed the file meanwhile.
+//! unless somebody has changed the file meanwhile. If a crash has left a record without its file, the next daemon
+//! rolls that write back, and begins anew.
 //!
 //! A namespace under /run/netns has its file in a [`etc_netns`] under /etc/netns. Other files may
 //! be in a container's own directories, so [`nofollow`] opens them.
@@ -42,6 +43,9 @@ pub(crate) struct ResolvConfRecord {
     text: String,
     /// Whether the directory of the namespace was made for the file.
     made_directory: bool,
+    /// Whether the write is known to have finished. It is not for a record that an earlier daemon has stored.
+    #[serde(skip)]
+    is_finished: bool,
 }
 
 /// The host's resolvers, in order. One on a loopback address works too, because the daemon asks from the host's
@@ -166,7 +170,7 @@ pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Re
     // Without a file of its own, the sandbox has used the host's.
     let used_so_far = before.clone().unwrap_or_else(hosts_text);
     let made_directory = etc_netns::of(path).is_some_and(|dir| !dir.exists());
-    let record = ResolvConfRecord { before, text: text(&used_so_far), made_directory };
+    let record = ResolvConfRecord { before, text: text(&used_so_far), made_directory, is_finished: false };
 
     // Store the record first, so that a crash cannot lose the old text.
     let key = path.to_string_lossy();
@@ -179,7 +183,7 @@ pub(crate) fn write(store: &Store, path: &Path, files: &mut BTreeMap<PathBuf, Re
         store.commit(|changes| changes.delete(store::RESOLV_CONFS, &key))?;
         return Err(write_error(path, e));
     }
-    files.insert(path.to_owned(), record);
+    files.insert(path.to_owned(), ResolvConfRecord { is_finished: true, ..record });
     Ok(())
 }
 
@@ -212,7 +216,8 @@ pub(crate) fn restore(
     let Some(written) = files.get(path) else { return Ok(()) };
 
     let is_ours = match nofollow::read(path) {
-        Ok(text) => text.as_ref() == Some(&written.text),
+        // A write in place leaves an empty file if it is interrupted.
+        Ok(text) => text.is_some_and(|text| text == written.text || text.is_empty()),
         Err(e) if is_replaced(&e) => false,
         Err(e) => return Err(restore_error(path, e)),
     };
@@ -243,6 +248,23 @@ fn is_replaced(e: &io::Error) -> bool {
 }
 
 impl ResolvConfRecord {
+    /// Whether an earlier daemon has ended in the middle of [`write()`] or [`restore`]: the file is as it was before,
+    /// or empty. Once the answer is no, the file is not read again, since later changes are somebody else's.
+    pub(super) fn check_interrupted(&mut self, path: &Path) -> bool {
+        if self.is_finished {
+            return false;
+        }
+
+        let is_interrupted = match nofollow::read(path) {
+            Ok(text) => text == self.before || text.is_some_and(|text| text.is_empty()),
+            Err(e) if is_replaced(&e) => false,
+            // Unknown, so a container's working file must not be rolled back. The next call looks again.
+            Err(_) => return false,
+        };
+        self.is_finished = !is_interrupted;
+        is_interrupted
+    }
+
     /// Writes the new text, and makes the namespace's directory for it if need be.
     fn apply(&self, path: &Path) -> io::Result<()> {
         if let Some(dir) = etc_netns::of(path) {
