@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::{Mutex, PoisonError};
 
 use rustix::fs::{Mode, OFlags};
@@ -25,7 +24,7 @@ use crate::host::os::socket_file;
 use crate::host::privsep::system_files;
 use crate::host::process::bindings;
 use crate::host::process::edge_process::{self, EDGE_SOCKET};
-use crate::host::process::fd_store::{self, FD_STORE_SOCKET};
+use crate::host::process::fd_store::{FD_STORE_SOCKET, HolderProcess};
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::sandbox::{interface, netns_paths};
 use crate::host::storage::{disk_reserve, flow_log_file};
@@ -42,8 +41,8 @@ pub(super) struct RootHelper {
     /// One request at a time, so that its size bounds the number of files.
     gateway_files: Mutex<GatewayResolvConfs>,
     adopted_files: AdoptedFiles,
-    /// The process `vxmesh hold` that was started last.
-    fd_store: Mutex<Option<Child>>,
+    /// A compromised daemon gets only one `vxmesh hold` at a time.
+    holder: HolderProcess,
 }
 
 impl RootHelper {
@@ -58,7 +57,7 @@ impl RootHelper {
             gateway_files,
             starting_edge: Mutex::default(),
             adopted_files: AdoptedFiles::default(),
-            fd_store: Mutex::default(),
+            holder: HolderProcess::default(),
         }
     }
 
@@ -119,7 +118,7 @@ impl RootHelper {
             HelperRequest::KillEdge(pid) => kill_if_edge(&edge_socket, pid),
             HelperRequest::RunsOwnBinary(pid) => HelperReply::of(edge_process::runs_own_binary(pid)?),
             HelperRequest::ConnectEdge => connect_to_edge(&edge_socket),
-            HelperRequest::StartFdStore => self.start_fd_store(),
+            HelperRequest::StartFdStore => pass_on_if_bound_as(self.holder.replace(data_dir)?, FD_STORE_SOCKET),
             HelperRequest::PortHolder { port, udp } => HelperReply::of(bindings::holder(port, udp)),
             HelperRequest::AllocateBlocks { offset, length } => {
                 let file = File::from(fds.into_iter().next().ok_or(ErrorKind::InvalidInput)?);
@@ -158,19 +157,6 @@ impl RootHelper {
             return Err(refusal("runs only a few edge processes at once"));
         }
         HelperReply::of(edge_process::spawn(socket, self.log, handover)?.as_raw())
-    }
-
-    /// A daemon asks once, when it starts. A compromised one gets only one process at a time.
-    fn start_fd_store(&self) -> io::Result<HelperReply> {
-        let mut holder = self.fd_store.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(mut earlier) = holder.take() {
-            earlier.kill()?;
-            earlier.wait()?;
-        }
-
-        let (process, connection) = fd_store::spawn(&self.setup.data_dir)?;
-        *holder = Some(process);
-        pass_on_if_bound_as(connection, FD_STORE_SOCKET)
     }
 
     /// Removes the sockets that the daemon has closed, and cannot remove itself.

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use support::dns::{self, RESOLVER};
 use support::host::{Host, binary};
 use support::lab::one_host;
 use support::netns::Netns;
+use support::problems::{wait_named, wait_over};
 use support::restart_lab::{RestartLab, assert_no_failure};
 use support::{SHORT_WAIT, resumed, root, wait_until, wait_until_no_backoff};
 
@@ -61,8 +62,11 @@ fn answer_at(socket: &UdpSocket) -> std::io::Result<IpAddr> {
     dns::last_address(&answer[..length])
 }
 
-fn holder_descriptors(host: &Host) -> usize {
-    fs::read_dir(format!("/proc/{}/fd", host.holder())).unwrap().count()
+/// What the holder has open, without the pipe of a liveness probe.
+fn held_files(host: &Host) -> Vec<PathBuf> {
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", host.holder())).unwrap();
+    let files = descriptors.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
+    files.filter(|file| !file.to_string_lossy().starts_with("pipe:")).collect()
 }
 
 fn host_with_two_containers(network: &str) -> (Host, [Container; 2]) {
@@ -191,12 +195,12 @@ fn nothing_is_held_of_containers_that_have_gone() {
         let passing = container(host, "red", "");
         host.ok(&format!("detach {}", passing.name()));
         assert!(!passing.ns.has_interface("eth0"));
-        holder_descriptors(host)
+        held_files(host).len()
     };
     let without_containers = attach_and_detach(&host);
 
     let [ends_early, ends_late] = [0; 2].map(|_| container(&host, "red", ""));
-    wait_until("their descriptors are held", || holder_descriptors(&host) > without_containers);
+    wait_until("their descriptors are held", || held_files(&host).len() > without_containers);
     restart_around(&mut host, Signal::SIGKILL, || drop(ends_early));
     drop(ends_late);
     wait_until("the endpoints are released", || host.endpoints().is_empty());
@@ -204,16 +208,44 @@ fn nothing_is_held_of_containers_that_have_gone() {
 }
 
 #[test]
-fn a_daemon_works_without_its_holder() {
+fn a_holder_that_ends_or_hangs_is_replaced() {
     need!(root());
     let (mut host, [app, db]) = host_with_two_containers("");
-    kill(host.holder(), Signal::SIGKILL).unwrap();
+    // A detach waits for the holder, so that has read all earlier messages.
     host.ok(&format!("detach {}", db.name()));
-    assert!(host.log().contains("`vxmesh hold` does not answer"), "{}", host.log());
+    let held = held_files(&host).len();
 
-    assert!(host.terminate().success());
-    host.restart();
-    assert_eq!(answer_at(&ask_once(&app.ns, app.name())).unwrap(), app.ip);
+    for signal in [Signal::SIGKILL, Signal::SIGSTOP] {
+        let earlier = host.holder();
+        kill(earlier, signal).unwrap();
+        wait_until("the earlier holder is reaped", || kill(earlier, None).is_err());
+        wait_until("the new holder has as many descriptors", || held_files(&host).len() == held);
+    }
+
+    let query = restart_around(&mut host, Signal::SIGKILL, || {
+        assert!(app.ns.ip("link show eth0").contains("LOWER_UP"));
+        ask_once(&app.ns, app.name())
+    });
+    assert_eq!(answer_at(&query).unwrap(), app.ip);
+}
+
+#[test]
+fn a_daemon_that_cannot_replace_its_holder_works_and_says_so() {
+    need!(root());
+    let (mut host, [_app, db]) = host_with_two_containers("");
+    let socket = host.data_dir().join("interfaces.sock");
+    fs::remove_file(&socket).unwrap();
+    fs::create_dir(&socket).unwrap();
+    kill(host.holder(), Signal::SIGKILL).unwrap();
+
+    host.ok(&format!("detach {}", db.name()));
+    let late = container(&host, "red", "");
+    wait_named(&host, "cannot start `vxmesh hold`");
+
+    fs::remove_dir(&socket).unwrap();
+    wait_over(&host, "job holder keeps failing");
+    let query = restart_around(&mut host, Signal::SIGTERM, || ask_once(&late.ns, late.name()));
+    assert_eq!(answer_at(&query).unwrap(), late.ip);
 }
 
 #[test]
@@ -233,7 +265,7 @@ mod long {
     const BACKENDS: &[usize] = &[3, 1];
 
     /// Another file is another build to the daemon, which then replaces the edge process.
-    fn copy_of_binary(directory: &Path, name: &str) -> std::path::PathBuf {
+    fn copy_of_binary(directory: &Path, name: &str) -> PathBuf {
         let copy = directory.join(name);
         // A file that this process has open for writing may still be open in another test's child: ETXTBSY.
         assert!(std::process::Command::new("cp").arg(binary()).arg(&copy).status().unwrap().success());

@@ -159,8 +159,9 @@ impl Host {
     /// Kills the daemon and its holder, so that the next daemon must open all interfaces by their names.
     pub fn kill_9_with_holder(&mut self) {
         let holder = self.holder();
-        kill(holder, Signal::SIGKILL).unwrap();
+        // The daemon goes first, or it could replace the holder. That may then have ended by itself.
         self.kill_9();
+        let _ = kill(holder, Signal::SIGKILL);
         // A process leaves its namespace after it has closed its descriptors, but the kernel frees those later.
         let is_gone = || fs::read_to_string(format!("/proc/{holder}/stat")).ok().is_none_or(|it| it.contains(") Z "));
         wait_until("the holder has ended", is_gone);

@@ -71,6 +71,12 @@ fn start_thread_jobs(control: &Arc<Control>) -> Result<(), Error> {
     supervisor.spawn_thread(Job::CHECKPOINT, checkpoint_job(control.clone()))
 }
 
+/// Starts the job that replaces the holder if that ends or hangs.
+pub(super) fn start_holder_job(control: &Arc<Control>) -> Result<(), Error> {
+    let supervise = fallible(control, |control| control.fd_store.supervise_holder(&control.options.data_dir));
+    control.supervisor.spawn_thread(Job::HOLDER, supervise)
+}
+
 /// Work whose error the supervisor reports.
 fn fallible(control: &Arc<Control>, work: fn(&Control) -> Result<(), Error>) -> JobWork {
     let control = control.clone();

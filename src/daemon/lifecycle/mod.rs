@@ -158,7 +158,7 @@ async fn run_until_signal(
 
     let sockets = bind_gossip_sockets(&control)?;
 
-    start_own_holder(&control);
+    start_own_holder(&control)?;
     start_dns_and_forwarding(&control).await?;
     start_background_tasks(&control, sockets, events, hangup, load, file)?;
 
@@ -179,13 +179,15 @@ async fn run_until_signal(
     shut_down(&control, server).await
 }
 
-/// Starts the process that will keep this daemon's TAPs and sockets open across the next restart.
+/// Starts the process that will keep this daemon's TAPs and sockets open across the next restart, and the job that
+/// supervises it.
 ///
 /// Call this only after the store is open and the ports are bound. Otherwise, in a loop of failing starts, it would
 /// keep sockets open in which frames and DNS queries wait in vain.
-fn start_own_holder(control: &Control) {
+fn start_own_holder(control: &Arc<Control>) -> Result<(), Error> {
     control.fd_store.start_holder(&control.options.data_dir, control.store.lock_file().as_fd());
     control.keep_vxlan_sockets();
+    jobs::start_holder_job(control)
 }
 
 /// Serves the API on `socket` until the returned sender is used or dropped.

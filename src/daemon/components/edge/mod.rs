@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, InterfaceAddress, ListenSocket, PublishedPortState};
-use vxmesh_datapath::core::edge::message::{EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
+use vxmesh_datapath::core::edge::message::{EdgeOrder, EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
 use vxmesh_datapath::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
 use vxmesh_datapath::core::plan::{IngressTarget, PortId};
 use vxmesh_datapath::core::shard::ShardId;
@@ -20,7 +20,6 @@ use vxmesh_datapath::core::switch::RefusedPacket;
 use vxmesh_datapath::workers::edge::EdgeLink;
 
 use self::host_tap::HostTap;
-use self::liveness::{EdgeLiveness, hang_problem};
 use self::ports::{ClosedPorts, OwnAddresses, RunningEdge};
 use self::process::{EdgeBinary, EdgeProcess};
 use crate::api;
@@ -29,6 +28,7 @@ use crate::daemon::shared::state::{DaemonShared, locked};
 use crate::host::error::{Error, failed};
 use crate::host::net::netlink::{Netlink, has_ipv6};
 use crate::host::process::edge_process::EDGE_SOCKET;
+use crate::host::process::liveness::{ProcessLiveness, is_hung_up};
 use crate::host::sandbox::interface::{OpenedTap, open_tap};
 use crate::host::sandbox::netns::Namespace;
 use crate::host::sandbox::tx_stats::{self, TxStats};
@@ -36,7 +36,6 @@ use crate::host::sandbox::tx_stats::{self, TxStats};
 mod egress;
 mod host_addresses;
 mod host_tap;
-mod liveness;
 mod orders;
 mod port_room;
 mod port_state;
@@ -97,8 +96,10 @@ impl EdgeSupervisorState {
         let Some(RunningEdge { socket, liveness, program, .. }) = &mut self.running else { return };
 
         problems.extend(termination::stopped_problem(program.pid));
-        if liveness.check(socket, Instant::now()) {
-            problems.push(hang_problem(program.pid));
+        // Listeners are numbered from 0, so none has this number.
+        let no_effect = EdgeOrder::Unlisten { listener: u32::MAX };
+        if liveness.check(Instant::now(), |probe| Ok(orders::try_order(socket, &no_effect, Some(probe))?)) {
+            problems.push(termination::hang_problem(program.pid));
         }
         if let Some(host_tap) = &self.host_tap {
             problems.extend(host_tap_problems(host_tap));
@@ -269,7 +270,7 @@ impl EdgeSupervisor {
     /// plane keeps its rules, so containers only retransmit a packet.
     fn reconcile_process(&self, edge: &mut EdgeSupervisorState) {
         if let Some(running) = &edge.running {
-            let has_ended = termination::is_hung_up(&running.socket);
+            let has_ended = is_hung_up(&running.socket);
             if has_ended {
                 tracing::error!(
                     "the edge process has ended, and with it all connections to the outside: it is started anew"
@@ -407,7 +408,7 @@ impl EdgeSupervisor {
             link: Some(link),
             program,
             namespace: Arc::new(namespace),
-            liveness: EdgeLiveness::default(),
+            liveness: ProcessLiveness::default(),
             addresses: Default::default(),
             bindings,
             next,

@@ -14,7 +14,6 @@ use vxmesh_datapath::core::plan::{IngressTarget, PortId, UdpSourcePorts};
 use vxmesh_datapath::workers::edge::{EdgeLink, ReportedPortRoom};
 
 use super::host_addresses::HostAddressAnnouncer;
-use super::liveness::EdgeLiveness;
 use super::orders::order;
 use super::process::EdgeBinary;
 use super::{egress, port_room, udp_ports};
@@ -24,6 +23,7 @@ use crate::daemon::shared::state::DaemonShared;
 use crate::host::error::Error;
 use crate::host::net::netlink::{Netlink, has_ipv6};
 use crate::host::process::bindings;
+use crate::host::process::liveness::ProcessLiveness;
 use crate::host::sandbox::netns::Namespace;
 
 /// The most sockets that the daemon holds until the edge has them.
@@ -62,7 +62,7 @@ pub(super) struct RunningEdge {
     pub(super) port_room: ReportedPortRoom,
     pub(super) program: EdgeBinary,
     pub(super) namespace: Arc<Namespace>,
-    pub(super) liveness: EdgeLiveness,
+    pub(super) liveness: ProcessLiveness,
     pub(super) addresses: HostAddressAnnouncer,
     /// Open ports, each with the number of its listener.
     pub(super) bindings: BTreeMap<ListenSocket, u32>,

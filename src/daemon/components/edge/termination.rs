@@ -1,12 +1,11 @@
 //! Stops edge processes and kills stale ones, so that there is only one.
 
 use std::fs;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::PollTimeout;
 use socket2::Socket;
 use vxmesh_datapath::core::edge::message::EdgeOrder;
 
@@ -15,25 +14,15 @@ use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::host::error::{Error, failed};
 use crate::host::os::socket_file;
 use crate::host::process::edge_process;
+use crate::host::process::liveness::hangs_up_within;
 use crate::host::storage::data_path;
 
 /// How long an edge process may take to end.
 const EDGE_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Whether the other end of a socket or pipe is closed.
-pub(super) fn is_hung_up(line: &impl AsFd) -> bool {
-    is_closed(line, PollTimeout::ZERO)
-}
-
 /// Waits until the edge process has closed the connection.
 pub(super) fn wait_for_hangup(control: &Socket) {
-    is_closed(control, PollTimeout::try_from(EDGE_EXIT_TIMEOUT).unwrap_or(PollTimeout::MAX));
-}
-
-fn is_closed(line: &impl AsFd, timeout: PollTimeout) -> bool {
-    // poll(2) reports POLLHUP even if no events are requested.
-    let mut lines = [PollFd::new(line.as_fd(), PollFlags::empty())];
-    poll(&mut lines, timeout).is_ok_and(|closed| closed > 0)
+    hangs_up_within(control, PollTimeout::try_from(EDGE_EXIT_TIMEOUT).unwrap_or(PollTimeout::MAX));
 }
 
 /// Stops the process that listens at `path`, with SIGKILL if it ignores the order.
@@ -84,4 +73,8 @@ fn is_stopped(pid: i32) -> bool {
 /// The problem that the process is stopped by a signal such as SIGSTOP.
 pub(super) fn stopped_problem(pid: Option<i32>) -> Option<ActiveProblem> {
     pid.filter(|pid| is_stopped(*pid)).map(codes::edge_stopped)
+}
+
+pub(super) fn hang_problem(pid: Option<i32>) -> ActiveProblem {
+    codes::edge_hangs(pid.map_or("killing vxmesh-edge".to_owned(), |pid| format!("\"kill -9 {pid}\"")))
 }

@@ -94,6 +94,7 @@ impl Job {
     };
     pub(in crate::daemon) const CHECKPOINT: Job =
         Job::new("checkpoint", "a crash of the daemon would reset connections").every(Duration::from_secs(2));
+    pub(in crate::daemon) const HOLDER: Job = Job::new("holder", "DNS lookups would fail during a restart");
     pub(in crate::daemon) const RELEASE: Job = Job::new("release", "endpoints of ended containers stay");
     pub(in crate::daemon) const REATTACH: Job =
         Job::new("reattach", "restarted containers do not get their endpoints or rules back");

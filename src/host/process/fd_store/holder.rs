@@ -1,4 +1,4 @@
-//! The holder process, and the two requests that its own daemon sends.
+//! The holder process, and the requests that its own daemon sends.
 //!
 //! | since the daemon's end | the holder has |
 //! | --- | --- |
@@ -40,6 +40,9 @@ const DATA_DIR_POLL_INTERVAL_MS: u16 = 20;
 
 /// Follows the keys of a request to close descriptors, and is the reply.
 const RELEASE_MARK: u8 = 0;
+/// A liveness probe. It has no reply: if the daemon ended without having read that, the holder would get ECONNRESET in
+/// place of the daemon's last messages.
+const PROBE_MESSAGE: [u8; 1] = [1];
 
 type HeldDescriptors = BTreeMap<FdKey, OwnedFd>;
 
@@ -50,11 +53,22 @@ pub(super) fn send_descriptors(peer: impl AsFd, descriptors: &[(FdKey, BorrowedF
     send(peer, &keys, &descriptors)
 }
 
+/// Sends any number of descriptors.
+pub(super) fn send_all(peer: impl AsFd, held: &HeldDescriptors) -> io::Result<()> {
+    let descriptors: Vec<_> = held.iter().map(|(key, descriptor)| (*key, descriptor.as_fd())).collect();
+    descriptors.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|part| send_descriptors(&peer, part))
+}
+
 /// Returns when the holder has closed the descriptors with these keys.
 pub(super) fn request_release(holder: impl AsFd, keys: &[FdKey]) -> io::Result<()> {
     let request: Vec<u8> = keys.iter().flat_map(|key| key.0).chain([RELEASE_MARK]).collect();
     send(&holder, &request, &[])?;
     receive(&holder)?.map(drop).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+}
+
+/// Sends a descriptor that the holder closes at once.
+pub(super) fn send_probe(holder: impl AsFd, probe: BorrowedFd<'_>) -> io::Result<()> {
+    send(holder, &PROBE_MESSAGE, &[probe])
 }
 
 /// The holder's main function. `listener` is the socket to which its own daemon connects first, and later the next.
@@ -70,8 +84,7 @@ pub(crate) fn hold(listener: BorrowedFd<'_>) -> io::Result<()> {
     drop(file);
     held.remove(&FdKey::LOCK);
 
-    let descriptors: Vec<_> = held.iter().map(|(key, descriptor)| (*key, descriptor.as_fd())).collect();
-    let sent = descriptors.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|part| send_descriptors(&next, part));
+    let sent = send_all(&next, &held);
     // Before the connection ends: the next daemon may then close a socket, and bind its port anew.
     drop(held);
     sent
@@ -87,7 +100,7 @@ fn serve_daemon(daemon: &OwnedFd) -> HeldDescriptors {
 
         if message.len().is_multiple_of(FD_KEY_LEN) {
             held.extend(FdKey::parse(&message).zip(descriptors));
-        } else {
+        } else if message != PROBE_MESSAGE {
             // If the daemon has ended, the next `receive` says so.
             let _ = send(daemon, &[RELEASE_MARK], &[]);
         }

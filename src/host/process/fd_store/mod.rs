@@ -5,6 +5,8 @@
 //! survive a crash. The holder passes them to the next daemon, and exits. systemd's own store would not do: it would
 //! keep the VXLAN port from a version that does not know of it, and not every host has systemd.
 //!
+//! The daemon replaces a holder that ends or hangs. For that, it keeps a second descriptor of all that the holder has.
+//!
 //! | file | what it has |
 //! | --- | --- |
 //! | this one | the daemon's side |
@@ -26,15 +28,17 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use vxmesh_controlplane::tables::Id;
 
 pub(crate) use self::holder::{HOLDER_NAME, hold};
 pub(crate) use self::key::{DnsFd, FdKey};
+use super::liveness::{ProcessLiveness, is_hung_up};
+use crate::host::error::{Error, failed};
 use crate::host::helper::{self, HelperRequest};
-use crate::host::os::socket_file;
+use crate::host::os::{descriptors, socket_file};
 
 /// The socket in the data directory.
 pub(crate) const FD_STORE_SOCKET: &str = "interfaces.sock";
@@ -83,32 +87,51 @@ impl PreviousHolder {
     }
 }
 
-/// What a daemon has inherited, and its way to the next one. Without a holder, it keeps nothing.
+/// What a daemon has inherited, and its way to the next one.
 #[derive(Debug, Default)]
 pub(crate) struct FdStore {
     inherited: Mutex<BTreeMap<FdKey, OwnedFd>>,
-    /// Locked for one exchange. The holder takes the end of this connection for the daemon's.
-    holder: Mutex<Option<Socket>>,
+    /// Locked for one exchange with the holder.
+    kept: Mutex<KeptDescriptors>,
+    /// Unused with `--user`, where the root helper has the process.
+    process: HolderProcess,
 }
 
 impl FdStore {
     pub(crate) fn inherit(previous: Option<PreviousHolder>) -> FdStore {
         let inherited = previous.map(PreviousHolder::take).unwrap_or_default();
-        FdStore { inherited: Mutex::new(inherited), holder: Mutex::default() }
+        FdStore { inherited: Mutex::new(inherited), ..FdStore::default() }
     }
 
-    /// Starts the holder. `lock` is the locked file of the data directory.
+    /// Starts the first holder. `lock` is the locked file of the data directory.
     pub(crate) fn start_holder(&self, dir: &Path, lock: BorrowedFd<'_>) {
-        let started = match helper::client() {
-            Some(helper) => helper.open(&HelperRequest::StartFdStore).map(Socket::from),
-            None => spawn(dir).map(|(_, connection)| connection),
-        };
-        match started {
-            Ok(connection) => *locked(&self.holder) = Some(connection),
-            Err(e) => tracing::warn!("cannot start `vxmesh hold`, so lookups will fail during the next restart: {e}"),
+        // After an error, `supervise_holder` tries again, and reports it.
+        locked(&self.kept).holder = self.spawn_holder(dir).ok();
+        self.keep(&[(FdKey::LOCK, lock)]);
+    }
+
+    /// Replaces a holder that has ended or hangs, and gives the new one all descriptors. Call this once a second.
+    ///
+    /// A failed exchange leaves the replacement to this function. Its thread may be in a container's network namespace,
+    /// which a holder from there would keep alive.
+    pub(crate) fn supervise_holder(&self, dir: &Path) -> Result<(), Error> {
+        if locked(&self.kept).check_holder() {
+            return Ok(());
         }
 
-        self.keep(&[(FdKey::LOCK, lock)]);
+        let holder = self.spawn_holder(dir).map_err(failed("cannot start `vxmesh hold`"))?;
+        // Await one reply. Otherwise, holders that end as soon as they start would never be a problem of `status`.
+        holder::request_release(&holder, &[]).map_err(failed("a new `vxmesh hold` does not answer"))?;
+        locked(&self.kept).hand_to(holder).map_err(failed("cannot pass the descriptors to `vxmesh hold`"))?;
+        tracing::info!("a new `vxmesh hold` has the interfaces and sockets");
+        Ok(())
+    }
+
+    fn spawn_holder(&self, dir: &Path) -> io::Result<Socket> {
+        match helper::client() {
+            Some(helper) => helper.open(&HelperRequest::StartFdStore).map(Socket::from),
+            None => self.process.replace(dir),
+        }
     }
 
     /// Takes a descriptor that the previous daemon has left open.
@@ -124,12 +147,27 @@ impl FdStore {
 
     /// Gives the holder copies of a few descriptors, in place of those with the same keys.
     pub(crate) fn keep(&self, descriptors: &[(FdKey, BorrowedFd<'_>)]) {
-        self.with_holder(|holder| holder::send_descriptors(holder, descriptors));
+        let mut kept = locked(&self.kept);
+        kept.with_holder(|holder| holder::send_descriptors(holder, descriptors));
+
+        for &(key, descriptor) in descriptors {
+            kept.copies.remove(&key);
+            match duplicate(descriptor) {
+                Ok(copy) => drop(kept.copies.insert(key, copy)),
+                Err(e) => tracing::warn!("a replacement of `vxmesh hold` would lack an interface or a socket: {e}"),
+            }
+        }
     }
 
-    /// Makes the holder close its copies, and waits for that: a copy would keep an interface busy, or a port taken.
+    /// Closes the copies, and waits for the holder to do so: a copy would keep an interface busy, or a port taken.
     pub(crate) fn release(&self, keys: &[FdKey]) {
-        self.with_holder(|holder| holder::request_release(holder, keys));
+        let mut kept = locked(&self.kept);
+        let copies: Vec<OwnedFd> = keys.iter().filter_map(|key| kept.copies.remove(key)).collect();
+        kept.with_holder(|holder| holder::request_release(holder, keys));
+
+        // Unlock first: closing a TAP's last descriptor may take seconds.
+        drop(kept);
+        drop(copies);
     }
 
     pub(crate) fn keep_tap(&self, endpoint: &Id, tap: &impl AsFd) {
@@ -139,30 +177,84 @@ impl FdStore {
     pub(crate) fn release_tap(&self, endpoint: &Id) {
         self.release(&[FdKey::tap(endpoint)]);
     }
+}
 
-    fn with_holder(&self, exchange: impl FnOnce(&Socket) -> io::Result<()>) {
-        let mut holder = locked(&self.holder);
-        if let Some(Err(e)) = holder.as_ref().map(exchange) {
-            tracing::warn!("`vxmesh hold` does not answer, so lookups will fail during the next restart: {e}");
-            // If it still runs, it has missed a message. It now finds the data directory in use, and exits.
-            *holder = None;
+/// What the next daemon should get, and the connection to the holder that has it.
+#[derive(Debug, Default)]
+struct KeptDescriptors {
+    /// For a new holder. The originals belong to workers and DNS tasks.
+    copies: BTreeMap<FdKey, OwnedFd>,
+    /// `None` while there is no holder that answers. The holder takes the end of this connection for the daemon's.
+    holder: Option<Socket>,
+    liveness: ProcessLiveness,
+}
+
+impl KeptDescriptors {
+    /// Probes the holder, and gives it up if it has ended or hangs. Returns whether there still is one.
+    fn check_holder(&mut self) -> bool {
+        let Some(holder) = &self.holder else { return false };
+        if is_hung_up(holder) {
+            self.give_up_holder("has ended");
+        } else if self.liveness.check(Instant::now(), |probe| holder::send_probe(holder, probe)) {
+            self.give_up_holder("hangs");
+        }
+        self.holder.is_some()
+    }
+
+    /// Runs an exchange, if there is a holder. One that fails it has missed a message, and is given up.
+    fn with_holder(&mut self, exchange: impl FnOnce(&Socket) -> io::Result<()>) {
+        if let Some(Err(e)) = self.holder.as_ref().map(exchange) {
+            self.give_up_holder(&format!("does not answer ({e})"));
         }
     }
+
+    fn give_up_holder(&mut self, fault: &str) {
+        tracing::warn!("`vxmesh hold` {fault}: it is started anew");
+        self.holder = None;
+        self.liveness = ProcessLiveness::default();
+    }
+
+    /// Gives a new holder all descriptors.
+    fn hand_to(&mut self, holder: Socket) -> io::Result<()> {
+        holder::send_all(&holder, &self.copies)?;
+        self.holder = Some(holder);
+        Ok(())
+    }
+}
+
+/// Duplicates a descriptor, unless that would take one of those that are reserved for the API and for peers.
+fn duplicate(descriptor: BorrowedFd<'_>) -> Result<OwnedFd, Error> {
+    let copy = descriptor.try_clone_to_owned().map_err(failed("cannot duplicate a descriptor"))?;
+    descriptors::check_room(&copy)?;
+    Ok(copy)
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Spawns the holder, with the listener as its stdin. Returns it with the first connection.
-pub(crate) fn spawn(dir: &Path) -> io::Result<(Child, Socket)> {
-    let (listener, connection) = listen(dir)?;
+/// The process `vxmesh hold` that was started last.
+#[derive(Debug, Default)]
+pub(crate) struct HolderProcess(Mutex<Option<Child>>);
 
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0("vxmesh").arg("hold").stdin(OwnedFd::from(listener));
-    // A pipe that reads the daemon's log must end with the daemon.
-    command.stdout(Stdio::null()).stderr(Stdio::null());
-    Ok((command.process_group(0).spawn()?, connection))
+impl HolderProcess {
+    /// Kills the earlier holder, and spawns one with the listener as its stdin. Returns the first connection.
+    pub(crate) fn replace(&self, dir: &Path) -> io::Result<Socket> {
+        let mut process = locked(&self.0);
+        // One that hangs would keep the data directory's lock and the VXLAN port from the next daemon.
+        if let Some(mut earlier) = process.take() {
+            earlier.kill()?;
+            earlier.wait()?;
+        }
+
+        let (listener, connection) = listen(dir)?;
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("vxmesh").arg("hold").stdin(OwnedFd::from(listener));
+        // A pipe that reads the daemon's log must end with the daemon.
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        *process = Some(command.process_group(0).spawn()?);
+        Ok(connection)
+    }
 }
 
 /// Returns the holder's listener, and a connection that waits in its backlog.
@@ -194,7 +286,8 @@ mod tests {
     /// As [`FdStore::start_holder`], with a thread for the process.
     fn start(dir: &Path) -> (FdStore, thread::JoinHandle<io::Result<()>>) {
         let (listener, connection) = listen(dir).unwrap();
-        let store = FdStore { holder: Mutex::new(Some(connection)), ..FdStore::default() };
+        let store = FdStore::default();
+        locked(&store.kept).hand_to(connection).unwrap();
         let lock = File::create(dir.join(LOCK_FILE)).unwrap();
         lock.lock().unwrap();
         store.keep(&[(FdKey::LOCK, lock.as_fd())]);
