@@ -23,7 +23,7 @@
 //! | `verbs` | the API's operations: init, leave, token, nodes |
 //! | `ping` | `vxmesh ping`: tests each port and direction to a node |
 //! | `diagnose`, `causes` | tests members that do not answer, and tells why |
-//! | `peer_traffic` | one-way traffic, which triggers a check of the path |
+//! | `peer_traffic` | missing sessions, and one-way traffic, which triggers a check of the path |
 //! | `loss` | the loss rate of data paths, as the API shows it |
 //! | `symptoms` | problems of members that are up, whatever the cause |
 //! | `quorum` | warns before the voters lose their quorum |
