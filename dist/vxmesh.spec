@@ -41,7 +41,7 @@ fi
 # The argument counts the versions that stay.
 if [ "$1" -eq 0 ] && [ -d /run/systemd/system ]; then
     systemctl disable --now vxmesh.service || :
-    # The edge process, which outlives the daemon, and the host's routes to containers.
+    # The processes that outlive the daemon, and the host's routes to containers.
     systemctl kill vxmesh.service 2>/dev/null || :
     ip link delete vxmesh0 2>/dev/null || :
     for family in -4 -6; do ip $family rule delete iif lo table 4789 2>/dev/null || :; done

@@ -25,12 +25,18 @@ use std::sync::Arc;
 
 use crate::daemon::Control;
 use crate::host::Error;
+use crate::host::process::context_process;
 
 /// Starts the check of Podman's labels, and the Docker plug-in if it is configured. Call this inside the tokio runtime.
 pub fn start(control: &Arc<Control>) -> Result<(), Error> {
     tokio::spawn(podman_watch::run(control.clone()));
-    match control.docker() {
-        Some(socket) => docker::start(control.clone(), socket.clone()),
-        None => Ok(()),
+    if let Some(socket) = control.docker() {
+        return docker::start(control.clone(), socket.clone());
     }
+
+    // As after `vxmesh uninstall docker`.
+    if let Err(e) = context_process::dismiss(control.data_dir()) {
+        tracing::warn!("cannot end `vxmesh hold --listener`, which served Docker's context for an earlier daemon: {e}");
+    }
+    Ok(())
 }

@@ -22,9 +22,9 @@ use crate::host::helper::{HelperRequest, NamespaceRequest};
 use crate::host::net::iptables;
 use crate::host::os::socket_file;
 use crate::host::privsep::system_files;
-use crate::host::process::bindings;
 use crate::host::process::edge_process::{self, EDGE_SOCKET};
 use crate::host::process::fd_store::{FD_STORE_SOCKET, HolderProcess};
+use crate::host::process::{bindings, context_process};
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::sandbox::{interface, netns_paths};
 use crate::host::storage::{disk_reserve, flow_log_file};
@@ -130,6 +130,7 @@ impl RootHelper {
             HelperRequest::OpenSettings(path) => HelperReply::of_fd(File::open(path)?),
             HelperRequest::OpenFlowLog { rotate } => self.open_flow_log(rotate),
             HelperRequest::Docker(request) => self.docker()?.answer(request),
+            HelperRequest::DismissContext => HelperReply::of(context_process::dismiss(data_dir)?),
             HelperRequest::PodmanMonitors => HelperReply::of(podman_report::monitors()?),
             HelperRequest::InspectPodman(ids) => HelperReply::of(podman_report::inspect(ids)?),
         }
@@ -254,10 +255,9 @@ fn is_named_namespace(dir: &Path) -> bool {
     netns::path(&Sandbox::Netns(name)).is_ok_and(|path| path.is_some_and(|path| path.exists()))
 }
 
-/// Passes on a connection that root has made. The daemon can rename sockets in the data directory, but getpeername(2)
-/// returns the name at which the peer was bound.
+/// Passes on a connection that root has made.
 fn pass_on_if_bound_as(socket: Socket, name: &str) -> io::Result<HelperReply> {
-    match socket.peer_addr()?.as_pathname().is_some_and(|path| path.ends_with(name)) {
+    match socket_file::is_peer_bound_as(&socket, name)? {
         true => HelperReply::of_fd(socket),
         false => Err(refusal(&format!("connects to no other socket in place of {name}"))),
     }

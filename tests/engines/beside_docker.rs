@@ -51,12 +51,12 @@ fn dig(host: &Host, query: &str) -> Vec<String> {
 }
 
 /// The command that asks the socket which a container has mounted.
-fn ask_mount(host: &Host, container: &str, path: &str) -> String {
+pub(crate) fn ask_mount(host: &Host, container: &str, path: &str) -> String {
     let socket = format!("/proc/{}/root/var/run/docker.sock", pid_of(host, container));
     format!("curl --silent --show-error --fail --max-time 30 --unix-socket {socket} http://docker{path}")
 }
 
-fn problems(host: &Host) -> String {
+pub(crate) fn problems(host: &Host) -> String {
     host.run("vxmesh status --format json | grep '\"what\"' || true")
 }
 
@@ -257,11 +257,10 @@ fn a_mounted_socket_is_the_contexts_and_outlives_the_daemon(host: &Host) {
         assert!(shown.contains("/run/docker.sock") && !shown.contains("vxmesh.socket"), "{shown}");
         assert!(!shown.contains("/run/vxmesh/"), "{shown}");
     }
-    let stop = "pid=$(cat /run/vxmesh.pid); kill $pid; tail --pid=$pid -s .02 -f /dev/null";
     host.kill_vxmesh();
     host.start_vxmesh();
     both_see_the_port();
-    host.run(stop);
+    host.stop_vxmesh();
     host.start_vxmesh();
     both_see_the_port();
     // The consent has outlived the daemons too.
@@ -274,7 +273,8 @@ fn a_mounted_socket_is_the_contexts_and_outlives_the_daemon(host: &Host) {
     host.start_vxmesh();
     wait_until("status names the container", || problems(host).contains("`docker restart single`"));
 
-    // No container has the new socket, so nothing stays behind the daemon.
-    host.run(stop);
+    // No container has the new socket, so nothing stays beside a daemon without Docker.
+    host.stop_vxmesh();
+    host.run("setsid vxmesh daemon --data-port 4790 --gossip-port 7947 >>/var/log/vxmesh.log 2>&1 &");
     eventually(host, &format!("test ! -e /run/vxmesh/docker.sock && ! {holder}"));
 }

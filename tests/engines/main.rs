@@ -20,6 +20,7 @@
 //! | [`pages`] | the commands of the pages about engines and virtual machines |
 //! | [`proxy`] | the socket on which `overlay` means vxmesh |
 //! | [`way_in_and_out`] | networks from before the swarm, users of the context, services that have not moved |
+//! | [`context`] | that socket beside dockerd's, while daemons come and go |
 //! | [`run_inside`] | `vxmesh run` in a container |
 //! | [`install`] | `vxmesh install docker`, and a plug-in whose daemon is away |
 
@@ -30,6 +31,7 @@ extern crate support;
 
 mod beside_docker;
 mod containerd;
+mod context;
 mod files;
 mod firewalls;
 mod hosts;

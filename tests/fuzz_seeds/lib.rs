@@ -18,6 +18,7 @@ pub mod targets {
     pub mod balance;
     pub mod coalesce;
     pub mod connections;
+    pub mod docker_context;
     pub mod ecn;
     pub mod edge;
     pub mod entry;

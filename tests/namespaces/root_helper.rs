@@ -114,6 +114,7 @@ fn files_and_processes_of_root_are_refused() {
         json!({ "WriteGatewayFiles": { "../secret": ["10.0.0.1"] } }),
         json!({ "KillEdge": inside.id() }),
         json!("ConnectEdge"),
+        json!("DismissContext"),
     ] {
         let (reply, fd) = ask(&line, &request);
         assert!(reply.get("Err").is_some() && fd.is_none(), "{request}: {reply}");

@@ -62,9 +62,11 @@ rm /run/vxmesh/docker.sock
 eventually test -S /run/vxmesh/docker.sock
 
 # The unit of version 0.1 lacks a capability. Only root can use the socket then.
+# The socket would outlive this daemon, with the group that it gives it.
+systemctl stop vxmesh
 make_dockers_socket
 printf '[Service]\nCapabilityBoundingSet=~CAP_CHOWN\n' >/run/systemd/system/vxmesh.service.d/less.conf
 systemctl daemon-reload
-systemctl restart vxmesh
+systemctl start vxmesh
 eventually names-problem "only root can use Docker's context vxmesh: .* needs CAP_CHOWN"
 belongs-to /run/vxmesh/docker.sock 'root:root 660'

@@ -78,6 +78,13 @@ systemctl restart vxmesh
 test -S /run/docker/plugins/vxmesh.sock
 belongs-to /run/vxmesh/docker.sock 'root:docker 660'
 
+# One process serves that socket in the unit's sandbox, also while the unit is stopped.
+context_process=$(pgrep --full '^vxmesh hold --listener')
+systemctl stop vxmesh
+curl --silent --max-time 30 --unix-socket /run/vxmesh/docker.sock http://docker/networks | grep 'vxmesh does not run'
+systemctl start vxmesh
+test "$(pgrep --full '^vxmesh hold --listener')" = "$context_process"
+
 # A reload reaches the daemon.
 systemctl reload vxmesh
 has-reloaded() { vxmesh events --here --format json | grep 'log-level are applied'; }

@@ -44,11 +44,9 @@ mod verbs;
 mod workers;
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use support::fabric::Fabric;
 use support::host::Host;
-use support::netns::Output;
 
 support::ignore_without_root!();
 
@@ -66,18 +64,6 @@ fn recorded(version: &str, name: &str) -> PathBuf {
     Path::new(support::ROOT).join("tests/released").join(version).join(name)
 }
 
-/// Returns the path of a released program, or why there is none.
-fn program_of(version: &str) -> Result<PathBuf, String> {
-    support::root()?;
-    let script = Path::new(support::ROOT).join("tests/released/program");
-    let output = Output::of(Command::new(script).arg(version));
-    match output.code {
-        Some(0) => Ok(output.out.trim().into()),
-        Some(77) => Err(output.err.trim().to_owned()),
-        _ => panic!("{}", output.err),
-    }
-}
-
 /// Starts a host that runs this version of the program.
 fn host_of(program: &Path, fabric: &Fabric, number: u8) -> Host {
     Host::start_program(program, fabric.plug(number), Fabric::vtep(number), &[], None)
@@ -86,7 +72,7 @@ fn host_of(program: &Path, fabric: &Fabric, number: u8) -> Host {
 /// Returns the program of a release, or skips the test.
 macro_rules! released {
     ($version:expr) => {
-        match $crate::program_of($version) {
+        match support::released_program($version) {
             Ok(program) => program,
             Err(why) => return support::skip(&why),
         }

@@ -49,6 +49,8 @@ pub mod transfer;
 pub mod zone_server;
 
 use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 pub use ability::{restart_to_ignore_tests, root, skip, tool};
@@ -71,6 +73,18 @@ pub fn resumed<T>(mut receive: impl FnMut() -> io::Result<T>) -> io::Result<T> {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
             received => return received,
         }
+    }
+}
+
+/// Returns the path of a released program, or why there is none.
+pub fn released_program(version: &str) -> Result<PathBuf, String> {
+    root()?;
+    let script = Path::new(ROOT).join("tests/released/program");
+    let output = netns::Output::of(Command::new(script).arg(version));
+    match output.code {
+        Some(0) => Ok(output.out.trim().into()),
+        Some(77) => Err(output.err.trim().to_owned()),
+        _ => panic!("{}", output.err),
     }
 }
 

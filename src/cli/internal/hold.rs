@@ -7,7 +7,7 @@ use anyhow::Context;
 use clap::Args;
 
 use super::sighup;
-use crate::engine::docker::context_socket;
+use crate::engine::docker::context;
 use crate::host::process::fd_store;
 
 /// Hold this host's interfaces and sockets until the next daemon takes them
@@ -22,7 +22,7 @@ Examples:
   systemctl restart vxmesh"
 )]
 pub(in crate::cli) struct HoldArgs {
-    /// Hold the socket of Docker's context instead, for as long as containers have it mounted
+    /// Serve the socket of Docker's context instead, also while no daemon runs
     #[arg(long)]
     listener: bool,
 }
@@ -31,7 +31,7 @@ impl HoldArgs {
     pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
         sighup::ignore()?;
         if self.listener {
-            return context_socket::hold().context("cannot keep the socket of Docker's context open");
+            return context::process::run().context("cannot serve the socket of Docker's context");
         }
 
         // The daemon executes /proc/self/exe, so the process would be named "exe".

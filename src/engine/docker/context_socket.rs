@@ -1,75 +1,99 @@
-//! The socket of the Docker context `vxmesh`. Containers mount it, so it outlives the daemon.
+//! The daemon's side of the Docker context `vxmesh`: binds the socket, and keeps a context process serving it.
 
 use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::time::Duration;
+use std::sync::Arc;
 
 use super::paths;
+use super::proxy::{self, DockerProxy, FindContainerPorts};
 use super::state::DockerDriver;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::os::socket_file;
-use crate::host::process::listener_store::{self, ListenerStoreClient};
+use crate::host::process::context_process::{ContextProcess, path_of};
 use crate::host::process::mounts;
 
-const HOLDER_JOB: Job = Job::of_docker(
-    "docker-context",
-    Duration::from_secs(5),
-    "containers that mount the socket of Docker's context will lose it when the daemon ends",
-);
+const CONTEXT_JOB: Job = Job::new("docker-context", "calls in Docker's context vxmesh hang or break off");
 
-const NO_DAEMON_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
-Connection: close\r\n\r\n{\"message\": \"vxmesh does not run on this host: start its daemon\"}\n";
-
-/// The listener, and the process that keeps it open for the next daemon.
+/// The listener, the process that serves it, and the proxy that gets the changed calls. Call the methods inside the
+/// tokio runtime.
 pub(super) struct ContextSocket {
+    /// Nothing is accepted here. It is for the successor of a killed process.
     listener: UnixListener,
     /// `None` if the process could not be started.
-    holder: Option<ListenerStoreClient>,
+    process: Option<ContextProcess>,
+    proxy: Arc<DockerProxy>,
 }
 
 impl ContextSocket {
-    /// Takes over the previous daemon's listener, or else listens with mode 0600.
-    pub(super) fn open(data_dir: &Path, path: &Path) -> io::Result<(tokio::net::UnixListener, ContextSocket)> {
-        let socket = match ListenerStoreClient::take(data_dir, path) {
-            Some((listener, holder)) => ContextSocket { listener, holder: Some(holder) },
-            None => {
-                path.parent().map_or(Ok(()), fs::create_dir_all)?;
-                // dockerd makes an empty directory if it starts a container with `-v` while the socket is missing.
-                let _ = fs::remove_dir(path);
-                let (listener, file) = socket_file::listen(path, Some(0o600))?;
-                file.keep();
-                ContextSocket { holder: ListenerStoreClient::start(data_dir, &listener).ok(), listener }
-            }
+    /// Takes over the previous daemon's listener and process, or else listens at `path` with mode 0600.
+    pub(super) fn open(
+        data_dir: &Path,
+        path: &Path,
+        dockerd: &Path,
+        find: Box<FindContainerPorts>,
+    ) -> io::Result<ContextSocket> {
+        let (listener, earlier) = match ContextProcess::find(data_dir) {
+            Ok((listener, process)) if path_of(&listener)? == path => (listener, process.unless_outdated()?),
+            // If a process that does not answer has the socket, this fails.
+            _ => (listen(path)?, None),
         };
-        socket.listener.set_nonblocking(true)?;
-        Ok((tokio::net::UnixListener::from_std(socket.listener.try_clone()?)?, socket))
+
+        let proxy = Arc::new(DockerProxy::new(dockerd, Some(path), find));
+        let mut socket = ContextSocket { listener, process: None, proxy };
+        // `keep_process` tries again, and reports the error.
+        let _ = match earlier {
+            Some(process) => socket.adopt(process),
+            None => socket.keep_process(data_dir),
+        };
+        Ok(socket)
     }
 
-    /// Replaces a holder that was killed, or could not be started.
-    pub(super) fn keep_holder(&mut self, data_dir: &Path) -> io::Result<()> {
-        if self.holder.as_mut().is_none_or(ListenerStoreClient::has_ended) {
-            self.holder = Some(ListenerStoreClient::start(data_dir, &self.listener)?);
+    /// Replaces a process that was killed, or could not be started. One that hangs is only reported: its streams are
+    /// still whole, and `docker exec` would take their end for success.
+    pub(super) fn keep_process(&mut self, data_dir: &Path) -> io::Result<()> {
+        if let Some(process) = &mut self.process
+            && process.is_running()?
+        {
+            return Ok(());
         }
+
+        let ended = self.process.take();
+        self.adopt(ContextProcess::start(data_dir, &self.listener)?)?;
+        match ended {
+            // Otherwise, nobody would notice a process that ends after each start.
+            Some(_) => Err(io::Error::other("`vxmesh hold --listener` has ended, and was started again")),
+            None => Ok(()),
+        }
+    }
+
+    fn adopt(&mut self, process: ContextProcess) -> io::Result<()> {
+        let line = process.set_up(&proxy::context_setup(&self.proxy))?;
+        tokio::spawn(proxy::serve_calls(self.proxy.clone(), line));
+        self.process = Some(process);
         Ok(())
     }
 }
 
-/// Calls [`ContextSocket::keep_holder`] periodically, here or in the root helper.
-pub(super) async fn supervise(docker: &DockerDriver, mut keep_holder: impl FnMut() -> io::Result<()>) -> Infallible {
-    let mut job = docker.control.supervisor.runner(HOLDER_JOB);
-    loop {
-        job.pause().await;
-        job.run(async { keep_holder() }).await;
-    }
+fn listen(path: &Path) -> io::Result<UnixListener> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    // dockerd makes an empty directory if it starts a container with `-v` while the socket is missing.
+    let _ = fs::remove_dir(path);
+    let (listener, file) = socket_file::listen(path, Some(0o600))?;
+    file.keep();
+    Ok(listener)
 }
 
-/// The main function of `vxmesh hold --listener`.
-pub(crate) fn hold() -> io::Result<()> {
-    listener_store::hold(io::stdin(), NO_DAEMON_RESPONSE)
+/// Calls [`ContextSocket::keep_process`] periodically, here or in the root helper.
+pub(super) async fn supervise(docker: &DockerDriver, mut keep_process: impl FnMut() -> io::Result<()>) -> Infallible {
+    let mut job = docker.control.supervisor.runner(CONTEXT_JOB);
+    loop {
+        job.pause().await;
+        job.run(async { keep_process() }).await;
+    }
 }
 
 /// A problem for each container whose mount of the socket is dead.

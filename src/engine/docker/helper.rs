@@ -1,18 +1,21 @@
 //! Docker's part of the root helper. dockerd's socket is as good as root, so all that has it runs here: the filter for
-//! the daemon's own calls, and the proxy of Docker's context, which passes on any call.
+//! the daemon's own calls, and the proxy of Docker's context, which creates containers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use nix::poll::{PollFd, PollFlags, poll};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use vxmesh_controlplane::tables::Published;
 
 use super::api::DockerApi;
 use super::context_socket::ContextSocket;
-use super::{call_filter, paths, proxy, sockets};
+use super::{call_filter, paths, sockets};
 use crate::host::helper::DockerRequest;
 use crate::host::helper::channel::{HelperChannel, HelperReply};
 use crate::host::helper::protocol::{HelperSetup, refusal};
@@ -21,6 +24,8 @@ use crate::host::helper::protocol::{HelperSetup, refusal};
 const MAX_FILTERED_DOCKER_CALLS: usize = 256;
 /// The size limit of the daemon's list of containers' ports, in bytes.
 const MAX_CONTAINER_PORTS_LEN: usize = 16 << 20;
+/// How long the proxy waits for that list, in milliseconds.
+const CONTAINER_PORTS_TIMEOUT_MS: u16 = 8000;
 
 pub(crate) struct DockerHelper {
     api: DockerApi,
@@ -58,6 +63,7 @@ impl DockerHelper {
     }
 
     pub(crate) fn answer(&self, request: DockerRequest) -> io::Result<HelperReply> {
+        let _context = self.runtime.enter();
         let dockerd = self.api.socket();
         match request {
             DockerRequest::RootOfDockerd => HelperReply::of(paths::root_of_dockerd(dockerd)),
@@ -67,8 +73,8 @@ impl DockerHelper {
                 HelperReply::of_fd(listener)
             }
             DockerRequest::ServeContext => self.serve_context(&mut self.lock_context(), &self.context_path()),
-            DockerRequest::HoldContext => HelperReply::of(
-                self.lock_context().as_mut().map_or(Ok(()), |socket| socket.keep_holder(&self.data_dir))?,
+            DockerRequest::SuperviseContext => HelperReply::of(
+                self.lock_context().as_mut().map_or(Ok(()), |socket| socket.keep_process(&self.data_dir))?,
             ),
             DockerRequest::ShareContext => HelperReply::of(sockets::share(&self.context_path(), dockerd)?),
         }
@@ -86,21 +92,47 @@ impl DockerHelper {
         if context.is_some() {
             return Err(refusal("serves Docker's context only once"));
         }
-        let _context = self.runtime.enter();
+
         let (ours, theirs) = UnixStream::pair()?;
-        let (listener, socket) = ContextSocket::open(&self.data_dir, path)?;
-        *context = Some(socket);
-        let daemon = HelperChannel(ours);
-        // This blocks the runtime for as long as the daemon waits for its state's lock, as it does without a helper.
+        let lookup = Mutex::new(PortLookup { daemon: HelperChannel(ours), is_answer_due: false });
         let find = move |ids: &BTreeSet<String>| {
-            let found = daemon.send(ids, &[]).and_then(|()| daemon.receive(MAX_CONTAINER_PORTS_LEN));
-            found.map(|(ports, _)| ports).unwrap_or_default()
+            lookup.lock().unwrap_or_else(PoisonError::into_inner).ask(ids).unwrap_or_default()
         };
-        tokio::spawn(proxy::serve(listener, self.api.socket().to_owned(), Box::new(find)));
+        *context = Some(ContextSocket::open(&self.data_dir, path, self.api.socket(), Box::new(find))?);
         HelperReply::of_fd(theirs)
     }
 
     pub(crate) fn plugin_sockets(&self) -> [PathBuf; 2] {
         [false, true].map(|is_managed| paths::plugin(is_managed, &self.data_dir, self.api.socket()))
+    }
+}
+
+/// The connection on which the proxy asks the daemon for containers' ports.
+struct PortLookup {
+    daemon: HelperChannel,
+    /// Whether the last question is still unanswered.
+    is_answer_due: bool,
+}
+
+impl PortLookup {
+    /// Blocks the runtime while the daemon waits for its state's lock, as it does without a helper. Fails if the daemon
+    /// hangs, so that `docker ps` goes on without the ports.
+    fn ask(&mut self, ids: &BTreeSet<String>) -> io::Result<BTreeMap<String, Vec<Published>>> {
+        // A late answer is about other containers.
+        if self.is_answer_due {
+            self.receive_within(0)?;
+        }
+
+        self.daemon.send(ids, &[])?;
+        self.is_answer_due = true;
+        self.receive_within(CONTAINER_PORTS_TIMEOUT_MS)
+    }
+
+    fn receive_within(&mut self, milliseconds: u16) -> io::Result<BTreeMap<String, Vec<Published>>> {
+        if poll(&mut [PollFd::new(self.daemon.0.as_fd(), PollFlags::POLLIN)], milliseconds)? == 0 {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.is_answer_due = false;
+        Ok(self.daemon.receive(MAX_CONTAINER_PORTS_LEN)?.0)
     }
 }

@@ -7,7 +7,8 @@
 //! | [`proxy`] | the Docker API proxy, on which `overlay` means vxmesh |
 //! | `state` | what the handlers and tasks share |
 //! | `paths`, `sockets` | where dockerd finds the plug-in, and the listeners there |
-//! | `context_socket` | the proxy's socket, which outlives the daemon |
+//! | `context` | the process in front of the proxy, which outlives the daemon |
+//! | `context_socket` | starts and supervises that process |
 //! | `helper` | what runs in the root helper of a daemon with `--user` |
 //! | `call_filter`, `allowed_calls` | passes that daemon's calls on to dockerd; the list of those |
 //! | `plugin` | the network driver: handles dockerd's calls |
@@ -41,7 +42,8 @@ pub mod api;
 mod call_filter;
 mod container_labels;
 mod containers;
-pub(crate) mod context_socket;
+pub(crate) mod context;
+mod context_socket;
 mod events;
 pub(crate) mod helper;
 mod host_ports;

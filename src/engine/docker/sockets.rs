@@ -1,5 +1,5 @@
 //! The unix listeners for Docker: one for the standalone driver, one for the relay of the managed plug-in that Swarm
-//! requires, and one for the API [`proxy`].
+//! requires, and one for the context `vxmesh`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::context_socket::{self, ContextSocket};
 use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
 use super::state::{DockerDriver, DockerSocketRole};
-use super::{paths, plugin, proxy};
+use super::{paths, plugin};
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
 use crate::host::helper::channel::HelperChannel;
@@ -30,7 +30,7 @@ const PLUGIN_BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A listener, with what decides how long its file stays.
 enum DockerListener {
     Plugin(UnixListener, DriverScope, SocketFile),
-    Proxy(UnixListener, ContextSocket),
+    Proxy(ContextSocket),
     /// The root helper has the listener, and runs the proxy.
     ProxyInHelper,
 }
@@ -88,8 +88,10 @@ impl DockerSocketRole {
                 Ok(DockerListener::Plugin(listener, scope, SocketFile::adopt(path)))
             }
             (DockerSocketRole::Clients, None) => {
-                let (listener, socket) = ContextSocket::open(docker.control.data_dir(), path)?;
-                Ok(DockerListener::Proxy(listener, socket))
+                let control = docker.control.clone();
+                let find = Box::new(move |ids: &BTreeSet<String>| control.ports_of_containers(ids));
+                let socket = ContextSocket::open(docker.control.data_dir(), path, docker.api.socket(), find)?;
+                Ok(DockerListener::Proxy(socket))
             }
             (DockerSocketRole::Clients, Some(helper)) => start_proxy_in(helper, Arc::downgrade(&docker.control)),
         }
@@ -121,19 +123,13 @@ impl DockerSocketRole {
             DockerListener::Plugin(listener, scope, _file) => {
                 unix::serve(listener, plugin::router(docker, scope), MAX_PLUGIN_CALL_SIZE, pending()).await;
             }
-            DockerListener::Proxy(listener, mut socket) => {
-                let control = docker.control.clone();
-                let find = Box::new(move |ids: &BTreeSet<String>| control.ports_of_containers(ids));
-                let keep_holder = || socket.keep_holder(docker.control.data_dir());
-                tokio::select! {
-                    () = proxy::serve(listener, docker.api.socket().to_owned(), find) => {}
-                    never = context_socket::supervise(&docker, keep_holder) => match never {}
-                }
+            DockerListener::Proxy(mut socket) => {
+                match context_socket::supervise(&docker, || socket.keep_process(docker.control.data_dir())).await {}
             }
             DockerListener::ProxyInHelper => {
-                let request = HelperRequest::Docker(DockerRequest::HoldContext);
-                let keep_holder = || helper::client().map_or(Ok(()), |helper| helper.ask(&request));
-                match context_socket::supervise(&docker, keep_holder).await {}
+                let request = HelperRequest::Docker(DockerRequest::SuperviseContext);
+                let keep_process = || helper::client().map_or(Ok(()), |helper| helper.ask(&request));
+                match context_socket::supervise(&docker, keep_process).await {}
             }
         }
     }

@@ -85,6 +85,7 @@ pub(crate) enum HelperRequest {
         rotate: bool,
     },
     Docker(DockerRequest),
+    DismissContext,
     PodmanMonitors,
     /// With the ids of containers.
     InspectPodman(Vec<String>),
@@ -172,7 +173,7 @@ pub(crate) enum DockerRequest {
     },
     /// Starts the API proxy. The reply is the connection on which the proxy asks for containers' ports.
     ServeContext,
-    HoldContext,
+    SuperviseContext,
     ShareContext,
 }
 
@@ -207,6 +208,7 @@ impl HelperRequest {
             HelperRequest::InNamespace(NamespaceRequest::OpenPlainTap(name) | NamespaceRequest::ThreadedNapi(name)) => {
                 require(is_file_name(name) && name.len() < IFNAMSIZ, "takes only valid names of interfaces")
             }
+            HelperRequest::DismissContext => require(setup.dockerd.is_none(), "keeps the context of its Docker"),
             _ => Ok(()),
         }
     }

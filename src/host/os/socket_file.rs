@@ -101,6 +101,12 @@ pub(crate) fn is_dead(path: &Path) -> bool {
     inode(path).is_some() && probe(path).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused)
 }
 
+/// Whether a connection leads to the socket that was bound with this file name. A confined daemon can rename sockets in
+/// the data directory, but getpeername(2) returns the original path.
+pub(crate) fn is_peer_bound_as(socket: &Socket, name: &str) -> io::Result<bool> {
+    Ok(socket.peer_addr()?.as_pathname().is_some_and(|path| path.ends_with(name)))
+}
+
 /// Connects a datagram socket. A stream listener neither notices nor blocks that: the kernel returns EPROTOTYPE if a
 /// listener is there, and ECONNREFUSED for a stale file.
 fn probe(path: &Path) -> io::Result<()> {

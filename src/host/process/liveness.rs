@@ -1,5 +1,5 @@
-//! Detects that the edge process or the holder has ended, or hangs: frozen, traced, blocked in the kernel, or in an
-//! endless loop.
+//! Detects that the edge process, the holder or the context process has ended, or hangs: frozen, traced, blocked in the
+//! kernel, or in an endless loop.
 //!
 //! The probe is a message without effect that carries the write end of a pipe. The process closes a descriptor that it
 //! has no use for, and the read end then reports POLLHUP. That needs no reply, so it also works with an edge process of

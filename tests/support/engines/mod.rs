@@ -279,6 +279,11 @@ impl Host {
         daemons::record_running();
     }
 
+    /// Ends the daemon as systemd does, and waits until it is gone.
+    pub fn stop_vxmesh(&self) {
+        self.run("pid=$(cat /run/vxmesh.pid); kill $pid; tail --pid=$pid -s .02 -f /dev/null");
+    }
+
     /// Ends the daemon as a crash does.
     pub fn kill_vxmesh(&self) {
         self.run("pid=$(cat /run/vxmesh.pid); kill -9 $pid; tail --pid=$pid -s .02 -f /dev/null");

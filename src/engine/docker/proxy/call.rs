@@ -1,26 +1,27 @@
 //! Routes Docker API requests, and rewrites those that concern overlay networks and published ports.
 
-use std::sync::Arc;
-
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use serde_json::Value;
 
 use super::body::{self, MAX_REWRITTEN_RESPONSE, ProxyBody};
-use super::client::ProxyClient;
 use super::dockerd::DockerdUpstream;
 use super::error::ProxyError;
 use super::fields::each;
 use super::label::PUBLISH_LABEL;
 use super::mounts::ORIGINAL_SOCKET_LABEL;
-use super::{early_response, ingress, networks, options, relay, services, stacks};
+use super::state::DockerProxy;
+use super::{ingress, networks, options, services, stacks};
+use crate::engine::docker::context::http::{path_matches, without_version};
 use crate::host::http::bodies;
+use crate::host::process::context_process::ChangedRoute;
 
-/// The size limit of a request that is rewritten, in bytes. Other requests are streamed.
+/// The size limit of a request that is rewritten, in bytes.
 const MAX_REWRITTEN_REQUEST: usize = 4 << 20;
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProxyRoute {
     CreateNetwork,
     ShowNetworks,
@@ -33,40 +34,50 @@ enum ProxyRoute {
     Other,
 }
 
+/// The calls that the proxy changes, by method and path.
+const CHANGED_CALLS: [(&str, &str, ProxyRoute); 12] = [
+    ("POST", "/networks/create", ProxyRoute::CreateNetwork),
+    ("GET", "/networks", ProxyRoute::ShowNetworks),
+    ("GET", "/networks/*", ProxyRoute::ShowNetworks),
+    ("POST", "/services/create", ProxyRoute::ChangeService),
+    ("POST", "/services/*/update", ProxyRoute::ChangeService),
+    ("GET", "/services", ProxyRoute::ShowServices),
+    ("GET", "/services/*", ProxyRoute::ShowServices),
+    ("GET", "/tasks", ProxyRoute::ShowTasks),
+    ("GET", "/tasks/*", ProxyRoute::ShowTasks),
+    ("POST", "/containers/create", ProxyRoute::CreateContainer),
+    ("GET", "/containers/json", ProxyRoute::ListContainers),
+    ("GET", "/containers/*/json", ProxyRoute::ShowContainer),
+];
+
 impl ProxyRoute {
     fn of(method: &Method, path: &str) -> ProxyRoute {
-        let segments: Vec<&str> = without_version(path).split('/').skip(1).collect();
-        match (method.as_str(), &segments[..]) {
-            ("POST", ["networks", "create"]) => ProxyRoute::CreateNetwork,
-            ("GET", ["networks"] | ["networks", _]) => ProxyRoute::ShowNetworks,
-            ("POST", ["services", "create"] | ["services", _, "update"]) => ProxyRoute::ChangeService,
-            ("GET", ["services"] | ["services", _]) => ProxyRoute::ShowServices,
-            ("GET", ["tasks"] | ["tasks", _]) => ProxyRoute::ShowTasks,
-            ("POST", ["containers", "create"]) => ProxyRoute::CreateContainer,
-            ("GET", ["containers", "json"]) => ProxyRoute::ListContainers,
-            ("GET", ["containers", _, "json"]) => ProxyRoute::ShowContainer,
-            _ => ProxyRoute::Other,
-        }
+        let call = CHANGED_CALLS.iter().find(|(wanted, pattern, _)| method == wanted && path_matches(pattern, path));
+        call.map_or(ProxyRoute::Other, |(_, _, route)| *route)
+    }
+
+    /// Whether dockerd's own answer will do while the daemon is away. `docker ps`, `logs` and `exec` read containers.
+    /// A service must not be read so: `service update` would write it back without its ports.
+    fn passes_without_daemon(self) -> bool {
+        matches!(self, ProxyRoute::ListContainers | ProxyRoute::ShowContainer)
     }
 }
 
-/// `/services` of `/v1.41/services`.
-fn without_version(path: &str) -> &str {
-    let Some((version, rest)) = path.strip_prefix("/v").and_then(|path| path.split_once('/')) else {
-        return path;
-    };
-    let is_version = version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    if is_version { &path[path.len() - rest.len() - 1..] } else { path }
+/// The routes that the context process must hand to the proxy.
+pub(super) fn changed_routes() -> Vec<ChangedRoute> {
+    let routes = CHANGED_CALLS.iter().map(|&(method, path, route)| ChangedRoute {
+        method: method.to_owned(),
+        path: path.to_owned(),
+        passes_without_daemon: route.passes_without_daemon(),
+    });
+    routes.collect()
 }
 
 /// Proxies one Docker API request to dockerd, so that unchanged commands and stack files use vxmesh in place of
 /// Docker's `overlay` driver. Requests that create something are checked and rewritten for vxmesh. Responses that show
 /// something are rewritten back to what the user wrote.
-pub(super) async fn answer(
-    client: Arc<ProxyClient>,
-    request: Request<Incoming>,
-) -> Result<Response<ProxyBody>, ProxyError> {
-    let dockerd = &client.dockerd;
+pub(super) async fn answer(proxy: &DockerProxy, request: Request<Incoming>) -> Result<Response<ProxyBody>, ProxyError> {
+    let dockerd = &proxy.dockerd;
     let call = ProxyRoute::of(request.method(), request.uri().path());
     match call {
         ProxyRoute::CreateNetwork => create_network(dockerd, request).await,
@@ -75,7 +86,7 @@ pub(super) async fn answer(
             let (head, mut container) = read(request).await?;
             options::check_container(&container)?;
             // A container that mounts dockerd's socket gets this proxy's socket instead.
-            client.mounts.redirect(&mut container);
+            proxy.mounts.redirect(&mut container);
             dockerd.ask(Request::from_parts(head, body::json(&container))).await
         }
 
@@ -84,15 +95,16 @@ pub(super) async fn answer(
             options::check_service(&spec)?;
             // Label a stack's service, so that `status` can tell that it was deployed through this proxy.
             stacks::mark(&mut spec);
-            change_service(&client, head, spec).await
+            change_service(proxy, head, spec).await
         }
 
-        ProxyRoute::ShowNetworks => show_networks(&client, request).await,
+        ProxyRoute::ShowNetworks => show_networks(proxy, request).await,
         ProxyRoute::ShowServices | ProxyRoute::ShowTasks | ProxyRoute::ListContainers | ProxyRoute::ShowContainer => {
-            ask_and_rewrite_answer(&client, call, request).await
+            ask_and_rewrite_answer(proxy, call, request).await
         }
 
-        ProxyRoute::Other => relay::pass_on(client, request).await,
+        // The call has waited during a restart, and was on the list of another version.
+        ProxyRoute::Other => dockerd.ask(request.map(BodyExt::boxed_unsync)).await,
     }
 }
 
@@ -111,20 +123,17 @@ async fn create_network(
     dockerd.ask(Request::from_parts(head, body::json(&network))).await
 }
 
-async fn show_networks(
-    client: &ProxyClient,
-    mut request: Request<Incoming>,
-) -> Result<Response<ProxyBody>, ProxyError> {
+async fn show_networks(proxy: &DockerProxy, mut request: Request<Incoming>) -> Result<Response<ProxyBody>, ProxyError> {
     let asked = request.uri().clone();
     // A filter for the driver `overlay` must find vxmesh's networks too.
     widen_filter(request.uri_mut());
-    let answer = ask_and_rewrite_answer(client, ProxyRoute::ShowNetworks, request).await?;
+    let answer = ask_and_rewrite_answer(proxy, ProxyRoute::ShowNetworks, request).await?;
 
     // Docker's client looks up a service's networks like this, and gives up before it has sent the service.
     let is_for_service = asked.query().is_some_and(|query| query.split('&').any(|pair| pair == "scope=swarm"));
     if is_for_service
         && answer.status() == StatusCode::NOT_FOUND
-        && let Ok(local) = client.dockerd.read("", asked.path()).await
+        && let Ok(local) = proxy.dockerd.read("", asked.path()).await
     {
         networks::check_takes_services(&local)?;
     }
@@ -137,12 +146,8 @@ async fn is_in_swarm(dockerd: &DockerdUpstream, version: &str) -> Result<bool, P
 
 /// Creates or updates a service, with its ports of the routing mesh moved into a label, so that vxmesh opens them.
 /// `typed` is the specification as the user wrote it.
-async fn change_service(
-    client: &ProxyClient,
-    head: Parts,
-    mut typed: Value,
-) -> Result<Response<ProxyBody>, ProxyError> {
-    let dockerd = &client.dockerd;
+async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> Result<Response<ProxyBody>, ProxyError> {
+    let dockerd = &proxy.dockerd;
     let version = version_of(head.uri.path());
 
     // Swarm replaces all tasks for a change of mounts or networks. So a service that has not moved to vxmesh gets
@@ -154,7 +159,7 @@ async fn change_service(
     };
     let has_change = |label: &str| stored["Spec"]["Labels"].get(label).is_some();
     if !is_foreign || has_change(ORIGINAL_SOCKET_LABEL) {
-        client.mounts.redirect(&mut typed);
+        proxy.mounts.redirect(&mut typed);
     }
     if is_foreign && !has_change(ingress::INGRESS_LABEL) && typed["Labels"].get(PUBLISH_LABEL).is_none() {
         return dockerd.ask(Request::from_parts(head, body::json(&typed))).await;
@@ -181,12 +186,12 @@ async fn change_service(
 
 /// Forwards a GET, and rewrites the response.
 async fn ask_and_rewrite_answer(
-    client: &ProxyClient,
+    proxy: &DockerProxy,
     call: ProxyRoute,
     request: Request<Incoming>,
 ) -> Result<Response<ProxyBody>, ProxyError> {
     let version = version_of(request.uri().path()).to_owned();
-    let answer = client.dockerd.ask(request.map(early_response::DrainOnDropBody::boxed)).await?;
+    let answer = proxy.dockerd.ask(request.map(BodyExt::boxed_unsync)).await?;
     if answer.status() != StatusCode::OK {
         return Ok(answer);
     }
@@ -195,16 +200,16 @@ async fn ask_and_rewrite_answer(
     let mut shown = body::read(body, MAX_REWRITTEN_RESPONSE, "dockerd's answer").await?;
     if call == ProxyRoute::ListContainers {
         // Only this needs further calls: a list lacks the exposed ports.
-        client.containers.show_list(&client.dockerd, &version, &mut shown).await;
+        proxy.containers.show_list(&proxy.dockerd, &version, &mut shown).await;
     }
-    rewrite_answer(client, call, &mut shown);
+    rewrite_answer(proxy, call, &mut shown);
 
     body::forget_length(&mut head.headers);
     Ok(Response::from_parts(head, body::json(&shown)))
 }
 
 /// Hides what the proxy has changed in the objects of an answer, and adds the ports that vxmesh publishes.
-fn rewrite_answer(client: &ProxyClient, call: ProxyRoute, shown: &mut Value) {
+fn rewrite_answer(proxy: &DockerProxy, call: ProxyRoute, shown: &mut Value) {
     match call {
         ProxyRoute::ShowNetworks => {
             for network in each(shown) {
@@ -215,23 +220,23 @@ fn rewrite_answer(client: &ProxyClient, call: ProxyRoute, shown: &mut Value) {
             for service in each(shown) {
                 services::show(service);
                 stacks::show(service);
-                client.mounts.show_service(service);
+                proxy.mounts.show_service(service);
             }
         }
         ProxyRoute::ShowTasks => {
             for task in each(shown) {
                 networks::show_attachments(task);
             }
-            client.containers.show_tasks(shown);
+            proxy.containers.show_tasks(shown);
         }
         ProxyRoute::ListContainers => {
             for container in each(shown) {
-                client.mounts.show_container(container);
+                proxy.mounts.show_container(container);
             }
         }
         ProxyRoute::ShowContainer => {
-            client.containers.show(shown);
-            client.mounts.show_container(shown);
+            proxy.containers.show(shown);
+            proxy.mounts.show_container(shown);
         }
         ProxyRoute::CreateNetwork | ProxyRoute::CreateContainer | ProxyRoute::ChangeService | ProxyRoute::Other => {}
     }
@@ -240,7 +245,7 @@ fn rewrite_answer(client: &ProxyClient, call: ProxyRoute, shown: &mut Value) {
 /// Reads a request whose body is about to change.
 async fn read(request: Request<Incoming>) -> Result<(Parts, Value), ProxyError> {
     let (mut head, body) = request.into_parts();
-    let read = bodies::read(early_response::DrainOnDropBody::boxed(body), MAX_REWRITTEN_REQUEST).await;
+    let read = bodies::read(body, MAX_REWRITTEN_REQUEST).await;
     let read = read.map_err(|(status, why)| match status {
         StatusCode::PAYLOAD_TOO_LARGE => body::too_long("the request", MAX_REWRITTEN_REQUEST),
         _ => ProxyError(status, why),

@@ -1,6 +1,5 @@
 //! The proxy's upstream connections to dockerd.
 
-use std::io;
 use std::path::PathBuf;
 
 use http_body_util::BodyExt;
@@ -10,16 +9,16 @@ use hyper::http::request;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
-use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use super::body::{self, MAX_REWRITTEN_RESPONSE, ProxyBody};
 use super::early_response::EpipeTolerantWriter;
 use super::error::ProxyError;
+use crate::engine::docker::context::router::connect_to_dockerd;
 
 pub(super) struct DockerdUpstream {
-    socket: PathBuf,
+    pub(super) socket: PathBuf,
     /// Locked from the choice of port numbers until dockerd knows the service.
     pub(super) numbers: Mutex<()>,
 }
@@ -32,12 +31,13 @@ impl DockerdUpstream {
     /// Sends a request on a new connection. The connection is closed with the answer's body, so a
     /// client that goes away ends its call at dockerd too.
     pub(super) async fn ask(&self, request: Request<ProxyBody>) -> Result<Response<ProxyBody>, ProxyError> {
-        let stream = UnixStream::connect(&self.socket).await.map_err(|e| self.unreachable(&e))?;
+        let stream = connect_to_dockerd(&self.socket).await;
+        let stream = stream.map_err(|why| ProxyError(StatusCode::SERVICE_UNAVAILABLE, why))?;
         let (from_dockerd, to_dockerd) = stream.into_split();
         let stream = TokioIo::new(tokio::io::join(from_dockerd, EpipeTolerantWriter(to_dockerd)));
         let (mut sender, moving) = http1::handshake(stream).await.map_err(|e| self.lost(&e))?;
         let mut connection = JoinSet::new();
-        connection.spawn(moving.with_upgrades());
+        connection.spawn(moving);
         let answer = sender.send_request(request).await.map_err(|e| self.lost(&e))?;
         Ok(answer.map(|body| {
             // The body owns the `JoinSet`, which aborts the connection's task when it is dropped.
@@ -71,17 +71,6 @@ impl DockerdUpstream {
             return Ok(json);
         }
         Err(ProxyError(status, json["message"].as_str().unwrap_or_default().to_owned()))
-    }
-
-    fn unreachable(&self, error: &io::Error) -> ProxyError {
-        let socket = self.socket.display();
-        let message = match error.kind() {
-            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
-                format!("dockerd does not answer at {socket}: start it with \"systemctl start docker\"")
-            }
-            _ => format!("vxmesh cannot connect to dockerd at {socket}: {error}"),
-        };
-        ProxyError(StatusCode::SERVICE_UNAVAILABLE, message)
     }
 
     fn lost(&self, error: &hyper::Error) -> ProxyError {

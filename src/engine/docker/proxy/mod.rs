@@ -1,8 +1,8 @@
 //! The Docker API proxy: a socket on which the driver `overlay` and the routing mesh are vxmesh's.
 //!
 //! Docker's own overlay networks and its routing mesh need the kernel's modules vxlan and ip_vs.
-//! With this socket, the same commands make networks and published ports of vxmesh. dockerd gets
-//! every call, and the proxy changes only these:
+//! With this socket, the same commands make networks and published ports of vxmesh. The context
+//! process accepts the clients, and passes most calls straight to dockerd. The proxy gets only these:
 //!
 //! | call | change |
 //! | --- | --- |
@@ -15,7 +15,6 @@
 
 mod body;
 mod call;
-mod client;
 mod containers;
 mod dockerd;
 mod early_response;
@@ -26,86 +25,67 @@ mod label;
 mod mounts;
 mod networks;
 mod options;
-mod relay;
 mod services;
 pub(super) mod stacks;
+mod state;
 
 use std::convert::Infallible;
-use std::os::fd::AsFd;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use client::ProxyClient;
-use containers::ContainerPortCache;
 pub use containers::FindContainerPorts;
-use dockerd::DockerdUpstream;
 pub use label::{PUBLISH_LABEL, published};
-use mounts::SocketMounts;
+pub(super) use state::DockerProxy;
 
+use super::context::router::{DaemonPresence, Routing, accept_clients};
 pub use super::ids::SWARM_DRIVER;
+use crate::host::process::context_process::{ContextLine, ContextSetup, path_of};
 
 released_names!(engine_docker_proxy);
 
-/// Each connection takes up to three file descriptors.
-const MAX_PROXY_CLIENTS: usize = 500;
+/// The calls that the proxy works on at once. Each takes two file descriptors. Others wait in the context process.
+const MAX_PROXY_CALLS: usize = 500;
 
-/// The backoff after accept(2) has failed, as it does without free file descriptors.
-const PROXY_ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-
-/// The answer to a client when [`MAX_PROXY_CLIENTS`] others are connected.
-const TOO_MANY_CLIENTS_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n\
-Connection: close\r\n\r\n{\"message\": \"500 clients are connected to vxmesh's Docker socket: end some of them\"}\n";
-
-/// Serves Docker's API at `listener`; dockerd itself listens at the socket `docker`. `find` knows
-/// the ports that vxmesh opens for containers.
+/// Serves Docker's API at `listener` within this process, without a context process. dockerd itself listens at the
+/// socket `docker`. `find` knows the ports that vxmesh opens for containers.
 pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<FindContainerPorts>) {
-    let address = listener.local_addr().ok();
-    let mounts = Arc::new(SocketMounts::new(&docker, address.as_ref().and_then(|address| address.as_pathname())));
-    let dockerd = Arc::new(DockerdUpstream::new(docker));
-    let containers = Arc::new(ContainerPortCache::new(find));
-    let places = Arc::new(Semaphore::new(MAX_PROXY_CLIENTS));
+    let (to_proxy, from_router) = match ContextLine::pair() {
+        Ok(ends) => ends,
+        Err(error) => return tracing::error!("cannot create a socket pair for the Docker API proxy: {error}"),
+    };
 
-    loop {
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::warn!("cannot accept a connection on the Docker API proxy's socket: {error}");
-                tokio::time::sleep(PROXY_ACCEPT_BACKOFF).await;
-                continue;
-            }
-        };
+    let proxy = Arc::new(DockerProxy::new(&docker, path_of(&listener).ok().as_deref(), find));
+    let daemon = DaemonPresence::Connected(Arc::new(to_proxy));
+    let routing = watch::Sender::new(Routing { setup: Arc::new(context_setup(&proxy)), daemon });
+    tokio::spawn(serve_calls(proxy, from_router));
+    match accept_clients(&listener, &routing).await {}
+}
 
-        let Ok(place) = places.clone().try_acquire_owned() else {
-            // A new socket's buffer is empty, so the answer fits.
-            let _ = stream.try_write(TOO_MANY_CLIENTS_RESPONSE);
-            continue;
-        };
+/// What a context process must know to work for this proxy.
+pub(super) fn context_setup(proxy: &DockerProxy) -> ContextSetup {
+    ContextSetup { dockerd: proxy.dockerd.socket.clone(), routes: call::changed_routes() }
+}
 
-        if let Ok(socket) = stream.as_fd().try_clone_to_owned() {
-            let dockerd = dockerd.clone();
-            let containers = containers.clone();
-            let client = ProxyClient { dockerd, containers, mounts: mounts.clone(), socket, _place: place };
-            tokio::spawn(client.serve(stream));
-        }
+/// Answers the calls of a context process until that ends.
+pub(super) async fn serve_calls(proxy: Arc<DockerProxy>, line: ContextLine) {
+    let places = Arc::new(Semaphore::new(MAX_PROXY_CALLS));
+    while let Ok(place) = places.clone().acquire_owned().await
+        && let Some(stream) = line.take_call().await
+    {
+        tokio::spawn(serve_call(proxy.clone(), stream, place));
     }
 }
 
-impl ProxyClient {
-    async fn serve(self, stream: UnixStream) {
-        let client = Arc::new(self);
-        let answer = service_fn(move |request| {
-            let answer = call::answer(client.clone(), request);
-            async { Ok::<_, Infallible>(answer.await.unwrap_or_else(body::error_response)) }
-        });
-        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
-        // The only error is a client that has gone.
-        let _ = connection.with_upgrades().await;
-    }
+async fn serve_call(proxy: Arc<DockerProxy>, stream: UnixStream, _place: OwnedSemaphorePermit) {
+    let answer = service_fn(|request| async {
+        Ok::<_, Infallible>(call::answer(&proxy, request).await.unwrap_or_else(body::error_response))
+    });
+    // Scripts look for the fields as dockerd spells them. The only error is a client that has gone.
+    let _ = http1::Builder::new().title_case_headers(true).serve_connection(TokioIo::new(stream), answer).await;
 }

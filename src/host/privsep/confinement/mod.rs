@@ -1,5 +1,5 @@
 //! Confines the daemon for `--user`: another uid, four capabilities, Landlock and seccomp. What then fails is left to
-//! the root helper.
+//! the root helper. Also confines the process behind Docker's context.
 
 pub(crate) mod data_dir;
 pub(crate) mod landlock;
@@ -61,6 +61,25 @@ pub fn confine(user: &User, writable: &[&Path]) -> io::Result<api::Confinement> 
     })
 }
 
+/// Confines the context process, which has one thread, to unix sockets. It keeps its user, and the capabilities that
+/// only let it reach the socket of another user's dockerd. A kernel without seccomp is no error.
+pub(crate) fn confine_context_process() -> io::Result<()> {
+    let kept = thread::capabilities(None)?.permitted & (CapabilitySet::DAC_OVERRIDE | CapabilitySet::DAC_READ_SEARCH);
+    keep_capabilities(kept)?;
+    thread::set_no_new_privs(true)?;
+
+    match seccomp::apply_for_context_process() {
+        Err(seccompiler::Error::Seccomp(_)) => Ok(()),
+        applied => applied.map_err(io::Error::other),
+    }
+}
+
+/// Drops all other capabilities of the calling thread.
+fn keep_capabilities(kept: CapabilitySet) -> io::Result<()> {
+    let inheritable = CapabilitySet::empty();
+    Ok(thread::set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable })?)
+}
+
 fn become_user(uid: Uid, gid: Gid) -> io::Result<()> {
     // A container may lack some. The daemon then does without them, as root would.
     let kept = thread::capabilities(None)?.permitted & DAEMON_CAPABILITIES;
@@ -70,7 +89,6 @@ fn become_user(uid: Uid, gid: Gid) -> io::Result<()> {
     thread::set_thread_groups(&[])?;
     thread::set_thread_res_gid(gid, gid, gid)?;
     thread::set_thread_res_uid(uid, uid, uid)?;
-    let inheritable = CapabilitySet::empty();
-    thread::set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable })?;
+    keep_capabilities(kept)?;
     Ok(set_parent_process_death_signal(death_signal)?)
 }

@@ -3,6 +3,8 @@
 //! This list is what tames CAP_SYS_ADMIN. It has no bpf(2), mount(2), ptrace(2) or keyctl(2), and no namespace but the
 //! network's. Without io_uring_setup(2), there are only the rings that were restricted before. Without symlink(2) and
 //! link(2), the daemon cannot mislead root in the data directory.
+//!
+//! The process behind Docker's context has a much shorter list.
 
 use std::collections::BTreeMap;
 use std::env::consts::ARCH;
@@ -51,6 +53,24 @@ const LEGACY_SYSCALLS: &[c_long] = &[
 #[cfg(not(target_arch = "x86_64"))]
 const LEGACY_SYSCALLS: &[c_long] = &[38];
 
+/// Allowed to the context process with any arguments.
+#[rustfmt::skip]
+const CONTEXT_SYSCALLS: &[c_long] = &[
+    // Sockets, and whether their files are there.
+    SYS_accept, SYS_accept4, SYS_connect, SYS_getsockname, SYS_getsockopt, SYS_recvfrom, SYS_recvmsg, SYS_sendmsg,
+    SYS_sendto, SYS_shutdown, SYS_newfstatat, SYS_statx,
+    // Descriptors that are open.
+    SYS_close, SYS_epoll_ctl, SYS_epoll_pwait, SYS_fcntl, SYS_ppoll, SYS_read, SYS_write, SYS_writev,
+    // Memory, time, and the end.
+    SYS_brk, SYS_clock_gettime, SYS_exit, SYS_exit_group, SYS_futex, SYS_getrandom, SYS_gettid, SYS_getuid, SYS_madvise,
+    SYS_mmap, SYS_mprotect, SYS_mremap, SYS_munmap, SYS_restart_syscall, SYS_rt_sigaction, SYS_rt_sigprocmask,
+    SYS_rt_sigreturn, SYS_sigaltstack,
+];
+#[cfg(target_arch = "x86_64")]
+const LEGACY_CONTEXT_SYSCALLS: &[c_long] = &[SYS_epoll_wait, SYS_lstat, SYS_poll];
+#[cfg(not(target_arch = "x86_64"))]
+const LEGACY_CONTEXT_SYSCALLS: &[c_long] = &[];
+
 /// SIOCGSTAMPNS is 0x8907.
 #[rustfmt::skip]
 const ALLOWED_IOCTLS: &[Ioctl] = &[
@@ -74,9 +94,7 @@ pub(super) fn apply() -> Result<(), seccompiler::Error> {
 /// Each `allow` adds an alternative whose conditions must all hold. A condition is an argument's index, a comparison,
 /// and the value to compare with.
 fn program() -> Result<BpfProgram, BackendError> {
-    // A call without rules is allowed with any arguments.
-    let unrestricted = ALLOWED_SYSCALLS.iter().chain(LEGACY_SYSCALLS);
-    let mut rules = SyscallRules(unrestricted.map(|call| (*call, vec![])).collect());
+    let mut rules = SyscallRules::unrestricted(&[ALLOWED_SYSCALLS, LEGACY_SYSCALLS]);
 
     // Only network namespaces may be entered or unshared, and clone(2) may create no namespace.
     rules.allow(SYS_setns, &[(1, Eq, CLONE_NEWNET)])?;
@@ -100,14 +118,32 @@ fn program() -> Result<BpfProgram, BackendError> {
         rules.allow(SYS_socket, &[(0, Eq, AF_NETLINK), (2, Eq, protocol)])?;
     }
 
-    let on_mismatch = SeccompAction::Errno(ENOSYS as u32);
-    SeccompFilter::new(rules.0, on_mismatch, SeccompAction::Allow, ARCH.try_into()?)?.try_into()
+    rules.compile()
+}
+
+/// Restricts the calling thread to what the context process needs. It can open no file, and start no program.
+pub(super) fn apply_for_context_process() -> Result<(), seccompiler::Error> {
+    let mut rules = SyscallRules::unrestricted(&[CONTEXT_SYSCALLS, LEGACY_CONTEXT_SYSCALLS]);
+    rules.allow(SYS_socket, &[(0, Eq, AF_UNIX)])?;
+    rules.allow(SYS_socketpair, &[(0, Eq, AF_UNIX)])?;
+    rules.allow(SYS_ioctl, &[(1, Eq, FIONBIO as c_int)])?;
+    seccompiler::apply_filter(&rules.compile()?)
 }
 
 /// The rules by system call. A call is allowed if all conditions of one of its rules hold.
 struct SyscallRules(BTreeMap<c_long, Vec<SeccompRule>>);
 
 impl SyscallRules {
+    /// Allows the calls of these lists with any arguments.
+    fn unrestricted(lists: &[&[c_long]]) -> SyscallRules {
+        SyscallRules(lists.concat().into_iter().map(|call| (call, vec![])).collect())
+    }
+
+    fn compile(self) -> Result<BpfProgram, BackendError> {
+        let on_mismatch = SeccompAction::Errno(ENOSYS as u32);
+        SeccompFilter::new(self.0, on_mismatch, SeccompAction::Allow, ARCH.try_into()?)?.try_into()
+    }
+
     /// Adds a rule. Each condition is an argument's index, a comparison, and the value to compare with.
     fn allow(&mut self, call: c_long, conditions: &[(u8, SeccompCmpOp, c_int)]) -> Result<(), BackendError> {
         let mut compiled = Vec::new();

@@ -39,11 +39,16 @@ pub(in crate::host) fn is_own_or_root(peer: impl AsFd) -> io::Result<bool> {
 
 pub(in crate::host) fn connect(path: &Path) -> io::Result<Socket> {
     let line = Socket::new(Domain::UNIX, Type::SEQPACKET, None)?;
+    connect_socket(&line, path)?;
+    Ok(line)
+}
+
+/// As [`connect`], for a socket that needs options before its first message.
+pub(in crate::host) fn connect_socket(line: &Socket, path: &Path) -> io::Result<()> {
     line.set_read_timeout(Some(FD_STORE_IO_TIMEOUT))?;
     // connect(2) blocks while the backlog is full. SO_SNDTIMEO bounds that.
     line.set_write_timeout(Some(FD_STORE_IO_TIMEOUT))?;
-    line.connect(&SockAddr::unix(path)?)?;
-    Ok(line)
+    line.connect(&SockAddr::unix(path)?)
 }
 
 pub(in crate::host) fn send(line: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {

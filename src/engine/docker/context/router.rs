@@ -1,0 +1,202 @@
+//! Reads the requests of the context's clients, and passes each to dockerd or to the daemon.
+
+use std::convert::Infallible;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::exchange::{ExchangeOutcome, HttpConnection, PendingRequest};
+use super::http::{BodyFraming, RequestHead, path_matches};
+use crate::host::process::context_process::{ContextLine, ContextSetup};
+
+/// How long after a daemon's end the calls that it changes wait for the next one. No call waits longer.
+const DAEMON_RESTART_TIMEOUT: Duration = Duration::from_secs(8);
+/// The pause before a failed accept(2) or connection is tried again.
+pub(super) const CONTEXT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How many daemons in a row may end while they answer one GET.
+const MAX_READ_ATTEMPTS: usize = 3;
+
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
+
+const NO_DAEMON: &str = "vxmesh does not run on this host, or does not answer, and this call needs it: start its \
+    daemon with \"systemctl restart vxmesh\"";
+const DAEMON_HAS_ENDED: &str = "vxmesh's daemon has ended during this call: repeat it unless it has taken effect";
+const NO_HTTP2: &str = "Docker's context vxmesh does not serve HTTP/2: use HTTP/1.1, or dockerd's own socket";
+
+/// Where calls go at present.
+pub(crate) struct Routing {
+    pub(crate) setup: Arc<ContextSetup>,
+    pub(crate) daemon: DaemonPresence,
+}
+
+#[derive(Clone)]
+pub(crate) enum DaemonPresence {
+    Connected(Arc<ContextLine>),
+    /// A daemon has the listener at this path, and has sent no setup. That of 0.5 never does: it accepts clients.
+    Listening(PathBuf),
+    AwaySince(Instant),
+    /// No daemon will come, and the process ends with its last client.
+    Dismissed,
+}
+
+/// Serves each client in a task, which has a receiver of `routing` for as long as it runs.
+pub(crate) async fn accept_clients(listener: &UnixListener, routing: &watch::Sender<Routing>) -> Infallible {
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => {
+                let client = ContextClient { connection: HttpConnection::new(stream), routing: routing.subscribe() };
+                tokio::spawn(client.serve());
+            }
+            // Without free descriptors, clients wait in the backlog, as they do at dockerd.
+            Err(_) => sleep(CONTEXT_RETRY_INTERVAL).await,
+        }
+    }
+}
+
+struct ContextClient {
+    connection: HttpConnection,
+    routing: watch::Receiver<Routing>,
+}
+
+impl ContextClient {
+    async fn serve(mut self) {
+        while self.serve_request().await == ExchangeOutcome::KeepAlive {
+            tokio::select! {
+                biased;
+                _ = self.connection.reader.fill_buf() => {}
+                // An idle connection must not keep the process from ending.
+                _ = self.routing.wait_for(|routing| matches!(routing.daemon, DaemonPresence::Dismissed)) => break,
+            }
+        }
+        self.connection.close().await;
+    }
+
+    async fn serve_request(&mut self) -> ExchangeOutcome {
+        let head = self.connection.read_request_head().await;
+        if head.is_empty() {
+            return ExchangeOutcome::Close;
+        }
+        // Docker 29 would take it, and the calls in it would bypass vxmesh.
+        if head.starts_with(HTTP2_PREFACE) {
+            return self.refuse(&http2_refusal()).await;
+        }
+        let Some(request) = RequestHead::parse(&head) else {
+            // dockerd words the refusal. It gets no body, so it creates nothing even if it takes the head.
+            return self.ask_dockerd(&head, b"", BodyFraming::Malformed).await;
+        };
+
+        let setup = self.routing.borrow().setup.clone();
+        let path = String::from_utf8_lossy(&request.path);
+        let mut routes = setup.routes.iter().filter(|route| route.method.as_bytes() == request.method);
+        if let Some(route) = routes.find(|route| path_matches(&route.path, &path)) {
+            match self.ask_daemon(&request).await {
+                Some(outcome) if request.keeps_alive() => return outcome,
+                Some(_) => return ExchangeOutcome::Close,
+                None if route.passes_without_daemon => {}
+                None => return self.refuse(&unavailable(&request.method, NO_DAEMON)).await,
+            }
+        }
+        self.ask_dockerd(&head, &request.method, request.body).await
+    }
+
+    async fn ask_dockerd(&mut self, head: &[u8], method: &[u8], body: BodyFraming) -> ExchangeOutcome {
+        let setup = self.routing.borrow().setup.clone();
+        let request = PendingRequest { head, method, body, forwards_half_close: true };
+        match connect_to_dockerd(&setup.dockerd).await {
+            Ok(dockerd) => self.connection.exchange(&request, dockerd).await,
+            Err(why) => self.refuse(&unavailable(method, &why)).await,
+        }
+    }
+
+    /// `None` if no daemon takes the call in time. The request's body is then still unread.
+    async fn ask_daemon(&mut self, request: &RequestHead) -> Option<ExchangeOutcome> {
+        let head = request.normalized();
+        // hyper takes a half-close for the end of the client, and would not answer socat.
+        let pending =
+            PendingRequest { head: &head, method: &request.method, body: request.body, forwards_half_close: false };
+        let is_repeatable = request.method == b"GET" && request.body == BodyFraming::Ended;
+        let attempts = if is_repeatable { MAX_READ_ATTEMPTS } else { 1 };
+
+        for _ in 0..attempts {
+            let daemon = timeout(DAEMON_RESTART_TIMEOUT, self.connect_to_daemon()).await.ok()??;
+            let outcome = self.connection.exchange(&pending, daemon).await;
+            if outcome != ExchangeOutcome::Unanswered {
+                return Some(outcome);
+            }
+        }
+        Some(self.refuse(&unavailable(&request.method, DAEMON_HAS_ENDED)).await)
+    }
+
+    /// Waits for a daemon that takes a call. `None` if the last one has been away for longer than a restart takes.
+    async fn connect_to_daemon(&self) -> Option<UnixStream> {
+        loop {
+            let daemon = self.routing.borrow().daemon.clone();
+            let stream = match daemon {
+                DaemonPresence::Connected(line) => line.offer_call().await.ok(),
+                // If that daemon sends a setup after all, this process accepts its own connection, and routes the call.
+                DaemonPresence::Listening(path) => UnixStream::connect(path).await.ok(),
+                DaemonPresence::AwaySince(end) if end.elapsed() < DAEMON_RESTART_TIMEOUT => None,
+                DaemonPresence::AwaySince(_) | DaemonPresence::Dismissed => return None,
+            };
+            if stream.is_some() {
+                return stream;
+            }
+            sleep(CONTEXT_RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn refuse(&mut self, response: &[u8]) -> ExchangeOutcome {
+        // The only error is a client that has gone.
+        let _ = self.connection.writer.write_all(response).await;
+        ExchangeOutcome::Close
+    }
+}
+
+/// Connects to dockerd's socket. The error is a sentence for the client.
+pub(crate) async fn connect_to_dockerd(socket: &Path) -> Result<UnixStream, String> {
+    loop {
+        match UnixStream::connect(socket).await {
+            // The backlog is full. A client's own blocking connect(2) would wait too.
+            Err(e) if e.kind() == ErrorKind::WouldBlock => sleep(CONTEXT_RETRY_INTERVAL).await,
+            connected => return connected.map_err(|e| why_unreachable(socket, &e)),
+        }
+    }
+}
+
+fn why_unreachable(socket: &Path, error: &io::Error) -> String {
+    let socket = socket.display();
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => {
+            format!("dockerd does not answer at {socket}: start it with \"systemctl start docker\"")
+        }
+        _ => format!("vxmesh cannot connect to dockerd at {socket}: {error}"),
+    }
+}
+
+/// The response to a request with this method, in the form that Docker's clients print.
+fn unavailable(method: &[u8], message: &str) -> Vec<u8> {
+    let body = serde_json::json!({ "message": message }).to_string();
+    let fields = format!("Content-Type: application/json\r\nContent-Length: {}\r\nConnection: close", body.len());
+    let body = if method == b"HEAD" { "" } else { &body };
+    format!("HTTP/1.1 503 Service Unavailable\r\n{fields}\r\n\r\n{body}").into_bytes()
+}
+
+/// The frame SETTINGS, which must come first, and a GOAWAY whose text Go's client prints (RFC 9113 sections 3.4, 6.8).
+fn http2_refusal() -> Vec<u8> {
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    const HTTP_1_1_REQUIRED: u32 = 13;
+    const LAST_STREAM: u32 = 0;
+
+    // A length of 24 bits, the type, no flags, and the stream 0.
+    let frame =
+        |kind, payload: &[u8]| [&(payload.len() as u32).to_be_bytes()[1..], &[kind, 0], &[0; 4], payload].concat();
+    let reason = [&LAST_STREAM.to_be_bytes(), &HTTP_1_1_REQUIRED.to_be_bytes(), NO_HTTP2.as_bytes()].concat();
+    [frame(SETTINGS, &[]), frame(GOAWAY, &reason)].concat()
+}

@@ -1,0 +1,100 @@
+//! The context `vxmesh` is as good as dockerd's socket, whatever happens to the daemon.
+
+mod compare;
+mod long;
+mod routes;
+mod transfer;
+
+use crate::beside_docker::{CONTEXT, SOCKET_MOUNT, ask_mount};
+use crate::swarm::eventually;
+use support::engines::{self, Host, Underlay};
+use transfer::ExecTransfer;
+
+/// Prints the pid of the context process.
+const FIND_PROCESS: &str = "pgrep --full '^vxmesh hold --listener'";
+
+/// A host with dockerd, the daemon, and the running container `idle`. It has the later Docker, if there is one.
+fn host_with_container() -> Host {
+    let host = Host::start(&Underlay::new(), 2);
+    host.start_vxmesh();
+    host.run("docker run --detach --name idle --network none busybox sleep 3000");
+    host
+}
+
+/// Starts a container that mounts the context's socket. Returns a command that lists the networks through that mount.
+fn mount_socket(host: &Host) -> String {
+    host.run(&format!("{CONTEXT} run --detach --name tool --network none --mount {SOCKET_MOUNT} busybox sleep 3000"));
+    ask_mount(host, "tool", "/networks")
+}
+
+#[test]
+fn exec_outlives_the_daemon_in_a_confined_process() {
+    need!(engines::can_run());
+    let host = host_with_container();
+    let mut transfer = ExecTransfer::start(&host);
+
+    for end_daemon in [Host::stop_vxmesh, Host::kill_vxmesh] {
+        transfer.send_during(1, || {
+            end_daemon(&host);
+            host.start_vxmesh();
+        });
+    }
+    transfer.finish();
+
+    let status = host.run(&format!("cat /proc/$({FIND_PROCESS})/status"));
+    let only_dac_capabilities = "CapPrm:\t0000000000000006";
+    for line in ["Seccomp:\t2", "NoNewPrivs:\t1", "Threads:\t1\n", only_dac_capabilities] {
+        assert!(status.contains(line), "{line} in {status}");
+    }
+
+    // No daemon could find the process any more, so it must free the context's socket.
+    host.stop_vxmesh();
+    host.run("rm /var/lib/vxmesh/listener.sock");
+    eventually(&host, &format!("! {FIND_PROCESS}"));
+    host.start_vxmesh();
+    host.run(&format!("{CONTEXT} network ls"));
+}
+
+#[test]
+fn a_mounted_socket_outlives_the_upgrade_from_0_5_and_the_way_back() {
+    need!(engines::can_run());
+    let released = match support::released_program("0.5") {
+        Ok(program) => program,
+        Err(why) => return support::skip(&why),
+    };
+    let host = Host::start(&Underlay::new(), 2);
+    std::fs::copy(released, host.file("/run/released")).unwrap();
+    let use_released = "ln -s /run/released /run/bin/vxmesh";
+    let restart_after = |change| {
+        host.stop_vxmesh();
+        host.run(change);
+        host.start_vxmesh();
+    };
+    host.run(use_released);
+    host.start_vxmesh();
+    host.run("docker run --detach --name idle --network none busybox sleep 3000");
+    let ask = mount_socket(&host);
+    let holder = host.run(FIND_PROCESS);
+
+    restart_after("rm /run/bin/vxmesh");
+    host.run(&ask);
+    eventually(&host, &format!("! kill -0 {holder}"));
+    let process = host.run(FIND_PROCESS);
+
+    let mut transfer = ExecTransfer::start(&host);
+    let mut kept_alive = compare::pinged_connection(&host);
+    transfer.send_during(1, || restart_after(use_released));
+    host.run(&ask);
+    let networks = compare::last_exchange(&mut kept_alive, "GET /networks HTTP/1.0\r\n\r\n");
+    assert!(networks.contains(r#""Name":"bridge""#), "{networks}");
+    // Only 0.5 writes the names of fields in lower case, so it has accepted all these clients.
+    host.run(&format!(
+        "for _ in $(seq 20); do {} --include | grep ^api-version; done",
+        ask_mount(&host, "tool", "/_ping")
+    ));
+
+    transfer.send_during(1, || restart_after("rm /run/bin/vxmesh"));
+    transfer.finish();
+    host.run(&ask);
+    assert_eq!(host.run(FIND_PROCESS), process);
+}
