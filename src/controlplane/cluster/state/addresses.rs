@@ -24,7 +24,7 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::pmtu::PathStatus;
 
-use super::probes::PROBE_TARGET_REFRESH_DELAY;
+use super::measure::probes::PROBE_TARGET_REFRESH_DELAY;
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection, RaisedRtt};
 use crate::cluster::entry::{EntryKey, NodeId};
 use crate::tables::Id;

@@ -52,10 +52,8 @@
 //! | `seats` | `VoterSeats` | who may become a voter |
 //! | `reclaim` | `RangeReclaim` | reclaims the ranges of removed nodes |
 //! | `clone_detection`, `starts` | `CloneDetector` | clone detection: hosts with copies of one data directory |
-//! | `sync_watch` | `SyncWatch` | members that answer, but with which syncs fail |
 //! | `disk_reports` | `DiskReports` | what a node tells while its entries wait for the disk |
-//! | `probes`, `path_check`, `rtt`, `loss` | `PathProbes` | whether a data path is closed, narrow, slow or lossy |
-//! | `queueing` | | whether round trips rise with this host's own sending |
+//! | `measure` | `PathProbes`, `SyncWatch` | whether a path is closed, narrow, slow or lossy, and syncs fail |
 //! | `tombstones` | `TombstoneCollector` | when lists of keys replace tombstones |
 //! | `sightings` | `ClusterSightings` | the hosts of other clusters that this node has met |
 //! | `upkeep` | | transfers of ranges, and what deleted networks and services free |
@@ -84,26 +82,21 @@ mod key_rotation;
 mod keys;
 mod level;
 mod local;
-mod loss;
+mod measure;
 mod members;
 mod other_clusters;
 mod own;
 mod packet;
-mod path_check;
-mod probes;
 mod profile;
 mod proposal;
-mod queueing;
 mod rebalance;
 mod reclaim;
-mod rtt;
 mod run;
 mod seats;
 mod sightings;
 mod spare_ranges;
 mod starts;
 mod sync;
-mod sync_watch;
 #[cfg(test)]
 mod tests;
 mod tombstones;
@@ -125,18 +118,18 @@ use self::disk_reports::DiskReports;
 pub use self::io::{CallId, ClusterOutput, ClusterStart, IdentityOrigin, RemovalAdvice};
 use self::io::{CallPurpose, SyncProgress};
 use self::local::{ClusterContext, random_bytes};
-pub use self::loss::PathLoss;
+pub use self::measure::loss::PathLoss;
+pub use self::measure::path_check::{DataPathState, ProbeDirection};
+use self::measure::probes::PathProbes;
+pub use self::measure::queueing::RaisedRtt;
+pub use self::measure::rtt::SLOW_ROUND_TRIP;
+pub use self::measure::sync_watch::SyncFailure;
+use self::measure::sync_watch::SyncWatch;
 pub use self::packet::{DiskReport, GossipPacket, ReportedBackend};
-pub use self::path_check::{DataPathState, ProbeDirection};
-use self::probes::PathProbes;
 use self::proposal::PaxosProposer;
-pub use self::queueing::RaisedRtt;
 use self::reclaim::RangeReclaim;
-pub use self::rtt::SLOW_ROUND_TRIP;
 use self::seats::VoterSeats;
 use self::sightings::ClusterSightings;
-pub use self::sync_watch::SyncFailure;
-use self::sync_watch::SyncWatch;
 use self::tombstones::TombstoneCollector;
 use super::entry::{EndpointBody, EntryBody, EntryKey, IpamResource, NodeBody, NodeId};
 use super::owned::OwnedRanges;

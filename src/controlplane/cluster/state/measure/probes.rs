@@ -15,19 +15,19 @@ use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use vxmesh_datapath::core::pmtu::{self, PathStatus, PmtuProber};
 
-use super::idle::IDLE_CHECK_INTERVAL;
 use super::loss::{LOSS_PROBES_PER_ROUND, LossMeter, PathLoss};
 use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
 use super::queueing::{QueueingDetector, RaisedRtt};
 use super::rtt::{MAX_RTO, RttEstimator};
-use super::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::cluster::entry::{EntryKey, NodeId};
 use crate::cluster::secret::envelope;
+use crate::cluster::state::idle::IDLE_CHECK_INTERVAL;
+use crate::cluster::state::{ClusterContext, ClusterOutput, GossipPacket};
 use crate::compact::CollectBTree;
 use crate::tables::Id;
 
 /// The time between a change and the next choice of hosts to probe.
-pub(super) const PROBE_TARGET_REFRESH_DELAY: Duration = Duration::from_secs(1);
+pub(in crate::cluster::state) const PROBE_TARGET_REFRESH_DELAY: Duration = Duration::from_secs(1);
 /// The time between two rounds of checks, for any number of hosts.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Hosts that are checked in a round.
@@ -76,12 +76,12 @@ impl PathTiming {
 
 /// The data paths, and the probes under way.
 #[derive(Debug)]
-pub(super) struct PathProbes {
-    pub(super) prober: PmtuProber<NodeId>,
+pub(in crate::cluster::state) struct PathProbes {
+    pub(in crate::cluster::state) prober: PmtuProber<NodeId>,
     /// The members whose paths are probed, with their VTEPs.
-    pub(super) probed: BTreeMap<NodeId, IpAddr>,
+    pub(in crate::cluster::state) probed: BTreeMap<NodeId, IpAddr>,
     /// When to choose the probed members again. `None` if nothing has changed.
-    pub(super) next_survey: Option<Now>,
+    pub(in crate::cluster::state) next_survey: Option<Now>,
     /// When to check some of the paths again.
     next_check: Option<Now>,
     last_checked: NodeId,
@@ -93,21 +93,21 @@ pub(super) struct PathProbes {
     /// The paths that have lost probes lately.
     meters: BTreeMap<NodeId, LossMeter>,
     /// Members that advertise another member's VTEP address, each with the holder.
-    pub(super) claims: BTreeMap<NodeId, NodeId>,
+    pub(in crate::cluster::state) claims: BTreeMap<NodeId, NodeId>,
     /// Those of `claims` that have answered their last sync at the contested address.
-    pub(super) answering_rivals: BTreeSet<NodeId>,
+    pub(in crate::cluster::state) answering_rivals: BTreeSet<NodeId>,
     /// Networks of the routing mesh: every host forwards clients of published ports into them.
-    pub(super) ingress_networks: BTreeSet<Id>,
+    pub(in crate::cluster::state) ingress_networks: BTreeSet<Id>,
     /// The VTEPs to which this host sends much at present.
-    pub(super) upload_targets: BTreeSet<IpAddr>,
+    pub(in crate::cluster::state) upload_targets: BTreeSet<IpAddr>,
     /// The networks for which the probed members were chosen.
     networks: BTreeSet<Id>,
     /// Each member's VTEP address and MTU when the addresses were last settled.
-    pub(super) advertised: BTreeMap<NodeId, (IpAddr, u16)>,
+    pub(in crate::cluster::state) advertised: BTreeMap<NodeId, (IpAddr, u16)>,
 }
 
 impl PathProbes {
-    pub(super) fn new(now: Now, nonce: u64) -> PathProbes {
+    pub(in crate::cluster::state) fn new(now: Now, nonce: u64) -> PathProbes {
         PathProbes {
             prober: PmtuProber::new(pmtu::PmtuSettings::default(), nonce),
             probed: BTreeMap::new(),
@@ -128,7 +128,7 @@ impl PathProbes {
     }
 
     /// Sends the probes that are due.
-    pub(super) fn tick(&mut self, local: &mut ClusterContext, now: Now) {
+    pub(in crate::cluster::state) fn tick(&mut self, local: &mut ClusterContext, now: Now) {
         if self.next_survey.is_some_and(|at| at <= now) {
             self.next_survey = None;
             self.refresh_targets(local, now);
@@ -174,7 +174,7 @@ impl PathProbes {
     }
 
     /// When to call [`PathProbes::tick`] next.
-    pub(super) fn due(&self) -> Option<Now> {
+    pub(in crate::cluster::state) fn due(&self) -> Option<Now> {
         let rounds = self.checks.values().map(|check| check.round_end);
         let rounds = rounds.chain(self.meters.values().map(|meter| meter.next_round));
         rounds.chain(self.next_survey).chain(self.next_check).chain(self.prober.due()).min()
@@ -182,7 +182,7 @@ impl PathProbes {
 
     /// Whether a changed key is an endpoint of this node, or perhaps another node's first or last one in a common
     /// network.
-    pub(super) fn may_change_targets(&self, local: &ClusterContext, key: &EntryKey) -> bool {
+    pub(in crate::cluster::state) fn may_change_targets(&self, local: &ClusterContext, key: &EntryKey) -> bool {
         let EntryKey::Endpoint(node, network, _) = *key else { return false };
         if node == local.me() {
             return true;
@@ -266,7 +266,14 @@ impl PathProbes {
     }
 
     /// Answers a probe.
-    pub(super) fn answer(&mut self, local: &mut ClusterContext, now: Now, sender: NodeId, nonce: u64, back: bool) {
+    pub(in crate::cluster::state) fn answer(
+        &mut self,
+        local: &mut ClusterContext,
+        now: Now,
+        sender: NodeId,
+        nonce: u64,
+        back: bool,
+    ) {
         let Some(node) = local.replica.node(&sender) else { return };
         let vtep = node.vtep;
         let control = node.control;
@@ -287,7 +294,14 @@ impl PathProbes {
 
     /// Handles the answer to any probe: a ping, or a probe of the path MTU. `unanswered` is set if the member `by` gets
     /// no answers to its own probes.
-    pub(super) fn seen(&mut self, local: &mut ClusterContext, now: Now, by: NodeId, nonce: u64, unanswered: bool) {
+    pub(in crate::cluster::state) fn seen(
+        &mut self,
+        local: &mut ClusterContext,
+        now: Now,
+        by: NodeId,
+        nonce: u64,
+        unanswered: bool,
+    ) {
         let timing = self.timings.entry(by).or_default();
         let ping = timing.take_ping(nonce);
         let mtu_probe_rtt = self.prober.answered(now, by, nonce);
@@ -342,7 +356,7 @@ impl PathProbes {
     }
 
     /// Sends a probe whose answer is timed, and returns its nonce. `None` if the member's address is unknown.
-    pub(super) fn ping(
+    pub(in crate::cluster::state) fn ping(
         &mut self,
         local: &mut ClusterContext,
         now: Now,
@@ -364,7 +378,7 @@ impl PathProbes {
         Some(nonce)
     }
 
-    pub(super) fn check(&mut self, local: &mut ClusterContext, now: Now, vteps: &[IpAddr]) {
+    pub(in crate::cluster::state) fn check(&mut self, local: &mut ClusterContext, now: Now, vteps: &[IpAddr]) {
         let probed = self.probed.iter().filter(|(_, vtep)| vteps.contains(vtep));
         for id in probed.map(|(id, _)| *id).take(MAX_TRIGGERED_PATH_CHECKS).collect::<Vec<_>>() {
             self.prober.check(now, id);
@@ -374,7 +388,7 @@ impl PathProbes {
     }
 
     /// Handles a member that has come up. Its data port may have been closed all along.
-    pub(super) fn member_up(&mut self, local: &mut ClusterContext, now: Now, id: NodeId) {
+    pub(in crate::cluster::state) fn member_up(&mut self, local: &mut ClusterContext, now: Now, id: NodeId) {
         self.checks.remove(&id);
         if matches!(self.prober.standing(id), PathStatus::Silent(_)) {
             self.suspect(local, now, id, PathCheck { outbound: DirectionCheck::DOUBTED, ..PathCheck::default() });
@@ -422,26 +436,26 @@ impl PathProbes {
         }
     }
 
-    pub(super) fn rto(&self, id: &NodeId) -> Duration {
+    pub(in crate::cluster::state) fn rto(&self, id: &NodeId) -> Duration {
         self.timings.get(id).map_or(Duration::ZERO, |timing| timing.rtt.rto())
     }
 
-    pub(super) fn probe_timeout(&self, id: &NodeId) -> Duration {
+    pub(in crate::cluster::state) fn probe_timeout(&self, id: &NodeId) -> Duration {
         self.rto(id).max(MIN_PROBE_TIMEOUT)
     }
 
-    pub(super) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
+    pub(in crate::cluster::state) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
         self.timings.get(id)?.queueing.raised
     }
 
-    pub(super) fn is_undecided(&self, id: &NodeId) -> bool {
+    pub(in crate::cluster::state) fn is_undecided(&self, id: &NodeId) -> bool {
         self.checks
             .get(id)
             .is_some_and(|check| !(check.has_passed() || check.outbound.fails() || check.inbound.fails()))
     }
 
     /// Sums up what probes, checks and meters know of the path to a member. `None` if the path is not probed.
-    pub(super) fn data_path(&self, local: &ClusterContext, id: &NodeId) -> Option<DataPathState> {
+    pub(in crate::cluster::state) fn data_path(&self, local: &ClusterContext, id: &NodeId) -> Option<DataPathState> {
         self.probed.get(id)?;
         let timing = self.timings.get(id);
         let is_checkable = self.is_checkable(local, id);

@@ -52,7 +52,7 @@ pub struct DataPathState {
     pub closed_since: Option<Now>,
     /// Whether the path MTU is smaller than the MTUs of both hosts.
     pub is_narrow: bool,
-    /// Whether round trips take [`SLOW_ROUND_TRIP`](super::SLOW_ROUND_TRIP) or longer.
+    /// Whether round trips take [`SLOW_ROUND_TRIP`](super::rtt::SLOW_ROUND_TRIP) or longer.
     pub is_slow: bool,
     pub loss: PathLoss,
 }

@@ -10,9 +10,11 @@ use std::time::Duration;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::release::Release;
 
-use super::{CallPurpose, ClusterContext, GossipPacket, PathProbes, ProbeDirection, SyncProgress};
+use super::path_check::ProbeDirection;
+use super::probes::PathProbes;
 use crate::cluster::entry::NodeId;
 use crate::cluster::rpc::RpcResponse;
+use crate::cluster::state::{CallPurpose, ClusterContext, GossipPacket, SyncProgress};
 
 /// How long syncs must have failed. The first failure takes up to ten seconds, so `status` knows within thirty.
 const OUT_OF_SYNC_DELAY: Duration = Duration::from_secs(20);
@@ -41,14 +43,14 @@ struct WatchedMember {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SyncWatch {
+pub(in crate::cluster::state) struct SyncWatch {
     watched: BTreeMap<NodeId, WatchedMember>,
     next_attempt: Now,
 }
 
 impl SyncWatch {
     /// Begins to watch a member, if there is room.
-    pub(super) fn watch(&mut self, now: Now, id: NodeId) {
+    pub(in crate::cluster::state) fn watch(&mut self, now: Now, id: NodeId) {
         if self.watched.is_empty() {
             self.next_attempt = now + WATCHED_SYNC_INTERVAL;
         }
@@ -58,7 +60,13 @@ impl SyncWatch {
     }
 
     /// Records that a sync has ended early, with this response.
-    pub(super) fn on_failure(&mut self, local: &ClusterContext, now: Now, id: NodeId, response: Option<&RpcResponse>) {
+    pub(in crate::cluster::state) fn on_failure(
+        &mut self,
+        local: &ClusterContext,
+        now: Now,
+        id: NodeId,
+        response: Option<&RpcResponse>,
+    ) {
         if !local.is_up(&id) {
             return;
         }
@@ -70,12 +78,12 @@ impl SyncWatch {
         }
     }
 
-    pub(super) fn on_success(&mut self, id: &NodeId) {
+    pub(in crate::cluster::state) fn on_success(&mut self, id: &NodeId) {
         self.watched.remove(id);
     }
 
     /// Takes this node's response to a sync that the member has begun. Only equal digests show that it has succeeded.
-    pub(super) fn on_response(&mut self, id: &NodeId, response: &RpcResponse) {
+    pub(in crate::cluster::state) fn on_response(&mut self, id: &NodeId, response: &RpcResponse) {
         let are_equal = match response {
             RpcResponse::BucketDigests(groups) => groups.is_empty(),
             RpcResponse::Summaries(part) => part.realms.is_empty(),
@@ -86,18 +94,18 @@ impl SyncWatch {
         }
     }
 
-    pub(super) fn on_datagram(&mut self, now: Now, id: &NodeId) {
+    pub(in crate::cluster::state) fn on_datagram(&mut self, now: Now, id: &NodeId) {
         if let Some(member) = self.watched.get_mut(id) {
             member.heard = now;
         }
     }
 
-    pub(super) fn due(&self) -> Option<Now> {
+    pub(in crate::cluster::state) fn due(&self) -> Option<Now> {
         if self.watched.is_empty() { None } else { Some(self.next_attempt) }
     }
 
     /// Syncs with the watched members again.
-    pub(super) fn tick(&mut self, local: &mut ClusterContext, probes: &mut PathProbes, now: Now) {
+    pub(in crate::cluster::state) fn tick(&mut self, local: &mut ClusterContext, probes: &mut PathProbes, now: Now) {
         if self.due().is_none_or(|due| now < due) {
             return;
         }
@@ -120,7 +128,7 @@ impl SyncWatch {
     }
 
     /// The members with which syncs have failed for long, each with the last failure.
-    pub(super) fn out_of_sync(&self, now: Now) -> impl Iterator<Item = (NodeId, SyncFailure)> {
+    pub(in crate::cluster::state) fn out_of_sync(&self, now: Now) -> impl Iterator<Item = (NodeId, SyncFailure)> {
         self.watched.iter().filter_map(move |(id, member)| {
             let has_lasted = now >= member.since + OUT_OF_SYNC_DELAY && member.failures >= MIN_FAILED_SYNCS;
             Some((*id, member.last_failure.filter(|_| has_lasted)?))
