@@ -1,8 +1,9 @@
 //! Dual-stack networks: `network create --ipv6`, for Podman and for vxmesh's own command line.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv6Net};
+use vxmesh_controlplane::cluster::allocate::unique_local_subnet;
+use vxmesh_controlplane::tables::Id;
 
 use crate::api::{self, NetworkCreate, NetworkUpdate};
 use crate::client::{Client, path};
@@ -30,7 +31,8 @@ pub(crate) fn create_by(
 
     let mut update = NetworkUpdate { subnets_add: ipv6_subnets, gateways: ipv6_gateways, ..NetworkUpdate::default() };
     if update.subnets_add.is_empty() {
-        update.subnets_add.push(unique_local_subnet(&network.id));
+        let id: Id = serde_json::from_value(network.id.as_str().into())?;
+        update.subnets_add.push(unique_local_subnet(&id));
     }
 
     match daemon.post::<api::Network>(&path(&["networks", &network.id, "update"]), &update) {
@@ -40,23 +42,5 @@ pub(crate) fn create_by(
             let _ = daemon.delete(&path(&["networks", &network.id]));
             Err(error.context("--ipv6"))
         }
-    }
-}
-
-/// A unique local /64 (ULA, RFC 4193), derived from the network's random id.
-fn unique_local_subnet(id: &str) -> IpNet {
-    let random = u64::from_str_radix(id.get(..14).unwrap_or_default(), 16).unwrap_or_default();
-    let prefix = 0xfd << 56 | random;
-    Ipv6Net::new_assert(Ipv6Addr::from(u128::from(prefix) << 64), 64).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_network_has_an_ipv6_subnet_of_its_own() {
-        let subnet = unique_local_subnet("0123456789abcdef0123456789abcdef");
-        assert_eq!(subnet.to_string(), "fd01:2345:6789:abcd::/64");
     }
 }

@@ -9,7 +9,7 @@ use vxmesh_datapath::wire::vxlan::Vni;
 
 use super::networks;
 use super::step::ManifestStep;
-use crate::cluster::allocate::IpamView;
+use crate::cluster::allocate::{IpamView, subnets_to_own};
 use crate::cluster::entry::IpamResource;
 use crate::cluster::owned::{NumberRange, RangeSet};
 use crate::node::{IpamResult, NodeState, ServiceUpdate, lowest_address};
@@ -38,7 +38,9 @@ impl RangeForecast {
     ) -> IpamResult<Vec<RangeClaim>> {
         match step {
             ManifestStep::CreateNetwork(new, _) => self.new_network_claims(node, now, new, routes),
-            ManifestStep::UpdateNetwork(_, update) => self.subnet_claims(node, now, &update.subnets_add),
+            ManifestStep::UpdateNetwork(id, update) => {
+                self.subnet_claims(node, now, &subnets_to_own(id, &update.subnets_add))
+            }
             ManifestStep::CreateService(new) if new.service.mode == Mode::Vip => {
                 self.vips(node, now, networks_named(&node.tables, &new.service.networks))
             }

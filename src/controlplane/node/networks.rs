@@ -10,6 +10,7 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::{RuleSpec, Subject};
 
 use super::{IpamResult, NodeState, records};
+use crate::cluster::allocate::subnets_to_own;
 use crate::cluster::entry::EntryKey;
 use crate::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, check_list_lengths};
 
@@ -93,7 +94,7 @@ impl NodeState {
         }
 
         let pools = self.tables.further_pools(&network, subnets_add, gateways, routes)?;
-        self.claim_subnets(now, subnets_add)?;
+        self.claim_subnets(now, &subnets_to_own(id, subnets_add))?;
         // Append only: owned ranges refer to a pool by its index.
         network.pools.extend(pools);
 

@@ -9,9 +9,9 @@ mod tests;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv6Net};
 use vxmesh_datapath::core::ipam::{self, IpamPool};
 use vxmesh_datapath::wire::vxlan::Vni;
 
@@ -19,7 +19,7 @@ pub(crate) use self::spare::{spare_part, spare_share};
 use super::entry::{IpamResource, NodeId};
 use super::owned::{self, NumberRange, OwnedRanges, RangeRequest, RangeSet};
 use crate::compact::{CollectBTree, OrderBy};
-use crate::tables::{FIRST_VNI, Refusal, listed};
+use crate::tables::{FIRST_VNI, Id, Refusal, listed};
 
 released_names!(cluster_allocate);
 
@@ -97,6 +97,20 @@ impl From<Refusal> for IpamError {
 pub fn used_of_pool(pool: &IpamPool, taken: impl IntoIterator<Item = IpAddr>) -> RangeSet {
     let taken = taken.into_iter().filter(|ip| pool.net.contains(ip));
     taken.chain(pool.all_reserved()).map(|ip| IpNet::from(ip).into()).collect()
+}
+
+/// The IPv6 subnet that a network gets unless its user names one: a unique local /64 (RFC 4193) from its random id.
+pub fn unique_local_subnet(network: &Id) -> IpNet {
+    let mut address = [0; 16];
+    address[0] = 0xfd;
+    address[1..8].copy_from_slice(&network.0[..7]);
+    Ipv6Net::new_assert(Ipv6Addr::from(address), 64).into()
+}
+
+/// Those of the subnets `added` to a network that the node must own. No other network gets this one's
+/// [`unique_local_subnet`], so it can be added while the owner of the IPv6 ranges is away.
+pub(crate) fn subnets_to_own(network: &Id, added: &[IpNet]) -> Vec<IpNet> {
+    added.iter().copied().filter(|subnet| *subnet != unique_local_subnet(network)).collect()
 }
 
 fn numbers_of_family(nets: &[IpNet], is_ipv4: bool) -> RangeSet {

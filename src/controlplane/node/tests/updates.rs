@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use vxmesh_datapath::core::balance::BackendHealth;
 
 use super::*;
+use crate::cluster::allocate::unique_local_subnet;
 use crate::cluster::owned::{NumberRange, RangeSet};
 use crate::tables::{Published, ServiceCreate, ServiceRecord};
 
@@ -210,4 +211,20 @@ fn the_backends_of_a_drained_node_get_no_new_flows_on_any_host() {
     sync(&mut hosts);
     let why = hosts[0].set_drained(NOW, true).unwrap_err().to_string();
     assert!(why.contains("needs vxmesh 0.3") && why.contains("upgrade n2"), "{why}");
+}
+
+#[test]
+fn only_the_ipv6_subnet_from_a_networks_own_id_needs_no_owner() {
+    let (mut hosts, network) = shop();
+    let adding = |subnet| NetworkUpdate { subnets_add: vec![subnet], ..NetworkUpdate::default() };
+
+    let foreign = unique_local_subnet(&Id(std::array::from_fn(|index| index as u8 + 1)));
+    assert_eq!(foreign.to_string(), "fd01:203:405:607::/64");
+    let refused = hosts[1].update_network(NOW, &network, &adding(foreign), &[]).unwrap_err();
+    assert!(matches!(refused, IpamError::Share(_)), "{refused:?}");
+
+    let own = unique_local_subnet(&network);
+    hosts[1].update_network(NOW, &network, &adding(own), &[]).unwrap();
+    sync(&mut hosts);
+    assert_eq!(owners(&hosts[0], network)[&own.to_string()], hosts[1].machine.own().name);
 }
