@@ -90,9 +90,20 @@ impl World {
         match (target, way) {
             (Some(to), Some(delay)) => {
                 let ask = Ask { from, life, exchange, expected, caller, request };
-                self.after(to, delay, What::Request(ask));
+                self.after(to, delay + self.time_on_lines(from, to), What::Request(ask));
             }
             _ => self.unanswered(from, life, caller, HANDSHAKE),
+        }
+    }
+
+    /// How much later a request arrives because of long lines.
+    fn time_on_lines(&self, from: usize, to: usize) -> Duration {
+        let own_line = self.network.line(from);
+        let both_lines = own_line + self.network.line(to);
+        match self.hosts[to].is_hidden {
+            // A whole request to the relay, and then one without TCP's handshake.
+            true => (LEGS as u32 + 1) * own_line + (LEGS as u32 - 2) * both_lines,
+            false => LEGS as u32 * both_lines,
         }
     }
 
@@ -188,7 +199,7 @@ impl World {
         match way {
             Some(delay) => {
                 let answer = Answer { life, caller, response: Some(response) };
-                self.after(to, delay, What::Response(answer));
+                self.after(to, delay + self.network.line(host) + self.network.line(to), What::Response(answer));
             }
             None => self.unanswered(to, life, caller, EXCHANGE),
         }

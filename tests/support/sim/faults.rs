@@ -17,7 +17,13 @@ impl World {
         let mut upto = |most: usize| if dice.chance(500) { dice.below(most) as u32 } else { 0 };
         let (loss, duplicates, corruption, spikes) = (upto(401), upto(300), upto(100), upto(100));
         let jitter = Duration::from_millis(upto(50).into());
-        self.network.weather = Weather { loss, duplicates, corruption, spikes, jitter };
+        let burst = Duration::from_millis(upto(301).into());
+        let large_loss = upto(301);
+        self.network.weather = Weather { loss, duplicates, corruption, spikes, jitter, burst, large_loss };
+
+        // A round trip passes two lines twice, so it takes up to a second.
+        let longest_line = upto(251).into();
+        self.network.far = (0..self.hosts.len()).map(|host| (host, self.dice.millis(0, longest_line))).collect();
     }
 
     /// Gives a random command to a random member.

@@ -54,6 +54,10 @@ pub struct Weather {
     pub spikes: u32,
     /// The largest addition to the latency. With jitter, datagrams overtake each other.
     pub jitter: Duration,
+    /// For this long in each second, all datagrams are lost, as on disturbed Wi-Fi.
+    pub burst: Duration,
+    /// The further loss of datagrams that nearly fill a packet, as on a bad cable.
+    pub large_loss: u32,
 }
 
 /// The underlay.
@@ -74,12 +78,15 @@ pub struct Network {
     pub mtu: Option<usize>,
     /// Added to the latency of each packet.
     pub queue: Duration,
+    /// The hosts behind a long line, with its latency in each direction.
+    pub far: BTreeMap<usize, Duration>,
     /// Whether hidden hosts exchange datagrams without a relay.
     pub has_direct_paths: bool,
 }
 
 const LATENCY: Duration = Duration::from_micros(300);
 const IP_AND_UDP_HEADERS: usize = 28;
+const LARGE_DATAGRAM_LEN: usize = 1000;
 
 impl Network {
     pub fn heal(&mut self) {
@@ -91,8 +98,17 @@ impl Network {
         island(from) == island(to) && !self.cut.contains(&(from, to))
     }
 
-    pub fn loses(&self, dice: &mut Dice, from: usize, to: usize) -> bool {
-        self.lossy.get(&(from, to)).is_some_and(|permille| dice.chance(*permille))
+    /// The latency that a host's own line adds in each direction.
+    pub fn line(&self, host: usize) -> Duration {
+        self.far.get(&host).copied().unwrap_or_default()
+    }
+
+    /// Whether a datagram is lost because of its link, its time or its length.
+    pub fn loses(&self, dice: &mut Dice, now: Duration, link: (usize, usize), len: usize) -> bool {
+        let Weather { burst, large_loss, .. } = self.weather;
+        now.subsec_nanos() < burst.subsec_nanos()
+            || (large_loss > 0 && len >= LARGE_DATAGRAM_LEN && dice.chance(large_loss))
+            || self.lossy.get(&link).is_some_and(|permille| dice.chance(*permille))
     }
 
     /// Returns the copies of a datagram that arrive, each with its delay.

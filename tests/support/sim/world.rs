@@ -340,7 +340,7 @@ impl World {
             match output {
                 ClusterOutput::Datagram { to, bytes } => self.send(host, to, bytes),
                 ClusterOutput::Probe { vtep, bytes } => {
-                    let to = SocketAddr::new(vtep, 7946);
+                    let to = self.control_address_of(vtep);
                     if self.at(to).is_none_or(|target| !self.network.closed.contains(&(host, target))) {
                         self.send(host, to, bytes);
                     }
@@ -387,11 +387,12 @@ impl World {
         if !self.network.passes(host, target) || !self.is_linked(host, target) {
             return;
         }
-        if self.network.loses(&mut self.dice, host, target) {
+        if self.network.loses(&mut self.dice, self.now, (host, target), bytes.len()) {
             return;
         }
+        let lines = self.network.line(host) + self.network.line(target);
         for (delay, copy) in self.network.carry(&mut self.dice, bytes) {
-            self.after(target, delay, What::Datagram(copy));
+            self.after(target, lines + delay, What::Datagram(copy));
         }
     }
 
@@ -423,6 +424,15 @@ impl World {
         (self.now, host, to, bytes).hash(&mut self.trace);
     }
 
+    fn control_address_of(&self, vtep: IpAddr) -> SocketAddr {
+        if is_in_name_range(vtep)
+            && let Some(hidden) = self.hosts.iter().find(|host| host.address.ip() == vtep)
+        {
+            return hidden.address;
+        }
+        SocketAddr::new(vtep, 7946)
+    }
+
     /// Returns the host with this address.
     pub fn at(&self, address: SocketAddr) -> Option<usize> {
         if is_in_name_range(address.ip()) {
@@ -445,6 +455,10 @@ impl World {
         self.kill(host);
         if let Ok([from, to]) = self.hosts.get_disjoint_mut([of, host]) {
             to.copy(from);
+            // Copies of a hidden host have one name, and differ only in the port.
+            if to.is_hidden {
+                to.address.set_port(from.address.port() + host as u16);
+            }
         }
         self.start(host);
     }
