@@ -63,3 +63,19 @@ fn a_death_is_found_five_seconds_later_at_rest_and_as_soon_as_ever_with_frames()
         assert_eq!(world.hosts[0].machine().unwrap().up(), []);
     }
 }
+
+#[test]
+fn a_long_line_costs_an_idle_host_little_more() {
+    let near = bytes_within(&mut resting_pair(), 120, false);
+
+    for round_trip in [300, 600, 1000].map(Duration::from_millis) {
+        let mut world = resting_pair();
+        world.network.far.insert(1, round_trip / 2);
+        bytes_within(&mut world, 60, false);
+        world.with(0, |machine, _| drop(machine.take_tcp_fallbacks()));
+
+        let far = bytes_within(&mut world, 120, false);
+        assert!(2 * far < 3 * near, "{round_trip:?}: {far} against {near}");
+        world.with(0, |machine, _| assert_eq!(machine.take_tcp_fallbacks().len(), 0, "{round_trip:?}"));
+    }
+}

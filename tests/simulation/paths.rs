@@ -178,3 +178,22 @@ fn hosts_without_cpu_time_have_no_closed_port_and_no_narrow_path() {
         assert_within(&mut world, seconds(20), is_well);
     }
 }
+
+#[test]
+fn a_far_host_delays_only_the_notice_of_its_own_death() {
+    const NEAR: usize = 2;
+    const FAR: usize = 3;
+    for mut world in worlds() {
+        world.network.far.insert(FAR, Duration::from_millis(500));
+        world.run(seconds(30));
+
+        for (dead, limit) in [(NEAR, 5), (FAR, 10)] {
+            assert!(world.see_each_other());
+            let id = world.hosts[dead].id();
+            world.kill(dead);
+            let noticed = world.until(STEP, seconds(limit), |world| !world.hosts[0].machine().unwrap().is_up(&id));
+            assert!(noticed.is_some(), "host {dead}");
+            world.run(seconds(15));
+        }
+    }
+}

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use vxmesh_controlplane::cluster::entry::{EntryBody, NodeId, SignedEntry};
@@ -36,7 +37,7 @@ impl Control {
         }
 
         if let Some(removal) = pending_removal {
-            return once_removed(removal).await;
+            return once_removed(removal, self.max_request_slack()).await;
         }
         match request_for_daemon {
             Some(request) => self.answer_in_daemon(peer, request).await,
@@ -138,8 +139,8 @@ fn is_for_daemon(request: &RpcRequest) -> bool {
 }
 
 /// The response to a member that leaves, when the voters have decided about its removal.
-async fn once_removed(removal: oneshot::Receiver<Result<(), String>>) -> RpcResponse {
-    let Ok(Ok(decision)) = tokio::time::timeout(peer_rpc::RPC_QUORUM_TIMEOUT, removal).await else {
+async fn once_removed(removal: oneshot::Receiver<Result<(), String>>, slack: Duration) -> RpcResponse {
+    let Ok(Ok(decision)) = tokio::time::timeout(peer_rpc::RPC_QUORUM_TIMEOUT + slack, removal).await else {
         return RpcResponse::Refused("the members did not agree in time".to_owned());
     };
     match decision {

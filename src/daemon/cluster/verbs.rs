@@ -158,7 +158,7 @@ impl Control {
     fn wait_for_missed_removals(&self) {
         drop(self.lock_caught_up(|_| false));
 
-        let deadline = self.now() + REPEATED_REMOVAL_TIMEOUT;
+        let deadline = self.now() + REPEATED_REMOVAL_TIMEOUT + self.max_request_slack();
         while self.now() < deadline && self.lock().node.machine.member_ahead(self.now()).is_some() {
             thread::sleep(REPEATED_REMOVAL_POLL_INTERVAL);
         }
@@ -183,7 +183,8 @@ impl Control {
             Ok(state.cluster.await_removal())
         })?;
 
-        let waited = self.runtime.block_on(async { tokio::time::timeout(peer_rpc::RPC_QUORUM_TIMEOUT, removal).await });
+        let time_limit = peer_rpc::RPC_QUORUM_TIMEOUT + self.max_request_slack();
+        let waited = self.runtime.block_on(async { tokio::time::timeout(time_limit, removal).await });
         let Ok(Ok(decision)) = waited else {
             return Err(Error::Failed("the members did not agree in time: try again".to_owned()));
         };

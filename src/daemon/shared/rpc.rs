@@ -17,7 +17,7 @@ use vxmesh_datapath::core::hidden::{RELAYS_PER_HOST, is_hidden};
 use super::state::DaemonShared;
 use crate::host::net::peer_rpc::{RpcClientConnection, RpcProof};
 
-/// The time between attempts at two relays.
+/// The time between attempts at two relays, within a LAN.
 const RELAY_ATTEMPT_DELAY: Duration = Duration::from_millis(400);
 /// The head start of a member's public address over its private one (RFC 8305 section 5).
 const LAN_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -99,8 +99,7 @@ impl DaemonShared {
 
     /// How much longer than within a LAN a request to or from the farthest member may take.
     pub(in crate::daemon) fn max_request_slack(&self) -> Duration {
-        let machine = &self.lock().node.machine;
-        machine.up().iter().map(|id| machine.request_slack(id)).max().unwrap_or_default()
+        self.lock().node.machine.max_request_slack()
     }
 
     fn node_and_slack(&self, exchange: &[u8; 32]) -> (Option<NodeId>, Duration) {
@@ -124,11 +123,13 @@ impl DaemonShared {
             return Err(io::Error::other("it is behind NAT, and the cluster has no public member"));
         }
 
+        // On a long line, each request would otherwise be made at all relays. Connecting takes five round trips.
+        let delay = RELAY_ATTEMPT_DELAY.max(slack / 4);
         let mut attempts = Vec::new();
         for (nth, relay) in (0..).zip(relays) {
             attempts.push(Box::pin(async move {
                 if nth > 0 {
-                    sleep(RELAY_ATTEMPT_DELAY * nth).await;
+                    sleep(delay * nth).await;
                 }
                 let is_here = relay == self.lock().node.machine.me();
                 let stream = match is_here {

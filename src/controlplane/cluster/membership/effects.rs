@@ -45,8 +45,8 @@ impl Membership {
                 self.rejoined();
                 self.reconnect = now;
             }
-            N::DataSent(header) => self.sent(&header),
-            N::DataReceived(header) => self.heard(&header),
+            N::DataSent(header) => self.sent(now, &header),
+            N::DataReceived(header) => self.heard(now, &header),
             N::ProbeFailed(_, peer) => self.probe_failed(peer),
             N::Active | N::Idle | N::Defunct => {}
         }
@@ -74,13 +74,13 @@ impl Membership {
         let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.effects);
     }
 
-    fn sent(&mut self, header: &Header<SwimPeer>) {
+    fn sent(&mut self, now: Now, header: &Header<SwimPeer>) {
         if header.src == *self.me() && header.src_incarnation > self.incarnation {
             self.incarnation = header.src_incarnation;
             self.health.worse(1); // it has just refuted a suspicion
         }
         match header.message {
-            Message::Ping(number) => self.probe = Some(SwimProbe::new(header.dst, number)),
+            Message::Ping(number) => self.probe = Some(SwimProbe::new(now, header.dst, number)),
             Message::PingReq { probe_number, .. } => {
                 if let Some(probe) = &mut self.probe {
                     probe.relayed_by(header.dst.id);
@@ -91,7 +91,7 @@ impl Membership {
         }
     }
 
-    fn heard(&mut self, header: &Header<SwimPeer>) {
+    fn heard(&mut self, now: Now, header: &Header<SwimPeer>) {
         // Even a late datagram shows that the sender is alive.
         self.timers.clear_suspicion(&header.src.id);
         let Some(probe) = &mut self.probe else { return };
@@ -106,6 +106,7 @@ impl Membership {
         };
         if answer {
             self.health.better();
+            self.timers.on_probe_answered(now);
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::ProbeNumber;
+use vxmesh_datapath::core::Now;
 
 use super::SwimPeer;
 use crate::cluster::entry::NodeId;
@@ -39,6 +40,8 @@ impl LocalHealth {
 pub(super) struct SwimProbe {
     pub(super) peer: SwimPeer,
     pub(super) number: ProbeNumber,
+    /// `None` once the ack has been timed.
+    sent: Option<Now>,
     pub(super) answered: bool,
     /// The members asked for an indirect probe (ping-req), and whether each has answered the ping that went along with
     /// the request. This answer stands for Lifeguard's nack: if relays answer while the peer does not, the fault is not
@@ -47,8 +50,14 @@ pub(super) struct SwimProbe {
 }
 
 impl SwimProbe {
-    pub(super) fn new(peer: SwimPeer, number: ProbeNumber) -> SwimProbe {
-        SwimProbe { peer, number, answered: false, relays: BTreeMap::new() }
+    pub(super) fn new(now: Now, peer: SwimPeer, number: ProbeNumber) -> SwimProbe {
+        SwimProbe { peer, number, sent: Some(now), answered: false, relays: BTreeMap::new() }
+    }
+
+    /// The round-trip time, if this is the peer's first direct ack of the probe.
+    pub(super) fn time_ack(&mut self, now: Now, from: &SwimPeer, number: ProbeNumber) -> Option<Duration> {
+        let sent = self.sent.take_if(|_| *from == self.peer && number == self.number)?;
+        Some(now.saturating_sub(sent))
     }
 
     pub(super) fn relayed_by(&mut self, relay: NodeId) {

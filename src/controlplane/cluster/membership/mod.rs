@@ -6,6 +6,7 @@
 //!   suspicion timeouts up to nine times. The score grows when this node must refute a suspicion, when
 //!   its ticks come late, and when a probe fails and the relays (members asked for a ping-req) are silent too.
 //!   Each answered probe lowers the score.
+//! * **Far members.** A probe and a suspicion wait longer for a member with a long round trip, and only for that one.
 //! * **TCP as fallback.** During the indirect probes, [`SwimOutput::Stream`] tells the caller to probe over TCP. An
 //!   answer within the probe's period counts as much as one by datagram, and nobody suspects the peer. A
 //!   later answer cannot take back a suspicion that other members know of. Only the suspect can, by a higher
@@ -41,6 +42,7 @@ mod timers;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use foca::{AccumulatingRuntime, Foca, Member, NoCustomBroadcast, PostcardCodec};
 use rand_chacha::ChaCha8Rng;
@@ -73,6 +75,11 @@ pub enum SwimOutput {
     Up(SwimPeer),
     /// A member has left or has been declared dead.
     Down(SwimPeer),
+    /// A member has acked a probe directly, after this time.
+    RoundTrip {
+        to: NodeId,
+        time: Duration,
+    },
 }
 
 /// A node's view of which members are alive.

@@ -6,7 +6,7 @@ use foca::{Header, Member, Message, State, Timer};
 use rand_core::Rng;
 use vxmesh_datapath::core::Now;
 
-use super::{GOSSIP_FAN_OUT, Membership, SwimPacket, SwimPeer, settings};
+use super::{GOSSIP_FAN_OUT, Membership, SwimOutput, SwimPacket, SwimPeer, settings};
 use crate::cluster::entry::NodeId;
 
 impl Membership {
@@ -15,7 +15,7 @@ impl Membership {
         self.admitted.remove(&id);
         self.seeds.remove(&id);
         self.asked.remove(&id);
-        self.timers.round_trips.remove(&id);
+        self.timers.rtos.remove(&id);
         self.timers.clear_suspicion(&id);
         if let Some(peer) = self.record(&id).map(|member| *member.id()) {
             let down = std::iter::once(Member::down(peer));
@@ -53,6 +53,12 @@ impl Membership {
         let me = *self.me();
         let Header { src: sender, dst, .. } = packet.header;
         self.send_last_generation(sender);
+
+        if let Message::Ack(number) = packet.header.message
+            && let Some(time) = self.probe.as_mut().and_then(|probe| probe.time_ack(now, &sender, number))
+        {
+            self.outputs.push_back(SwimOutput::RoundTrip { to: sender.id, time });
+        }
 
         let overtaken = self.filter_updates(&mut packet.news);
         // foca refuses what breaks the protocol, and then has no effects.
@@ -105,7 +111,7 @@ impl Membership {
         self.timers.due(self.health).map_or(self.reconnect, |due| due.min(self.reconnect))
     }
 
-    /// Reports how an [`SwimOutput::Stream`](super::SwimOutput::Stream) has ended. An answer ends this node's
+    /// Reports how an [`SwimOutput::Stream`] has ended. An answer ends this node's
     /// suspicion of the peer.
     pub fn reached(&mut self, now: Now, peer: NodeId, answered: bool) {
         if !self.asked.remove(&peer) || !answered {
@@ -134,9 +140,9 @@ impl Membership {
         true
     }
 
-    /// Gives a member on a slow path that much more time to refute a suspicion.
-    pub(in crate::cluster) fn set_round_trip(&mut self, id: NodeId, round_trip: Duration) {
-        self.timers.round_trips.insert(id, round_trip);
+    /// Sets how long a member's answer may take on its path (RFC 6298).
+    pub(in crate::cluster) fn set_rto(&mut self, id: NodeId, rto: Duration) {
+        self.timers.rtos.insert(id, rto);
     }
 
     fn seek(&mut self, now: Now, to: SwimPeer) {

@@ -19,6 +19,8 @@ pub const MAX_GOSSIP_PAYLOAD: usize = 1200;
 const SWIM_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a direct ack before indirect probes and TCP are tried.
 pub(super) const SWIM_PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+/// A far member gets its RTO instead, up to this. Meanwhile the node probes nobody else.
+pub(super) const MAX_SWIM_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many members are asked for an indirect probe (ping-req): SWIM's *k*.
 const SWIM_INDIRECT_PROBES: usize = 3;
 /// The suspicion timeout: how long a suspect may take to refute, in a cluster of up to 10. Each further decimal digit

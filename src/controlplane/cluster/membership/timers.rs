@@ -1,4 +1,4 @@
-//! The SWIM timers that foca requests, scaled by local health.
+//! The SWIM timers that foca requests, scaled by local health and by round trips.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use vxmesh_datapath::core::Now;
 
 use super::SwimPeer;
 use super::health::LocalHealth;
+use super::settings::MAX_SWIM_PROBE_TIMEOUT;
 use crate::cluster::entry::NodeId;
 
 /// foca's timers. Suspicions are kept apart, because their end depends on this node's health at that time,
@@ -17,8 +18,12 @@ pub(super) struct SwimTimers {
     /// One timer of each kind. A newer one supersedes the older.
     timers: BTreeMap<SwimTimerKind, (Now, Timer<SwimPeer>)>,
     suspicions: BTreeMap<NodeId, Suspicion>,
-    /// A suspicion timeout begins after the suspect's round-trip time, since no refutation can come earlier.
-    pub(super) round_trips: BTreeMap<NodeId, Duration>,
+    /// How long each member's answer may take on its path.
+    pub(super) rtos: BTreeMap<NodeId, Duration>,
+    /// The probe in flight waits at least until then for a direct ack.
+    direct_ack_deadline: Now,
+    /// And until then for any ack.
+    any_ack_deadline: Now,
 }
 
 /// Kinds of timers. If several are due at the same time, they run in this order.
@@ -46,7 +51,12 @@ impl Suspicion {
 impl SwimTimers {
     pub(super) fn add(&mut self, now: Now, health: LocalHealth, timer: Timer<SwimPeer>, after: Duration) {
         let (kind, after) = match &timer {
-            Timer::SendIndirectProbe { .. } => (SwimTimerKind::Relay, health.scale_timeout(after)),
+            Timer::SendIndirectProbe { probed_id, .. } => {
+                let timeout = self.rto(&probed_id.id).min(MAX_SWIM_PROBE_TIMEOUT);
+                self.direct_ack_deadline = now + timeout;
+                self.any_ack_deadline = now + 2 * timeout;
+                (SwimTimerKind::Relay, health.scale_timeout(after))
+            }
             Timer::ProbeRandomMember(_) => (SwimTimerKind::Probe, health.scale_timeout(after)),
             Timer::PeriodicGossip(_) => (SwimTimerKind::Gossip, after),
             Timer::PeriodicAnnounce(_) => (SwimTimerKind::Announce, after),
@@ -54,7 +64,8 @@ impl SwimTimers {
                 // A further failed probe does not give a suspect more time.
                 let id = member_id.id;
                 if self.suspicions.get(&id).is_none_or(|old| old.timer != timer) {
-                    let since = now + self.round_trips.get(&id).copied().unwrap_or_default();
+                    // No refutation can come before a round trip has passed.
+                    let since = now + self.rto(&id);
                     self.suspicions.insert(id, Suspicion { since, timeout: after, timer });
                 }
                 return;
@@ -65,6 +76,26 @@ impl SwimTimers {
         // At least 1 ms, or a tick with periods of zero would never end.
         let due = now.saturating_add(after.max(Duration::from_millis(1)));
         self.timers.insert(kind, (due, timer));
+    }
+
+    fn rto(&self, id: &NodeId) -> Duration {
+        self.rtos.get(id).copied().unwrap_or_default()
+    }
+
+    /// Ends the wait for a far member, which would delay the probes of the near ones.
+    pub(super) fn on_probe_answered(&mut self, now: Now) {
+        self.direct_ack_deadline = self.direct_ack_deadline.min(now);
+        self.any_ack_deadline = self.any_ack_deadline.min(now);
+    }
+
+    /// The timer that is due first, suspicions aside.
+    fn next_timer(&self) -> Option<(Now, SwimTimerKind)> {
+        let timers = self.timers.iter().map(|(&kind, &(at, _))| match kind {
+            SwimTimerKind::Relay => (at.max(self.direct_ack_deadline), kind),
+            SwimTimerKind::Probe => (at.max(self.any_ack_deadline), kind),
+            SwimTimerKind::Gossip | SwimTimerKind::Announce => (at, kind),
+        });
+        timers.min()
     }
 
     /// Whether this node itself suspects another.
@@ -78,7 +109,7 @@ impl SwimTimers {
     }
 
     pub(super) fn due(&self, health: LocalHealth) -> Option<Now> {
-        let timer = self.timers.values().map(|(at, _)| *at).min();
+        let timer = self.next_timer().map(|(at, _)| at);
         let suspicion = self.suspicions.values().map(|s| s.due(health)).min();
         timer.into_iter().chain(suspicion).min()
     }
@@ -86,9 +117,7 @@ impl SwimTimers {
     /// Takes the next timer that is due. Probes come before suspicions, because an answer may end a
     /// suspicion.
     pub(super) fn pop(&mut self, now: Now, health: LocalHealth) -> Option<Timer<SwimPeer>> {
-        let first = self.timers.iter().min_by_key(|(kind, (at, _))| (*at, **kind));
-        if let Some((kind, _)) = first.filter(|(_, (at, _))| *at <= now) {
-            let kind = *kind;
+        if let Some((_, kind)) = self.next_timer().filter(|(at, _)| *at <= now) {
             return self.timers.remove(&kind).map(|(_, timer)| timer);
         }
         let id = *self.suspicions.iter().find(|(_, s)| s.due(health) <= now)?.0;

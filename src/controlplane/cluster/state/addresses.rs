@@ -25,14 +25,14 @@ use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::pmtu::PathStatus;
 
 use super::measure::probes::PROBE_TARGET_REFRESH_DELAY;
+use super::measure::rtt::{PROBE_TIMEOUT, PeerTimeout};
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection, RaisedRtt};
 use crate::cluster::entry::{EntryKey, NodeId};
 use crate::tables::Id;
 
 /// A request through a relay takes seven round trips, and TCP needs two or three more for each lost segment.
-const ROUND_TRIPS_PER_REQUEST: u32 = 16;
-/// Leaves a command time to answer before its client gives up.
-const MAX_REQUEST_SLACK: Duration = Duration::from_secs(25);
+/// The ceiling leaves a command time to answer before its client gives up.
+const REQUEST_SLACK: PeerTimeout = PeerTimeout { floor: Duration::ZERO, rtos: 16, ceiling: Duration::from_secs(25) };
 
 impl ClusterState {
     /// Whether a member holds the VTEP address that it advertises, as far as this host knows.
@@ -223,12 +223,17 @@ impl ClusterState {
 
     /// How long to wait for the answer to a datagram (RFC 6298).
     pub fn probe_timeout(&self, id: &NodeId) -> Duration {
-        self.probes.probe_timeout(id)
+        self.local.timeout_for(id, PROBE_TIMEOUT)
     }
 
     /// How much longer than within a LAN a request to a member may take.
     pub fn request_slack(&self, id: &NodeId) -> Duration {
-        (ROUND_TRIPS_PER_REQUEST * self.probes.rto(id)).min(MAX_REQUEST_SLACK)
+        self.local.timeout_for(id, REQUEST_SLACK)
+    }
+
+    /// The [`ClusterState::request_slack`] of the farthest member that is not down.
+    pub fn max_request_slack(&self) -> Duration {
+        self.local.timeout_for_all(REQUEST_SLACK)
     }
 
     /// Checks the paths to hosts that do not seem to answer containers.

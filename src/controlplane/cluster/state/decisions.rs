@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use vxmesh_datapath::core::Now;
 
+use super::measure::rtt::PeerTimeout;
 use super::proposal::{NO_RELAY_ADVICE, ProposerStep};
 use super::{CallPurpose, ClusterState, GossipPacket, RemovalAdvice, reclaim, seats, vote};
 use crate::cluster::entry::{EntryBody, EntryKey, NodeId};
@@ -15,7 +16,8 @@ use crate::cluster::voting::{Ballot, MembershipChange, QuorumDecision, RemovalRe
 use crate::compact::CollectBTree;
 
 /// How long a removal waits for the removed nodes' ranges before it is reported as done.
-const REMOVAL_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVAL_REPORT_TIMEOUT: PeerTimeout =
+    PeerTimeout { floor: Duration::from_secs(5), rtos: 8, ceiling: Duration::from_secs(15) };
 /// Staggers automatic removals: a node waits this long for each live node with a lower id.
 const AUTO_REMOVAL_STAGGER: Duration = Duration::from_secs(2);
 /// The least time that a new member has to come up, however short `forget-after` is.
@@ -81,7 +83,7 @@ impl ClusterState {
             return Err(format!("{stranger:?} is not another member of the cluster"));
         }
 
-        self.proposer.propose(now, nodes, reason);
+        self.proposer.propose(&self.local, now, nodes, reason);
         self.begin_attempt(now);
         self.after_changes(now);
         Ok(())
@@ -120,7 +122,7 @@ impl ClusterState {
             && self.check_not_cloned().is_ok()
             && vote::next_voters(&self.local, now) != self.voters()
         {
-            self.proposer.propose(now, BTreeSet::new(), RemovalReason::Command);
+            self.proposer.propose(&self.local, now, BTreeSet::new(), RemovalReason::Command);
             self.begin_attempt(now);
         }
     }
@@ -207,7 +209,7 @@ impl ClusterState {
             }
             Some(ProposerStep::Fulfilled { removes }) => {
                 if removes {
-                    self.reclaim.awaited_until = Some(now + REMOVAL_REPORT_TIMEOUT);
+                    self.reclaim.awaited_until = Some(now + self.local.timeout_for_all(REMOVAL_REPORT_TIMEOUT));
                 }
                 self.settle_removal(now);
             }

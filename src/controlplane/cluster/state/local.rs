@@ -12,6 +12,7 @@ use vxmesh_datapath::core::release::Release;
 
 use super::idle::IdlePaths;
 use super::keys::KeyRingState;
+use super::measure::rtt::{PeerTimeout, RoundTrips};
 use super::{CallId, CallPurpose, ClusterOutput, ClusterStart, GossipPacket, SyncProgress};
 use crate::cluster::entry::{ClusterSecret, EntryBody, EntryKey, NodeBody, NodeId};
 use crate::cluster::extensions::{self, NodeProfile};
@@ -39,6 +40,7 @@ pub(super) struct ClusterContext {
     /// Nodes that are down, and since when.
     pub(super) down: BTreeMap<NodeId, Now>,
     pub(super) started: Now,
+    pub(super) round_trips: RoundTrips,
     pub(super) idle: IdlePaths,
     pub(super) keys: KeyRingState,
     pub(super) sealer: EnvelopeSealer,
@@ -65,6 +67,7 @@ impl ClusterContext {
             admitted: BTreeMap::new(),
             down: BTreeMap::new(),
             started: now,
+            round_trips: RoundTrips::default(),
             idle: IdlePaths::default(),
             keys: KeyRingState::new(ClusterSecret(random_bytes(&mut rng))),
             sealer: EnvelopeSealer::new(me, session),
@@ -123,6 +126,23 @@ impl ClusterContext {
 
     pub(super) fn up(&self) -> Vec<NodeId> {
         self.membership.up().map(|p| p.id).collect()
+    }
+
+    /// Adds a sample to a member's estimate, which the failure detector follows too.
+    pub(super) fn record_round_trip(&mut self, now: Now, id: NodeId, rtt: Duration) {
+        self.round_trips.record(now, id, rtt);
+        self.membership.set_rto(id, self.round_trips.rto(&id));
+    }
+
+    /// How long to wait for one member.
+    pub(super) fn timeout_for(&self, id: &NodeId, timeout: PeerTimeout) -> Duration {
+        timeout.at(self.round_trips.rto(id))
+    }
+
+    /// How long to wait for the farthest member that is not down.
+    pub(super) fn timeout_for_all(&self, timeout: PeerTimeout) -> Duration {
+        let awaited = self.admitted.keys().filter(|id| !self.down.contains_key(id));
+        timeout.at(awaited.map(|id| self.round_trips.rto(id)).max().unwrap_or_default())
     }
 
     pub(super) fn until_known(&self, now: Now) -> Duration {

@@ -61,6 +61,7 @@ impl ClusterState {
             }
         }
         for (id, _) in self.local.admitted.extract_if(.., |id, _| !members.contains(id)) {
+            self.local.round_trips.forget(&id);
             self.local.membership.forget(now, id);
         }
 
@@ -113,6 +114,7 @@ impl ClusterState {
             match output {
                 SwimOutput::Datagram { to, bytes } => self.send_swim_datagram(now, &to, bytes),
                 SwimOutput::Stream { to } => self.probe_over_tcp(now, to.id),
+                SwimOutput::RoundTrip { to, time } => self.local.record_round_trip(now, to, time),
                 SwimOutput::Up(peer) => self.on_member_up(now, peer.id),
                 SwimOutput::Down(peer) => self.on_member_down(now, peer.id),
             }

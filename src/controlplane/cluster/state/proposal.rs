@@ -7,6 +7,7 @@ use std::time::Duration;
 use rand_core::Rng;
 use vxmesh_datapath::core::Now;
 
+use super::measure::rtt::PeerTimeout;
 use super::{CallPurpose, ClusterContext, ClusterOutput, seats, vote};
 use crate::cluster::entry::{EntryKey, NodeId, NodeSignature};
 use crate::cluster::rpc::{RpcRequest, RpcResponse};
@@ -17,9 +18,11 @@ use crate::cluster::voting::{
 use crate::compact::CollectBTree;
 
 /// How long a removal is retried. Some voters notice later than others that a node is down.
-const REMOVAL_PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
+const REMOVAL_PROPOSAL_TIMEOUT: PeerTimeout =
+    PeerTimeout { floor: Duration::from_secs(15), rtos: 16, ceiling: Duration::from_secs(30) };
 /// The backoff after a failed ballot. It is jittered, so that competing proposers do not preempt each other forever.
-const BALLOT_BACKOFF: Duration = Duration::from_millis(400);
+const BALLOT_BACKOFF: PeerTimeout =
+    PeerTimeout { floor: Duration::from_millis(400), rtos: 4, ceiling: Duration::from_secs(5) };
 /// How often the voters are reviewed.
 const VOTER_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The backoff after a change of voters was refused.
@@ -214,8 +217,9 @@ impl PaxosProposer {
     }
 
     /// Proposes to remove members, or other voters if `nodes` is empty. The first attempt is due at once.
-    pub(super) fn propose(&mut self, now: Now, nodes: BTreeSet<NodeId>, reason: RemovalReason) {
-        let end = now + if nodes.is_empty() { VOTER_REVIEW_INTERVAL } else { REMOVAL_PROPOSAL_TIMEOUT };
+    pub(super) fn propose(&mut self, local: &ClusterContext, now: Now, nodes: BTreeSet<NodeId>, reason: RemovalReason) {
+        let end = now
+            + if nodes.is_empty() { VOTER_REVIEW_INTERVAL } else { local.timeout_for_all(REMOVAL_PROPOSAL_TIMEOUT) };
         let proposal = Proposal { nodes, reason, end, next: now, round: 1, attempt: None };
         self.proposal = Some(proposal);
     }
@@ -342,7 +346,7 @@ impl PaxosProposer {
 
     /// Ends a ballot that has found no quorum. Another follows, unless too few voters are reachable or time is up.
     fn end_attempt(&mut self, local: &mut ClusterContext, now: Now, attempt: &BallotAttempt) {
-        let retry_at = now + local.jittered(BALLOT_BACKOFF);
+        let retry_at = now + local.jittered(local.timeout_for_all(BALLOT_BACKOFF));
         let Some(proposal) = &mut self.proposal else { return };
         proposal.next = retry_at;
 

@@ -7,6 +7,7 @@ use rand_core::Rng;
 use vxmesh_datapath::core::Now;
 
 use super::idle::IDLE_CHECK_INTERVAL;
+use super::measure::rtt::PeerTimeout;
 use super::{CallPurpose, ClusterState, GossipPacket, SyncFailure, SyncProgress};
 use crate::cluster::entry::{EntryKey, ExtensionKey, NodeId, SignedEntry};
 use crate::cluster::extensions::{RULE_EDIT_KIND, RULE_PAGE_KIND};
@@ -30,8 +31,9 @@ const SYNCS_WITH_NEW_MEMBER: u64 = 8;
 const NEW_MEMBER_PERIOD: Duration = Duration::from_secs(3);
 /// A node that gets this many new entries in one message is catching up.
 const MIN_CATCH_UP_ENTRIES: usize = 256;
-/// How long a node waits for the next such message.
-const CATCH_UP_PART_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node waits for the next such message, which takes three requests.
+const CATCH_UP_PART_TIMEOUT: PeerTimeout =
+    PeerTimeout { floor: Duration::from_secs(2), rtos: 16, ceiling: Duration::from_secs(25) };
 
 /// The time between two connections to lost members.
 const LOST_MEMBER_SYNC_INTERVAL: Duration = Duration::from_millis(800);
@@ -241,7 +243,7 @@ impl ClusterState {
     /// members that send many, the first stays the source.
     pub(super) fn record_sync_progress(&mut self, now: Now, from: NodeId, new: usize) {
         if new >= MIN_CATCH_UP_ENTRIES && self.catching_up_with(now).is_none_or(|source| source == from) {
-            self.catching_up = Some((from, now + CATCH_UP_PART_TIMEOUT));
+            self.catching_up = Some((from, now + self.local.timeout_for(&from, CATCH_UP_PART_TIMEOUT)));
             self.sync_soon.clear();
         }
     }

@@ -158,7 +158,7 @@ impl Sim {
                 SwimOutput::Datagram { to, bytes } => self.datagram(n, to, bytes),
                 SwimOutput::Stream { to } => self.stream(n, to),
                 SwimOutput::Down(peer) => self.downs.push((self.now, n, peer.id)),
-                SwimOutput::Up(_) => {}
+                SwimOutput::Up(_) | SwimOutput::RoundTrip { .. } => {}
             }
         }
     }

@@ -18,7 +18,7 @@ use vxmesh_datapath::core::pmtu::{self, PathStatus, PmtuProber};
 use super::loss::{LOSS_PROBES_PER_ROUND, LossMeter, PathLoss};
 use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
 use super::queueing::{QueueingDetector, RaisedRtt};
-use super::rtt::{MAX_RTO, RttEstimator};
+use super::rtt::PROBE_TIMEOUT;
 use crate::cluster::entry::{EntryKey, NodeId};
 use crate::cluster::secret::envelope;
 use crate::cluster::state::idle::IDLE_CHECK_INTERVAL;
@@ -41,8 +41,6 @@ const LOSS_METER_HOLD_DOWN: Duration = Duration::from_secs(15);
 /// The limit of unanswered pings to one member, and how long their answers count.
 const MAX_PENDING_PINGS: usize = 256;
 const PING_LIFETIME: Duration = Duration::from_secs(30);
-/// RFC 6298, section 2.4.
-const MIN_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_UDP_HEADER_LEN: usize = 8;
 /// The type byte that precedes a probe on the data port.
 const PROBE_MARK_LEN: usize = 1;
@@ -50,7 +48,6 @@ const PROBE_MARK_LEN: usize = 1;
 /// The timing of the path to a member, which need not be probed regularly.
 #[derive(Debug, Default)]
 struct PathTiming {
-    rtt: RttEstimator,
     queueing: QueueingDetector,
     /// The last round trip that began at the data port.
     data_rtt: Option<Duration>,
@@ -162,7 +159,7 @@ impl PathProbes {
     fn run_meters(&mut self, local: &mut ClusterContext, now: Now) {
         let due: Vec<_> = self.meters.extract_if(.., |_, meter| meter.next_round <= now).collect();
         for (id, mut meter) in due {
-            if !meter.evaluate(now, self.probe_timeout(&id)) {
+            if !meter.evaluate(now, local.timeout_for(&id, PROBE_TIMEOUT)) {
                 self.timings.entry(id).or_default().metered = Some(now);
                 continue;
             }
@@ -338,7 +335,6 @@ impl PathProbes {
         rtt: Duration,
     ) {
         let timing = self.timings.entry(peer).or_default();
-        timing.rtt.update(now, rtt);
         let is_uploading = self.probed.get(&peer).is_some_and(|vtep| self.upload_targets.contains(vtep));
         timing.queueing.update(now, rtt, is_uploading);
         let [sent_by_data_port, _] = direction.takes_data_port();
@@ -346,11 +342,12 @@ impl PathProbes {
             timing.data_rtt = Some(rtt);
         }
 
-        self.prober.set_timeout(peer, timing.rtt.rto());
-        local.membership.set_round_trip(peer, rtt.min(MAX_RTO));
+        let is_late = rtt >= local.timeout_for(&peer, PROBE_TIMEOUT);
+        local.record_round_trip(now, peer, rtt);
+        self.prober.set_timeout(peer, local.timeout_for(&peer, PROBE_TIMEOUT));
 
-        // Timeouts stay long until the next sample, and a path without a common network would get none.
-        if rtt >= MIN_PROBE_TIMEOUT && timing.pings.back().is_none_or(|latest| latest.sent + rtt <= now) {
+        // The peer may only have paused. Timeouts stay long until the next sample, which is rare in a large cluster.
+        if is_late {
             self.ping(local, now, &peer, ProbeDirection::Control, 0);
         }
     }
@@ -403,7 +400,7 @@ impl PathProbes {
 
     fn begin_round(&mut self, local: &mut ClusterContext, now: Now, id: NodeId, check: PathCheck) {
         if self.is_checkable(local, &id) {
-            self.checks.insert(id, PathCheck { round_end: now + self.probe_timeout(&id), ..check });
+            self.checks.insert(id, PathCheck { round_end: now + local.timeout_for(&id, PROBE_TIMEOUT), ..check });
             for direction in [ProbeDirection::Echo, ProbeDirection::Data, ProbeDirection::Back, ProbeDirection::Control]
             {
                 self.ping(local, now, &id, direction, 0);
@@ -436,14 +433,6 @@ impl PathProbes {
         }
     }
 
-    pub(in crate::cluster::state) fn rto(&self, id: &NodeId) -> Duration {
-        self.timings.get(id).map_or(Duration::ZERO, |timing| timing.rtt.rto())
-    }
-
-    pub(in crate::cluster::state) fn probe_timeout(&self, id: &NodeId) -> Duration {
-        self.rto(id).max(MIN_PROBE_TIMEOUT)
-    }
-
     pub(in crate::cluster::state) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
         self.timings.get(id)?.queueing.raised
     }
@@ -474,7 +463,7 @@ impl PathProbes {
             closed_since: check.filter(|check| check.is_closed()).map(|check| check.since),
             is_narrow: self.prober.is_narrow(*id),
             loss: self.meters.get(id).map_or(PathLoss::default(), |meter| meter.loss),
-            is_slow: is_heard && standing.round_trip().is_some() && timing.is_some_and(|timing| timing.rtt.is_slow),
+            is_slow: is_heard && standing.round_trip().is_some() && local.round_trips.is_slow(id),
         })
     }
 }
