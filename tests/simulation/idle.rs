@@ -79,3 +79,21 @@ fn a_long_line_costs_an_idle_host_little_more() {
         world.with(0, |machine, _| assert_eq!(machine.take_tcp_fallbacks().len(), 0, "{round_trip:?}"));
     }
 }
+
+#[test]
+fn calls_to_a_lost_member_back_off_and_still_heal_a_partition_within_half_a_minute() {
+    let mut world = resting_pair();
+    world.network.islands = vec![0, 1];
+    world.run(120 * SECOND);
+
+    let before = world.hosts[1].load.messages;
+    world.run(120 * SECOND);
+    let calls = world.hosts[1].load.messages - before;
+    assert!(calls <= 16, "{calls}");
+
+    // With a key that the other side lacks, no datagram can heal the partition.
+    world.with(0, |machine, now| machine.rotate_key(now));
+    world.run(60 * SECOND);
+    world.network.heal();
+    world.until(SECOND, 30 * SECOND, |world| world.agree() && world.see_each_other()).expect("it heals");
+}

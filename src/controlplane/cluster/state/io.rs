@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use vxmesh_datapath::core::Now;
+
 use crate::cluster::entry::{ClusterSecret, EntryKey, NodeBody, NodeId, SignedEntry};
 use crate::cluster::rpc::RpcRequest;
 use crate::cluster::secret::identity::NodeIdentity;
@@ -158,4 +160,12 @@ impl SyncProgress {
             None => SyncProgress { rounds, differing_in_last_pass: Some(self.differing), ..SyncProgress::default() },
         }
     }
+}
+
+/// The backoff of the connections to a lost member.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct UnansweredSeeks {
+    /// When the first was made.
+    pub(super) since: Now,
+    pub(super) next: Now,
 }

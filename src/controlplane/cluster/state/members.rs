@@ -72,6 +72,7 @@ impl ClusterState {
     /// Drops what this node has observed of nodes that are no members any more.
     fn forget_all_but(&mut self, members: &BTreeSet<NodeId>) {
         self.local.down.retain(|id, _| members.contains(id));
+        self.unanswered_seeks.retain(|id, _| members.contains(id));
         self.differing.retain(|id, _| members.contains(id));
         self.disowners.retain(|id| members.contains(id));
         self.tcp_fallbacks.retain(|id| members.contains(id));
@@ -105,6 +106,8 @@ impl ClusterState {
         if let Some(node) = self.local.replica.node(&id).filter(|_| lost) {
             let peer = SwimPeer { id, control: node.control, generation: 0 };
             self.local.membership.announce(now, peer);
+            // The address may be a new one.
+            self.unanswered_seeks.remove(&id);
         }
     }
 
@@ -141,6 +144,7 @@ impl ClusterState {
 
     fn on_member_up(&mut self, now: Now, id: NodeId) {
         self.local.down.remove(&id);
+        self.unanswered_seeks.remove(&id);
         self.probes.member_up(&mut self.local, now, id);
         if self.is_among_first_to_sync() {
             self.sync_soon(now, id);

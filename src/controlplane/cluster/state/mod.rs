@@ -116,7 +116,7 @@ use self::clone_detection::CloneDetector;
 pub use self::demand_sync::{DemandSync, DemandSyncStep};
 use self::disk_reports::DiskReports;
 pub use self::io::{CallId, ClusterOutput, ClusterStart, IdentityOrigin, RemovalAdvice};
-use self::io::{CallPurpose, SyncProgress};
+use self::io::{CallPurpose, SyncProgress, UnansweredSeeks};
 use self::local::{ClusterContext, random_bytes};
 pub use self::measure::loss::PathLoss;
 pub use self::measure::path_check::{DataPathState, ProbeDirection};
@@ -177,6 +177,7 @@ pub struct ClusterState {
     last_sync: Now,
     /// When this node may next call a lost member over a connection.
     next_seek: Now,
+    unanswered_seeks: BTreeMap<NodeId, UnansweredSeeks>,
     /// Nodes to sync with before any random one.
     sync_soon: VecDeque<NodeId>,
     /// The sender of the latest datagram.

@@ -74,6 +74,7 @@ impl ClusterState {
             next_gossip: now,
             next_sync: now + ANTI_ENTROPY_INTERVAL,
             next_seek: now,
+            unanswered_seeks: BTreeMap::new(),
             last_sync: now,
             next_entropy_mix: now,
             sync_soon: VecDeque::new(),
@@ -174,6 +175,7 @@ impl ClusterState {
         }
         if let Some(response) = &response {
             self.record_early_response(now, peer);
+            self.unanswered_seeks.remove(&peer);
             if !matches!(response, RpcResponse::Removed(_)) {
                 self.disowners.remove(&peer);
             }

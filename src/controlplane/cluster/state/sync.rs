@@ -8,7 +8,7 @@ use vxmesh_datapath::core::Now;
 
 use super::idle::IDLE_CHECK_INTERVAL;
 use super::measure::rtt::PeerTimeout;
-use super::{CallPurpose, ClusterState, GossipPacket, SyncFailure, SyncProgress};
+use super::{CallPurpose, ClusterState, GossipPacket, SyncFailure, SyncProgress, UnansweredSeeks};
 use crate::cluster::entry::{EntryKey, ExtensionKey, NodeId, SignedEntry};
 use crate::cluster::extensions::{RULE_EDIT_KIND, RULE_PAGE_KIND};
 use crate::cluster::membership::{GOSSIP_FAN_OUT, GOSSIP_INTERVAL, MAX_GOSSIP_PAYLOAD};
@@ -37,6 +37,9 @@ const CATCH_UP_PART_TIMEOUT: PeerTimeout =
 
 /// The time between two connections to lost members.
 const LOST_MEMBER_SYNC_INTERVAL: Duration = Duration::from_millis(800);
+/// The longest time between two connections to one lost member. If the sides of a partition have different keys, only a
+/// connection heals it, and that is to happen within half a minute.
+const MAX_LOST_MEMBER_BACKOFF: Duration = Duration::from_secs(16);
 /// The most admissions in a request to join again: this node's, that of its admitter, and so on.
 const MAX_ADMISSION_CHAIN: usize = 64;
 
@@ -154,15 +157,20 @@ impl ClusterState {
     }
 
     /// Syncs with a member that does not answer datagrams. The member may have other keys, or not know this node.
-    /// A connection needs no ring.
+    /// A connection needs no ring. Connections without an answer back off, since a laptop may sleep for days.
     pub(super) fn sync_with_lost_member(&mut self, now: Now, to: NodeId) {
-        if now < self.next_seek || self.catching_up_with(now).is_some() {
+        let is_backing_off = self.unanswered_seeks.get(&to).is_some_and(|seeks| now < seeks.next);
+        if now < self.next_seek || is_backing_off || self.catching_up_with(now).is_some() {
             return;
         }
         let is_new = self.local.admitted.get(&to).is_some_and(|since| now < *since + NEW_MEMBER_PERIOD);
         if !is_new || self.is_among_first_to_sync() {
             self.next_seek = now + self.local.jittered(LOST_MEMBER_SYNC_INTERVAL);
             self.local.sync(to, SyncProgress::default());
+
+            // Each pause is a quarter longer than the last, so a short outage still heals at once.
+            let seeks = self.unanswered_seeks.entry(to).or_insert(UnansweredSeeks { since: now, next: now });
+            seeks.next = now + (now.saturating_sub(seeks.since) / 4).min(MAX_LOST_MEMBER_BACKOFF);
         }
     }
 

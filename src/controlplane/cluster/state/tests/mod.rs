@@ -329,13 +329,13 @@ fn a_failed_sync_is_followed_by_another_soon_but_not_by_many() {
     mesh.run(30_000);
     let refused = failed(&mesh);
     assert!((20..=50).contains(&refused), "{refused}");
-    // Host 1 is gone. Host 0 looks for it every two seconds, besides the usual syncs.
+    // Host 1 is gone. Host 0's pauses between its calls grow from 5 to 16 s in this minute.
     mesh.cut.insert(1);
     mesh.run(20_000);
     let before = failed(&mesh);
     mesh.run(60_000);
     let lost = failed(&mesh) - before;
-    assert!((30..=60).contains(&lost), "{lost}");
+    assert!((4..=12).contains(&lost), "{lost}");
 }
 
 #[test]

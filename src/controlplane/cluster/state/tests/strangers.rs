@@ -30,7 +30,8 @@ fn a_member_joins_again_by_one_that_does_not_know_it() {
         let key = |n: usize| mesh.hosts[n].key_number();
         assert_eq!(key(0) == key(2), turning.is_none());
         mesh.cut.remove(&0);
-        mesh.run(6000);
+        // Only a call can introduce host 2, and calls have backed off.
+        mesh.run(30_000);
         assert_eq!(mesh.hosts[0].up(), [id(2)], "{turning:?}");
         assert_eq!(mesh.hosts[2].up(), [id(0)], "{turning:?}");
         assert_eq!(mesh.digests(0), mesh.digests(2));
@@ -65,5 +66,5 @@ fn a_host_that_never_answers_is_looked_for_gently() {
         }
     }
     // Each attempt is a sync, and then a request to join again.
-    assert!((10..=150).contains(&calls), "{calls} in a minute by two hosts");
+    assert!((10..=40).contains(&calls), "{calls} in a minute by two hosts");
 }
