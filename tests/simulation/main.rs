@@ -6,6 +6,7 @@
 
 mod attach_at_once;
 mod failover;
+mod hidden_copies;
 mod idle;
 mod nat;
 mod newcomer;

@@ -1,5 +1,6 @@
 //! This host's identity: the stored secret, and the keys in its memory.
 
+use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use tokio::time::timeout;
@@ -13,7 +14,7 @@ use crate::daemon::shared::state::{
 };
 use crate::host::error::Error;
 
-/// How long a command waits for clone detection to finish.
+/// How long a command waits for clone detection to finish, within a LAN.
 const IDENTITY_DECISION_TIMEOUT: Duration = Duration::from_secs(8);
 /// A forward step of the wall clock beyond this suggests a restored snapshot. Mere corrections are smaller.
 const REKEY_CLOCK_STEP: Duration = Duration::from_secs(10);
@@ -66,7 +67,7 @@ impl Control {
 
     /// Returns when it is decided whether another host runs as this node, or after some seconds.
     pub(in crate::daemon) async fn identity_decided(&self) {
-        let decided = async {
+        let mut decided = pin!(async {
             loop {
                 // Created before the check, so that a notification in between is not lost.
                 let changed = self.decided.notified();
@@ -75,9 +76,12 @@ impl Control {
                 }
                 changed.await;
             }
-        };
-        // After the timeout, the command reports itself why it fails.
-        let _ = timeout(IDENTITY_DECISION_TIMEOUT, decided).await;
+        });
+
+        // The round trips are known only once members have answered. In the end, the command says why it fails.
+        if timeout(IDENTITY_DECISION_TIMEOUT, &mut decided).await.is_err() {
+            let _ = timeout(self.max_request_slack(), decided).await;
+        }
     }
 
     /// Rekeys if the wall clock has stepped forward. A VM that resumes from a snapshot steps its clock, and another VM

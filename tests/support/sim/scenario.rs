@@ -241,7 +241,7 @@ pub fn slow_member(seed: u64, hosts: usize, time: Duration) -> Result<(), String
 }
 
 /// Starts hosts at once with copies of one member's disk, beside that member or after its end. All
-/// must become different nodes, and give no address twice.
+/// must become different nodes, and give no address twice. Odd seeds have round trips of up to a second.
 pub fn copies(seed: u64) -> Result<(), String> {
     const ORIGINAL: usize = 1;
     let copies = 4..9;
@@ -254,6 +254,9 @@ pub fn copies(seed: u64) -> Result<(), String> {
     world.command(ORIGINAL, Command::Attach(network, None));
     world.run(Duration::from_secs(5));
     world.network.weather = Weather { loss: 50, ..Weather::default() };
+    if seed % 2 == 1 {
+        world.network.queue = world.dice.millis(0, 500);
+    }
     if world.dice.chance(500) {
         world.kill(ORIGINAL);
     }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
 
+use super::measure::rtt::PeerTimeout;
 use super::starts::{MAX_STARTS_PER_NODE, RecentStarts};
 use super::{CallPurpose, ClusterContext, ClusterOutput};
 use crate::cluster::entry::{ClusterSecret, EntryKey, NodeBody, NodeId};
@@ -32,10 +33,14 @@ use crate::compact::OrderBy;
 
 /// How many members are asked in parallel. All clones ask the same ones, and so find each other.
 const CLONE_CHECK_FAN_OUT: usize = 16;
-/// How long to wait for the other answers, once a member has answered.
-const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the other answers, once a member has answered. A call through a relay takes seven round trips.
+const CLONE_CHECK_TIMEOUT: PeerTimeout =
+    PeerTimeout { floor: Duration::from_secs(1), rtos: 5, ceiling: Duration::from_secs(10) };
 /// The time between failed attempts, and between two requests to another start.
-const CLONE_CHECK_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const CLONE_CHECK_RETRY_INTERVAL: PeerTimeout =
+    PeerTimeout { floor: Duration::from_secs(2), rtos: 5, ceiling: Duration::from_secs(10) };
+/// The handshakes of TCP and Noise, and the request.
+const ROUND_TRIPS_PER_DIRECT_CALL: u32 = 3;
 
 /// Detects other hosts that run as this node. Call [`CloneDetector::decide`] after each request about starts, and after
 /// each response.
@@ -58,16 +63,24 @@ enum CloneStatus {
     /// Another start goes on as the node.
     Copy(CloneAdmission),
     /// Another settled start is up at an address.
-    Doubled { other: SocketAddr, next: Now },
+    Doubled {
+        other: SocketAddr,
+        next: Now,
+        /// Whether a new start has met this one since the other's last answer. It becomes a node of its own.
+        has_met_new_start: bool,
+    },
 }
 
 #[derive(Debug, Default)]
 struct CloneCheck {
     same_machine: bool,
+    began: Now,
     /// Whether a member has answered, or the user has said that none need to.
     heard: bool,
     /// Addresses where this host has asked for other starts.
     checked: BTreeSet<SocketAddr>,
+    /// When it has asked at the latest of them.
+    last_asked: Now,
     /// When to stop waiting for outstanding responses, or to retry.
     next: Now,
     /// Whether no member has answered and the machine-id has changed.
@@ -152,7 +165,8 @@ impl CloneDetector {
         local.takes_part = false;
         // Only a host that is stuck asks a second time.
         let stuck = matches!(self.clone_status, CloneStatus::Asking(_));
-        let asking = CloneCheck { same_machine, stuck, next: now + CLONE_CHECK_TIMEOUT, ..CloneCheck::default() };
+        let next = now + local.timeout_for_all(CLONE_CHECK_TIMEOUT);
+        let asking = CloneCheck { same_machine, stuck, began: now, last_asked: now, next, ..CloneCheck::default() };
         self.clone_status = CloneStatus::Asking(asking);
         announce_start(local);
 
@@ -168,10 +182,11 @@ impl CloneDetector {
             return;
         }
         if let CloneStatus::Asking(asking) = &mut self.clone_status {
-            asking.next = now + CLONE_CHECK_TIMEOUT;
+            asking.next = asking.next.max(now + CLONE_CHECK_TIMEOUT.floor);
             if !asking.checked.insert(at) {
                 return;
             }
+            asking.last_asked = now;
         }
         let exchange = local.replica.identity().x25519_public();
         let request = RpcRequest::Start(own_start(local));
@@ -183,39 +198,69 @@ impl CloneDetector {
         &mut self,
         local: &mut ClusterContext,
         now: Now,
+        peer: NodeId,
         call: CallPurpose,
         response: Option<RpcResponse>,
     ) {
         match (call, response) {
-            (CallPurpose::Starts, response) => self.starts_answered(local, now, response),
+            (CallPurpose::Starts, response) => self.starts_answered(local, now, peer, response),
             (CallPurpose::Admission, response) => self.admission_answered(local, now, response),
             (CallPurpose::Other { at }, Some(RpcResponse::Starts(starts))) if !starts.is_empty() => {
                 self.meet_other(local, now, DaemonStart { control: at, ..starts[0] });
             }
-            (CallPurpose::Other { at }, _) if matches!(self.clone_status, CloneStatus::Sole) => {
-                self.describe_again(local, at);
-            }
+            (CallPurpose::Other { at }, _) => self.on_other_silent(local, at),
             _ => {}
         }
     }
 
+    /// Handles an address at which no start of this node answers.
+    fn on_other_silent(&mut self, local: &mut ClusterContext, at: SocketAddr) {
+        match self.clone_status {
+            CloneStatus::Sole => self.describe_again(local, at),
+            // The clone has restarted. Silence alone could be a partition, and no entry tells of a hidden clone, which
+            // has another address as a new node.
+            CloneStatus::Doubled { other, has_met_new_start: true, .. } if other == at => self.become_sole_again(local),
+            _ => {}
+        }
+    }
+
+    /// Goes on as the node, whose entry may still describe the clone.
+    fn become_sole_again(&mut self, local: &mut ClusterContext) {
+        self.clone_status = CloneStatus::Sole;
+        local.describe(local.own.clone());
+    }
+
     /// Takes a member's answer to [`CallPurpose::Starts`].
-    fn starts_answered(&mut self, local: &mut ClusterContext, now: Now, response: Option<RpcResponse>) {
-        let (others, heard) = match response {
-            Some(RpcResponse::Starts(others)) => (others, true),
+    fn starts_answered(&mut self, local: &mut ClusterContext, now: Now, member: NodeId, response: Option<RpcResponse>) {
+        let others = match response {
+            Some(RpcResponse::Starts(others)) => others,
             Some(RpcResponse::Removed(entries)) => {
                 local.replica.accept(local.me(), entries);
-                (Vec::new(), true)
+                Vec::new()
             }
-            _ => (Vec::new(), false),
+            _ => return,
         };
         // One more than a member remembers: the start that the node's entry names.
         for other in others.iter().take(MAX_STARTS_PER_NODE + 1) {
             self.look_for_other(local, now, other.control);
         }
-        if let CloneStatus::Asking(asking) = &mut self.clone_status {
-            asking.heard |= heard;
+
+        let CloneStatus::Asking(asking) = &mut self.clone_status else { return };
+        asking.heard = true;
+
+        // No datagram has been timed yet. A call to a hidden member says little: it may have waited at the relay.
+        if !local.is_hidden(&member) {
+            local.record_round_trip(now, member, now.saturating_sub(asking.began) / ROUND_TRIPS_PER_DIRECT_CALL);
         }
+
+        // After a mere restart, members know only the start that this disk names. Another one is probably up, and its
+        // line may be far longer than this host's.
+        let last_start = local.replica.node(&local.me()).map(|node| node.start);
+        let timeout = match others.iter().any(|other| other.settled && Some(other.number) != last_start) {
+            true => CLONE_CHECK_TIMEOUT.ceiling,
+            false => local.timeout_for_all(CLONE_CHECK_TIMEOUT),
+        };
+        asking.next = asking.next.max(asking.last_asked + timeout);
     }
 
     /// Answers [`RpcRequest::Start`] from a member, or from another start of this node.
@@ -257,11 +302,19 @@ impl CloneDetector {
             CloneStatus::Sole => {
                 if other.settled {
                     // Tell the other start at once, too.
-                    self.clone_status = CloneStatus::Doubled { other: other.control, next: now };
+                    self.clone_status =
+                        CloneStatus::Doubled { other: other.control, next: now, has_met_new_start: false };
                 }
                 local.outputs.push_back(ClusterOutput::Copied { at: other.control });
             }
-            CloneStatus::Asking(_) | CloneStatus::Copy(_) | CloneStatus::Doubled { .. } => {}
+            CloneStatus::Doubled { other: known, has_met_new_start, .. } => {
+                *has_met_new_start = !other.settled;
+                // A hidden clone has another port after each start.
+                if other.settled {
+                    *known = other.control;
+                }
+            }
+            CloneStatus::Asking(_) | CloneStatus::Copy(_) => {}
         }
     }
 
@@ -277,13 +330,13 @@ impl CloneDetector {
             return true;
         }
         asking.stuck = true;
-        asking.next = now + CLONE_CHECK_RETRY_INTERVAL;
+        asking.next = now + local.timeout_for_all(CLONE_CHECK_RETRY_INTERVAL);
         false
     }
 
     fn ask_for_admission(&mut self, local: &mut ClusterContext, now: Now) {
         let CloneStatus::Copy(copy) = &mut self.clone_status else { return };
-        copy.next = now + CLONE_CHECK_RETRY_INTERVAL;
+        copy.next = now + local.timeout_for_all(CLONE_CHECK_RETRY_INTERVAL);
         copy.asked += 1;
         let nth = copy.asked - 1;
         let identity = NodeIdentity::from_seed(&copy.seed.0);
@@ -308,7 +361,7 @@ impl CloneDetector {
                 local.outputs.push_back(ClusterOutput::Renamed { seed, entries, other });
             }
             Some(RpcResponse::Refused(why)) => copy.refusal = Some(why),
-            _ => copy.next = now + CLONE_CHECK_RETRY_INTERVAL / 10,
+            _ => copy.next = now + CLONE_CHECK_RETRY_INTERVAL.floor / 10,
         }
     }
 
@@ -319,8 +372,8 @@ impl CloneDetector {
                 self.ask_for_starts(local, now, false);
             }
             CloneStatus::Copy(_) => self.ask_for_admission(local, now),
-            CloneStatus::Doubled { other, next } => {
-                *next = now + CLONE_CHECK_RETRY_INTERVAL;
+            CloneStatus::Doubled { other, next, .. } => {
+                *next = now + local.timeout_for_all(CLONE_CHECK_RETRY_INTERVAL);
                 let other = *other;
                 self.look_for_other(local, now, other);
                 // Members remember both starts, and tell the daemon that restarts.
@@ -347,8 +400,7 @@ impl CloneDetector {
                 // If another member has the clone's address, the clone has become a node of its own.
                 let replica = &local.replica;
                 if replica.others().any(|id| replica.node(&id).is_some_and(|node| node.control == other)) {
-                    self.clone_status = CloneStatus::Sole;
-                    local.describe(local.own.clone());
+                    self.become_sole_again(local);
                 }
             }
             CloneStatus::Sole if changed.contains(&EntryKey::Node(local.me())) => self.on_own_entry_changed(local, now),

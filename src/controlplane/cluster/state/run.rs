@@ -218,7 +218,7 @@ impl ClusterState {
 
             // Clone detection: does another host run as this node, from a copy of its data directory?
             (CallPurpose::Starts | CallPurpose::Other { .. } | CallPurpose::Admission, response) => {
-                self.clone_detector.answered(&mut self.local, now, call, response);
+                self.clone_detector.answered(&mut self.local, now, peer, call, response);
                 self.take_part_if_safe(now);
             }
         }
