@@ -10,8 +10,8 @@ use support::sim::world::World;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A server and a hidden host with a common network, after a minute without frames.
-fn resting_pair() -> World {
-    let mut world = World::new(2, 1);
+pub(super) fn resting_pair(seed: u64) -> World {
+    let mut world = World::new(2, seed);
     for host in 0..2 {
         world.kill(host);
         world.hosts[host].program = env!("CARGO_PKG_VERSION");
@@ -31,7 +31,7 @@ fn resting_pair() -> World {
 }
 
 /// Runs the world with the daemon's job that counts frames. Returns the bytes that both hosts have sent.
-fn bytes_within(world: &mut World, seconds: u32, has_frames: bool) -> u64 {
+pub(super) fn bytes_within(world: &mut World, seconds: u32, has_frames: bool) -> u64 {
     let sent = |world: &World| world.hosts.iter().map(|h| h.load.datagram_bytes + h.load.message_bytes).sum::<u64>();
     let before = sent(world);
     let busy: BTreeSet<_> = world.hosts.iter().map(|host| host.address.ip()).filter(|_| has_frames).collect();
@@ -46,7 +46,7 @@ fn bytes_within(world: &mut World, seconds: u32, has_frames: bool) -> u64 {
 
 #[test]
 fn an_idle_hidden_host_takes_a_fraction_of_the_bytes_and_stays_up() {
-    let mut world = resting_pair();
+    let mut world = resting_pair(1);
     let idle = bytes_within(&mut world, 120, false);
     assert!(world.see_each_other());
     let busy = bytes_within(&mut world, 120, true);
@@ -56,7 +56,7 @@ fn an_idle_hidden_host_takes_a_fraction_of_the_bytes_and_stays_up() {
 #[test]
 fn a_death_is_found_five_seconds_later_at_rest_and_as_soon_as_ever_with_frames() {
     for (has_frames, limit) in [(false, 10), (true, 5)] {
-        let mut world = resting_pair();
+        let mut world = resting_pair(1);
         bytes_within(&mut world, 1, has_frames);
         world.kill(1);
         bytes_within(&mut world, limit, has_frames);
@@ -66,10 +66,10 @@ fn a_death_is_found_five_seconds_later_at_rest_and_as_soon_as_ever_with_frames()
 
 #[test]
 fn a_long_line_costs_an_idle_host_little_more() {
-    let near = bytes_within(&mut resting_pair(), 120, false);
+    let near = bytes_within(&mut resting_pair(1), 120, false);
 
     for round_trip in [300, 600, 1000].map(Duration::from_millis) {
-        let mut world = resting_pair();
+        let mut world = resting_pair(1);
         world.network.far.insert(1, round_trip / 2);
         bytes_within(&mut world, 60, false);
         world.with(0, |machine, _| drop(machine.take_tcp_fallbacks()));
@@ -82,7 +82,7 @@ fn a_long_line_costs_an_idle_host_little_more() {
 
 #[test]
 fn calls_to_a_lost_member_back_off_and_still_heal_a_partition_within_half_a_minute() {
-    let mut world = resting_pair();
+    let mut world = resting_pair(1);
     world.network.islands = vec![0, 1];
     world.run(120 * SECOND);
 

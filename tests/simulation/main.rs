@@ -13,6 +13,7 @@ mod newcomer;
 mod partial;
 mod paths;
 mod rules;
+mod uneven_loss;
 mod upgrade;
 
 use std::env;

@@ -47,8 +47,10 @@ impl Control {
         let answers = join_all((0..PING_LOSS_PROBES).map(|_| self.probe_once(&id, ProbeDirection::Echo, 0))).await;
         let lost = answers.iter().filter(|answer| answer.is_none()).count();
 
-        let lasting = self.lock().node.machine.lasting_loss(&id).is_some();
-        let loss = api::ProbeLoss { percent: (100 * lost / PING_LOSS_PROBES) as u8, lasting };
+        // These probes are short and leave together, so they miss a loss in bursts or by size.
+        let lasting = self.lock().node.machine.lasting_loss(&id);
+        let percent = lasting.unwrap_or((100 * lost / PING_LOSS_PROBES) as u8);
+        let loss = api::ProbeLoss { percent, lasting: lasting.is_some() };
         Ok(api::PingDetails { ping, loss: Some(loss) })
     }
 }

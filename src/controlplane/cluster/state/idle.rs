@@ -51,6 +51,11 @@ impl IdlePaths {
         }
     }
 
+    /// Whether any path has carried frames lately.
+    pub(super) fn has_frames(&self) -> bool {
+        !self.last_frames.is_empty()
+    }
+
     pub(super) fn is_resting(&self, id: &NodeId) -> bool {
         self.resting.contains_key(id)
     }

@@ -15,7 +15,7 @@ use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use vxmesh_datapath::core::pmtu::{self, PathStatus, PmtuProber};
 
-use super::loss::{LOSS_PROBES_PER_ROUND, LossMeter, PathLoss};
+use super::loss::{LOSS_PROBE_INTERVAL, LossMeter, LossProbeSize, PathLoss};
 use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
 use super::queueing::{QueueingDetector, RaisedRtt};
 use super::rtt::PROBE_TIMEOUT;
@@ -157,15 +157,22 @@ impl PathProbes {
 
     /// A meter goes on while its member is down: heavy loss makes the failure detector flap.
     fn run_meters(&mut self, local: &mut ClusterContext, now: Now) {
-        let due: Vec<_> = self.meters.extract_if(.., |_, meter| meter.next_round <= now).collect();
+        let due: Vec<_> = self.meters.extract_if(.., |_, meter| meter.next_probe <= now).collect();
         for (id, mut meter) in due {
             if !meter.evaluate(now, local.timeout_for(&id, PROBE_TIMEOUT)) {
                 self.timings.entry(id).or_default().metered = Some(now);
                 continue;
             }
 
-            let pings = (0..LOSS_PROBES_PER_ROUND).filter_map(|_| self.ping(local, now, &id, ProbeDirection::Echo, 0));
-            meter.begin_round(now, pings.collect());
+            // A path at rest may be metered, and a slow one is full already.
+            let is_sparing = local.idle.is_resting(&id) || local.round_trips.is_slow(&id);
+            let (size, bytes) = match (meter.next_size(), self.prober.confirmed(id)) {
+                (LossProbeSize::PathMtu, Some(mtu)) if !is_sparing => (LossProbeSize::PathMtu, mtu),
+                _ => (LossProbeSize::Shortest, 0),
+            };
+            let Some(nonce) = self.ping(local, now, &id, ProbeDirection::Echo, bytes) else { continue };
+            meter.on_sent(now, nonce, size);
+            meter.next_probe = now + local.jittered(LOSS_PROBE_INTERVAL);
             self.meters.insert(id, meter);
         }
     }
@@ -173,7 +180,7 @@ impl PathProbes {
     /// When to call [`PathProbes::tick`] next.
     pub(in crate::cluster::state) fn due(&self) -> Option<Now> {
         let rounds = self.checks.values().map(|check| check.round_end);
-        let rounds = rounds.chain(self.meters.values().map(|meter| meter.next_round));
+        let rounds = rounds.chain(self.meters.values().map(|meter| meter.next_probe));
         rounds.chain(self.next_survey).chain(self.next_check).chain(self.prober.due()).min()
     }
 
@@ -251,6 +258,9 @@ impl PathProbes {
             send_probe(local, (&probe.to, vtep), ProbeDirection::Data, probe.size, probe.nonce);
             if self.prober.is_overdue(probe.to) {
                 self.start_meter(local, now, probe.to);
+                if let Some(meter) = self.meters.get_mut(&probe.to) {
+                    meter.suspects_size = true;
+                }
                 self.suspect(local, now, probe.to, PathCheck::default());
             }
         }
@@ -414,8 +424,12 @@ impl PathProbes {
     }
 
     /// Checks the next few hosts, round robin.
-    fn watch(&mut self, local: &ClusterContext, now: Now) {
-        self.next_check = Some(now + PATH_CHECK_INTERVAL);
+    fn watch(&mut self, local: &mut ClusterContext, now: Now) {
+        // At a fixed pace, all checks could fall between the bursts in which containers lose their frames. Without
+        // frames, only these checks find a closed port, so none may come late.
+        let interval = if local.idle.has_frames() { local.jittered(PATH_CHECK_INTERVAL) } else { PATH_CHECK_INTERVAL };
+        self.next_check = Some(now + interval);
+
         let with_resting = now >= self.last_idle_check + IDLE_CHECK_INTERVAL;
         if with_resting {
             self.last_idle_check = now;
