@@ -162,7 +162,6 @@ impl CloneDetector {
 
     /// Begins to find out whether another host runs as this node.
     pub(super) fn ask_for_starts(&mut self, local: &mut ClusterContext, now: Now, same_machine: bool) {
-        local.takes_part = false;
         // Only a host that is stuck asks a second time.
         let stuck = matches!(self.clone_status, CloneStatus::Asking(_));
         let next = now + local.timeout_for_all(CLONE_CHECK_TIMEOUT);
@@ -421,7 +420,8 @@ impl CloneDetector {
         } else if self.replaced == Some(start) {
             // That start did not answer, but it has written again, so it is up.
             self.meet_other(local, now, DaemonStart { number: start, control, settled: true });
-        } else {
+        } else if local.takes_part {
+            // Before that, `ask_for_starts` calls the address.
             self.look_for_other(local, now, control);
         }
     }

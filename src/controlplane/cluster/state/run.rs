@@ -45,6 +45,8 @@ impl ClusterState {
         match origin {
             // The data directory may be a copy, so the members are asked first whether another host runs as this node.
             IdentityOrigin::Disk { same_machine } if !is_alone => {
+                // First of all, or the original could take this start for a settled one, and stop allocating.
+                machine.local.takes_part = false;
                 machine.after_changes(now);
                 machine.clone_detector.ask_for_starts(&mut machine.local, now, same_machine);
                 machine.take_part_if_safe(now);
