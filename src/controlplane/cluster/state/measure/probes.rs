@@ -260,6 +260,10 @@ impl PathProbes {
                 self.start_meter(local, now, probe.to);
                 if let Some(meter) = self.meters.get_mut(&probe.to) {
                     meter.suspects_size = true;
+                    // Repeat the retry, so that loss is less often taken for a smaller path MTU.
+                    if self.prober.confirmed(probe.to) == Some(probe.size) {
+                        send_probe(local, (&probe.to, vtep), ProbeDirection::Data, probe.size, probe.nonce);
+                    }
                 }
                 self.suspect(local, now, probe.to, PathCheck::default());
             }
