@@ -19,7 +19,7 @@ use crate::probes::{FIRST_PROBE_TIMEOUT, PathProber, RETRY_PAUSE};
 use crate::sockets::{EchoClient, EchoServers, ProbeToken, ServerEnd};
 use crate::status::excuses;
 
-/// A UDP flow to a backend whose host counts as down is kept for 30 s after the last answer.
+/// Without another backend, a UDP flow to a host that counts as down is kept for 30 s after the last answer.
 const MAX_UDP_SILENCE: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,6 +90,10 @@ impl LastingConnections {
             let is_denied = matches!(operation, ChaosOperation::Deny { .. });
             return ends.filter(|_| is_denied || (is_detached && is_served));
         }
+        if connection.may_move(operation, model) {
+            return None;
+        }
+
         match operation {
             ChaosOperation::ChangeAddress { host } => {
                 let is_client = model.host_of(way.from) == Some(host);
@@ -207,6 +211,23 @@ impl fmt::Display for LastingConnection {
 }
 
 impl LastingConnection {
+    /// Whether this is a UDP flow that may go to another backend, because its own one's host may count as down.
+    fn may_move(&self, operation: ChaosOperation, model: &ChaosModel) -> bool {
+        let has_other_backend = matches!(model.expect(&self.way), Some(PathExpectation::Open(all)) if all.len() > 1);
+        if self.way.protocol != PathProtocol::Udp || !has_other_backend {
+            return false;
+        }
+
+        let Some(backend_host) = model.host_of(self.end.server) else { return false };
+        let is_away = match operation {
+            // On a busy machine, these take longer than the other hosts wait.
+            ChaosOperation::Restart { host, .. } | ChaosOperation::ChangeAddress { host } => host == backend_host,
+            _ => false,
+        };
+        let is_cut_off_from = |entry| model.outage.is_some_and(|outage| outage.fault.separates(entry, backend_host));
+        model.entries(&self.way).into_iter().any(|entry| entry != backend_host && (is_away || is_cut_off_from(entry)))
+    }
+
     async fn meets(&mut self, demand: ExpectedFate, prober: PathProber<'_>) -> Result<(), String> {
         if demand == ExpectedFate::Ends {
             return match prober.deadline.limit(self.client.exchange(ProbeToken::new())).await {

@@ -3,6 +3,7 @@
 //! 1. 12 s after a host's death, nothing leads to it if a sound host could answer.
 //! 2. All that is shared moves in one step, so nothing is slower than a service's backend.
 //! 3. During a stall below 10 s, no client is refused. Afterwards, all is as before.
+//! 4. A host behind a loss of 10 to 30 % never counts as down, so it keeps its ports and names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -225,5 +226,25 @@ fn a_short_stall_refuses_no_client_of_a_port_or_a_name() {
         }
 
         assert_eq!(Vec::from_iter((0..HOSTS).map(|client| lab.destinations(client))), before, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_lossy_host_never_counts_as_down() {
+    for seed in seeds() {
+        let mut lab = SharedOffersLab::new(seed);
+        let lossy = seed as usize % HOSTS;
+        let id = lab.world.hosts[lossy].id();
+        let permille = 100 + lab.world.dice.below(200) as u32;
+
+        lab.world.network.lossy = others_than(lossy).map(|other| ((other, lossy), permille)).collect();
+        for second in 1..=WATCHED_SECONDS {
+            lab.run_a_second();
+            for client in others_than(lossy) {
+                let now = lab.world.hosts[client].clock(lab.world.now);
+                let state = lab.node(client).peer_state(now, &id);
+                assert!(!state.is_down(), "seed {seed}, host {client}, after {second} s: {state:?}");
+            }
+        }
     }
 }
