@@ -58,9 +58,12 @@ impl SharedOffersLab {
         let networks: Vec<Id> = lab.node(0).tables.networks().map(|network| network.id).collect();
         for (network, first_port) in networks.into_iter().zip([8000, 9000]) {
             let services = [first_port, first_port + 1].map(|port| lab.add_service(network, port));
+            // Each service gets a container. An empty one would keep its alias from the other network, death or not.
+            let shift = lab.world.dice.below(HOSTS);
+            let backends_of_first = 1 + lab.world.dice.below(HOSTS - 1);
             for host in 0..HOSTS {
-                let service = &services[lab.world.dice.below(2)];
-                lab.add_container(host, service);
+                let is_in_second = (host + shift) % HOSTS >= backends_of_first;
+                lab.add_container(host, &services[usize::from(is_in_second)]);
             }
         }
 
@@ -157,7 +160,7 @@ impl SharedOffersLab {
                 hosts.extend(backends.iter().map(|ip| self.host_by_address[ip]));
             }
         }
-        // A service without any container keeps its name from the other network.
+        // Clients of these are refused.
         all.retain(|_, hosts| !hosts.is_empty());
         all
     }
