@@ -176,6 +176,8 @@ fn spawn_call(control: &Arc<Control>, id: CallId, exchange: [u8; 32], at: Socket
 fn on_reachability_changed(control: &Control) {
     control.change_nowait(|state| {
         state.node.show_nodes(control.now());
+        // Another member may hold a contested address now, and needs the session, even if no endpoint has changed.
+        control.sync_peer_config(state);
         state.cluster.logged.mark_members_changed();
         control.relays_changed.notify_one();
     });
