@@ -17,9 +17,9 @@ use anstyle::{AnsiColor, Style};
 use clap::{Args, ValueEnum};
 use comfy_table::{ColumnConstraint, ContentArrangement, Table};
 use serde::Serialize;
-use vxmesh_datapath::core::limits::abridge::abridge;
 
 use crate::host::os::progress::ProgressLine;
+pub(super) use crate::host::os::stderr::{escape_control, print_error, report};
 
 /// Requests that the daemon gets concurrently, at most.
 const MAX_CONCURRENT_API_REQUESTS: usize = 64;
@@ -67,18 +67,6 @@ pub(super) fn write(text: &str) -> anyhow::Result<bool> {
         Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         Err(e) => Err(anyhow::Error::new(e).context("cannot write to stdout")),
     }
-}
-
-/// Escapes control characters, which could change what a terminal shows, as JSON does.
-pub(super) fn escape_control(text: &str) -> String {
-    let mut visible = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c.is_control() {
-            true => visible += &format!("\\u{:04x}", u32::from(c)),
-            false => visible.push(c),
-        }
-    }
-    visible
 }
 
 /// Prints a value as indented JSON.
@@ -294,20 +282,6 @@ pub(super) fn report_error(error: anyhow::Error) {
     };
     for error in &errors {
         print_error(&format!("{error:#}"));
-    }
-}
-
-/// Writes a failure to stderr.
-pub(super) fn print_error(failure: &str) {
-    let sentence = abridge(failure).lines().map(escape_control).collect::<Vec<_>>().join("\n");
-    // If stderr is closed, the sentence is lost.
-    let _ = writeln!(anstream::stderr().lock(), "vxmesh: {sentence}");
-}
-
-/// Prints notes or warnings on stderr. They may quote what another host has sent.
-pub(super) fn report(kind: &str, sentences: &[String]) {
-    for sentence in sentences {
-        anstream::eprintln!("{kind}: {}", escape_control(sentence));
     }
 }
 

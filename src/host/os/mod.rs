@@ -6,7 +6,7 @@
 //! | `static_glibc` | name resolution in a static binary |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
 //! | [`text`], `redact` | decodes UTF-8 and UTF-16 files; removes tokens from text |
-//! | `progress` | a progress line on a terminal |
+//! | `progress`, `stderr` | a progress line on a terminal; failures and warnings |
 
 pub mod descriptors;
 #[cfg(target_env = "gnu")]
@@ -16,4 +16,5 @@ pub(crate) mod redact;
 pub(crate) mod socket_file;
 #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
 pub mod static_glibc;
+pub(crate) mod stderr;
 pub mod text;

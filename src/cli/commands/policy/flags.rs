@@ -38,6 +38,6 @@ impl RuleFlags {
 }
 
 /// Checks the form only. The daemon knows which words are names of containers.
-pub(in crate::cli) fn targets(list: &str) -> Result<String, String> {
+pub(super) fn targets(list: &str) -> Result<String, String> {
     parse_targets(list).map(|_| list.to_owned())
 }

@@ -6,7 +6,7 @@ mod suggestions;
 use clap::{Args, Subcommand};
 use vxmesh_datapath::core::policy::PRESETS;
 
-pub(in crate::cli) use self::flags::{RuleFlags, targets};
+pub(in crate::cli) use self::flags::RuleFlags;
 use crate::api::{self, Action, Direction};
 use crate::cli::output::{self, CommandFailures, FormatArg, row};
 use crate::client::{Client, encode, path};

@@ -15,8 +15,8 @@ use super::localhost_watch::LocalhostWatch;
 use super::proxy::{ProxyReport, ProxyVerdict};
 use super::summary::RefusalTally;
 use crate::api::{self, FlowReport, Verdict};
-use crate::cli::output::escape_control;
 use crate::client::encode;
+use crate::host::os::stderr::escape_control;
 
 const REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The daemon forgets the names of /etc/hosts after a day.

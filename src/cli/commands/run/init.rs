@@ -21,7 +21,7 @@ use rustix::process::{WaitOptions, wait};
 use super::signal_relay::SignalRelay;
 use super::survey::HostSurvey;
 use super::{capabilities, child, mounts, sandbox};
-use crate::cli::output;
+use crate::host::os::stderr;
 
 /// The statuses of a shell.
 const PROGRAM_UNUSABLE: i32 = 126;
@@ -122,7 +122,7 @@ fn spawn_or_exit(command: &mut Command, name: &OsStr) -> u32 {
     match command.spawn() {
         Ok(child) => child.id(),
         Err(error) => {
-            output::print_error(&format!("cannot run {name:?}: {error}"));
+            stderr::print_error(&format!("cannot run {name:?}: {error}"));
             exit(if error.kind() == ErrorKind::NotFound { PROGRAM_NOT_FOUND } else { PROGRAM_UNUSABLE })
         }
     }

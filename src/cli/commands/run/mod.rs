@@ -73,13 +73,12 @@ pub(in crate::cli) use self::init::InitArgs;
 use self::network::{CommandNetwork, NetworkArgs};
 use self::own_daemon::{OWN_NETWORK, OwnDaemon};
 use self::relay::Relays;
-use self::rules::allowed_targets;
+use self::rules::{allowed_targets, targets};
 use self::survey::SurveyChild;
-use super::policy::targets;
 use crate::api::{self, Action, Direction, RuleSpec};
-use crate::cli::output;
 use crate::client::{Client, path};
 use crate::host::config::user_dirs;
+use crate::host::os::stderr;
 use crate::host::sandbox::netns::Namespace;
 
 /// The status for a failure of vxmesh itself, as env(1) and `docker run` have it.
@@ -234,7 +233,7 @@ impl RunArgs {
 
         let request = api::AttachWithPolicy { rules: rules.to_vec(), ..attach.into() };
         let endpoint: api::Endpoint = client.post(&path(&["policy", "endpoints"]), &request)?;
-        output::report("warning", &endpoint.warnings);
+        stderr::report("warning", &endpoint.warnings);
         Ok(endpoint)
     }
 
@@ -283,7 +282,7 @@ impl ServingDaemon {
 
 /// Reports a failure of vxmesh itself, and exits. A usage error is one too, since the command may have the status 2.
 pub(in crate::cli) fn fail(error: anyhow::Error) -> ! {
-    output::report_error(error);
+    stderr::print_error(&format!("{error:#}"));
     std::process::exit(RUN_FAILED)
 }
 
@@ -308,7 +307,8 @@ fn drain_and_print_summary(
     summary.print();
     if let Some(error) = drained.err().or(summary.failure) {
         // If the command's own daemon has failed, that is the cause to report.
-        output::report_error(own_daemon.and_then(OwnDaemon::failure).unwrap_or(error));
+        let cause = own_daemon.and_then(OwnDaemon::failure).unwrap_or(error);
+        stderr::print_error(&format!("{cause:#}"));
     }
 }
 

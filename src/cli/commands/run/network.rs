@@ -21,8 +21,8 @@ use super::relay::{LOCALHOST, Relays};
 use super::rules::CommandRules;
 use super::summary::{RefusalTally, open_log};
 use crate::api::{self, RuleSpec};
-use crate::cli::output;
 use crate::client::Client;
+use crate::host::os::stderr;
 use crate::host::sandbox::netns::Namespace;
 
 /// Beyond this many requests between two turns of the follower, the proxy waits.
@@ -62,7 +62,7 @@ impl CommandNetwork {
     /// Finds all bad input. It starts no thread, so a user namespace can follow.
     pub(super) fn prepare(arguments: &NetworkArgs, rules: Vec<RuleSpec>) -> anyhow::Result<CommandNetwork> {
         let hosts = HostsFile::read().unwrap_or_else(|error| {
-            output::report("warning", &[format!("cannot read /etc/hosts, so no rule opens its names: {error}")]);
+            stderr::report("warning", &[format!("cannot read /etc/hosts, so no rule opens its names: {error}")]);
             HostsFile::default()
         });
         let rules = CommandRules::new(rules, &hosts).map_err(anyhow::Error::msg)?;
@@ -136,7 +136,7 @@ impl CommandNetwork {
             warnings.push(format!("rules by domain do not hold for the names in /etc/hosts: {error:#}"));
         }
         warnings.dedup();
-        output::report("warning", &warnings);
+        stderr::report("warning", &warnings);
 
         // Refusals come from three sources: the daemon, the proxies, and the TCP resets for closed ports of the
         // command's own localhost, which the daemon never sees.

@@ -4,16 +4,20 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use vxmesh_datapath::core::policy::{Peer, Ports, Rule, Target, is_public};
+use vxmesh_datapath::core::policy::{Peer, Ports, Rule, Target, is_public, parse_targets};
 use vxmesh_datapath::wire::frame::protocol::TCP;
 
 use super::hosts_file::{HostsEntry, HostsFile};
 use super::relay::LOCALHOST;
 use crate::api::{Action, RuleSpec};
-use crate::cli::commands::policy::targets;
 use crate::host::net::underlay::source_towards;
 
 const LOCALHOST_NAME: &str = "localhost";
+
+/// Checks the form of a list of targets.
+pub(super) fn targets(list: &str) -> Result<String, String> {
+    parse_targets(list).map(|_| list.to_owned())
+}
 
 /// Checks a list of `--allow`, and writes `localhost` as its address, since a container's rules refuse the word.
 pub(super) fn allowed_targets(list: &str) -> Result<String, String> {
