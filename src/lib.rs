@@ -35,6 +35,7 @@ pub mod host;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod lab;
 mod root_helper;
+mod run;
 
 #[doc(inline)]
 pub use vxmesh_datapath::wire;

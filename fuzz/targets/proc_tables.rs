@@ -1,7 +1,7 @@
 //! A container's /proc/PID/net/unix and /proc/PID/mountinfo, which `vxmesh run` reads. A zero byte divides them.
 #![no_main]
 
-#[path = "../../src/cli/commands/run/proc_tables.rs"]
+#[path = "../../src/run/proc_tables.rs"]
 mod tables;
 
 use libfuzzer_sys::fuzz_target;

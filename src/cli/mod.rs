@@ -28,6 +28,7 @@ use crate::engine::{cni, netavark};
 use crate::host::Error;
 use crate::host::config::LogFormat;
 use crate::host::config::user_dirs;
+use crate::run;
 
 const CLI_EXAMPLES: &str = "\
 Examples:
@@ -66,8 +67,8 @@ enum CliCommand {
     Edge(internal::edge::EdgeArgs),
     Helper(internal::helper::HelperArgs),
     Hold(internal::hold::HoldArgs),
-    Run(commands::run::RunArgs),
-    RunInit(commands::run::InitArgs),
+    Run(run::RunArgs),
+    RunInit(run::InitArgs),
     #[command(subcommand)]
     Cluster(commands::cluster::ClusterCommand),
     #[command(subcommand)]
@@ -165,7 +166,7 @@ fn print_and_exit(error: &clap::Error) -> ! {
     // `run` passes on its command's exit status, so it must not exit with clap's status 2 for a usage error.
     if is_usage_error && is_verb_run() {
         let sentence = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-        commands::run::fail(anyhow::Error::msg(sentence.replace('\n', "")));
+        run::fail(anyhow::Error::msg(sentence.replace('\n', "")));
     }
 
     // clap quotes a bad argument however long it is. Help is never shortened.
@@ -216,7 +217,7 @@ impl Cli {
 
             // The sandbox of `vxmesh run`.
             CliCommand::Run(verb) => verb.run(socket),
-            CliCommand::RunInit(verb) => verb.run().map_err(|error| commands::run::fail(error)),
+            CliCommand::RunInit(verb) => verb.run().map_err(|error| run::fail(error)),
 
             // Verbs that manage the cluster's objects.
             CliCommand::Cluster(verb) => verb.run(&client(socket)?),

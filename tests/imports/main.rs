@@ -27,6 +27,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("engine", &["api", "client", "controlplane", "core", "daemon", "host", "wire"]),
     ("lab", &["api", "client", "controlplane", "core", "host", "wire"]),
     ("root_helper", &["controlplane", "core", "engine", "host", "workers"]),
+    ("run", &["api", "client", "controlplane", "core", "host", "wire"]),
     (
         "cli",
         &[
@@ -40,6 +41,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "host",
             "lab",
             "root_helper",
+            "run",
             "wire",
             "workers",
         ],
@@ -84,8 +86,8 @@ const IMPURE: &[&str] = &[
 /// The only files with `unsafe`. `wiped.rs` overwrites the keys of library types, and must read a
 /// value from memory that may be filled with zeros. The other files call the operating system.
 const UNSAFE: &[&str] = &[
-    "src/cli/commands/run/init.rs",
-    "src/cli/commands/run/seccomp.rs",
+    "src/run/init.rs",
+    "src/run/seccomp.rs",
     "src/host/privsep/confinement/landlock.rs",
     "src/host/os/malloc.rs",
     "src/host/sandbox/netns.rs",

@@ -34,7 +34,6 @@ mod objects;
 pub(super) mod ping;
 pub(super) mod policy;
 pub(super) mod report;
-pub(super) mod run;
 pub(super) mod service;
 pub(super) mod status;
 pub(super) mod tap_socket;

@@ -11,7 +11,7 @@ use vxmesh_datapath::wire::http_proxy::{
 use super::judge::ProxyJudge;
 use super::outer::OuterProxy;
 use super::stream::HeldStream;
-use crate::cli::commands::run::relay;
+use crate::run::relay;
 
 const INVALID_REQUEST: &str = "the proxy has got no HTTP request, or one that servers could read in different ways";
 /// A close with unread bytes is a reset, which may overtake the answer. So this much of a refused upload is read.
@@ -27,11 +27,7 @@ struct Session<'a> {
 /// Serves one connection to the HTTP proxy that `run` offers to its sandboxed command. If the firewall rules allow the
 /// server of the first request, the connection is relayed to `outer`, the real proxy that the user's environment names,
 /// as in `$https_proxy`. `judge` applies the rules, and records failures for the final summary.
-pub(in crate::cli::commands::run) fn serve(
-    client: &TcpStream,
-    outer: &OuterProxy,
-    judge: &ProxyJudge,
-) -> io::Result<()> {
+pub(in crate::run) fn serve(client: &TcpStream, outer: &OuterProxy, judge: &ProxyJudge) -> io::Result<()> {
     let reader = RequestReader::new(outer.authorization.clone());
     let mut session = Session { client: HeldStream::new(client), reader, outer, judge };
 

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use crate::cli::commands::run::relay;
+use crate::run::relay;
 
 const READ_LEN: usize = 16 << 10;
 

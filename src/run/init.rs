@@ -35,7 +35,7 @@ const PROGRAM_NOT_FOUND: i32 = 127;
 Examples:
   vxmesh run --learn -- true"
 )]
-pub(in crate::cli) struct InitArgs {
+pub(crate) struct InitArgs {
     /// Only write the id maps of the parent's new user namespace
     #[arg(long)]
     map_ids: bool,
@@ -61,7 +61,7 @@ pub(in crate::cli) struct InitArgs {
 
 impl InitArgs {
     /// Runs the hidden verb `run-init`, by which `run` starts three kinds of child processes.
-    pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
+    pub(crate) fn run(self) -> anyhow::Result<()> {
         // `--survey` prints what the sandbox must know about the host, such as the unix sockets to hide.
         if self.survey {
             return HostSurvey::print();

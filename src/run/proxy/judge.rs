@@ -11,15 +11,15 @@ use vxmesh_datapath::core::policy::ANY_PUBLIC_ADDRESS;
 use vxmesh_datapath::wire::http_proxy::Authority;
 
 use crate::api::{Action, PolicyDecision};
-use crate::cli::commands::run::endpoint::CommandEndpoint;
-use crate::cli::commands::run::hosts_file::HostsFile;
+use crate::run::endpoint::CommandEndpoint;
+use crate::run::hosts_file::HostsFile;
 
 /// A verdict may have waited 5 s for a resolver that knows no outside names, as is usual behind a proxy.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_CACHED_VERDICTS: usize = 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::cli::commands::run) enum ProxyVerdict {
+pub(in crate::run) enum ProxyVerdict {
     Allowed,
     /// No rule allows the server. `reason` is the daemon's.
     NotAllowed {
@@ -33,11 +33,11 @@ pub(in crate::cli::commands::run) enum ProxyVerdict {
 
 /// What the summary needs to know.
 #[derive(Clone, Debug)]
-pub(in crate::cli::commands::run) struct ProxyReport {
-    pub(in crate::cli::commands::run) server: Authority,
+pub(in crate::run) struct ProxyReport {
+    pub(in crate::run) server: Authority,
     /// The address that was judged, if the server has one here.
-    pub(in crate::cli::commands::run) address: Option<IpAddr>,
-    pub(in crate::cli::commands::run) verdict: ProxyVerdict,
+    pub(in crate::run) address: Option<IpAddr>,
+    pub(in crate::run) verdict: ProxyVerdict,
 }
 
 struct CachedVerdict {
@@ -45,7 +45,7 @@ struct CachedVerdict {
     expires: Instant,
 }
 
-pub(in crate::cli::commands::run) struct ProxyJudge {
+pub(in crate::run) struct ProxyJudge {
     endpoint: Arc<CommandEndpoint>,
     hosts: Arc<HostsFile>,
     cache: Mutex<BTreeMap<Authority, CachedVerdict>>,
@@ -53,7 +53,7 @@ pub(in crate::cli::commands::run) struct ProxyJudge {
 }
 
 impl ProxyJudge {
-    pub(in crate::cli::commands::run) fn new(
+    pub(in crate::run) fn new(
         endpoint: Arc<CommandEndpoint>,
         hosts: Arc<HostsFile>,
         reports: SyncSender<ProxyReport>,

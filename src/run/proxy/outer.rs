@@ -11,24 +11,24 @@ use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target, is_public};
 use vxmesh_datapath::wire::http_proxy::Authority;
 
 use crate::api::Action;
-use crate::cli::commands::run::rules::{CommandRules, covers_domain, is_own_address, tcp_ports};
+use crate::run::rules::{CommandRules, covers_domain, is_own_address, tcp_ports};
 
 /// The fallbacks come last.
 const PROXY_VARIABLES: [&str; 6] = ["https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];
 const DEFAULT_PROXY_PORT: u16 = 80;
 
 /// It has no `Debug`, because of the password.
-pub(in crate::cli::commands::run) struct OuterProxy {
-    pub(in crate::cli::commands::run) server: Authority,
+pub(in crate::run) struct OuterProxy {
+    pub(in crate::run) server: Authority,
     /// The variables that name it. Never empty.
-    pub(in crate::cli::commands::run) variables: Vec<&'static str>,
+    pub(in crate::run) variables: Vec<&'static str>,
     /// The value of `Proxy-Authorization`.
     pub(super) authorization: Option<String>,
     addresses: OnceLock<Vec<IpAddr>>,
 }
 
 impl OuterProxy {
-    pub(in crate::cli::commands::run) fn of_environment() -> anyhow::Result<Vec<OuterProxy>> {
+    pub(in crate::run) fn of_environment() -> anyhow::Result<Vec<OuterProxy>> {
         OuterProxy::of_variables(&|name| Some(std::env::var_os(name)?.to_string_lossy().into_owned()))
     }
 
@@ -96,7 +96,7 @@ impl OuterProxy {
     }
 
     /// Whether a target has this proxy among its servers.
-    pub(in crate::cli::commands::run) fn is_in(&self, target: &Target) -> bool {
+    pub(in crate::run) fn is_in(&self, target: &Target) -> bool {
         tcp_ports(target.ports).is_some_and(|ports| ports.contains(&self.server.port)) && self.is_among(&target.peer)
     }
 
@@ -127,11 +127,7 @@ impl OuterProxy {
     }
 
     /// Says so if the command can go around the rules by talking to this proxy itself.
-    pub(in crate::cli::commands::run) fn warning(
-        &self,
-        rules: &CommandRules,
-        host_ports: &BTreeSet<u16>,
-    ) -> Option<String> {
+    pub(in crate::run) fn warning(&self, rules: &CommandRules, host_ports: &BTreeSet<u16>) -> Option<String> {
         let everything = Target { peer: Peer::Any, ports: Ports::ALL };
         let mut allowed: Vec<&Target> = rules.targets(Action::Allow).collect();
         if allowed.is_empty() {

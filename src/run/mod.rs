@@ -69,7 +69,7 @@ use nix::unistd::getegid;
 
 use self::child::InitChild;
 use self::follower::RefusalFollower;
-pub(in crate::cli) use self::init::InitArgs;
+pub(crate) use self::init::InitArgs;
 use self::network::{CommandNetwork, NetworkArgs};
 use self::own_daemon::{OWN_NETWORK, OwnDaemon};
 use self::relay::Relays;
@@ -109,7 +109,7 @@ Examples:
   vxmesh run --allow registry.npmjs.org:443 --publish 5173 --log refused.json -- npm run dev
   vxmesh run --allow github.com:22 --keep-socket \"$SSH_AUTH_SOCK\" -- git pull
   sudo vxmesh run --network blue -- psql -h db")]
-pub(in crate::cli) struct RunArgs {
+pub(crate) struct RunArgs {
     /// Allow connections to these targets, and close all others; see `vxmesh policy allow --help`
     #[arg(long, value_name = "TARGET", value_parser = allowed_targets)]
     allow: Vec<String>,
@@ -143,7 +143,7 @@ pub(in crate::cli) struct RunArgs {
 
 impl RunArgs {
     /// Ends the process as the command has ended. `socket` is the global option.
-    pub(in crate::cli) fn run(self, socket: Option<PathBuf>) -> ! {
+    pub(crate) fn run(self, socket: Option<PathBuf>) -> ! {
         match self.supervise(socket) {
             Ok(status) => child::exit_as(status),
             Err(error) => fail(error),
@@ -281,7 +281,7 @@ impl ServingDaemon {
 }
 
 /// Reports a failure of vxmesh itself, and exits. A usage error is one too, since the command may have the status 2.
-pub(in crate::cli) fn fail(error: anyhow::Error) -> ! {
+pub(crate) fn fail(error: anyhow::Error) -> ! {
     stderr::print_error(&format!("{error:#}"));
     std::process::exit(RUN_FAILED)
 }
