@@ -109,6 +109,7 @@ mod path;
 mod peer_query;
 mod policy;
 pub(crate) mod probe;
+mod problem;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -141,6 +142,7 @@ pub use policy::{
     AttachWithPolicy, NetworkWithRules, Policy, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, PolicyFilter,
     PolicyRule, PolicySuggestions, StaticHosts,
 };
+pub use problem::{Problem, ProblemDetails, ProblemParts, Remedy};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceDetails, ServiceNetwork};
 pub use traffic::{
     Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,
@@ -442,37 +444,6 @@ pub struct Worker {
     pub busy_percent: u8,
     /// The number of endpoints that the thread serves.
     pub endpoints: usize,
-}
-
-/// A problem that needs attention.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Problem {
-    /// The problem, and what to do: one sentence.
-    pub what: String,
-    /// The time since the problem began, in seconds.
-    pub seconds: u64,
-    /// What the problem is about, such as `node`, `disk` or `limit`. `docs/reference/problems.md` lists the kinds,
-    /// and later versions may add more.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub kind: String,
-    /// The name of the node, network, service or endpoint, the address, or the directory. Several services are
-    /// separated by commas.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub object: Option<String>,
-}
-
-/// A problem, with what later versions have added.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[non_exhaustive]
-pub struct ProblemDetails {
-    /// What all versions have.
-    #[serde(flatten)]
-    pub problem: Problem,
-    /// The problem's row in `docs/reference/problem-codes.md`, such as `disk_full`. Absent before version 0.5.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub code: Option<String>,
 }
 
 /// The state of the daemon, with the code of each problem.

@@ -422,6 +422,26 @@ fn a_problems_code_is_in_the_json_and_among_all_details() {
 }
 
 #[test]
+fn a_problem_has_a_line_for_each_part() {
+    let mut status = status();
+    status["problems"] = json!([{
+        "what": "all in one line", "seconds": 5, "summary": "port 80 is closed", "effect": "clients fail",
+        "cause": "nginx\n has it", "remedies": [{"action": "stop it"}, {"when": "if it is needed", "action": "move it"}],
+    }]);
+
+    let output = run_at(&FakeDaemon::start([(200, status)]), &["status"]);
+    let page = "\
+1 problem
+  port 80 is closed (for 5s)
+    Clients fail.
+    Cause: nginx\\u000a has it
+    To do: stop it
+    If it is needed: move it
+";
+    assert!(ok(&output).starts_with(page), "{}", ok(&output));
+}
+
+#[test]
 fn status_reads_well_and_as_json() {
     let daemon = FakeDaemon::start((0..4).map(|_| (200, status())));
     let short = run_at(&daemon, &["status"]);

@@ -22,7 +22,7 @@ fn inspect(host: &Host, endpoint: &str) -> Value {
 }
 
 fn await_problem(host: &Host, words: &str) {
-    eventually(host, &format!("vxmesh status | tr -s '\\n ' ' ' | grep -F '{words}'"));
+    eventually(host, &format!("vxmesh status | tr -s '\\n ' ' ' | grep '{words}'"));
 }
 
 fn plain_docker(number: u8) {
@@ -66,7 +66,10 @@ fn plain_docker(number: u8) {
     eventually(&host, "vxmesh status | tr -s '\\n ' ' ' | grep 'container typo has no network.*vxmesh.alow'");
     assert!(!host.try_run("docker exec typo ping -c 1 -w 1 192.0.2.9").status.success());
     eventually(&host, "vxmesh status | grep 'container stray is on no network of vxmesh'");
-    await_problem(&host, r#"sidecar has the label "vxmesh.deny", which is not in force: it uses the network of"#);
+    await_problem(
+        &host,
+        r#"sidecar has the label "vxmesh.deny", which is not in force.* Cause: it uses the network of"#,
+    );
     assert!(!host.run("vxmesh status").contains("container freed has the label"));
     for verb in ["status", "policy ls"] {
         eventually(&host, &format!("vxmesh {verb} 2>&1 | grep 'container old has another interface'"));
@@ -132,7 +135,10 @@ fn labels_that_podman_passes_to_no_plugin(host: &Host) {
 
     host.run("podman run --detach --pod pair --name late --label vxmesh.deny=192.0.2.9:81 busybox web");
     host.run(&format!("{run} --name noted --network web --annotation vxmesh/deny=any busybox web"));
-    await_problem(host, r#"late has the label "vxmesh.deny", which is not in force: the network of pod pair has"#);
+    await_problem(
+        host,
+        r#"late has the label "vxmesh.deny", which is not in force.* Cause: the network of pod pair has"#,
+    );
     await_problem(host, r#"noted has the annotation "vxmesh/deny""#);
     let status = host.run("vxmesh status");
     assert!(!status.contains("freed") && !status.contains("vxmesh.rate"), "{status}");

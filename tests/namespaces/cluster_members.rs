@@ -219,7 +219,7 @@ fn a_dead_node_is_removed_and_its_share_is_free() {
     hosts[2].restart();
     let notice = format!("removed from the cluster by {own}: run `vxmesh cluster leave`");
     wait_until("it is told", || hosts[2].status().problems.iter().any(|problem| problem.what.contains(&notice)));
-    assert!(hosts[2].ok("status").contains(&notice));
+    assert!(hosts[2].ok("status").contains(&format!("by {own}\n    To do: run `vxmesh cluster leave`")));
     assert!(hosts[2].ok("node ls").contains(&notice));
     for line in [
         format!("cluster join --token {} {}", hosts[0].token(), hosts[0].vtep),

@@ -55,7 +55,7 @@ fn a_container_above_the_broadcast_rate_is_named() {
     let sender = container(&host, "red", "");
     let socket = sender.ns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     socket.set_broadcast(true).unwrap();
-    let words = format!("multicast of container {} are dropped above 1000", sender.name());
+    let words = format!("multicast of container {} are dropped, because they are above 1000", sender.name());
     is_named(&host, "limit", &words, || {
         (0..2000).for_each(|_| drop(socket.send_to(b"x", "10.1.0.255:9")));
     });

@@ -56,7 +56,7 @@ systemctl daemon-reload
 echo 'docker = "unix:///run/docker.sock"' >>$config
 touch /run/vxmesh/docker.sock
 systemctl restart vxmesh
-names-problem() { vxmesh status | grep "$1"; }
+names-problem() { vxmesh status --format json | grep "$1"; }
 eventually names-problem "Docker's context vxmesh does not work: .* /run/vxmesh/docker.sock"
 rm /run/vxmesh/docker.sock
 eventually test -S /run/vxmesh/docker.sock

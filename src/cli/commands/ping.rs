@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use vxmesh_controlplane::tables::shell_word;
 
 use crate::api::{self, EndpointPing, ErrorCode, Holder};
 use crate::cli::output::{self, FormatArg};
@@ -63,7 +64,7 @@ impl PingArgs {
         }
 
         if let Some(node) = nodes.iter().find(|node| self.target.parse::<IpAddr>() == Ok(node.vtep)) {
-            bail!("{} is the address of node {1}: run `vxmesh ping {1}`", node.vtep, node.name);
+            bail!("{} is the address of node {}: run `vxmesh ping {}`", node.vtep, node.name, shell_word(&node.name));
         }
         let node = ping_node(client, &self.target)
             .with_context(|| format!("there is no endpoint {:?} either", self.target))?;

@@ -8,6 +8,7 @@ use vxmesh_controlplane::compact::OrderBy;
 
 use crate::api;
 use crate::cli::output::seal;
+use crate::cli::output::traffic_text::terminal_size;
 use crate::cli::output::{self, FormatArg, TableRows, row};
 use crate::client::{Client, path};
 
@@ -49,13 +50,10 @@ fn page(answer: &api::StatusWithCodes, all: bool) -> String {
     let mut page = format!("{style}{}{style:#}\n", verdict(status.problems.len()));
 
     for problem in &answer.problems {
-        page += &problem_line(problem, all);
+        page += &problem_lines(problem, all);
     }
-    if let Some(full_uplink) = full_uplink {
-        page += &format!("  note: {}\n", output::escape_control(&full_uplink.to_string()));
-    }
-    for note in notes {
-        page += &format!("  note: {}\n", output::escape_control(note));
+    for note in full_uplink.iter().map(ToString::to_string).chain(notes.iter().cloned()) {
+        page += &paragraph(2, &format!("note: {note}"));
     }
 
     if !all {
@@ -75,10 +73,41 @@ fn verdict(problems: usize) -> String {
     }
 }
 
-fn problem_line(details: &api::ProblemDetails, shows_code: bool) -> String {
+/// What is wrong, and below it the effect, the cause and the remedies.
+fn problem_lines(details: &api::ProblemDetails, shows_code: bool) -> String {
     let code = details.code.as_ref().filter(|_| shows_code).map(|code| format!(" [{code}]"));
-    let line = format!("{}{}{}", details.problem.what, since(&details.problem), code.unwrap_or_default());
-    format!("  {}\n", output::escape_control(&line))
+    let summary = format!("{}{}{}", details.summary(), since(&details.problem), code.unwrap_or_default());
+
+    let bold = Style::new().bold();
+    let mut text = format!("{bold}{}{bold:#}", paragraph(2, &summary));
+    for line in details.parts.lines() {
+        text += &paragraph(4, &line);
+    }
+    text
+}
+
+/// An indented line, which may quote another host. A terminal gets it wrapped.
+fn paragraph(indent: usize, text: &str) -> String {
+    wrap(indent, &output::escape_control(text), terminal_size().map_or(usize::MAX, |(width, _)| width))
+}
+
+/// Breaks a line between words, with a hanging indent. A command between backticks stays whole, so it can be copied.
+fn wrap(indent: usize, text: &str, width: usize) -> String {
+    let mut is_in_command = false;
+    let words = text.split(|c| {
+        is_in_command ^= c == '`';
+        c == ' ' && !is_in_command
+    });
+
+    let mut lines: Vec<String> = Vec::new();
+    for word in words {
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + word.chars().count() < width => line.extend([" ", word]),
+            Some(_) => lines.push(format!("{:indent$}  {word}", "")),
+            None => lines.push(format!("{:indent$}{word}", "")),
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 fn since(problem: &api::Problem) -> String {
@@ -392,6 +421,13 @@ mod tests {
         let older = |count: usize| named(&(0..count).map(|n| format!("n{n}")).collect::<Vec<_>>());
         assert_eq!(older(2), "n0, n1");
         assert_eq!(older(12), "n0, n1, n2, n3, n4, n5, n6, n7, n8, n9, 2 more");
+    }
+
+    #[test]
+    fn a_terminal_gets_wrapped_lines_with_whole_commands() {
+        let text = "remove it with `vxmesh node rm b`, or wait";
+        assert_eq!(wrap(2, text, 26), "  remove it with\n    `vxmesh node rm b`, or\n    wait\n");
+        assert_eq!(wrap(2, text, usize::MAX), format!("  {text}\n"));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::{IpamError, IpamResult, NodeState};
 use crate::cluster::allocate::IpamView;
 use crate::cluster::entry::IpamResource;
 use crate::cluster::owned::NumberRange;
-use crate::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, NewNetwork, Refusal};
+use crate::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, NewNetwork, Refusal, shell_word};
 
 /// How long an address stays reserved for an endpoint that an engine is about to create.
 const ADDRESS_RESERVATION_TIME: Duration = Duration::from_secs(60);
@@ -190,8 +190,9 @@ impl NodeState {
         };
         Err(Refusal::Conflict(format!(
             "address {ip} is taken by endpoint {} on host {host}, which does not answer: choose another, or \
-             remove the host with `vxmesh node rm {host}` if it is lost for good",
-            endpoint.name
+             remove the host with `vxmesh node rm {}` if it is lost for good",
+            endpoint.name,
+            shell_word(&host)
         )))
     }
 }

@@ -12,7 +12,7 @@ use vxmesh_datapath::core::policy::{RuleSpec, Subject};
 use super::{IpamResult, NodeState, records};
 use crate::cluster::allocate::subnets_to_own;
 use crate::cluster::entry::EntryKey;
-use crate::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, check_list_lengths};
+use crate::tables::{AddressAllocator, Id, NetworkRecord, NewNetwork, Refusal, check_list_lengths, shell_word};
 
 /// A change of a network. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,8 +147,10 @@ impl NodeState {
         let host = self.machine.name_of(&node);
         Err(Refusal::Conflict(format!(
             "network {} is in use by {} on host {host}, which does not answer: detach it when that host is \
-             back, wait until it has been away for a day, or remove it with `vxmesh node rm {host}`",
-            network.name, endpoint.name
+             back, wait until it has been away for a day, or remove it with `vxmesh node rm {}`",
+            network.name,
+            endpoint.name,
+            shell_word(&host)
         )))
     }
 

@@ -347,7 +347,7 @@ fn backends(node: &NodeState, service: &ServiceRecord, reference: &str) -> Resul
     match begun.len() {
         1 => Ok(begun),
         0 => Err(Refusal::NotFound(format!(
-            "service {} has no endpoint {reference:?}: `vxmesh service inspect {}` shows those it has",
+            "service {} has no endpoint {reference:?}: `vxmesh service ps {}` shows those it has",
             service.name, service.name
         ))),
         _ => Err(Refusal::Conflict(format!(

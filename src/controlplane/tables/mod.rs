@@ -83,7 +83,7 @@ pub(crate) use network::{FIRST_VNI, MAX_NETWORK_SUBNETS};
 pub(crate) use peer_names::PeerNames;
 pub use port::{AUTO_PORT_RANGE, Bind, MAX_PUBLISHED_PORTS, PORTS_PER_ENTRY, PortRange, PublishMode, Published};
 pub use published::{InterfaceAddress, ListenSocket, LocalPorts, PortClosedReason, PublishedPortState};
-pub use refusal::{Refusal, listed};
+pub use refusal::{Refusal, listed, shell_word};
 pub use service::{
     EngineServiceState, FormerTarget, Health, Mode, Probe, ServiceCreate, ServiceMembership, ServiceRecord,
 };

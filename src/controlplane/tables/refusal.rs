@@ -24,3 +24,11 @@ pub fn listed(names: impl IntoIterator<Item = impl AsRef<str>>) -> String {
         n => format!("{} and {} more", names[..5].join(", "), n - 5),
     }
 }
+
+/// A name or a path as one word of a command that the user may paste into a shell.
+pub fn shell_word(word: &str) -> String {
+    match word.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:/=@+".contains(&b)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}

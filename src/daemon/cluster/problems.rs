@@ -191,7 +191,7 @@ fn silent_at_shared_address(machine: &ClusterState, now: Now, id: &NodeId, other
     }
 
     let old_id = format!("{id:?}");
-    let removal = quorum::removal_command(machine, now, &old_id);
+    let removal = quorum::removal_command(machine, now, std::slice::from_ref(&old_id));
     codes::silent_replaced(name, &old_id, lost_containers(machine, id, other), removal)
 }
 
@@ -205,7 +205,7 @@ fn without_sign_of_life(state: &DaemonState, now: Now, id: &NodeId) -> ActivePro
         if !has_relay {
             return codes::silent_without_relay(name);
         }
-        return codes::silent_hidden(&name, quorum::removal_command(machine, now, &reference(state, id)));
+        return codes::silent_hidden(&name, quorum::removal_command(machine, now, &[reference(state, id)]));
     }
 
     let port = machine.replica().node(id).unwrap_or(machine.own()).control.port();
@@ -218,7 +218,7 @@ fn without_sign_of_life(state: &DaemonState, now: Now, id: &NodeId) -> ActivePro
         true => ", run `vxmesh cluster join --token - HOST` with its new address if it has one",
         false => "",
     };
-    codes::silent_public(&name, if_moved, port, quorum::removal_command(machine, now, &reference(state, id)))
+    codes::silent_public(&name, if_moved, port, quorum::removal_command(machine, now, &[reference(state, id)]))
 }
 
 /// What a command takes for a node: its name, or its id if the host that replaces it has the same name.
@@ -270,7 +270,7 @@ fn unsettled(state: &DaemonState, now: Now) -> Option<ActiveProblem> {
     }
 
     let names: Vec<String> = awaited.iter().take(MAX_NAMES_PER_PROBLEM).map(|id| machine.name_of(id)).collect();
-    Some(codes::ranges_unsettled(names.join(", "), quorum::removal_command(machine, now, &names.join(" "))))
+    Some(codes::ranges_unsettled(names.join(", "), quorum::removal_command(machine, now, &names)))
 }
 
 /// A problem for each resource of which only the ranges of removed nodes are left, while these wait for a laptop.
@@ -281,7 +281,7 @@ fn starved(machine: &ClusterState, now: Now) -> Vec<ActiveProblem> {
     }
 
     let names: Vec<String> = awaited.iter().take(MAX_NAMES_PER_PROBLEM).map(|id| machine.name_of(id)).collect();
-    let command = quorum::removal_command(machine, now, &names.join(" "));
+    let command = quorum::removal_command(machine, now, &names);
     let resources = machine.starved_resources(now).into_iter().map(|resource| resource_name(machine, resource));
     resources.map(|resource| codes::ranges_exhausted(resource, names.join(", "), &command)).collect()
 }

@@ -3,19 +3,20 @@
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::state::{ClusterState, RemovalAdvice};
 use vxmesh_controlplane::cluster::voting::is_majority;
-use vxmesh_controlplane::tables::listed;
+use vxmesh_controlplane::tables::{listed, shell_word};
 use vxmesh_datapath::core::Now;
 
 use super::causes;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::{DaemonState, UnreachableCause};
 
-/// The command that removes a node that does not answer. Without a quorum, `node rm` is refused.
-pub(super) fn removal_command(machine: &ClusterState, now: Now, node: &str) -> String {
+/// The command that removes nodes that do not answer. Without a quorum, `node rm` is refused.
+pub(super) fn removal_command(machine: &ClusterState, now: Now, nodes: &[String]) -> String {
+    let nodes = Vec::from_iter(nodes.iter().map(|node| shell_word(node))).join(" ");
     match machine.removal_advice(now) {
-        RemovalAdvice::Remove => format!("`vxmesh node rm {node}`"),
+        RemovalAdvice::Remove => format!("`vxmesh node rm {nodes}`"),
         RemovalAdvice::Invite => {
-            format!("`vxmesh node rm {node}`, after `vxmesh cluster invite HOST` of a new public host")
+            format!("`vxmesh node rm {nodes}`, after `vxmesh cluster invite HOST` of a new public host")
         }
         RemovalAdvice::Recover(lost) => format!(
             "`vxmesh cluster recover` on each remaining host, which removes {} for good, and splits the cluster if \

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use vxmesh_controlplane::cluster::entry::{EntryKey, NodeId};
 use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
-use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, Refusal};
+use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, Refusal, shell_word};
 use vxmesh_datapath::core::Now;
 
 use crate::daemon::Control;
@@ -243,6 +243,7 @@ fn unlisted<'a>(state: &'a DaemonState, now: Now, reference: &str) -> Option<(No
 fn is_away(endpoint: &str, host: &str) -> Error {
     Error::conflict(format!(
         "endpoint {endpoint} is on host {host}, which does not answer: \
-         detach it when that host is back, or remove the host with `vxmesh node rm {host}`"
+         detach it when that host is back, or remove the host with `vxmesh node rm {}`",
+        shell_word(host)
     ))
 }

@@ -4,6 +4,8 @@ use std::env;
 use std::os::fd::IntoRawFd;
 use std::path::Path;
 
+use vxmesh_controlplane::tables::shell_word;
+
 use super::dns;
 use super::report::DemoReport;
 use super::topology::{self, DB_1, DemoContainer, WEB_1};
@@ -78,9 +80,7 @@ fn program() -> String {
 
 /// A path as one word of a shell.
 fn quoted(path: &Path) -> String {
-    let path = path.display().to_string();
-    let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+".contains(c));
-    if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) }
+    shell_word(&path.to_string_lossy())
 }
 
 #[cfg(test)]

@@ -148,7 +148,7 @@ impl Life {
         manager.start_docker();
         let count = "docker ps --quiet --filter name=web --filter name=client | grep -c . | grep -x 4";
         // Now and then, dockerd takes a new task off its network. Only the advice of `status` mends that.
-        let advice = "vxmesh status --format json | grep -o 'docker rm --force [^`]*' | sh -x";
+        let advice = "vxmesh status --format json | grep -o 'docker rm --force [^`]*' | sort -u | sh -x";
         eventually(manager, &format!("{advice} || true; {count}; vxmesh service ls | grep ' web  *3/3 '"));
         (self.sticky_task, self.tasks) = (None, None);
     }

@@ -1,5 +1,7 @@
 //! The output of `policy suggest`: a script for the shell, with a rule on each line.
 
+use vxmesh_controlplane::tables::shell_word;
+
 use crate::api::PolicySuggestions;
 use crate::cli::output;
 
@@ -18,12 +20,5 @@ pub(super) fn script(subject: &str, suggestions: &PolicySuggestions) -> String {
 fn allow_command(subject: &str, target: &str) -> String {
     // A domain may begin with a dash.
     let end_of_options = if target.starts_with('-') { "-- " } else { "" };
-    format!("vxmesh policy allow {end_of_options}{} {}", quoted(subject), quoted(target))
-}
-
-fn quoted(word: &str) -> String {
-    match word.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:/=@".contains(&b)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    format!("vxmesh policy allow {end_of_options}{} {}", shell_word(subject), shell_word(target))
 }

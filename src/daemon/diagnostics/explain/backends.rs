@@ -35,7 +35,7 @@ pub(super) fn report(
     let problem = match backends.iter().find_map(|backend| Some((&backend.name, backend.reason.as_ref()?))) {
         Some((name, reason)) => format!(
             "no backend of service {service} takes connections ({name}: {reason}): \
-             `vxmesh service inspect {service}` shows all"
+             `vxmesh service ps {service}` shows all"
         ),
         None => format!("service {service} has no backend on network {network}: {}", record.remedy_for_no_backend()),
     };

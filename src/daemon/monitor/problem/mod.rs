@@ -3,6 +3,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | [`codes`] | the table of all problems, with a function for each that makes an [`ActiveProblem`] |
+//! | `wording` | makes one line of a row, and the parts that `status` lays out |
 //! | `examples` | values for the problems' arguments, from which the reference is made |
 //! | `registry` | keeps what tasks have reported, knows each problem's age, and chooses those to show |
 //!
@@ -15,6 +16,7 @@ mod examples;
 mod registry;
 #[cfg(test)]
 mod tests;
+mod wording;
 
 pub(crate) use self::codes::ActiveProblem;
 pub(in crate::daemon) use self::registry::ProblemRegistry;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::codes::ActiveProblem;
+use super::wording::{Clause, compose};
 use crate::api;
-use crate::host::os::redact::without_tokens;
 
 /// How long a problem lasts before it is logged. Shorter problems heal by themselves, such as a
 /// service whose only endpoint is replaced.
@@ -134,23 +134,20 @@ impl ProblemRegistry {
 
         let mut positions: BTreeMap<&str, usize> = BTreeMap::new();
         let mut listed = Vec::new();
-        for VisibleProblem { problem: ActiveProblem { code, object, what }, age, .. } in visible {
+        for VisibleProblem { problem, age, .. } in visible {
+            let code = problem.code;
             let position = positions.entry(code.name).or_default();
             *position += 1;
             let more = totals[code.name].saturating_sub(MAX_LISTED_PER_CODE);
 
             // A single further problem needs no more room than the line that would stand for it.
-            let (what, object) = if *position <= MAX_LISTED_PER_CODE || more == 1 {
-                // The text may quote a join token that a user has pasted in the wrong place.
-                (without_tokens(&what), object)
+            if *position <= MAX_LISTED_PER_CODE || more == 1 {
+                listed.push(problem.into_details(age));
             } else if *position == MAX_LISTED_PER_CODE + 1 {
-                (format!("{more} more problems like the last one: the daemon's log names them"), None)
-            } else {
-                continue;
-            };
-
-            let problem = api::Problem { what, seconds: age.as_secs(), kind: code.kind.to_owned(), object };
-            listed.push(api::ProblemDetails { problem, code: Some(code.name.to_owned()) });
+                let advice = (Clause::Do, format_args!("the daemon's log names them"));
+                let (what, parts) = compose(format_args!("{more} more problems like the last one"), &[advice]);
+                listed.push(ActiveProblem { code, object: None, what, parts }.into_details(age));
+            }
         }
         listed
     }

@@ -125,6 +125,52 @@ fn each_example_belongs_to_a_problem() {
 }
 
 #[test]
+fn each_summary_is_read_at_a_glance() {
+    for (ActiveProblem { code, parts, .. }, _) in codes::all(&examples::value) {
+        let first_line = format!("  {} (for 59s)", parts.summary);
+        assert!(first_line.len() <= 100, "move a part of the summary of {} into a clause: {first_line}", code.name);
+    }
+}
+
+#[test]
+fn a_row_gives_one_line_and_its_parts() {
+    let ActiveProblem { what, parts, .. } = codes::silent_public("b", "", 7946, "`vxmesh node rm b`");
+    assert_eq!(
+        what,
+        "node b does not answer, and its containers are out of reach: start its daemon, and open TCP and UDP 7946; \
+         only if the host is lost for good, remove it with `vxmesh node rm b`"
+    );
+    assert_eq!(parts.summary, "node b does not answer");
+    let lines = [
+        "Its containers are out of reach.",
+        "To do: start its daemon, and open TCP and UDP 7946",
+        "Only if the host is lost for good: remove it with `vxmesh node rm b`",
+    ];
+    assert_eq!(parts.lines(), lines);
+
+    let quoted = codes::host_removed("it was removed: leave");
+    assert_eq!(quoted.what, "it was removed: leave");
+    assert_eq!(quoted.parts.lines(), ["Cause: it was removed", "To do: leave"]);
+}
+
+#[test]
+fn a_hosts_name_is_one_word_in_each_advised_command() {
+    let value =
+        |code: &str, argument: &str| if argument == "node" { "my nas" } else { examples::value(code, argument) };
+    for (ActiveProblem { what, .. }, _) in codes::all(&value) {
+        let mut commands = what.split('`').skip(1).step_by(2);
+        assert!(!commands.any(|command| command.contains(" my nas")), "{what}");
+    }
+}
+
+#[test]
+fn no_part_shows_a_pasted_token() {
+    let token = format!("vxmesh-1-{}", "a".repeat(40));
+    let details = codes::plugin_socket_missing(&token, &token, &token).into_details(Duration::ZERO);
+    assert!(!serde_json::to_string(&details).unwrap().contains(&token));
+}
+
+#[test]
 fn a_problem_that_advises_a_setting_says_restart_or_reload() {
     // These name a setting as their cause.
     let exempt = ["intermittent_ignored", "egress_short_of_privileged_ports", "seccomp_missing"];
@@ -146,15 +192,16 @@ fn the_reference_is_up_to_date() {
          sentences, and add or split codes; a problem's `kind` stays.\n",
     );
     let mut kind = "";
-    for (ActiveProblem { code, what, .. }, note) in codes::all(&examples::value) {
+    for (ActiveProblem { code, parts, .. }, note) in codes::all(&examples::value) {
         if std::mem::replace(&mut kind, code.kind) != code.kind {
             page += &format!("\n## {kind}\n\n| code | object | example | shown |\n| --- | --- | --- | --- |\n");
         }
         let delay = (!code.delay.is_zero()).then(|| format!("after {} s", code.delay.as_secs()));
         let causes = (!code.causes.is_empty()).then(|| format!("unless {}", code.causes.join(", ")));
         let shown = Vec::from_iter(delay.into_iter().chain(causes)).join(", ");
-        let note = if note.is_empty() { "" } else { &format!("<br>{note}") };
-        page += &format!("| {} | {} | {what}{note} | {shown} |\n", code.name, code.object);
+        let note = if note.is_empty() { "" } else { &format!("<br>*{}*", note.trim()) };
+        let lines = [vec![format!("**{}**", parts.summary)], parts.lines()].concat().join("<br>");
+        page += &format!("| {} | {} | {lines}{note} | {shown} |\n", code.name, code.object);
     }
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/problem-codes.md");
     if env::var_os("VXMESH_UPDATE_DOCS").is_some() {

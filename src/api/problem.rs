@@ -1,0 +1,112 @@
+//! The problems that `status` names.
+
+use serde::{Deserialize, Serialize};
+
+/// A problem that needs attention.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Problem {
+    /// The problem, and what to do: one sentence.
+    pub what: String,
+    /// The time since the problem began, in seconds.
+    pub seconds: u64,
+    /// What the problem is about, such as `node`, `disk` or `limit`. `docs/reference/problems.md` lists the kinds,
+    /// and later versions may add more.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub kind: String,
+    /// The name of the node, network, service or endpoint, the address, or the directory. Several services are
+    /// separated by commas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object: Option<String>,
+}
+
+/// A problem, with what later versions have added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ProblemDetails {
+    /// What all versions have.
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// The problem's row in `docs/reference/problem-codes.md`, such as `disk_full`. Absent before version 0.5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub code: Option<String>,
+    /// The same as `what`, in parts.
+    #[serde(flatten)]
+    pub parts: ProblemParts,
+}
+
+impl ProblemDetails {
+    /// What is wrong. An earlier daemon gives only the whole sentence.
+    pub(crate) fn summary(&self) -> &str {
+        if self.parts.summary.is_empty() { &self.problem.what } else { &self.parts.summary }
+    }
+
+    /// Replaces each text by what `edit` makes of it.
+    pub(crate) fn edit_texts(&mut self, edit: fn(&str) -> String) {
+        let ProblemDetails { problem: Problem { what, seconds: _, kind, object }, code, parts } = self;
+        let ProblemParts { summary, effect, cause, remedies } = parts;
+
+        let mut texts = vec![what, kind, summary];
+        texts.extend([object, code, effect, cause].into_iter().flatten());
+        for Remedy { when, action } in remedies {
+            texts.extend(when);
+            texts.push(action);
+        }
+        for text in texts {
+            *text = edit(text);
+        }
+    }
+}
+
+/// The parts of a problem. They begin in lower case, and have commands between backticks.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ProblemParts {
+    /// What is wrong, in about twelve words. Absent before version 0.6, as are `effect`, `cause` and `remedies`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub summary: String,
+    /// What follows from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effect: Option<String>,
+    /// Why it is so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// What to do, the likeliest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub remedies: Vec<Remedy>,
+}
+
+impl ProblemParts {
+    /// The lines below the summary.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        lines.extend(self.effect.iter().map(|effect| format!("{}.", capitalized(effect))));
+        lines.extend(self.cause.iter().map(|cause| format!("Cause: {cause}")));
+        for Remedy { when, action } in &self.remedies {
+            lines.push(format!("{}: {action}", capitalized(when.as_deref().unwrap_or("to do"))));
+        }
+        lines
+    }
+}
+
+fn capitalized(text: &str) -> String {
+    let mut text = text.to_owned();
+    if let Some(first) = text.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    text
+}
+
+/// One thing to do about a problem.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Remedy {
+    /// The case in which it applies, such as `if both hosts run`; `or` for an alternative to the remedy before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub when: Option<String>,
+    /// What to do.
+    pub action: String,
+}
