@@ -7,8 +7,8 @@ use vxmesh_controlplane::tables::shown_name::stands_for;
 use crate::api::conditions::FlowConditions;
 use crate::api::probe::{ContainerState, HostPort, TapSightings};
 use crate::api::{
-    Calls, CaptureBatch, Destination, DnsQuery, ExplainIngress, Explanation, FlowReport, PeerQuery, TrafficReport,
-    UnderlayAnswer,
+    Calls, CaptureBatch, ClusterStatus, Destination, DnsQuery, ExplainIngress, Explanation, FlowReport, HostProblems,
+    PeerQuery, TrafficReport, UnderlayAnswer,
 };
 
 /// Reads `input` as the daemon does, and uses what was read.
@@ -41,6 +41,20 @@ pub fn run(input: &[u8]) {
     read::<HostPort>(input);
     read::<CaptureBatch>(input);
     read::<UnderlayAnswer>(input);
+    problems(&String::from_utf8_lossy(input));
+}
+
+/// Takes `json` for the problems of two hosts. What is kept of it fits the limits, and each problem names both once.
+fn problems(json: &str) {
+    let (Ok(one), Ok(other)) = (HostProblems::read(json), HostProblems::read(json)) else { return };
+    HostProblems::read(&serde_json::to_string(&one).expect("it was read")).expect("it is bounded");
+
+    let status = ClusterStatus::merge(vec![("a".into(), one), ("b".into(), other)]);
+    read::<ClusterStatus>(&serde_json::to_vec(&status).expect("it was read")).expect("it was written");
+    for problem in &status.problems {
+        assert_eq!(problem.hosts, ["a", "b"]);
+        problem.details.parts.lines();
+    }
 }
 
 /// The daemon passes answers on to its client, which must be able to read them.

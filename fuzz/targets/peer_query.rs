@@ -1,4 +1,4 @@
-//! Other hosts' queries for `top`, `flows`, `explain` and `capture`, and their answers.
+//! Other hosts' queries for `status`, `top`, `flows`, `explain` and `capture`, and their answers.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -64,6 +64,7 @@
 //! | POST /v1/manifest/apply | [`ManifestRequest`] | [`ManifestOutcome`] |
 //! | GET /v1/config | – | the configuration in effect, by the keys of vxmesh.toml |
 //! | GET /v1/cluster | – | [`Cluster`] |
+//! | GET /v1/cluster/status | – | [`ClusterStatus`] |
 //! | POST /v1/cluster/init | [`ClusterInit`] | [`Cluster`] |
 //! | GET /v1/cluster/token | – | [`Token`] |
 //! | POST /v1/cluster/token/rotate | – | [`Token`] |
@@ -95,6 +96,7 @@
 
 mod capture;
 mod cluster;
+mod cluster_status;
 pub(crate) mod conditions;
 mod encrypted;
 mod error;
@@ -124,6 +126,8 @@ pub use cluster::{
     Capacity, Cluster, ClusterInit, ClusterInvite, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node,
     NodeDetails, NodeDrain, NodeState, NodeUpdate, Refused, Share, Token,
 };
+pub(crate) use cluster_status::HostProblems;
+pub use cluster_status::{ClusterProblem, ClusterStatus};
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use error::{Error, ErrorCode, ErrorDetails};
 pub use explain::{Destination, Explain, ExplainIngress, Explanation, Step, StepResult};

@@ -170,6 +170,7 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/config", "The configuration in effect").returns::<std::collections::BTreeMap<String, Value>>();
 
     api.add("GET /v1/cluster", "Inspect the cluster").returns::<Cluster>();
+    api.add("GET /v1/cluster/status", "The problems of all hosts").returns::<ClusterStatus>();
     api.add("POST /v1/cluster/init", "Set up a cluster").takes::<ClusterInit>().returns::<Cluster>();
     api.add("GET /v1/cluster/token", "The join token").returns::<Token>();
     api.add("POST /v1/cluster/token/rotate", "Replace the join token").returns::<Token>();

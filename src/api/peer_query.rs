@@ -49,6 +49,8 @@ pub(crate) enum PeerQuery {
     BusyBackends { backends: Vec<Id>, reset: Vec<Id> },
     /// A part of an explanation that another host leads.
     Probe(ProbeQuery),
+    /// Returns [`super::HostProblems`].
+    Problems,
 }
 
 /// How the receiver of [`PeerQuery::Underlay`] sees the path.

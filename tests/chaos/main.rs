@@ -14,6 +14,7 @@
 //! | [`explain`] | what `vxmesh explain` says of the probed paths |
 //! | [`agreement`] | what all commands say of the paths between hosts |
 //! | [`status`] | the problems of `status`, and what they excuse |
+//! | [`cluster_status`] | what each host says of the problems of all |
 //! | [`run`] | one seed from its first step to its report |
 //! | [`rules`] | a second model: which rules a container obeys |
 
@@ -23,6 +24,7 @@
 extern crate support;
 
 mod agreement;
+mod cluster_status;
 mod deadline;
 mod dice;
 mod explain;

@@ -8,6 +8,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 
 use crate::agreement;
+use crate::cluster_status;
 use crate::deadline::ProgressDeadline;
 use crate::dice::ChaosRng;
 use crate::explain::{self, ExplainedPaths};
@@ -105,6 +106,9 @@ impl ChaosRun {
                 matches!(operation, None | Some(ChaosOperation::Break { .. } | ChaosOperation::Heal { .. }));
             if failures.is_empty() && (is_changed || *explained == ExplainedPaths::All) {
                 failures = agreement::check(lab, model);
+            }
+            if failures.is_empty() {
+                failures = cluster_status::check(lab, model);
             }
             if !failures.is_empty() {
                 failures.extend(statuses.lines());

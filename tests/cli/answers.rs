@@ -442,6 +442,24 @@ fn a_problem_has_a_line_for_each_part() {
 }
 
 #[test]
+fn the_status_of_the_cluster_has_problems_by_host_and_no_control_characters() {
+    let hostile = "x\u{1b}[2J\nok";
+    let problems = json!([
+        {"what": "", "seconds": u64::MAX, "code": hostile, "summary": hostile, "effect": hostile, "cause": hostile,
+         "remedies": [{"when": hostile, "action": hostile}], "hosts": [hostile]},
+        {"what": "node c does not answer", "seconds": 0, "hosts": ["a", "b"]},
+    ]);
+    let status = json!({"checked": ["a", "b"], "unchecked": ["c"], "problems": problems, "notes": [hostile]});
+
+    let output = run_at(&FakeDaemon::start([(200, status)]), &["status", "--cluster", "--all", "--check"]);
+    let page = text(&output.stdout);
+    assert_eq!(output.status.code(), Some(1));
+    assert!(page.starts_with("2 problems\n\nReported by a, b\n  node c does not answer\n"), "{page}");
+    assert!(page.contains("\n2 of 3 hosts checked\n"), "{page}");
+    assert_eq!(page.matches(r"\u001b[2J\u000aok").count(), 8, "{page}");
+}
+
+#[test]
 fn status_reads_well_and_as_json() {
     let daemon = FakeDaemon::start((0..4).map(|_| (200, status())));
     let short = run_at(&daemon, &["status"]);

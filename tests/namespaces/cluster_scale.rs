@@ -67,3 +67,41 @@ fn many_daemons_converge_and_idle() {
     );
     assert!(largest < IDLE_MEMORY, "resident KiB: {resident:?}");
 }
+
+mod long {
+    use support::problems::cluster_status;
+    use support::{CONVERGENCE_WAIT, holds_within};
+
+    use super::*;
+
+    /// The daemon gives all hosts together 6 s.
+    const ANSWER_TIME: Duration = Duration::from_secs(7);
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_status_of_many_daemons_names_a_dead_one_once() {
+        need!(root());
+        let fabric = Fabric::new();
+        let mut hosts: Vec<Host> = (1..=DAEMONS).map(|n| fabric.host(n)).collect();
+        Fabric::introduce(&hosts, DAEMONS);
+        hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
+        wait_members(&Vec::from_iter(&hosts));
+
+        // Without its cable, its kernel refuses no call, so the first question waits for it.
+        let mut dead = hosts.pop().unwrap();
+        dead.ns.ip(&format!("link set {} down", support::lab::UNDERLAY));
+        dead.kill_9();
+
+        let is_named_once_by_all = holds_within(CONVERGENCE_WAIT, || {
+            let start = Instant::now();
+            let mut problems = cluster_status(&hosts[0]).problems;
+            let took = start.elapsed();
+            problems.retain(|it| it.details.problem.object.as_deref() == Some(dead.ns.name()));
+
+            assert!(took < ANSWER_TIME && problems.len() == 1, "after {took:?}: {problems:?}");
+            println!("{took:.1?}: reported by {} of {}", problems[0].hosts.len(), hosts.len());
+            problems[0].hosts.len() == hosts.len()
+        });
+        assert!(is_named_once_by_all);
+    }
+}

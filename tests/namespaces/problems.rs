@@ -6,7 +6,7 @@ use support::fabric::Fabric;
 use support::host::{Host, daemon_user};
 use support::lab::one_host;
 use support::netns::Netns;
-use support::problems::{wait_named, wait_over};
+use support::problems::{cluster_status, wait_named, wait_over};
 use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 #[test]
@@ -22,6 +22,25 @@ fn a_host_that_is_down_is_a_problem_until_it_is_back() {
     assert_eq!((&*problem.kind, problem.object.as_deref()), ("node", Some(hosts[1].ns.name())));
     hosts[1].restart();
     wait_over(&hosts[0], &silent);
+}
+
+#[test]
+fn any_host_names_the_problems_of_another_and_one_that_gives_no_answer() {
+    need!(root());
+    let fabric = Fabric::new();
+    let [here, mut there] = fabric.cluster();
+    assert_eq!(here.ok("status --cluster --check"), "ok\n\n2 of 2 hosts checked\n");
+
+    std::fs::set_permissions(there.data_dir(), std::fs::Permissions::from_mode(0o777)).unwrap();
+    wait_until("the check fails", || !here.try_line("status --cluster --check").ok());
+    let page = here.ok("status --cluster");
+    assert!(page.contains(&format!("Reported by {}\n  other users of this host", there.ns.name())), "{page}");
+    here.ok("status --check");
+
+    // Whether or not the failure detector has noticed it yet.
+    there.kill_9();
+    let objects = cluster_status(&here).problems.into_iter().filter_map(|it| it.details.problem.object);
+    assert_eq!(Vec::from_iter(objects), [there.ns.name()]);
 }
 
 #[test]

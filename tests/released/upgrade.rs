@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use serde_json::Value;
+use vxmesh_datapath::core::release::Release;
 
 use crate::{for_each_release, host_of, release, released};
 use support::cluster::container;
@@ -120,6 +121,13 @@ fn wait_level(hosts: &[Host; 3], released: &str) {
         let named = hosts.iter().map(|host| host.ns.name()).filter(|name| line.contains(name));
         named.eq(older.iter().copied())
     });
+
+    if Release::of(released) < Release::WITH_PROBLEM_QUERY {
+        wait_until(&format!("{older:?} are not checked"), || {
+            let notes = support::problems::cluster_status(&hosts[0]).notes.concat();
+            older.iter().all(|name| notes.starts_with("not checked") && notes.contains(name))
+        });
+    }
 }
 
 #[test]

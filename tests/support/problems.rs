@@ -2,6 +2,9 @@
 
 use std::time::Instant;
 
+use serde_json::Value;
+use vxmesh::api::ClusterStatus;
+
 use crate::host::Host;
 use crate::wait_until;
 
@@ -27,4 +30,9 @@ pub fn wait_over(host: &Host, words: &str) {
         host.log().lines().any(|line| line.contains("over: ") && line.contains(words))
     });
     println!("over after {:.1} s: {words}", begin.elapsed().as_secs_f64());
+}
+
+/// What `status --cluster` says on a host.
+pub fn cluster_status(host: &Host) -> ClusterStatus {
+    serde_json::from_value(host.api("GET", "/v1/cluster/status", &Value::Null).body).unwrap()
 }

@@ -18,12 +18,16 @@ use crate::client::{Client, path};
 Examples:
   vxmesh status
   vxmesh status --all
+  vxmesh status --cluster
   vxmesh status --check || echo 'vxmesh needs you'")]
 pub(in crate::cli) struct StatusArgs {
     /// Show all details: problems' codes, daemon, settings, cluster, underlay, workers, free addresses, encryption,
     /// fast paths, traffic and drops
     #[arg(long)]
     all: bool,
+    /// Ask all hosts for their problems; --all then adds the codes, and names every host
+    #[arg(long)]
+    cluster: bool,
     /// Exit with status 1 if there is a problem
     #[arg(long)]
     check: bool,
@@ -33,9 +37,16 @@ pub(in crate::cli) struct StatusArgs {
 
 impl StatusArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let status: api::StatusWithCodes = client.get(&path(&["status"]))?;
-        self.output.show(&status, &page(&status, self.all))?;
-        let found = status.problems.len();
+        let found = if self.cluster {
+            let status: api::ClusterStatus =
+                output::with_progress("Asking all hosts", || client.get(&path(&["cluster", "status"])))?;
+            self.output.show(&status, &cluster_page(&status, self.all))?;
+            status.problems.len()
+        } else {
+            let status: api::StatusWithCodes = client.get(&path(&["status"]))?;
+            self.output.show(&status, &page(&status, self.all))?;
+            status.problems.len()
+        };
         ensure!(!self.check || found == 0, "there is something to do: {}", verdict(found));
         Ok(())
     }
@@ -45,9 +56,7 @@ impl StatusArgs {
 fn page(answer: &api::StatusWithCodes, all: bool) -> String {
     let api::StatusDetails { status, full_uplink, notes, .. } = &answer.details;
     let bold = Style::new().bold();
-    let colour = if status.problems.is_empty() { AnsiColor::Green } else { AnsiColor::Red };
-    let style = bold.fg_color(Some(colour.into()));
-    let mut page = format!("{style}{}{style:#}\n", verdict(status.problems.len()));
+    let mut page = headline(status.problems.len());
 
     for problem in &answer.problems {
         page += &problem_lines(problem, all);
@@ -63,6 +72,35 @@ fn page(answer: &api::StatusWithCodes, all: bool) -> String {
         page += &format!("\n{bold}{title}{bold:#}\n{}", output::columns("  ", rows));
     }
     page
+}
+
+/// The verdict, the problems below the names of the hosts that report them, and how many hosts were checked.
+fn cluster_page(status: &api::ClusterStatus, all: bool) -> String {
+    let mut problems = Vec::from_iter(&status.problems);
+    problems.order_by(|a, b| b.hosts.len().cmp(&a.hosts.len()).then_with(|| a.hosts.cmp(&b.hosts)));
+
+    let mut page = headline(problems.len());
+    for group in problems.chunk_by(|a, b| a.hosts == b.hosts) {
+        let hosts = if all { group[0].hosts.join(", ") } else { named(&group[0].hosts) };
+        page += "\n";
+        page += &paragraph(0, &format!("Reported by {hosts}"));
+        for problem in group {
+            page += &problem_lines(&problem.details, all);
+        }
+    }
+
+    let checked = status.checked.len();
+    page += &format!("\n{checked} of {} hosts checked\n", checked + status.unchecked.len());
+    for note in &status.notes {
+        page += &paragraph(2, &format!("note: {note}"));
+    }
+    page
+}
+
+fn headline(problems: usize) -> String {
+    let colour = if problems == 0 { AnsiColor::Green } else { AnsiColor::Red };
+    let style = colour.on_default().bold();
+    format!("{style}{}{style:#}\n", verdict(problems))
 }
 
 fn verdict(problems: usize) -> String {

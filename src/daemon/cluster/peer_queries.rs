@@ -1,4 +1,4 @@
-//! Answers other hosts' queries for `top`, `flows`, `explain`, `capture` and `node drain`, and about the underlay.
+//! Answers other hosts' queries for `status`, `top`, `flows`, `explain`, `capture` and `node drain`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ impl Control {
         let control = self.clone();
         let answer = match query {
             // Diagnosis.
+            PeerQuery::Problems => self.own_problems().await.and_then(json),
             PeerQuery::Explain(request) => self.explain_here(&request).await.and_then(json),
             PeerQuery::Probe(query) => self.answer_probe_query(peer, query).await,
             PeerQuery::Underlay { call_back } => json(self.tell_underlay(&peer, call_back).await),

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use vxmesh_controlplane::cluster::entry::NodeId;
@@ -15,12 +14,9 @@ use crate::daemon::Control;
 use crate::daemon::components::observer::{
     HostList, LinkFolding, OlderHosts, TrafficObserver, explain_unknown, join_refused_flows, join_refused_links,
 };
-use crate::daemon::shared::fan_out::fan_out;
 use crate::daemon::shared::peer_query::PeerQuery;
 use crate::host::error::{Error, blocking};
 
-/// How long all hosts together have to answer. Each query has a shorter timeout of its own.
-const CLUSTER_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 /// The limit on the links of a response.
 const MAX_CLUSTER_LINKS: usize = 4000;
 /// The links that all hosts together are asked for, and the fewest that one is.
@@ -272,15 +268,14 @@ impl Control {
         }
 
         let observer = self.observer.clone();
-        let time_limit = CLUSTER_QUERY_TIMEOUT + self.max_request_slack();
-        let (own_answer, answers) = tokio::join!(blocking(move || ask_here(&observer)), fan_out(calls, time_limit));
+        let (own_answer, answers) = tokio::join!(blocking(move || ask_here(&observer)), self.query_cluster(calls));
 
         // `is_older` marks the answers of hosts that run vxmesh 0.2.
         let own_name = self.options.name.clone();
         let mut responses = vec![NodeResponse { node: me, name: own_name, is_older: false, answer: own_answer? }];
         let mut missing = Vec::new();
         for (QueriedNode { node, name, is_older }, answer) in peers.into_iter().zip(answers) {
-            match answer.unwrap_or_else(|| Err(too_late(&name))) {
+            match answer {
                 Ok(answer) => responses.push(NodeResponse { node, name, is_older, answer }),
                 Err(why) => missing.push(api::MissingNode { node_name: name, reason: why.to_string() }),
             }
@@ -300,11 +295,6 @@ fn filter_terms_seen<T>(conditions: &FlowConditions, responses: &[NodeResponse<H
         }
     }
     seen
-}
-
-fn too_late(name: &str) -> Error {
-    let seconds = CLUSTER_QUERY_TIMEOUT.as_secs();
-    Error::Failed(format!("host {name} has not answered within {seconds} s: try again"))
 }
 
 /// Joins the hosts' reports into one, with at most [`MAX_CLUSTER_LINKS`] links. Blocks.

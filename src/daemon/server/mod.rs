@@ -132,6 +132,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/config", get(whole(|c| Ok(c.settings_in_force()))))
         // The cluster. The argument of `cluster_token` says whether to make a new join token first.
         .route("/v1/cluster", get(whole(|c| Ok(c.cluster()))))
+        .route("/v1/cluster/status", get(cluster_status))
         .route("/v1/cluster/init", post(cluster_init))
         .route("/v1/cluster/token", get(whole(|c| c.cluster_token(false))))
         .route("/v1/cluster/token/rotate", post(whole(|c| c.cluster_token(true))))
@@ -184,6 +185,10 @@ fn removal(
 async fn status(State(control): ControlState) -> ApiResult {
     let status = blocking_reserved(&STATUS_THREADS, move || control.status_with_codes()).await?;
     Ok(Json(status).into_response())
+}
+
+async fn cluster_status(State(control): ControlState) -> ApiResult {
+    Ok(Json(control.cluster_status().await?).into_response())
 }
 
 async fn metrics(State(control): ControlState) -> ApiResult {

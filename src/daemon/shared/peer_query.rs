@@ -7,10 +7,14 @@ use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
 use vxmesh_datapath::core::release::Release;
 
+use super::fan_out::fan_out;
 use super::state::DaemonShared;
 use crate::api::probe::ProbeQuery;
 pub(in crate::daemon) use crate::api::{PeerQuery, UnderlayAnswer};
 use crate::host::error::Error;
+
+/// How long all hosts together have to answer. Each query has a shorter timeout of its own.
+const CLUSTER_QUERY_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl UnderlayAnswer {
     pub(in crate::daemon) fn of(response: &RpcResponse) -> Option<UnderlayAnswer> {
@@ -47,7 +51,19 @@ impl DaemonShared {
             .map_err(|e| Error::Failed(format!("cannot decode the host's response: {e}")))
     }
 
-    async fn query_peer_json(&self, node: &NodeId, query: &PeerQuery) -> Result<String, String> {
+    /// Runs a query for each of many nodes, and returns the results in the same order.
+    pub(in crate::daemon) async fn query_cluster<T>(
+        &self,
+        queries: Vec<impl Future<Output = Result<T, Error>>>,
+    ) -> Vec<Result<T, Error>> {
+        let answers = fan_out(queries, CLUSTER_QUERY_TIMEOUT + self.max_request_slack()).await;
+        let seconds = CLUSTER_QUERY_TIMEOUT.as_secs();
+        let too_late = || Err(Error::Failed(format!("the host has not answered within {seconds} s: try again")));
+        answers.into_iter().map(|answer| answer.unwrap_or_else(too_late)).collect()
+    }
+
+    /// As [`DaemonShared::query_peer`], for a caller that decodes the answer itself.
+    pub(in crate::daemon) async fn query_peer_json(&self, node: &NodeId, query: &PeerQuery) -> Result<String, String> {
         let (name, release, contact, is_away) = {
             let machine = &self.lock().node.machine;
             let contact = machine.contact(node).filter(|_| machine.down_since(node).is_none());

@@ -3,10 +3,12 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `report` | builds the response of `vxmesh status` |
+//! | `all_hosts` | asks all members for their problems, for `status --cluster` |
 //! | `problem_scan`, `duplicate_ids` | look for problems that no component reports itself |
 //! | `losses` | turns limits that cause drops into problems |
 //! | [`events`], `metrics` | the event log; Prometheus metrics |
 
+mod all_hosts;
 mod duplicate_ids;
 pub mod events;
 pub(super) mod losses;

@@ -56,6 +56,8 @@ impl Release {
     pub const WITH_SYMPTOM_REPORTS: Release = Release(0, 5);
     /// Lets clients of a published port in at the target port that a task had before an update of its service.
     pub const WITH_FORMER_TARGETS: Release = Release(0, 5);
+    /// The first release whose nodes tell other members their problems.
+    pub const WITH_PROBLEM_QUERY: Release = Release(0, 6);
 
     /// Parses a version such as `0.2.0`. Anything unparsable counts as the first release.
     pub fn of(program: &str) -> Release {

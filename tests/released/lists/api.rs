@@ -172,6 +172,7 @@ fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
         "endpoints",
         "services",
         "cluster",
+        "cluster/status",
         "cluster/token",
         "config",
         "manifest",

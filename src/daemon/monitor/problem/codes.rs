@@ -572,6 +572,10 @@ problems! {
             Do "give {node} an address of its own and restart its daemon with that for --advertise"
             When "if somebody has broken into it"
             Do "cut it off and remove it with `vxmesh node rm {node:#}`";
+        /// Only in `status --cluster`, unless another problem says that the node is out of reach.
+        node_unchecked[node](why) => "node {node} does not tell its problems"
+            Aside "{why}"
+            Do "test the path with `vxmesh ping {node:#}`, and run `vxmesh status` there";
         node_namesakes[node](other) => "nodes {other} and {node} have names that differ only in case"
             Do "restart the daemon of one of them with another --name";
         node_too_old[node](release, level) =>

@@ -170,6 +170,7 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("data_port_closed_to", "port", "4789"),
     ("data_port_closed_from", "port", "4789"),
     ("relay_keeps_no_connection", "why", "Connection refused (os error 111)"),
+    ("node_unchecked", "why", "host host-b has too many questions: try again"),
     ("node_namesakes", "other", "Host-B"),
     ("edge_missing", "why", "cannot set up the connection to the edge process: Too many open files (os error 24)"),
     ("edge_hangs", "command", "\"kill -9 4711\""),
