@@ -45,6 +45,7 @@
 //! | GET /v1/traffic?{detail} | [`TrafficQuery`], as parameters | [`TrafficReport`] |
 //! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
 //! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
+//! | GET /v1/names/{name} | – | [`ChosenEndpoint`], for the name of a container or a service |
 //! | POST /v1/explain | [`Explain`] | [`Explanation`] |
 //! | POST /v1/explain/ingress | [`ExplainIngress`] | [`Explanation`] |
 //! | GET /v1/services | – | list of [`ServiceDetails`] |
@@ -264,6 +265,27 @@ pub struct EndpointDetails {
     /// The bandwidth limits. Only for local endpoints.
     #[serde(default, skip_serializing_if = "Bandwidth::is_unlimited")]
     pub rate: Bandwidth,
+}
+
+/// The endpoint that a name stands for in `explain`, `ping` and `capture`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ChosenEndpoint {
+    /// The endpoint's id.
+    pub id: String,
+    /// The endpoint's name.
+    pub name: String,
+    /// Set if the name is that of a service, of whose backends this is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+}
+
+impl ChosenEndpoint {
+    /// Tells the user which backend was chosen. `None` if the name was the endpoint's own.
+    pub(crate) fn choice(&self) -> Option<String> {
+        self.service.as_ref().map(|service| format!("{} stands for service {service}", self.name))
+    }
 }
 
 /// The host that has an endpoint.

@@ -139,6 +139,7 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/traffic", "Traffic of all containers").query::<TrafficQuery>().returns::<TrafficReport>();
     api.add("GET /v1/flows", "Connections of all hosts").query::<FlowQuery>().returns::<FlowList>();
     api.add("GET /v1/dns/queries", "DNS queries of all containers").query::<FlowQuery>().returns::<DnsQueryList>();
+    api.add("GET /v1/names/{name}", "The endpoint that stands for a container or service").returns::<ChosenEndpoint>();
     api.add("POST /v1/explain", "Test the path to a destination").takes::<Explain>().returns::<Explanation>();
     api.add("POST /v1/explain/ingress", "Test a published port on each host")
         .takes::<ExplainIngress>().returns::<Explanation>();

@@ -9,6 +9,7 @@
 //! | `hints` | tips for unknown verbs and options |
 
 pub(super) mod completers;
+pub(super) mod container;
 pub(super) mod filter;
 pub(super) mod hints;
 pub(super) mod parse;

@@ -20,7 +20,7 @@ Examples:
   vxmesh explain web example.com:443 --format json
   vxmesh explain --from-outside :8080")]
 pub(in crate::cli) struct ExplainArgs {
-    /// The container, on any host: name, id or unique id prefix
+    /// The container, on any host: name, id or unique id prefix; a service stands for one of its backends
     #[arg(value_name = "ENDPOINT", required_unless_present = "from_outside")]
     from: Option<String>,
     /// The destination: a name or an address, and a port; or a URL

@@ -7,6 +7,7 @@ use clap::Args;
 use vxmesh_controlplane::tables::shell_word;
 
 use crate::api::{self, EndpointPing, ErrorCode, Holder};
+use crate::cli::args::container;
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, Rejected, Unknown, path};
 use crate::host::net::ping::ping;
@@ -23,7 +24,7 @@ Examples:
   vxmesh ping db
   vxmesh ping host-b --format json")]
 pub(in crate::cli) struct PingArgs {
-    /// A node or an endpoint: name, id or unique id prefix
+    /// A node or an endpoint: name, id or unique id prefix; a service stands for one of its backends
     #[arg(value_name = "NODE|ENDPOINT")]
     target: String,
     #[command(flatten)]
@@ -41,7 +42,7 @@ struct PingReport {
 
 impl PingArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
-        let found = output::with_progress("Trying", || self.find(client))?;
+        let found = self.find(client)?;
         self.output.show(&found, &output::columns("", rows(&found)))?;
         match advice(&found) {
             Some(advice) => bail!(advice),
@@ -49,14 +50,16 @@ impl PingArgs {
         }
     }
 
-    /// Pings the target. It is taken as a node's name first, then as an endpoint, and last as a node's id.
+    /// Pings the target. It is taken as a node's name first, then as an endpoint or service, and last as a node's id.
     fn find(&self, client: &Client) -> anyhow::Result<PingReport> {
         let nodes: Vec<api::Node> = client.get(&path(&["nodes"]))?;
         if nodes.iter().any(|node| node.name.eq_ignore_ascii_case(&self.target)) {
             return Ok(PingReport { node: Some(ping_node(client, &self.target)?), endpoint: None });
         }
 
-        match client.get::<api::Endpoint>(&path(&["endpoints", &self.target])) {
+        let backend = container::backend_for(client, &self.target)?;
+        let reference = backend.as_ref().map_or(&self.target, |backend| &backend.id);
+        match client.get::<api::Endpoint>(&path(&["endpoints", reference])) {
             Ok(endpoint) => return ping_endpoint(client, &endpoint),
             // The daemon's message lists the networks and ids to choose from.
             Err(error) if is_conflict(&error) => return Err(error),
@@ -86,7 +89,7 @@ fn ping_endpoint(client: &Client, endpoint: &api::Endpoint) -> anyhow::Result<Pi
         return Ok(PingReport { node, endpoint: None });
     }
 
-    let answer = match client.get(&path(&["endpoints", &endpoint.id, "ping"])) {
+    let answer = match output::with_progress("Trying", || client.get(&path(&["endpoints", &endpoint.id, "ping"]))) {
         Err(error) if error.is::<Unknown>() => ping_from_here(endpoint)?,
         answer => answer?,
     };
@@ -94,7 +97,7 @@ fn ping_endpoint(client: &Client, endpoint: &api::Endpoint) -> anyhow::Result<Pi
 }
 
 fn ping_node(client: &Client, node: &str) -> anyhow::Result<api::PingDetails> {
-    client.get(&path(&["nodes", node, "ping"]))
+    output::with_progress("Trying", || client.get(&path(&["nodes", node, "ping"])))
 }
 
 /// Pings an endpoint where this command runs. Daemons of version 0.1 do not ping.

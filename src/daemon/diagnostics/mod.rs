@@ -5,9 +5,11 @@
 //! | `explain` | traces the path of a connection |
 //! | `verify` | tests a network's encryption |
 //! | `capture` | packet capture |
+//! | `names` | finds the container that a name stands for |
 //! | `traffic` | `top` and `flows` |
 
 mod capture;
 mod explain;
+mod names;
 mod traffic;
 mod verify;

@@ -111,6 +111,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))
         .route("/v1/dns/queries", get(dns_queries))
+        .route("/v1/names/{name}", get(named(Control::choose_endpoint)))
         .route("/v1/explain", post(explain))
         .route("/v1/explain/ingress", post(explain_ingress))
         // Services.

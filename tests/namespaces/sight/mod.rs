@@ -7,6 +7,7 @@ mod counts;
 mod crowd;
 mod explain;
 mod explain_faults;
+mod names;
 mod page;
 mod refusals;
 

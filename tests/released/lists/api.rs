@@ -193,6 +193,7 @@ fn read(host: &Host, other: &str, lines: &mut BTreeSet<String>) {
     get("GET /v1/flows?to={name}", &["box1"]);
     get("GET /v1/flows?refused={bool}", &["true"]);
     get("GET /v1/flows?last={number}", &["1"]);
+    get("GET /v1/names/{name}", &["box0"]);
     get("GET /v1/services/{service}", &["shop"]);
     get("GET /v1/nodes/{node}", &[other]);
     get("GET /v1/nodes/{node}/ping", &[other]);

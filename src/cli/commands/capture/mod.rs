@@ -41,7 +41,7 @@ Examples:
   vxmesh capture web -w - | tcpdump -nr - port 5432
   sudo vxmesh capture web -w - | wireshark -k -i -")]
 pub(in crate::cli) struct CaptureArgs {
-    /// The container, on any host: name, id or unique id prefix
+    /// The container, on any host: name, id or unique id prefix; a service stands for one of its backends
     #[arg(value_name = "ENDPOINT")]
     endpoint: String,
     /// Write pcapng to this file; - is stdout

@@ -9,11 +9,17 @@ use vxmesh_controlplane::tables::shown_name::stands_for;
 
 use crate::api::conditions::{Selector, parse_selector};
 use crate::api::{self, DnsQueryList, TrafficReport};
+use crate::cli::args::container;
 use crate::client::{Client, encode, path};
 
 /// Finds the endpoints (container interfaces) to capture on, for the name or id that the user has given. That is one
 /// endpoint, or all endpoints of a container that has this name on several networks.
 pub(super) fn endpoints(client: &Client, reference: &str) -> anyhow::Result<Vec<api::Endpoint>> {
+    if let Some(api::ChosenEndpoint { id, name, .. }) = container::backend_for(client, reference)? {
+        let ids = endpoint_ids_of_container(client, &name).filter(|ids| ids.contains(&id));
+        return with_ids(client, &ids.unwrap_or_else(|| vec![id]));
+    }
+
     let refusal = match client.get(&path(&["endpoints", reference])) {
         Ok(endpoint) => return Ok(vec![endpoint]),
         Err(refusal) => refusal,
@@ -21,6 +27,10 @@ pub(super) fn endpoints(client: &Client, reference: &str) -> anyhow::Result<Vec<
 
     // The daemon also refuses a name that several endpoints have, although they may all be of one container.
     let Some(ids) = endpoint_ids_of_container(client, reference) else { return Err(refusal) };
+    with_ids(client, &ids)
+}
+
+fn with_ids(client: &Client, ids: &[String]) -> anyhow::Result<Vec<api::Endpoint>> {
     ids.iter().map(|id| client.get(&path(&["endpoints", id]))).collect()
 }
 

@@ -37,6 +37,7 @@ use vxmesh_controlplane::cluster::entry::NodeId;
 use self::source::TraceSource;
 use self::steps::{StepKind, StepLog};
 use self::trace::PathTrace;
+use super::names;
 use crate::api::probe::ProbeQuery;
 use crate::api::{self, Destination, Explanation, Step, StepResult};
 use crate::daemon::Control;
@@ -58,12 +59,26 @@ enum SourceLocation {
 }
 
 impl Control {
-    /// Answers `explain`: traces, step by step, the path from the container `request.from` to `request.to`. Only the
-    /// container's own node can do that, so the request is forwarded if the container is on another one.
+    /// Answers `explain`: traces, step by step, the path from the container or service `request.from` to `request.to`.
     pub(in crate::daemon) async fn explain(self: &Arc<Self>, request: api::Explain) -> Result<Explanation, Error> {
         // Reject a malformed destination before another node is asked.
         request.to.parse::<Destination>().map_err(Error::invalid)?;
 
+        let chosen = self.choose_endpoint(&request.from).ok();
+        let Some((choice, from)) = chosen.and_then(|chosen| Some((chosen.choice()?, chosen.id))) else {
+            return self.explain_from_container(request).await;
+        };
+
+        // By its id, since the backend's host might choose another one, or be too old to take a service.
+        let mut explanation = self.explain_from_container(api::Explain { from, ..request }).await?;
+        let step = StepKind::Source.name().to_owned();
+        let row = Step { step, node_name: self.options.name.clone(), result: StepResult::Ok, found: choice };
+        explanation.steps.insert(0, row);
+        Ok(explanation)
+    }
+
+    /// Only the container's own node can trace its path, so the request is forwarded if that is another one.
+    async fn explain_from_container(self: &Arc<Self>, request: api::Explain) -> Result<Explanation, Error> {
         let (container, source_node) = match self.locate_source(&request.from)? {
             SourceLocation::Here => return self.explain_here(&request).await,
             SourceLocation::OtherNode { container, node } => (container, node),
@@ -94,9 +109,10 @@ impl Control {
 
     /// Finds the node of the container that the user has named as `from`.
     fn locate_source(&self, from: &str) -> Result<SourceLocation, Error> {
-        let node = &self.lock().node;
-        let refusal = match source::find(node, self.now(), from) {
-            Ok(endpoint) => {
+        let state = self.lock();
+        let node = &state.node;
+        let refusal = match names::resolve(self, &state, from) {
+            Ok(names::NamedEndpoint { endpoint, .. }) => {
                 let Some(other_node) = node.other_node_of(endpoint) else { return Ok(SourceLocation::Here) };
                 return Ok(SourceLocation::OtherNode { container: endpoint.name.clone(), node: other_node });
             }
@@ -125,8 +141,8 @@ impl Control {
     ) -> Result<Explanation, Error> {
         let to = request.to.parse().map_err(Error::invalid)?;
         let source = {
-            let node = &self.lock().node;
-            TraceSource::of(node, source::find(node, self.now(), &request.from)?)
+            let state = self.lock();
+            TraceSource::of(&state.node, names::resolve(self, &state, &request.from)?.endpoint)
         };
         let source = source.ok_or_else(|| {
             Error::conflict(format!("endpoint {} is not on host {}: try again", request.from, self.options.name))

@@ -3,8 +3,7 @@
 use std::net::IpAddr;
 
 use vxmesh_controlplane::node::{Attachment, NodeState, Sandbox};
-use vxmesh_controlplane::tables::{EndpointRecord, NetworkRecord, Refusal, listed};
-use vxmesh_datapath::core::Now;
+use vxmesh_controlplane::tables::{EndpointRecord, NetworkRecord, listed};
 
 use crate::host::dns::DnsClient;
 
@@ -68,25 +67,4 @@ impl TraceSource {
     pub(super) fn networks(&self) -> String {
         listed(self.interfaces.iter().map(|(_, network)| &network.name))
     }
-}
-
-/// Resolves a name or id to an endpoint. A name that one container has on several networks is not ambiguous here.
-pub(super) fn find<'a>(node: &'a NodeState, now: Now, reference: &str) -> Result<&'a EndpointRecord, Refusal> {
-    let refusal = match node.endpoints_meant(now, reference) {
-        Ok(endpoints) => return Ok(endpoints[0]),
-        Err(refusal) => refusal,
-    };
-
-    let mut named = node.tables.endpoints().filter(|endpoint| endpoint.name.eq_ignore_ascii_case(reference));
-    match named.next() {
-        Some(first) if named.all(|other| are_in_one_place(node, first, other)) => Ok(first),
-        _ => Err(refusal),
-    }
-}
-
-/// Whether two endpoints are on one host, and in one namespace if it is this host.
-fn are_in_one_place(node: &NodeState, one: &EndpointRecord, other: &EndpointRecord) -> bool {
-    let namespace = node.attachments.get(&one.id).map(|attachment| attachment.namespace);
-    let other_namespace = node.attachments.get(&other.id).map(|attachment| attachment.namespace);
-    one.holder == other.holder && namespace == other_namespace
 }
