@@ -57,6 +57,9 @@ pub(crate) struct ContainerState {
     pub(crate) misrouted: BTreeMap<IpAddr, Option<String>>,
     /// For IPv4 and IPv6.
     pub(crate) udp: [Option<UdpCounters>; 2],
+    /// Says so if its bandwidth limit holds it back.
+    #[serde(default)]
+    pub(crate) held_back: Option<String>,
 }
 
 /// An endpoint's interface inside its container.

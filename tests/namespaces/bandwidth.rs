@@ -77,7 +77,7 @@ fn a_flood_above_the_rate_is_counted_and_holds_nobody_up() {
     host.ok("network create web --subnet 10.1.0.0/24");
     let [slow, one, two] = ["slow", "one", "two"].map(Netns::new);
     host.attach("web", &slow, "--ip 10.1.0.2 --rate-out 1kbit");
-    host.attach("web", &one, "--ip 10.1.0.3");
+    host.attach("web", &one, "--ip 10.1.0.3 --rate-in 1gbit");
     host.attach("web", &two, "--ip 10.1.0.4");
     let socket = slow.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     support::wait_until_no_backoff("datagrams are dropped", || {
@@ -87,4 +87,13 @@ fn a_flood_above_the_rate_is_counted_and_holds_nobody_up() {
     // The frames that wait take three minutes.
     support::transfer::transfer(&one, &two, [10, 1, 0, 4], 1 << 20);
     assert_eq!(host.status().problems, []);
+
+    // `one` has a rate too, and stays below it.
+    let note = format!("{} is held back by its own rate, 1kbit out", slow.name());
+    let (from, to) = (format!("explain {} 10.1.0.3", slow.name()), format!("explain {} 10.1.0.2", one.name()));
+    for line in ["status", "top", &from, &to] {
+        let output = host.try_line(line);
+        let said = output.out + &output.err;
+        assert!(said.contains(&note) && said.matches("held back").count() == 1, "{line}: {said}");
+    }
 }

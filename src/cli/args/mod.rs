@@ -5,6 +5,7 @@
 //! | `parse` | parsers for option values |
 //! | `filter` | `--filter`, as Docker has it |
 //! | `ports`, `service_text` | published ports and the settings of services, as users write and read them |
+//! | `container` | which container a name stands for |
 //! | `completers` | dynamic shell completion |
 //! | `hints` | tips for unknown verbs and options |
 

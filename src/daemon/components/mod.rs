@@ -10,6 +10,7 @@
 //! | `health`, `drain` | health checks and connection draining of backends |
 //! | `seal` | encrypted networks: keys and sessions |
 //! | `uplink` | applies `--uplink`, and names who fills a full uplink |
+//! | `rates` | names the containers that their own bandwidth limit holds back |
 //! | [`settings`] | the settings in force, and how the configuration file differs |
 //! | `privileges`, `rootless` | giving up root for `--user`; what differs for a daemon that never had it |
 //! | `watchdog` | finds stalled workers |
@@ -21,6 +22,7 @@ pub(super) mod health;
 pub(super) mod observer;
 pub(super) mod policy_events;
 pub(super) mod privileges;
+mod rates;
 pub(super) mod reattach;
 pub(super) mod rootless;
 pub(super) mod sandboxes;

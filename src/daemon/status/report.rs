@@ -28,7 +28,12 @@ impl Control {
             status,
             uplink: Some(self.uplink_mode().to_string()),
             full_uplink: self.full_uplink(),
-            notes: self.settings_notes().into_iter().chain(self.queueing_note()).collect(),
+            notes: self
+                .settings_notes()
+                .into_iter()
+                .chain(self.queueing_note())
+                .chain(self.held_back(&|_| true))
+                .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),
             config_file,

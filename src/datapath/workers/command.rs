@@ -22,6 +22,7 @@ use super::source_ports::SourcePorts;
 use super::tap::Tap;
 use crate::core::connections::{ConnectionCursor, ConnectionReport, ConnectionSnapshot, DeniedAttempt, SavedContainer};
 use crate::core::edge::message::EdgeQuotaReached;
+use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::plan::PortId;
 use crate::core::seal;
 use crate::core::stats::traffic::TrafficTotals;
@@ -64,6 +65,8 @@ pub(super) enum ShardCommand {
     Remove(PortId, channel::Sender<Option<Tap>>),
     /// Report and reset the counters of a VM's packet socket.
     VmStats(PortId, channel::Sender<Option<(u64, u64)>>),
+    /// Report the bandwidth limits for which frames of a TAP wait.
+    ReachedRates(PortId, channel::Sender<Bandwidth>),
     /// Make sessions with these hosts.
     SetPeers(Arc<PendingPeers>),
     /// Switch to this receiving socket and these sending sockets.

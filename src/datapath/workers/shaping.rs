@@ -143,6 +143,14 @@ impl ShardShapers {
         true
     }
 
+    /// Those rates of a TAP for which frames wait.
+    pub(super) fn reached_rates(&self, now: Now, id: PortId) -> Bandwidth {
+        let Some(port) = self.port(id) else { return Bandwidth::default() };
+        let reached = |shaper: &Option<Shaper>| shaper.as_ref().filter(|it| it.holds_back(now)).map(|it| it.rate);
+        let [egress, ingress] = port.shapers.each_ref().map(reached);
+        Bandwidth { egress, ingress }
+    }
+
     /// When the next frame may leave.
     pub(super) fn due(&self) -> Option<Now> {
         self.timers.peek().map(|Reverse((due, ..))| *due)

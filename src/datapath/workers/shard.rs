@@ -307,6 +307,7 @@ impl Shard {
             ShardCommand::Remove(id, reply) => answer(&reply, self.remove(id)),
             ShardCommand::Limit(id, limits) => self.set_limits(id, limits),
             ShardCommand::VmStats(id, reply) => answer(&reply, forwarder.ports.tap(id).and_then(Tap::take_vm_stats)),
+            ShardCommand::ReachedRates(id, reply) => answer(&reply, forwarder.ports.shapers.reached_rates(now, id)),
             ShardCommand::Capture(queues) => forwarder.ports.captures.all = queues,
             ShardCommand::BigTcp(families) => forwarder.ports.big_tcp = families,
             ShardCommand::WriteFrame(port, frame) => forwarder.ports.write_from_router(now, port, &frame),

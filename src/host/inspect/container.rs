@@ -108,7 +108,13 @@ impl ContainerKernel {
             RouteExit::Interface(name) if Some(&name) != interface.name.as_ref() => Some((*client, Some(name))),
             _ => None,
         });
-        Ok(ContainerState { misrouted: misrouted.into_map(), interface, listeners, udp: udp_counters() })
+        Ok(ContainerState {
+            misrouted: misrouted.into_map(),
+            interface,
+            listeners,
+            udp: udp_counters(),
+            held_back: None,
+        })
     }
 }
 

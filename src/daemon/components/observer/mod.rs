@@ -302,8 +302,9 @@ impl TrafficObserver {
         let host = Some(&*self.shared.options.name);
         let folded_links = LinkFolding { max_links: max_links.min(MAX_NODE_LINKS), focus, host }.apply(&mut links);
 
-        let full_uplink = self.shared.full_uplink().map(|full| format!("on {}, {full}", self.shared.options.name));
-        let warnings = Vec::from_iter(full_uplink);
+        let full_uplink = self.shared.full_uplink().map(|full| full.to_string());
+        let bottlenecks = full_uplink.into_iter().chain(self.shared.held_back(&|_| true));
+        let warnings = bottlenecks.map(|what| format!("on {}, {what}", self.shared.options.name)).collect();
         api::TrafficReport { containers, links, folded_links, warnings, ..Default::default() }
     }
 

@@ -97,10 +97,11 @@ impl Control {
         let attached = self.lock().attached(id);
         let (endpoint, place, _) = attached.ok_or_else(|| Error::conflict("it has been detached"))?;
         let clients = &request.clients[..request.clients.len().min(MAX_INSPECTED_CLIENTS)];
-        self.namespace_of(&place)?.run(|| {
+        let state = self.namespace_of(&place)?.run(|| {
             let kernel = ContainerKernel::open()?;
             kernel.state(kernel.interface(&endpoint, place.index), (port, request.protocol), clients)
-        })
+        })?;
+        Ok(ContainerState { held_back: self.held_back(&|other| other == id).pop(), ..state })
     }
 
     /// A container's network namespace. The error says why there is none to look into. Blocks.

@@ -26,6 +26,10 @@ pub(super) fn judge(steps: &mut StepLog, survey: &Survey, targets: Range<usize>)
             continue;
         }
 
+        if let Some(note) = observed.state.as_ref().ok().and_then(|state| state.held_back.clone()) {
+            steps.add(StepKind::Interface, &observed.target.host, StepResult::Impaired, note, None);
+        }
+
         // The balancer takes a refused connection to another backend, but not one without an answer.
         let hangs = calls.any(|call| match observed.sighting(call) {
             Some(seen) => seen.answer.is_none(),

@@ -67,6 +67,7 @@ impl PathTrace<'_> {
         // Report on the source container even if the lookup has failed; only then return that failure.
         let source_state = self.look_inside(addresses.clone()).await;
         self.report_source(&source_state);
+        self.report_rates().await;
         let resolution = resolution?;
 
         // If the container's namespace cannot be inspected, go on with unknown routes.
@@ -84,6 +85,15 @@ impl PathTrace<'_> {
         self.make_attempts(attempts, plan, &interfaces).await;
 
         self.report_missing_calls(has_address, inspection_error)
+    }
+
+    /// Adds a row for each interface of the source that its bandwidth limit holds back.
+    async fn report_rates(&mut self) {
+        let control = self.control.clone();
+        let own = Vec::from_iter(self.source.interfaces.iter().map(|(endpoint, _)| endpoint.id));
+        for note in blocking(move || Ok(control.held_back(&|id| own.contains(id)))).await.unwrap_or_default() {
+            self.steps.impaired(StepKind::Source, note);
+        }
     }
 
     /// The `name` step, which an address does not need.

@@ -25,6 +25,8 @@ const MAX_SHAPER_BYTES: usize = 4 << 20;
 /// A super-frame that takes longer at the rate is segmented. One frame of 64 KiB is half a second of 1mbit, and
 /// would be dropped as a whole.
 const MAX_SUPER_FRAME_TIME: Duration = Duration::from_millis(5);
+/// How long after its last wait a container still counts as held back. TCP lets the queue run empty now and then.
+const HELD_BACK_MEMORY: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 struct QueuedFrame {
@@ -38,13 +40,15 @@ pub(crate) struct Shaper {
     pub(crate) rate: BitRate,
     /// When all frames so far have been paid for.
     idle_at: Now,
+    /// The departure of the last frame that had to wait.
+    delayed_until: Option<Now>,
     frames: VecDeque<QueuedFrame>,
     bytes: BytesMut,
 }
 
 impl Shaper {
     pub(crate) fn new(rate: BitRate) -> Shaper {
-        Shaper { rate, idle_at: Now::ZERO, frames: VecDeque::new(), bytes: BytesMut::new() }
+        Shaper { rate, idle_at: Now::ZERO, delayed_until: None, frames: VecDeque::new(), bytes: BytesMut::new() }
     }
 
     /// Whether a frame may go on at once. If so, it counts as sent.
@@ -56,6 +60,11 @@ impl Shaper {
             self.charge(now, time);
         }
         passes
+    }
+
+    /// Whether frames wait for the rate, or have done so a moment ago.
+    pub(crate) fn holds_back(&self, now: Now) -> bool {
+        self.delayed_until.is_some_and(|until| now < until + HELD_BACK_MEMORY)
     }
 
     pub(crate) fn is_full(&self, now: Now) -> bool {
@@ -109,6 +118,9 @@ impl Shaper {
     fn push(&mut self, now: Now, time: Duration, len: usize, offload: Offload) {
         // Fixed now, so a worker that comes late sends what it has missed.
         let departure = self.charge(now, time);
+        if departure > now {
+            self.delayed_until = Some(departure);
+        }
         self.frames.push_back(QueuedFrame { departure, len, offload });
     }
 

@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use crossbeam::channel;
 
 use super::Dataplane;
+use crate::core::limits::bandwidth::Bandwidth;
 use crate::core::plan::PortId;
 use crate::core::seal;
 use crate::core::shard::ShardId;
@@ -126,6 +127,22 @@ impl Dataplane {
     pub fn take_vm_stats(&self, id: PortId) -> Option<(u64, u64)> {
         let shard = *self.ports().get(&id)?;
         self.ask(shard, |tell| ShardCommand::VmStats(id, tell)).wait_unless(|| self.shared.is_stalled(shard))?
+    }
+
+    /// For each of these TAPs, the bandwidth limits for which its frames wait. Waits for their workers.
+    pub fn reached_rates(&self, ids: &[PortId]) -> Vec<Bandwidth> {
+        let ask = |id: &PortId| {
+            let shard = self.ports().get(id).copied().filter(|shard| !self.shared.is_stalled(*shard))?;
+            Some((shard, self.ask(shard, |tell| ShardCommand::ReachedRates(*id, tell))))
+        };
+
+        // All questions go out first, so that a busy worker answers them in one turn.
+        let mut rates = Vec::new();
+        for pending in Vec::from_iter(ids.iter().map(ask)) {
+            let answer = pending.and_then(|(shard, reply)| reply.wait_unless(|| self.shared.is_stalled(shard)));
+            rates.push(answer.unwrap_or_default());
+        }
+        rates
     }
 
     /// A TAP at which a frame was dropped for this reason since the last call.
