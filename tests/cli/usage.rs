@@ -225,7 +225,7 @@ fn bad_usage_is_explained_with_status_2() {
         (&["service", "create", "s", "--network", "web", "--drain", "soon"], "soon"),
         (&["service", "update"], "<SERVICE>"),
         (&["service", "update", "s", "--weight", "box1"], "write ENDPOINT=N"),
-        (&["service", "update", "s", "--publish-rm", "80:80"], "not a port: write"),
+        (&["service", "update", "s", "--publish-rm", "80:0"], "from 1 to 65535"),
         (&["service", "inspect"], "<SERVICE>"),
         (&["vtep", "add", "web", "switch7"], "not an IP address: write"),
         (&["status", "--format", "xml"], "table, json"),

@@ -243,7 +243,7 @@ fn what_makes_no_sense_is_refused_and_changes_nothing() {
     let host = one_host();
     host.ok("network create red --subnet 10.1.0.0/24");
     host.ok("network create blue --subnet 10.2.0.0/30");
-    host.ok("service create shop --network red --alias front --publish 80:80");
+    host.ok("service create shop --network red --alias front --publish 80:80 --publish 443:2283");
     let [one, two] = [Netns::new("one"), Netns::new("two")];
     host.attach("red", &one, "--alias db --alias cache");
     let name = one.name();
@@ -273,6 +273,7 @@ fn what_makes_no_sense_is_refused_and_changes_nothing() {
         ("update shop --network-rm blue", "is not on network blue"),
         ("update shop --alias-rm x", "has no alias \"x\""),
         ("update shop --alias-add tasks.y", "tasks.NAME stands for"),
+        ("update shop --publish-rm 443", "give 2283/tcp"),
         ("update shop --publish-rm 81", "does not publish port 81/tcp"),
         ("update shop --endpoint-mode dnsrr --affinity client-ip", "dnsrr"),
         (&format!("update shop --weight {name}=2"), "has no endpoint"),

@@ -200,15 +200,10 @@ fn bind(text: &str) -> Option<Bind> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::cli) struct UnpublishSpec(pub(in crate::cli) Vec<Target>);
 
-/// Reads the value of `--publish-rm`: `80`, `80/udp` or `80-83`.
+/// Reads the value of `--publish-rm`, which has the forms of `--publish`. As in Docker, only the target counts.
 pub(in crate::cli) fn targets(text: &str) -> Result<UnpublishSpec, String> {
-    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    match (range(ports), Protocol::named(protocol)) {
-        (Some((first, last)), Some(protocol)) => {
-            Ok(UnpublishSpec((first..=last).map(|target| Target { target, protocol }).collect()))
-        }
-        _ => Err("not a port: write one from 1 to 65535, and /udp or /sctp if it is not tcp".into()),
-    }
+    let spec = ports(text)?;
+    Ok(UnpublishSpec(spec.ports().map(|port| Target { target: port.target, protocol: port.protocol }).collect()))
 }
 
 #[cfg(test)]
@@ -262,6 +257,7 @@ mod tests {
         }
         assert!(targets("0").is_err() && targets("80/udp").is_ok());
         assert_eq!(targets("80-83").unwrap().0.len(), 4);
+        assert_eq!(targets("443:2283/udp").unwrap(), targets("2283/udp").unwrap());
     }
 
     /// As single ports, they would take 200 GB.

@@ -187,7 +187,7 @@ pub(in crate::cli) struct ServiceUpdateArgs {
     #[arg(long, value_name = PUBLISH_VALUE_NAME, value_parser = ports)]
     #[arg(help = PUBLISH_HELP, long_help = PUBLISH_LONG_HELP)]
     publish_add: Vec<PublishSpec>,
-    /// A published port to close, by the port at the endpoints; repeat for more
+    /// A published port to close, by the port at the endpoints; of 443:8443, only 8443 counts; repeat for more
     #[arg(long, value_name = "TARGET[/PROTOCOL]", value_parser = targets)]
     publish_rm: Vec<UnpublishSpec>,
     /// An endpoint's weight in the service's traffic; 0 means none; repeat for more

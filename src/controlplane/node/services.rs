@@ -306,6 +306,13 @@ fn change_ports(service: &mut ServiceRecord, request: &ServiceUpdate) -> Result<
     let published: BTreeSet<(u16, Protocol)> = service.published.iter().map(|p| (p.target, p.protocol)).into_set();
     let removed: BTreeSet<(u16, Protocol)> = request.published_rm.iter().map(|t| (t.target, t.protocol)).into_set();
     if let Some((target, protocol)) = removed.difference(&published).next() {
+        // As in Docker, a port is removed by its target, although `service ls` shows the published number first.
+        if let Some(port) = service.published.iter().find(|p| p.published == Some(*target) && p.protocol == *protocol) {
+            return Err(Refusal::Conflict(format!(
+                "service {} publishes {port}, which is closed by the port at its endpoints: give {}/{protocol}",
+                service.name, port.target
+            )));
+        }
         return Err(Refusal::Conflict(format!(
             "service {} does not publish port {target}/{protocol}: name the port at its endpoints",
             service.name
