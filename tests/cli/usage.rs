@@ -244,9 +244,16 @@ fn a_slip_gets_one_tip_that_leads_on() {
         ("join 192.0.2.1", "'vxmesh cluster join'?"),
         ("token", "'vxmesh cluster token'?"),
         ("node leave", "'vxmesh cluster leave'?"),
-        ("cluster status", "'vxmesh status'?"),
+        ("cluster status", "'vxmesh status --cluster'?"),
         ("list", "'vxmesh node ls', 'vxmesh network ls'"),
         ("stauts", "'status'"),
+        ("service udpaet shop", "'update'?"),
+        ("status --clsuter", "'--cluster'?"),
+        ("node undrain h2", "'vxmesh node' has ls, "),
+        ("service rename shop store", "'vxmesh service' has create, "),
+        ("policy add db app:5432", "'vxmesh policy' has allow, "),
+        ("peers", "'vxmesh --help' lists"),
+        ("reinstall docker", "'vxmesh --help' lists"),
         ("service update shop --publish 9090:80", "use '--publish-add'"),
         ("--socket /s service update shop --network=web", "use '--network-add'"),
         ("network create red --encrypted", "use '--opt encrypted'"),
@@ -255,6 +262,12 @@ fn a_slip_gets_one_tip_that_leads_on() {
         let tips = Vec::from_iter(err(&output, 2).lines().filter(|line| line.contains("tip: ")));
         assert!(tips.len() == 1 && tips[0].contains(tip), "{line}: {tips:?}");
     }
+}
+
+#[test]
+fn an_option_that_is_no_slip_gets_no_guess() {
+    let output = run(&["cluster", "join", "--behind-nat", "--token", "-", "192.0.2.1"]);
+    assert!(!err(&output, 2).contains("tip: "), "{}", err(&output, 2));
 }
 
 #[test]
