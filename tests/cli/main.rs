@@ -8,6 +8,7 @@ mod cluster;
 mod completion;
 mod docker_style;
 mod fake;
+mod habits;
 mod man;
 mod services;
 mod usage;

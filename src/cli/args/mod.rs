@@ -8,11 +8,13 @@
 //! | `container` | which container a name stands for |
 //! | `completers` | dynamic shell completion |
 //! | `hints` | tips for unknown verbs and options |
+//! | `keys` | the key that ends `top` |
 
 pub(super) mod completers;
 pub(super) mod container;
 pub(super) mod filter;
 pub(super) mod hints;
+pub(super) mod keys;
 pub(super) mod parse;
 pub(super) mod ports;
 pub(super) mod service_text;

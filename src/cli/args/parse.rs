@@ -5,6 +5,7 @@ use std::time::SystemTime;
 
 use ipnet::{IpNet, Ipv4Net};
 use nix::unistd::User;
+use vxmesh_controlplane::tables::parse_seconds;
 use vxmesh_datapath::wire::vxlan::Vni;
 
 pub(in crate::cli) use crate::host::config::{address, host};
@@ -26,6 +27,17 @@ pub(in crate::cli) fn time(text: &str) -> Result<SystemTime, String> {
     }
     let time = humantime::parse_duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
     time.ok_or_else(|| "not a time: write 2026-12-24T18:00:00Z (UTC), or 10m for ten minutes ago".into())
+}
+
+/// The longest drain of a service.
+pub(in crate::cli) const MAX_DRAIN_SECS: u32 = 86_400;
+
+/// The seconds of `--drain`: `30` or `5m`.
+pub(in crate::cli) fn drain(text: &str) -> Result<u32, String> {
+    match parse_seconds(text)? {
+        seconds @ ..=MAX_DRAIN_SECS => Ok(seconds),
+        _ => Err(format!("too long: give {MAX_DRAIN_SECS} seconds at most")),
+    }
 }
 
 /// The values of a repeated option as one list for the API. `None` if the option is not given.

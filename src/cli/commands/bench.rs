@@ -53,7 +53,8 @@ pub(in crate::cli) struct BenchArgs {
 
 fn seconds(text: &str) -> Result<Duration, String> {
     let range = 0.05..=3600.0;
-    match text.parse::<f64>() {
+    let with_unit = humantime::parse_duration(text).map(|time| time.as_secs_f64());
+    match with_unit.or_else(|_| text.parse()) {
         Ok(seconds) if range.contains(&seconds) => Ok(Duration::from_secs_f64(seconds)),
         _ => Err("give seconds from 0.05 to 3600".into()),
     }
@@ -179,7 +180,7 @@ mod tests {
     #[test]
     fn seconds_are_bounded() {
         assert_eq!(seconds("0.5"), Ok(Duration::from_millis(500)));
-        for bad in ["0", "-1", "1e9", "NaN", "inf", "", "1s"] {
+        for bad in ["0", "-1", "1e9", "NaN", "inf", "", "2h"] {
             assert!(seconds(bad).is_err(), "{bad}");
         }
     }

@@ -418,7 +418,7 @@ mod tests {
         let join = ClusterJoinArgs {
             token: "secret".into(),
             hosts: vec!["host-a".into()],
-            output: FormatArg { format: OutputFormat::Table },
+            output: FormatArg { format: OutputFormat::Table, _json: Default::default() },
         };
         let shown = format!("{join:?}");
         assert!(shown.contains("host-a") && !shown.contains("secret"), "{shown}");

@@ -36,7 +36,7 @@ pub(in crate::cli) struct DetachArgs {
     #[command(flatten)]
     several: EndpointSelectorArgs,
     /// For how many seconds running flows to a backend may go on [default: the service's]
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(..=86_400))]
+    #[arg(long, value_name = "SECONDS", value_parser = parse::drain)]
     drain: Option<u32>,
     #[command(flatten)]
     output: FormatArg,

@@ -7,11 +7,9 @@ use clap::{Args, ValueEnum};
 use vxmesh_controlplane::tables::listed;
 
 use crate::api;
+use crate::cli::args::parse;
 use crate::cli::output::{self, FormatArg};
 use crate::client::{Client, path};
-
-/// The longest drain timeout of a service, in seconds.
-const MAX_DRAIN_SECS: u32 = 86_400;
 
 /// Drain all backends of a node, before its host is switched off
 ///
@@ -30,7 +28,7 @@ pub(in crate::cli) struct NodeDrainArgs {
     #[arg(value_name = "NODE")]
     node: Option<String>,
     /// For how many seconds running connections may go on [default: each service's]
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(..=i64::from(MAX_DRAIN_SECS)))]
+    #[arg(long, value_name = "SECONDS", value_parser = parse::drain)]
     drain: Option<u32>,
     #[command(flatten)]
     output: FormatArg,
@@ -65,7 +63,7 @@ enum NodeAvailability {
 impl NodeDrainArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let path = path(&["nodes", &named_or_own(client, self.node)?, "drain"]);
-        let timeout = Duration::from_secs(self.drain.unwrap_or(MAX_DRAIN_SECS).into());
+        let timeout = Duration::from_secs(self.drain.unwrap_or(parse::MAX_DRAIN_SECS).into());
         let request = api::NodeDrain { drain: self.drain };
         let drained: api::DrainedNode =
             output::with_progress("Draining", || client.post_in_time(&path, &request, timeout))?;

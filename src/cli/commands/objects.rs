@@ -12,7 +12,7 @@ use crate::api;
 use crate::cli::args::filter::{self, Filterable};
 use crate::cli::args::parse;
 use crate::cli::output::template::Template;
-use crate::cli::output::{self, OutputFormat};
+use crate::cli::output::{self, JsonFlag, OutputFormat};
 use crate::client::{Client, path};
 
 /// The value of `--format` where Docker takes a template.
@@ -67,7 +67,10 @@ const FORMAT_HELP: &str = "How to print: table, json, or a template such as '{{.
 pub(in crate::cli) struct TableFormatArg {
     #[arg(long, value_parser = FormatParser, default_value = "table", value_name = "FORMAT")]
     #[arg(help = FORMAT_HELP, hide_possible_values = true)]
+    #[arg(default_value_if("json", "true", "json"))]
     format: FormatOrTemplate,
+    #[command(flatten)]
+    _json: JsonFlag,
 }
 
 impl TableFormatArg {
@@ -81,7 +84,10 @@ impl TableFormatArg {
 pub(in crate::cli) struct InspectFormatArg {
     #[arg(short, long, value_parser = FormatParser, default_value = "json", value_name = "FORMAT")]
     #[arg(help = FORMAT_HELP, hide_possible_values = true)]
+    #[arg(default_value_if("json", "true", "json"))]
     format: FormatOrTemplate,
+    #[command(flatten)]
+    _json: JsonFlag,
 }
 
 impl InspectFormatArg {

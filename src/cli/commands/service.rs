@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
-use vxmesh_controlplane::tables::PortClosedReason;
+use vxmesh_controlplane::tables::{PortClosedReason, parse_seconds};
 
 use super::objects::{self, InspectFormatArg, ListArgs, TableFormatArg};
 use crate::api;
@@ -120,7 +120,7 @@ pub(in crate::cli) struct ServiceCreateArgs {
     #[arg(long, value_name = HEALTH_VALUE_NAME, value_parser = health, help = HEALTH_HELP)]
     health: Option<api::Health>,
     /// How long a detach waits for running connections to end
-    #[arg(long, value_name = "SECONDS", default_value_t = 10)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value_t = 10)]
     drain: u32,
     /// Give new connections to the client's own host, while a backend there is ready; with dnsrr, answer its addresses
     #[arg(long)]
@@ -173,7 +173,7 @@ pub(in crate::cli) struct ServiceUpdateArgs {
     #[arg(long, value_name = HEALTH_VALUE_NAME, value_parser = or_none(health))]
     health: Option<text::ValueOrNone<api::Health>>,
     /// How long a detach waits for running connections to end
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     drain: Option<u32>,
     /// Give new connections to the client's own host, while a backend there is ready; `=false` turns it off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]

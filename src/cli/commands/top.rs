@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
-use std::thread::sleep;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,6 +9,7 @@ use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::tables::shown_name::without_task_id;
 
 use crate::api::{ContainerReport, ContainerTraffic, TrafficReport};
+use crate::cli::args::keys;
 use crate::cli::output::traffic_text::{
     TrafficWarnings, abridged, bytes, count, share_width, terminal_size, warnings, wrapped,
 };
@@ -31,8 +31,8 @@ const COUNTERS_WIDTH: usize = 6 + 6 + 6 + 5 + 7 + 6 * 3;
 ///
 /// SENT/S and RECV/S are payload bytes in the last second, and TOTAL is their sum since the attach or the daemon's
 /// start. CONNS are the open connections. REFUSED counts the container's failed connections of the last minute. A
-/// terminal redraws the table each second, until Ctrl-C. Pipes get the table once. JSON is printed once, and also lists
-/// who talks to whom; it has an entry for each network of a container.
+/// terminal redraws the table each second, until q or Ctrl-C. Pipes get the table once. JSON is printed once, and also
+/// lists who talks to whom; it has an entry for each network of a container.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -64,7 +64,9 @@ impl TopArgs {
             write_escapes(&[CLEAR_SCREEN, LINE_WRAP_OFF].concat())?;
             output::print(&screen)?;
             write_escapes(LINE_WRAP_ON)?;
-            sleep(TOP_REFRESH_INTERVAL);
+            if keys::wait_for_quit(TOP_REFRESH_INTERVAL) {
+                return Ok(());
+            }
         }
     }
 }

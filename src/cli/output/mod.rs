@@ -36,7 +36,18 @@ pub(super) enum OutputFormat {
 pub(super) struct FormatArg {
     /// How to print
     #[arg(long, value_enum, default_value_t = OutputFormat::Table, value_name = "FORMAT")]
+    #[arg(default_value_if("json", "true", "json"))]
     pub(super) format: OutputFormat,
+    #[command(flatten)]
+    pub(super) _json: JsonFlag,
+}
+
+// `--json`, as many other tools spell `--format json`. It only changes the default of `--format`.
+#[derive(Debug, Default, Args)]
+pub(super) struct JsonFlag {
+    /// The same as --format json
+    #[arg(id = "json", long = "json", hide = true, conflicts_with = "format")]
+    _is_given: bool,
 }
 
 impl FormatArg {
@@ -81,7 +92,7 @@ pub(super) fn json_lines(values: &[impl Serialize]) -> serde_json::Result<String
 
 /// Prints names, one a line, or as a JSON array.
 pub(super) fn names(names: &[String], format: OutputFormat) -> anyhow::Result<()> {
-    FormatArg { format }.show(&names, &lines(names))
+    FormatArg { format, _json: JsonFlag::default() }.show(&names, &lines(names))
 }
 
 /// Texts made [`escape_control`], one a line.

@@ -87,7 +87,7 @@ pub use refusal::{Refusal, listed, shell_word};
 pub use service::{
     EngineServiceState, FormerTarget, Health, Mode, Probe, ServiceCreate, ServiceMembership, ServiceRecord,
 };
-pub use service::{MAX_NETWORK_ALIASES, SWARM_SERVICE_ID_SUFFIX, ServiceCreateDetails, parse_affinity};
+pub use service::{MAX_NETWORK_ALIASES, SWARM_SERVICE_ID_SUFFIX, ServiceCreateDetails, parse_affinity, parse_seconds};
 pub use state::Tables;
 pub use underlay::LocalUnderlay;
 pub use vxmesh_datapath::core::id::Id;

@@ -108,10 +108,20 @@ impl ServiceCreateDetails {
 /// The default timeout of session affinity, in seconds.
 const DEFAULT_AFFINITY_SECS: u32 = 10_800;
 
-/// Parses `client-ip` or `client-ip:600`, as seconds.
+/// Parses `90`, `90s` or `1m30s`.
+pub fn parse_seconds(text: &str) -> Result<u32, String> {
+    if let Ok(seconds) = text.parse() {
+        return Ok(seconds);
+    }
+    let time = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0);
+    let seconds = time.and_then(|time| u32::try_from(time.as_secs()).ok());
+    seconds.ok_or_else(|| "not a time: write whole seconds, such as 30, 30s or 5m".to_owned())
+}
+
+/// Parses `client-ip`, `client-ip:600` or `client-ip:10m`, as seconds.
 pub fn parse_affinity(text: &str) -> Result<u32, String> {
     let (what, seconds) = match text.split_once(':') {
-        Some((what, seconds)) => (what, seconds.parse().ok().filter(|n| (1..=86_400).contains(n))),
+        Some((what, seconds)) => (what, parse_seconds(seconds).ok().filter(|n| (1..=86_400).contains(n))),
         None => (text, Some(DEFAULT_AFFINITY_SECS)),
     };
     match seconds {

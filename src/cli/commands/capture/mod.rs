@@ -45,7 +45,7 @@ pub(in crate::cli) struct CaptureArgs {
     #[arg(value_name = "ENDPOINT")]
     endpoint: String,
     /// Write pcapng to this file; - is stdout
-    #[arg(short, long, value_name = "FILE", conflicts_with = "format")]
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["format", "json"])]
     write: Option<PathBuf>,
     /// Stop after this many packets
     #[arg(short, long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]

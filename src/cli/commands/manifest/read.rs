@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use toml::de::{DeTable, DeValue};
+use vxmesh_controlplane::tables::parse_seconds;
 use vxmesh_datapath::core::policy::{Action, Direction, Rule, RuleSpec};
 
 use super::value::{self, TomlValue, boolean, choice, list, one, text, unknown_key};
@@ -276,7 +277,7 @@ fn set_service(spec: &mut ServiceSpec, key: &str, value: &TomlValue<'_>) -> Resu
         }
         "health" => spec.health = Some(one(value, or_none(health))?.0),
 
-        "drain" => spec.drain = Some(one(value, seconds)?),
+        "drain" => spec.drain = Some(one(value, parse_seconds)?),
         "prefer-local" => spec.prefer_local = Some(one(value, boolean)?),
         "aliases" => spec.aliases = Some(list(value, text)?),
         "publish" => {
@@ -333,14 +334,4 @@ fn set_rules(rules: &mut RulesTable, key: &str, value: &TomlValue<'_>) -> Result
         _ => return Ok(false),
     }
     Ok(true)
-}
-
-/// `30` or `"30s"`.
-fn seconds(text: &str) -> Result<u32, String> {
-    if let Ok(seconds) = text.parse() {
-        return Ok(seconds);
-    }
-    let time = humantime::parse_duration(text).ok().filter(|time| time.subsec_nanos() == 0);
-    let seconds = time.and_then(|time| u32::try_from(time.as_secs()).ok());
-    seconds.ok_or_else(|| "not a time: write whole seconds, such as 30".to_owned())
 }

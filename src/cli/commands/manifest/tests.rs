@@ -149,7 +149,7 @@ fn all_mistakes_of_all_files_are_named_in_their_order() {
     files.add("g", b"[networks.Web]");
     let expected = [
         "f, line 2: service shop: scheduler: \"random\" is not known: write \"rr\" or \"maglev\" or \"least-conn\"",
-        "f, line 3: service shop: drain: \"-1\" is not a time: write whole seconds, such as 30",
+        "f, line 3: service shop: drain: \"-1\" is not a time: write whole seconds, such as 30, 30s or 5m",
         "g, line 1: network Web is also in f, line 4: remove one",
     ];
     assert_eq!(files.mistakes, expected);

@@ -1,6 +1,6 @@
 //! The labels by which a service of Swarm chooses how it is balanced.
 
-use vxmesh_controlplane::tables::{ServiceRecord, parse_affinity};
+use vxmesh_controlplane::tables::{ServiceRecord, parse_affinity, parse_seconds};
 use vxmesh_datapath::core::balance::Scheduler;
 use vxmesh_datapath::core::limits::abridge::abridge;
 
@@ -61,7 +61,7 @@ fn set(service: &mut ServiceRecord, key: &str, value: &str, is_dnsrr: bool) -> R
             service.scheduler = named.ok_or("write rr, maglev or least-conn")?;
         }
         ("drain", _) => {
-            let seconds = value.parse().ok().filter(|seconds| *seconds <= MAX_DRAIN_SECS);
+            let seconds = parse_seconds(value).ok().filter(|seconds| *seconds <= MAX_DRAIN_SECS);
             service.drain = seconds.ok_or_else(|| format!("write whole seconds, up to {MAX_DRAIN_SECS}"))?;
         }
         _ => service.prefer_local = value.parse().map_err(|_| "write true or false")?,
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn labels_choose_the_balancing() {
         let (service, faults) = applied(json!({"Labels": {
-            "vxmesh.scheduler": "maglev", "vxmesh.affinity": "client-ip:60", "vxmesh.drain": "30",
+            "vxmesh.scheduler": "maglev", "vxmesh.affinity": "client-ip:60", "vxmesh.drain": "30s",
             "vxmesh.prefer-local": "true", "vxmesh.publish": "80:80", "vxmesh.context": "", "vxmesh.ingress": "n1",
             "traefik.http.services.vxmesh.loadbalancer.sticky": "true",
         }}));
