@@ -217,3 +217,21 @@ fn a_stopped_daemon_is_started_by_its_unit_where_systemd_runs() {
         assert!(said.contains(&format!("start it with \"{command}\"")), "{said}");
     }
 }
+
+#[test]
+fn a_name_that_no_member_takes_is_refused_at_the_first_start_only() {
+    need!(root());
+    let mut host = one_host();
+    host.ok("network create red");
+    host.terminate();
+    host.arguments = vec!["--name".to_owned(), "h2\n".to_owned()];
+    host.restart();
+    assert_eq!(host.networks().len(), 1);
+
+    let (ns, directory) = (Netns::new("fresh"), tempfile::tempdir().unwrap());
+    let mut daemon = support::netns::command(&format!("timeout 60 {} daemon", binary()));
+    daemon.args(["--name", "h2\n", "--advertise", "127.0.0.1"]);
+    daemon.arg("--data-dir").arg(directory.path().join("data")).arg("--socket").arg(directory.path().join("sock"));
+    let refused = ns.enter(|| Output::of(&mut daemon));
+    assert!(refused.code == Some(78) && refused.err.contains("cannot be the name of a host"), "{refused:?}");
+}

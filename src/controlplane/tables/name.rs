@@ -38,6 +38,17 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     )))
 }
 
+/// Checks a node's name as each member does before it takes the node's description.
+pub fn check_node_name(name: &str) -> Result<(), Refusal> {
+    if name.len() <= 253 && !name.contains(char::is_control) {
+        return Ok(());
+    }
+    Err(Refusal::Invalid(format!(
+        "{name:?} cannot be the name of a host: give a --name of at most 253 bytes, without line ends or other \
+         control characters"
+    )))
+}
+
 /// Checks an interface name as the kernel's `dev_valid_name` does (IFNAMSIZ is 16, with the NUL). Also refuses `%`,
 /// since the kernel expands `%d` to a number.
 pub fn check_ifname(name: &str) -> Result<(), Refusal> {

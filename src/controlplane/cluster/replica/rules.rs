@@ -105,7 +105,7 @@ fn is_valid_node(node: &NodeBody, version: EntryVersion) -> bool {
     // A node's entries with versions up to its `floor` count as deleted, so this entry must be newer. `program` is its
     // software version, and `vouches` are the members that it accepts as voters.
     node.floor < version
-        && is_text(&node.name, 253)
+        && tables::check_node_name(&node.name).is_ok()
         && is_text(&node.program, 64)
         && node.vouches.len() <= MAX_ENTRY_LIST_LEN
 }

@@ -15,6 +15,7 @@ use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 use vxmesh_controlplane::cluster::secret::token::ClusterTag;
 use vxmesh_controlplane::cluster::state::{ClusterStart, ClusterState, IdentityOrigin};
 use vxmesh_controlplane::node::Attachment;
+use vxmesh_controlplane::tables::check_node_name;
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::{FIRST_HIDDEN_PORT, is_hidden};
 use vxmesh_datapath::core::stats::traffic::TrafficTotals;
@@ -197,6 +198,8 @@ impl ClusterRuntime {
         let node = describe(options, underlay)?;
         let stored: Option<StoredIdentity> = store.all(store::NODE)?.pop().map(|(_, stored_identity)| stored_identity);
         let Some(mut stored_identity) = stored else {
+            // Only now: a host that has containers under such a name must go on, although it cannot join a cluster.
+            check_node_name(&options.name).map_err(|refusal| Error::Setup(refusal.to_string()))?;
             return ClusterRuntime::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now);
         };
         let entries = store.entries()?;
