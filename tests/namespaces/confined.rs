@@ -159,6 +159,12 @@ fn the_configuration_overrides_the_user_of_the_package() {
         assert_eq!(confined_as(&host), expected);
     }
     assert_eq!(host.helper(), None);
+
+    for (name, mode) in [(".", 0o700), ("state.redb", 0o600), ("lock", 0o600), ("last-commit", 0o600)] {
+        let found = fs::metadata(host.data_dir().join(name)).unwrap();
+        assert_eq!((found.uid(), found.gid(), found.mode() & 0o777), (0, 0, mode), "{name}");
+    }
+    host.ok("status --check");
 }
 
 /// A host whose file /etc/NAME is a link to a place that only root can reach. The file is missing at first.

@@ -83,6 +83,9 @@ pub fn run_reloadable(
     let previous = PreviousHolder::connect(&options.data_dir);
     // A helper process keeps root for the few operations that need it, until this guard is dropped.
     let _root_helper = options.user.as_deref().map(|user| privileges::drop_root(user, &options, group)).transpose()?;
+    if nix::unistd::geteuid().is_root() && privileges::in_force().is_none() {
+        confinement::data_dir::take_back(&options.data_dir)?;
+    }
     // Forbid core dumps. This must follow the change of user, which resets the flag.
     if let Err(e) = prctl::set_dumpable(false) {
         tracing::warn!("a core dump of this process would contain the cluster's keys: {e}");

@@ -1,4 +1,4 @@
-//! Opens the data directory to the daemon's user, by its group.
+//! Opens the data directory to the daemon's user, by its group, and closes it again.
 //!
 //! Root stays the owner. Under systemd it lacks CAP_DAC_OVERRIDE, yet the edge process binds its socket there, and an
 //! earlier version must be able to use the state again.
@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use crate::host::error::Error;
+use crate::host::error::{Error, failed};
 use crate::host::storage::store::{self, LOCK_FILE, STORE_FILES};
 
 /// The copy of a file with hard links, until it is whole.
@@ -35,9 +35,35 @@ pub(crate) fn share(dir: &Path, group: u32, config: &Path) -> Result<(), Error> 
     let mut lock = open_nofollow(&dir.join(LOCK_FILE)).map_err(unusable)?;
     store::acquire_lock(&mut lock, dir)?;
     for path in state_files(dir).map_err(unusable)? {
-        share_file(&path, group).map_err(unusable)?;
+        give_file(&path, group, 0o660).map_err(unusable)?;
     }
     Ok(())
+}
+
+/// Undoes [`share`], for a daemon that runs as root again. A directory that somebody else has opened stays as it is.
+pub(crate) fn take_back(dir: &Path) -> Result<(), Error> {
+    // If either cannot be opened, opening the store makes it or says why.
+    let (Ok(found), Ok(lock)) = (fs::metadata(dir), fs::symlink_metadata(dir.join(LOCK_FILE))) else { return Ok(()) };
+    let is_shared = found.uid() == 0 && found.gid() != 0 && found.mode() & 0o7777 == 0o770 && lock.gid() == found.gid();
+    if !is_shared {
+        return Ok(());
+    }
+
+    // A daemon of that user may still run.
+    let mut lock = open_nofollow(&dir.join(LOCK_FILE)).map_err(failed(format!("cannot lock {}", dir.display())))?;
+    store::acquire_lock(&mut lock, dir)?;
+
+    // Without CAP_CHOWN, the daemon still works, and `status` names a directory that has stayed open.
+    if let Err(e) = close_to_group(dir) {
+        tracing::warn!("cannot take {} back from the user of an earlier --user: {e}", dir.display());
+    }
+    Ok(())
+}
+
+/// The directory comes first, so that no file is replaced meanwhile.
+fn close_to_group(dir: &Path) -> io::Result<()> {
+    give(&File::open(dir)?, 0, 0o700)?;
+    state_files(dir)?.iter().try_for_each(|path| give_file(path, 0, 0o600))
 }
 
 /// Whether the directory is empty or has a store, and is neither for all users nor the place of `config`.
@@ -78,14 +104,14 @@ fn open_nofollow(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(flags).mode(0o600).open(path)
 }
 
-fn share_file(path: &Path, group: u32) -> io::Result<()> {
+fn give_file(path: &Path, group: u32, mode: u32) -> io::Result<()> {
     let mut file = open_nofollow(path)?;
 
     // As after `cp -al`. The file's other names must not become writable for the group.
     if file.metadata()?.nlink() > 1 {
         file = replace_by_copy(path, &mut file)?;
     }
-    give(&file, group, 0o660)
+    give(&file, group, mode)
 }
 
 /// Returns the copy.
