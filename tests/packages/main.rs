@@ -167,6 +167,12 @@ fn a_package_is_installed_upgraded_removed_and_purged() {
     machine.run("not has-routing-rule");
     let left = machine.run("find /etc /usr/{bin,lib/systemd,share} /var/{lib,log} -name '*vxmesh*'");
     assert_eq!(left, "");
+
+    // The state on a volume of its own.
+    machine.run("mkdir /var/lib/vxmesh; mount -t tmpfs -o mode=700 none /var/lib/vxmesh");
+    machine.run(&install);
+    machine.run("touch /etc/vxmesh/token; dpkg --no-triggers --purge vxmesh; test ! -e /etc/vxmesh/token");
+    assert_eq!(machine.run("ls -A /var/lib/vxmesh"), "");
 }
 
 #[test]
