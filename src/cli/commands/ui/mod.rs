@@ -21,13 +21,15 @@ use vxmesh_controlplane::compact::CollectBTree;
 
 use crate::api;
 use crate::cli::output;
-use crate::client::{Client, encode, path};
+use crate::client::{Client, Unknown, encode, path};
 use crate::host::http::tcp::{self, HttpResponse};
 
 /// The files of the page, by name.
-const WEB_UI_FILES: [(&str, &str); 14] = [
+const WEB_UI_FILES: [(&str, &str); 17] = [
     ("index.html", include_str!("page/index.html")),
     ("style.css", include_str!("page/style.css")),
+    ("captions.js", include_str!("page/captions.js")),
+    ("cluster.js", include_str!("page/cluster.js")),
     ("daemon.js", include_str!("page/daemon.js")),
     ("dom.js", include_str!("page/dom.js")),
     ("explain.js", include_str!("page/explain.js")),
@@ -39,6 +41,7 @@ const WEB_UI_FILES: [(&str, &str); 14] = [
     ("model.js", include_str!("page/model.js")),
     ("networks.js", include_str!("page/networks.js")),
     ("panel.js", include_str!("page/panel.js")),
+    ("problems.js", include_str!("page/problems.js")),
     ("view.js", include_str!("page/view.js")),
 ];
 /// The browser runs only these files, sends requests nowhere else, and refuses to parse a string as HTML.
@@ -50,7 +53,7 @@ const WEB_UI_REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const WEB_UI_TEXT_MIME: &str = "text/plain; charset=utf-8";
 const WEB_UI_JSON_MIME: &str = "application/json";
 
-/// Serve a web UI with a map of services and containers, their traffic and refusals
+/// Serve a web UI with the cluster's problems, hosts and services, and a map of the traffic
 ///
 /// Prints the URL, and runs until Ctrl-C. The web UI listens on 127.0.0.1 only, and its URL has a secret that is new at
 /// each start. It is read-only, and loads nothing from elsewhere. From another machine, forward the port with `ssh -L`.
@@ -112,10 +115,13 @@ struct WebUi {
 #[derive(Serialize)]
 struct WebUiState {
     node: String,
-    problems: Vec<api::Problem>,
+    status: api::ClusterStatus,
     encrypted_networks: Vec<String>,
     nodes: Box<RawValue>,
+    networks: Box<RawValue>,
     services: Box<RawValue>,
+    /// `None` if the daemon is too old for rules.
+    policy: Option<Box<RawValue>>,
     traffic: Box<RawValue>,
 }
 
@@ -178,14 +184,18 @@ impl WebUi {
     /// `focus` lists the workloads whose links the daemon should keep apart if there are too many.
     fn state(&self, focus: &str) -> anyhow::Result<WebUiState> {
         let client = Client::new(self.socket.clone())?;
-        let status: api::Status = client.get(&path(&["status"]))?;
+        let api::StatusWithCodes { details: api::StatusDetails { status, .. }, problems } =
+            client.get(&path(&["status"]))?;
+        let of_cluster = if_known(client.get(&path(&["cluster", "status"])))?;
         let query = if focus.is_empty() { String::new() } else { format!("?focus={}", encode(focus)) };
         Ok(WebUiState {
+            status: of_cluster.unwrap_or_else(|| of_one_host(&status.name, problems)),
             node: status.name,
-            problems: status.problems,
             encrypted_networks: status.encrypted.networks.into_iter().map(|network| network.name).collect(),
             nodes: client.get(&path(&["nodes"]))?,
+            networks: client.get(&path(&["networks"]))?,
             services: client.get(&path(&["services"]))?,
+            policy: if_known(client.get(&path(&["policy"])))?,
             traffic: client.get(&format!("{}{query}", path(&["traffic"])))?,
         })
     }
@@ -194,6 +204,21 @@ impl WebUi {
         let question = api::Explain { from: from.to_owned(), to: to.to_owned() };
         Client::new(self.socket.clone())?.post(&path(&["explain"]), &question)
     }
+}
+
+/// `None` if the daemon is too old for the route.
+fn if_known<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
+    match answer {
+        Err(error) if error.is::<Unknown>() => Ok(None),
+        answer => answer.map(Some),
+    }
+}
+
+/// The cluster's status as far as a daemon knows it that cannot ask the other hosts.
+fn of_one_host(name: &str, problems: Vec<api::ProblemDetails>) -> api::ClusterStatus {
+    let mut status = api::ClusterStatus::merge(vec![(name.to_owned(), api::HostProblems::bounded(problems))]);
+    status.notes.push("other hosts are not checked, because the daemon is older than this command".to_owned());
+    status
 }
 
 fn file(name: &str) -> HttpResponse {

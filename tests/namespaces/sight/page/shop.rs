@@ -156,7 +156,7 @@ fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
     let mut shop = Shop::start(&fabric);
     let ui = desk.enter(|| Running::start(&mut shop.hosts[0].command(&["ui"])));
     let url = ui.line_with("http://127.0.0.1:");
-    browser.screen((1280, 720), "light");
+    browser.screen((1280, 830), "light");
     shop.make_traffic();
     browser.open(&url);
     browser.wait_text("#summary", "3 hosts, 30 containers");

@@ -72,7 +72,7 @@ export interface Service {
   published: Published[];
   networks: { name: string; vips: string[] }[];
   ready: number;
-  backends: { id: string; reason?: string }[];
+  backends: { id: string; name: string; node: string; state: string; reason?: string }[];
 }
 
 export interface Endpoint {
@@ -93,12 +93,46 @@ export interface Explanation {
   problem?: string;
 }
 
+export interface Problem {
+  what: string;
+  seconds: number;
+  summary?: string;
+  effect?: string;
+  cause?: string;
+  remedies?: { when?: string; action: string }[];
+  hosts: string[];
+}
+
+export interface Host {
+  id: string;
+  name: string;
+  this: boolean;
+  state: string | { down?: { seconds: number } };
+  away?: boolean;
+  drained?: boolean;
+  vtep: string;
+  behind_nat?: boolean;
+  version: string;
+  endpoints: number;
+  path?: { relay?: string };
+  data?: { round_trip: number | null; silent: number | null; arrives: boolean } | null;
+  loss?: { percent: number; lasting: boolean };
+}
+
+export interface NetworkDetails {
+  Name: string;
+  Internal: boolean;
+  IPAM: { Config: { Subnet: string }[] };
+}
+
 /** `WebUiState` in `mod.rs`. */
 export interface State {
   node: string;
-  problems: { what: string }[];
+  status: { checked: string[]; problems: Problem[]; notes: string[] };
   encrypted_networks: string[];
-  nodes: { name: string; away?: boolean }[];
+  nodes: Host[];
+  networks: NetworkDetails[];
+  policy: Policy | null;
   services: Service[];
   traffic: {
     containers: EndpointTraffic[];

@@ -39,6 +39,22 @@ export function svg(tag, attributes, ...children) {
 /** @param {string} classes @param {Child[]} children */
 export const span = (classes, ...children) => html("span", { class: classes }, ...children);
 
+/** A sentence whose commands stand between backticks, with these set as code. @param {string} text */
+export const prose = text =>
+  span("prose", ...text.split(/`([^`]+)`/).map((piece, index) => (index % 2 ? html("code", {}, piece) : piece)));
+
+/** A column's title, and the classes of its cells. @typedef {string[]} Column */
+
+/** @param {Column[]} columns @param {Attributes} attributes @param {Child[]} cells */
+export const tableRow = (columns, attributes, cells) =>
+  html("tr", attributes, ...cells.map((cell, column) => html("td", { class: columns[column][1] }, cell)));
+
+/** Nothing if there are no rows. @param {Column[]} columns @param {Element[]} rows */
+export function table(columns, rows) {
+  const head = html("tr", {}, ...columns.map(([title, kind]) => html("th", { class: kind, scope: "col" }, title)));
+  return rows.length > 0 && html("table", {}, html("thead", {}, head), html("tbody", {}, ...rows));
+}
+
 /** @param {(string | false | undefined)[]} names */
 export const classes = (...names) => names.filter(Boolean).join(" ");
 

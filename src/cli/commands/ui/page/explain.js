@@ -1,7 +1,7 @@
 // The form that runs `vxmesh explain`.
 
 import { ask, messageOf } from "./daemon.js";
-import { byId, html, inputById, span, update } from "./dom.js";
+import { byId, html, inputById, prose, span, update } from "./dom.js";
 
 /** @import { Explanation } from "./api.d.ts" */
 /** @import { View } from "./view.js" */
@@ -24,10 +24,11 @@ function show(kind, text, steps = []) {
         span("", html("strong", {}, step), span("quiet", ` on ${node_name}`)),
         span(`number ${RESULT_CLASSES[result] ?? "bad"}`, result),
       ),
-      html("p", { class: "detail" }, found),
+      html("p", { class: "detail" }, prose(found)),
     );
   update(byId("steps"), steps.map(item));
-  Object.assign(byId("cause"), { className: kind, textContent: text });
+  byId("cause").className = kind;
+  update(byId("cause"), [text && prose(text)]);
 }
 
 /** Explains the view's connection, or clears the form if it has none. @param {View} view */

@@ -40,3 +40,13 @@ export function withPorts(name, ports) {
 
 /** Leaves out the task id that ends the name of a Swarm container. @param {string} name */
 export const shortName = name => name.replace(/\.[a-z0-9]{25}$/, "");
+
+/** The largest unit only. @param {number} seconds */
+export function duration(seconds) {
+  if (seconds < 60) return `${seconds} s`;
+  if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
+  return seconds < 86400 ? `${Math.floor(seconds / 3600)} h` : plural(Math.floor(seconds / 86400), "day");
+}
+
+/** `Hosts (4)`, or `Hosts (1 of 4)` under a filter. @param {string} title @param {number} shown @param {number} all */
+export const counted = (title, shown, all) => `${title} (${shown === all ? all : `${shown} of ${all}`})`;

@@ -1,12 +1,12 @@
 // The lists: the busiest relations, the refusals, and all workloads.
 
-import { byId, html, share, span, update } from "./dom.js";
-import { compareNames, firstFew, percent, plural, portText, size, withPorts } from "./format.js";
+import { byId, html, prose, share, span, table, tableRow, update } from "./dom.js";
+import { compareNames, counted, firstFew, percent, plural, portText, size, withPorts } from "./format.js";
 import { containersOf, groupBy, isRefused, relationText, sum } from "./model.js";
 import { networkLabel } from "./networks.js";
 import { href, toggleLink } from "./view.js";
 
-/** @import { Call, Published, Service } from "./api.d.ts" */
+/** @import { Call, Policy, Published, Service } from "./api.d.ts" */
 /** @import { Child } from "./dom.js" */
 /** @import { Member, Model, NamedLink, Network } from "./model.js" */
 /** @import { View } from "./view.js" */
@@ -18,7 +18,7 @@ const LIMITS = { relations: 6, refusals: 50, workloads: 200, containers: 500 };
 const workloadKeys = ({ from, to }) => [from.workload.key, to.workload.key];
 
 /** @param {number} count @param {number} limit @param {string} tag */
-const leftOut = (count, limit, tag) =>
+export const leftOut = (count, limit, tag) =>
   count > limit && html(tag, { class: "quiet" }, `and ${count - limit} more, which the filter finds`);
 
 /** The view of one relation, with both groups open. @param {NamedLink} link @param {View} view */
@@ -60,7 +60,7 @@ export function refusalCause({ reason, rule, rule_id, dry_run }) {
   if (dry_run) return html("p", { class: "detail warn" }, "dry run: would be refused", quoted);
   // With an id, `rule` is the text of a deny rule. Without one, it is a sentence that says more than `reason`.
   if (rule_id) return html("p", { class: "detail bad" }, "refused by the rule", quoted);
-  return html("p", { class: "detail bad" }, rule ?? reason ?? "refused");
+  return html("p", { class: "detail bad" }, prose(rule ?? reason ?? "refused"));
 }
 
 /** The arguments with which `explain` repeats a link's call. @param {NamedLink} named */
@@ -119,17 +119,21 @@ export function renderRefusals(links, view) {
 export const publishedText = ({ published, target, protocol }) => `${published} → ${portText(protocol, target)}`;
 
 /** @param {Service} service */
-function serviceCell({ ready, backends, networks, published }) {
-  const ports = published.length ? `published ${firstFew(published.map(publishedText))}` : [];
-  return span(
-    "",
-    span(
-      ready && ready === backends.length ? "" : "bad",
-      backends.length ? `${ready} of ${backends.length} ready` : "no backends",
-    ),
-    span("quiet", ["", ...networks.flatMap(it => it.vips), ports].flat().join(" · ")),
+export const readiness = ({ ready, backends }) =>
+  span(
+    ready && ready === backends.length ? "" : "bad",
+    backends.length ? `${ready} of ${backends.length} ready` : "no backends",
   );
-}
+
+/** `deny ingress db:5432`. @param {Policy["rules"][0]} rule */
+export const ruleText = ({ action, direction, target }) =>
+  html(
+    "code",
+    {},
+    span(action === "deny" ? "bad" : "good", action),
+    direction === "ingress" ? " ingress " : " ",
+    target,
+  );
 
 /** @param {Network[]} networks */
 const networksCell = networks => span("networks", ...networks.map(networkLabel));
@@ -155,7 +159,7 @@ const lastMinute = containers =>
   );
 
 /** @param {string} kind @param {string} key @param {Child[]} cells the first four @param {Member[]} containers */
-function tableRow(kind, key, cells, containers) {
+function workloadRow(kind, key, cells, containers) {
   const endpoints = containers.flatMap(it => it.endpoints);
   const refused = sum(endpoints, it => it.refused);
   const figures = [
@@ -165,11 +169,7 @@ function tableRow(kind, key, cells, containers) {
     sum(endpoints, it => it.connections),
     span(refused ? "bad" : "quiet", refused),
   ];
-  return html(
-    "tr",
-    { class: kind, "data-key": key },
-    ...[...cells, ...figures].map((cell, column) => html("td", { class: COLUMNS[column][1] }, cell)),
-  );
+  return tableRow(COLUMNS, { class: kind, "data-key": key }, [...cells, ...figures]);
 }
 
 /** @param {Model} shown @param {Model} whole @param {View} view */
@@ -185,7 +185,12 @@ export function renderWorkloads(shown, whole, view) {
   const containerRow = (kind, it) => {
     const fault = it.workload.service?.backends.find(({ id, reason }) => reason && it.endpoints.some(e => e.id === id));
     const name = html("a", { href: href(view, { container: it.handle }) }, it.name);
-    return tableRow(kind, it.key, [name, it.host, networksCell(it.networks), fault && span("bad", fault.reason)], [it]);
+    return workloadRow(
+      kind,
+      it.key,
+      [name, it.host, networksCell(it.networks), fault && span("bad", prose(fault.reason ?? ""))],
+      [it],
+    );
   };
   const rows = workloads
     .slice(0, LIMITS.workloads)
@@ -198,19 +203,18 @@ export function renderWorkloads(shown, whole, view) {
           ? `${plural(containers.length, "container")} on ${hosts.size > 1 ? `${hosts.size} hosts` : [...hosts]}`
           : "",
         networksCell(networks),
-        service && serviceCell(service),
+        service && readiness(service),
       ];
       const members = view.open.includes(group) ? containers.sort((a, b) => compareNames(a.name, b.name)) : [];
       return [
-        tableRow("workload", key, cells, containers),
+        workloadRow("workload", key, cells, containers),
         ...members.slice(0, LIMITS.containers).map(it => containerRow("replica", it)),
       ];
     });
   const all = whole.workloads.filter(isListed).length;
-  update(byId("count"), [`Workloads (${workloads.length === all ? all : `${workloads.length} of ${all}`})`]);
-  const head = html("tr", {}, ...COLUMNS.map(([title, kind]) => html("th", { class: kind, scope: "col" }, title)));
+  update(byId("count"), [counted("Workloads", workloads.length, all)]);
   update(byId("workloads"), [
-    rows.length > 0 && html("table", {}, html("thead", {}, head), html("tbody", {}, ...rows)),
+    table(COLUMNS, rows),
     !all && html("p", { class: "quiet" }, "No container is attached."),
     leftOut(workloads.length, LIMITS.workloads, "p"),
   ]);

@@ -1,14 +1,16 @@
 // The web UI of `vxmesh ui`: asks for the cluster's state every two seconds, and draws the view that the URL names.
 
+import { renderCluster } from "./cluster.js";
 import { ask, messageOf } from "./daemon.js";
-import { byId, html, inputById, update } from "./dom.js";
+import { byId, html, inputById, prose, update } from "./dom.js";
 import { explain } from "./explain.js";
 import { plural, size } from "./format.js";
 import { renderBusiest, renderRefusals, renderWorkloads } from "./lists.js";
 import { renderMap, watchMap } from "./map.js";
-import { buildModel, failedHosts, filterModel, sum } from "./model.js";
+import { buildModel, filterModel, sum } from "./model.js";
 import { renderNetworks } from "./networks.js";
 import { loadPanel, renderPanel } from "./panel.js";
+import { renderProblems } from "./problems.js";
 import { currentView, href } from "./view.js";
 
 /** @import { State } from "./api.d.ts" */
@@ -35,16 +37,8 @@ function render() {
   const hosts = plural(state.nodes.length, "host") + (away ? ` (${away} away)` : "");
   const counts = `${hosts}, ${plural(model.containers.length, "container")}`;
   update(byId("summary"), [`${counts}, ${size(total)} in the last minute, seen from ${state.node}`]);
-  const problems = [
-    ...state.problems.map(problem => problem.what),
-    ...failedHosts(state.traffic).map(it => `no traffic of ${it.node_name} is shown: ${it.reason}`),
-    ...(state.traffic.warnings ?? []),
-  ];
-  byId("problems").hidden = !problems.length;
-  update(
-    byId("problem-list"),
-    problems.map(what => html("li", {}, what)),
-  );
+  renderProblems(state);
+  renderCluster(state, model, view);
   for (const id of ["busiest", "refusals"]) byId(id).hidden = Boolean(view.container);
   renderPanel(selected(), model.links, view);
   renderBusiest(shown.links, total, view);
@@ -53,7 +47,9 @@ function render() {
   renderNetworks(model.networks, view);
   // Last, because the others decide whether a scroll bar takes some of its width.
   renderMap(shown.links, view, selected());
-  const names = model.containers.slice(0, MAX_SUGGESTIONS).map(it => it.endpoints[0].name);
+  const names = [...state.services, ...model.containers.map(it => it.endpoints[0])]
+    .slice(0, MAX_SUGGESTIONS)
+    .map(it => it.name);
   update(
     byId("sources"),
     names.map(value => html("option", { value })),
@@ -83,7 +79,7 @@ async function refresh() {
         await refreshPanel();
       }
     } catch (error) {
-      update(byId("failure"), [`Not up to date: ${messageOf(error)}`]);
+      update(byId("failure"), [prose(`Not up to date: ${messageOf(error)}`)]);
       byId("failure").hidden = false;
     }
   }

@@ -1,5 +1,6 @@
 // The map: a box for each workload, from clients on the left to servers on the right, and a line for each relation.
 
+import { abridge, nameWidth, qualifyNamesakes } from "./captions.js";
 import { byId, classes, html, share, span, svg, update } from "./dom.js";
 import { compareNames, firstFew, plural, size, withPorts } from "./format.js";
 import { layOut } from "./layout.js";
@@ -7,6 +8,7 @@ import { containersOf, getOrAdd, groupBy, isRefused, sum } from "./model.js";
 import { networkMark, networkText, stripe } from "./networks.js";
 import { href, toggleLink } from "./view.js";
 
+/** @import { Child } from "./dom.js" */
 /** @import { Edge, Vertex } from "./layout.js" */
 /** @import { Member, NamedLink, Workload } from "./model.js" */
 /** @import { View } from "./view.js" */
@@ -34,7 +36,12 @@ const SIZES = {
   minGap: 36,
   maxLine: 14,
   arrow: 6,
+  // What stands beside a name. Only a dense head has bytes and replicas in the same line.
+  padding: 17,
   mark: 11,
+  chevron: 13,
+  bytes: 56,
+  replicas: 32,
 };
 
 /** The key of the box or row that has the pointer or the focus. */
@@ -104,6 +111,7 @@ function boxesOf(links, view, selected) {
     for (const it of all) boxes.set(it, shown.has(it) ? { ...box(it.key, it.name), workload: it } : rest);
   }
   for (const [box, load] of loadsBy(links, end => boxes.get(end.workload))) Object.assign(box ?? {}, load);
+  qualifyNamesakes([...new Set(boxes.values())]);
   return boxes;
 }
 
@@ -140,28 +148,55 @@ function addRows(box, members, loads, selected, rows) {
 /** @param {Box} box */
 const markedNetworks = box => box.workload?.networks.slice(0, LIMITS.marks) ?? [];
 
+/** @param {Box} box */
+const groupOf = box => (box.workload?.members.length ? box.workload.group : undefined);
+
+/** @param {Box} box */
+const replicasOf = box =>
+  box.workload?.group ? (box.end ? box.workload.members : containersOf(box.workload)).length : 0;
+
+/** The width of a box that shows its name and nothing else. @param {Box} box */
+const bareWidth = box => SIZES.padding + nameWidth(box.name, !box.end);
+
+/** The width from which a box shows each thing beside its name. @param {Box} box @param {boolean} isDense */
+function widthsWith(box, isDense) {
+  const marks = bareWidth(box) + SIZES.mark * markedNetworks(box).length;
+  const chevron = marks + (groupOf(box) ? SIZES.chevron : 0);
+  const bytes = chevron + (isDense ? SIZES.bytes : 0);
+  return { marks, chevron, bytes, replicas: bytes + (isDense && replicasOf(box) > 1 ? SIZES.replicas : 0) };
+}
+
+/** For each column, the most that one of its boxes needs. @param {Box[]} boxes @param {(box: Box) => number} needed */
+function columnWidths(boxes, needed) {
+  const columns = groupBy(boxes, box => [box.column]).sort((a, b) => a[0].column - b[0].column);
+  return columns.map(all => Math.min(SIZES.maxBox, Math.max(SIZES.minBox, ...all.map(needed))));
+}
+
+/** What is left of the map's width when each name has its room.
+ * @param {Box[]} boxes @param {boolean} hasLastArcs @param {number} width */
+const spareWidth = (boxes, hasLastArcs, width) =>
+  width - sum(columnWidths(boxes, bareWidth), it => it + SIZES.minGap) + (hasLastArcs ? 0 : SIZES.minGap);
+
 /** Sets each box's `x` and `width`. Returns the columns, and the room for arcs at a column's right.
  * @param {Box[]} boxes @param {boolean} hasLastArcs @param {number} width @param {boolean} isDense */
 function placeColumns(boxes, hasLastArcs, width, isDense) {
-  const count = 1 + Math.max(...boxes.map(box => box.column));
-  const margin = count === 1 ? width * 0.42 : hasLastArcs ? SIZES.minGap : 0;
-  // An estimate is enough, since names that are too long end in an ellipsis.
-  const needed = (/** @type {Box} */ box) =>
-    Math.max(
-      ...box.rows.map((row, index) =>
-        index
-          ? 80 + 6.5 * row.text.length
-          : (box.workload?.group ? 32 : 20) +
-            SIZES.mark * markedNetworks(box).length +
-            (isDense ? 96 : 0) +
-            (box.end ? 7.5 : 8) * row.text.length,
+  const bare = columnWidths(boxes, bareWidth);
+  const count = bare.length;
+  const margin = count === 1 ? Math.min(width * 0.42, width - bare[0]) : hasLastArcs ? SIZES.minGap : 0;
+
+  // The names have their room. The columns share the rest by what else they would show.
+  const memberWidths = (/** @type {Box} */ box) => box.rows.slice(1).map(row => 80 + 6.5 * row.text.length);
+  const wishes = columnWidths(boxes, box => Math.max(widthsWith(box, isDense).replicas, ...memberWidths(box)));
+  const extras = wishes.map((wish, column) => wish * (width > 1100 ? 1.3 : 1) - bare[column]);
+  const granted = Math.min(
+    1,
+    spareWidth(boxes, hasLastArcs, width) /
+      Math.max(
+        1,
+        sum(extras, it => it),
       ),
-    );
-  const wishes = Array.from({ length: count }, (_, column) =>
-    Math.min(SIZES.maxBox, Math.max(SIZES.minBox, ...boxes.filter(box => box.column === column).map(needed))),
   );
-  const scale = Math.min(width > 1100 ? 1.3 : 1, (width - margin - SIZES.minGap * (count - 1)) / sum(wishes, it => it));
-  const widths = wishes.map(wish => (count === 1 ? width - margin : Math.floor(wish * scale)));
+  const widths = bare.map((own, column) => (count === 1 ? width - margin : Math.floor(own + granted * extras[column])));
   const gap = count === 1 ? margin : (width - margin - sum(widths, it => it)) / (count - 1);
   const columns = widths.map((own, column) => ({
     x: Math.round(sum(widths.slice(0, column), it => it + gap)),
@@ -260,16 +295,37 @@ function drawLines(links, rowOf, edges, columns) {
   });
 }
 
-/** @param {Box} box @param {View} view @param {number} largest @param {Member | undefined} selected */
-function drawBox(box, view, largest, selected) {
+/** The content of a box's head: the name, and what else has room.
+ * @param {Box} box @param {Box[]} boxes @param {boolean} isDense */
+function drawCaption(box, boxes, isDense) {
+  const others = boxes.filter(it => it !== box).map(it => it.name);
+  const name = abridge(box.name, others, text => SIZES.padding + nameWidth(text, !box.end) <= box.width);
+  const needed = widthsWith(box, isDense);
+  const marks = box.width >= needed.marks ? markedNetworks(box) : [];
+  const hasChevron = groupOf(box) && box.width >= needed.chevron;
+  const hasReplicas = replicasOf(box) > 1 && (!isDense || box.width >= needed.replicas);
+  return [
+    span("caption", span(classes("name", hasChevron && "toggle"), name), ...marks.map(networkMark)),
+    (!isDense || box.width >= needed.bytes) &&
+      span(
+        "row figures quiet",
+        box.bytes > 0 || !box.refusing ? span("number", size(box.bytes)) : span("bad", "refused"),
+        hasReplicas && span("replicas", `×${replicasOf(box)}`),
+      ),
+  ];
+}
+
+/** @param {Box} box @param {Child[]} caption @param {View} view @param {number} largest
+ * @param {Member | undefined} selected */
+function drawBox(box, caption, view, largest, selected) {
   /** @param {Member | undefined} member */
   const panelLink = member =>
     member?.endpoints.length
       ? { href: href(view, { container: member.handle }), "aria-current": member === selected && "true" }
       : undefined;
   const { workload } = box;
-  const group = workload?.members.length ? workload.group : undefined;
-  const replicas = workload && group ? (box.end ? workload.members : containersOf(workload)).length : 0;
+  const group = groupOf(box);
+  const replicas = replicasOf(box);
   const link = group ? toggleLink(view, group) : panelLink(workload?.members[0]);
   const networks = workload?.networks ?? [];
   const facts = [
@@ -283,12 +339,7 @@ function drawBox(box, view, largest, selected) {
   const head = html(
     link ? "a" : "div",
     { ...link, class: "head share", style, title: label, "aria-label": link && label, "data-key": box.key },
-    span("caption", span(classes("name", group && "toggle"), box.name), ...markedNetworks(box).map(networkMark)),
-    span(
-      "row figures quiet",
-      box.bytes > 0 || !box.refusing ? span("number", size(box.bytes)) : span("bad", "refused"),
-      replicas > 0 && span("replicas", `×${replicas}`),
-    ),
+    ...caption,
     box.refused > 0 && span("badge", "refused"),
   );
   const busiest = Math.max(0, ...box.rows.map(row => row.bytes));
@@ -353,13 +404,20 @@ export function renderMap(links, view, selected) {
     for (const { from, to } of pairs) if (from !== to) edges.set(`${from.key}\n${to.key}`, { from, to, via: [] });
     return { rows, edges, height: layOut(boxes, [...edges.values()], space) };
   };
+  const hasLastArcs = () => {
+    const last = Math.max(...boxes.map(box => box.column));
+    return pairs.some(({ from, to }) => from.column === last && to.column === last);
+  };
   let { rows, edges, height } = arrange(SIZES.head);
+  // Fewer columns are better than names that are cut.
+  while (space.maxColumns > 1 && spareWidth(boxes, hasLastArcs(), map.clientWidth) < 0) {
+    space.maxColumns--;
+    ({ rows, edges, height } = arrange(SIZES.head));
+  }
   const isDense = groupBy(boxes, box => [box.column]).some(all => all.length * (SIZES.head + 10) > space.height);
   if (isDense) ({ rows, edges, height } = arrange(SIZES.denseHead));
 
-  const last = Math.max(...boxes.map(box => box.column));
-  const hasLastArcs = pairs.some(({ from, to }) => from.column === last && to.column === last);
-  const columns = placeColumns(boxes, hasLastArcs, map.clientWidth, isDense);
+  const columns = placeColumns(boxes, hasLastArcs(), map.clientWidth, isDense);
   const lines = drawLines(links, end => rows.get(end.member) ?? boxAt(end).rows[0], edges, columns);
   const largest = Math.max(...boxes.map(box => box.bytes));
   // The Tab key follows the document's order.
@@ -368,7 +426,7 @@ export function renderMap(links, view, selected) {
   map.classList.toggle("dense", isDense);
   update(map, [
     svg("svg", { "aria-hidden": "true" }, ...lines),
-    ...boxes.map(it => drawBox(it, view, largest, selected)),
+    ...boxes.map(it => drawBox(it, drawCaption(it, boxes, isDense), view, largest, selected)),
   ]);
   const open = boxes.filter(box => box.rows.length > 1).map(box => box.key);
   chosen = selected ? [rows.get(selected)?.key ?? selected.workload.key] : open;

@@ -66,8 +66,9 @@ export function groupBy(items, key) {
 export const failedHosts = ({ missing, away }) => missing.filter(it => !away?.includes(it.node_name));
 
 /** Gives workloads and containers their networks. Returns all of these.
- * @param {Workload[]} workloads @param {string[]} encrypted */
-function assignNetworks(workloads, encrypted) {
+ * @param {Workload[]} workloads @param {string[]} created also those without containers
+ * @param {string[]} encrypted */
+function assignNetworks(workloads, created, encrypted) {
   const ofMember = (/** @type {Member} */ it) => it.endpoints.flatMap(endpoint => endpoint.network ?? []);
   const ofWorkload = (/** @type {Workload} */ it) => [
     ...it.members.flatMap(ofMember),
@@ -75,7 +76,7 @@ function assignNetworks(workloads, encrypted) {
   ];
   const sorted = (/** @type {string[]} */ names) => [...new Set(names)].sort(compareNames);
 
-  const all = sorted(workloads.flatMap(ofWorkload)).map((name, index) => ({
+  const all = sorted([...created, ...workloads.flatMap(ofWorkload)]).map((name, index) => ({
     name,
     isEncrypted: encrypted.includes(name),
     index,
@@ -91,7 +92,7 @@ function assignNetworks(workloads, encrypted) {
 }
 
 /** @param {State} state @returns {Model} */
-export function buildModel({ traffic, services, encrypted_networks }) {
+export function buildModel({ traffic, services, networks: created, encrypted_networks }) {
   /** @type {Map<string, Workload>} */
   const workloads = new Map();
   /** @type {Map<string, Member>} */
@@ -152,7 +153,11 @@ export function buildModel({ traffic, services, encrypted_networks }) {
     bytes: bytesOf(link),
     port: portText(link.protocol, link.destination_port),
   }));
-  const networks = assignNetworks([...workloads.values()], encrypted_networks);
+  const networks = assignNetworks(
+    [...workloads.values()],
+    created.map(it => it.Name),
+    encrypted_networks,
+  );
   return { workloads: [...workloads.values()], containers, links, networks };
 }
 
@@ -169,13 +174,12 @@ export function relationText(links) {
 }
 
 /**
- * Keeps what has each word of the filter in one of its texts. A whole name stands only for what has it, so `web-1`
- * does not find web-10.
- * @param {Model} model @param {string} filter @returns {Model}
+ * Makes the test of whether each word of the filter is in one of some texts. A whole name stands only for what has it,
+ * so `web-1` does not find web-10.
+ * @param {Model} model @param {string} filter
  */
-export function filterModel(model, filter) {
+export function matcher(model, filter) {
   const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
-  if (!words.length) return model;
   const names = new Set(
     [...model.workloads, ...model.containers, ...model.networks]
       .map(it => it.name)
@@ -183,10 +187,16 @@ export function filterModel(model, filter) {
       .map(name => name.toLowerCase()),
   );
   /** @param {(string | false | undefined)[]} texts */
-  const matches = texts => {
+  return texts => {
     const own = texts.flatMap(text => (text ? [text.toLowerCase()] : []));
     return words.every(word => own.some(text => (names.has(word) ? text === word : text.includes(word))));
   };
+}
+
+/** Keeps what matches the filter. @param {Model} model @param {string} filter @returns {Model} */
+export function filterModel(model, filter) {
+  if (!filter.trim()) return model;
+  const matches = matcher(model, filter);
   /** @param {Party} party */
   const partyTexts = party => [party.name, shortName(party.name), party.node_name, party.network];
   const links = model.links.filter(({ link, from, to, port }) =>

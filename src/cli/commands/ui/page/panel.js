@@ -1,9 +1,9 @@
 // A container's panel: its addresses, ports, rules and latest flows.
 
 import { ask, messageOf } from "./daemon.js";
-import { byId, html, span, update } from "./dom.js";
+import { byId, html, prose, span, update } from "./dom.js";
 import { firstFew, plural, portText, shortName, size, withPorts } from "./format.js";
-import { publishedText, refusalCause } from "./lists.js";
+import { publishedText, refusalCause, ruleText } from "./lists.js";
 import { bytesOf, failedHosts, groupBy, isRefused, sum } from "./model.js";
 import { networkMark, networkText } from "./networks.js";
 import { href } from "./view.js";
@@ -33,7 +33,7 @@ export async function loadPanel({ key, endpoints: own }) {
 /** @template T @param {Answers<T> | undefined} answers @param {(answers: T[]) => Child[]} draw */
 function whenAnswered(answers, draw) {
   if (Array.isArray(answers)) return draw(answers);
-  return [html("p", { class: answers ? "bad" : "quiet" }, answers ?? "Asking…")];
+  return [html("p", { class: answers ? "bad" : "quiet" }, prose(answers ?? "Asking…"))];
 }
 
 /** A list of terms, without those that have no value. @param {[string, Child[]][]} terms */
@@ -84,14 +84,14 @@ function facts(container, endpoints, links) {
           ),
         ],
       ],
-      ["Backend", [backend && span(backend.reason ? "bad" : "good", backend.reason ?? "ready")]],
+      ["Backend", [backend && span(backend.reason ? "bad" : "good", prose(backend.reason ?? "ready"))]],
       ["Ports", ports.length ? ports : [span("quiet", "none published or called")]],
       [
         "Traffic",
         [`${size(total("last_minute_bytes"))} in the last minute`, plural(total("connections"), "open connection")],
       ],
     ]),
-    ...endpoints.flatMap(it => it.warnings ?? []).map(warning => html("p", { class: "warn" }, warning)),
+    ...endpoints.flatMap(it => it.warnings ?? []).map(warning => html("p", { class: "warn" }, prose(warning))),
   ];
 }
 
@@ -103,25 +103,21 @@ function rules(policies) {
   ).map(([rule]) => rule);
   const items = all
     .slice(0, MAX_RULES)
-    .map(({ action, direction, target, subject, dry_run }) =>
+    .map(rule =>
       html(
         "li",
         { class: "row" },
-        html(
-          "code",
-          {},
-          span(action === "deny" ? "bad" : "good", action),
-          direction === "ingress" ? " ingress " : " ",
-          target,
-        ),
-        span("detail quiet", dry_run && span("warn", "dry run, "), subject),
+        ruleText(rule),
+        span("detail quiet", rule.dry_run && span("warn", "dry run, "), rule.subject),
       ),
     );
   return [
     all.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "No rule applies to it."),
     all.length > MAX_RULES &&
-      html("p", { class: "quiet" }, `and ${all.length - MAX_RULES} more in \`vxmesh policy ls\``),
-    ...[...new Set(policies.flatMap(it => it.warnings ?? []))].map(warning => html("p", { class: "warn" }, warning)),
+      html("p", { class: "quiet" }, prose(`and ${all.length - MAX_RULES} more in \`vxmesh policy ls\``)),
+    ...[...new Set(policies.flatMap(it => it.warnings ?? []))].map(warning =>
+      html("p", { class: "warn" }, prose(warning)),
+    ),
   ];
 }
 

@@ -1,0 +1,141 @@
+//! The lists of the web UI, and the names on its map.
+
+mod long {
+    use std::collections::BTreeSet;
+    use std::net::{TcpListener, UdpSocket};
+
+    use serde_json::{Value, json};
+
+    use crate::sight::at;
+    use crate::sight::browser::Browser;
+    use crate::sight::page::{Served, can_browse};
+    use support::fabric::Fabric;
+    use support::host::Host;
+    use support::lab::{one_host, wait_members};
+    use support::netns::Netns;
+    use support::wait_until;
+
+    /// Each service calls the one at its place in the next tier.
+    const TIERS: [&str; 8] = [
+        "gateway admin-console mobile-gateway partner-api webhooks",
+        "storefront auth graphql rate-limiter scheduler",
+        "checkout accounts recommendations catalog notifications",
+        "payments sessions search-indexer inventory rabbitmq",
+        "worker-invoices worker-imports worker-images worker-exports worker-emails",
+        "ledger audit-log thumbnailer reports smtp-relay",
+        "pgbouncer kafka minio clickhouse redis",
+        "postgres-primary zookeeper backup postgres-replica redis-sentinel",
+    ];
+
+    /// Shows the page on a desk's screen and on a telephone, light and dark, and runs `check` each time.
+    fn on_each_screen(browser: &Browser, name: &str, check: impl Fn()) {
+        for screen in [(420, 3200), (1440, 1900), (1440, 900)] {
+            for scheme in ["dark", "light"] {
+                browser.screen(screen, scheme);
+                browser.value("dispatchEvent(new Event('resize'))");
+                wait_until("the page fits", || browser.value("document.documentElement.scrollWidth") == screen.0);
+                browser.picture(&format!("{name}-{}x{}-{scheme}", screen.0, screen.1));
+                check();
+            }
+        }
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn forty_services_on_four_hosts_keep_their_names_and_show_each_hosts_problems() {
+        need!(can_browse());
+        let fabric = Fabric::new();
+        let start = |(number, name)| Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name]);
+        let hosts: Vec<Host> = (1..).zip(["host-a", "host-b", "host-c", "host-d"]).map(start).collect();
+        let served = Served::start(&hosts[0]);
+        let browser = Browser::start(&served.ns);
+        browser.open(&served.url);
+        browser.wait_text("#welcome", "vxmesh network create");
+        on_each_screen(&browser, "empty", || assert_eq!(browser.text("#verdict"), "no problems"));
+
+        hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
+        wait_members(&Vec::from_iter(&hosts));
+        let _other_program = hosts[2].ns.bind(|| TcpListener::bind(("0.0.0.0", 8080)));
+        hosts[0].ok("network create shop --subnet 10.1.0.0/24");
+        hosts[0].ok("network create vault --subnet 10.2.0.0/24 --internal --opt encrypted");
+        let services = Vec::from_iter(TIERS.iter().flat_map(|tier| tier.split(' ')));
+        for service in &services {
+            hosts[0].ok(&format!("service create {service} --network shop"));
+        }
+        hosts[0].ok("service update gateway --publish-add 8080:80");
+        hosts[0].ok("service update backup --health tcp:1");
+        hosts[0].ok("policy deny webhooks postgres-primary:5432");
+        wait_until("the services are known", || hosts.iter().all(|host| host.status().services == services.len()));
+
+        let containers = Vec::from_iter(services.iter().map(|_| Netns::new("box")));
+        for ((service, ns), host) in services.iter().zip(&containers).zip(hosts.iter().cycle()) {
+            host.ok(&format!("attach shop --netns {} --name {service}-1 --service {service}", ns.name()));
+        }
+        wait_until("the containers are known", || hosts.iter().all(|host| host.endpoints().len() == services.len()));
+        let sockets = Vec::from_iter(containers.iter().map(|ns| ns.bind(|| UdpSocket::bind(("0.0.0.0", 7000)))));
+        for (index, (client, server)) in sockets.iter().zip(&services[5..]).enumerate() {
+            client.send_to(&vec![7; 1200 - 30 * index], at(&hosts[0], &format!("{server}-1"), 7000)).unwrap();
+        }
+
+        browser.wait_text("#problems", "port 8080/tcp is closed on this host\nreported by host-c");
+        browser.wait_text("#problems code", "vxmesh service ps backup");
+        browser.wait_text("#host-list", " ms");
+        browser.wait_text("#network-list", "encrypted, internal");
+        browser.wait_text("#service-list [data-key='gateway']", "gateway-1");
+        browser.wait_text("#rule-list", "postgres-primary:5432");
+        browser.wait_text("#map", "5 more");
+        browser.click("#pause");
+        on_each_screen(&browser, "forty", || {
+            let is_whole = "it => it.scrollWidth <= it.clientWidth && !it.textContent.includes('…')";
+            let whole = format!("[...document.querySelectorAll('#map .head .name')].filter({is_whole}).length");
+            assert_eq!(browser.value(&whole), 36);
+        });
+
+        browser.open(&format!("{}#from=gateway&to=storefront", served.url));
+        browser.wait_text("#steps", "gateway-1 stands for service gateway");
+        assert_eq!(browser.complaints(), [Value::Null; 0]);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn hostile_names_stay_text_in_each_list_and_like_ones_stay_apart() {
+        need!(can_browse());
+        let host = one_host();
+        let served = Served::start(&host);
+        let browser = Browser::start(&served.ns);
+        browser.open(&served.url);
+        browser.wait_text("#host-list", host.ns.name());
+
+        // An honest daemon refuses most of these names, so the page gets them in place of its answer.
+        let x = "<img src=x><b>&amp;";
+        let problem = json!({"summary": x, "cause": format!("`{x}`"), "remedies": [{"action": x}], "hosts": [x]});
+        let backend = json!({"id": x, "name": x, "node": x, "state": x, "reason": x});
+        let state = json!({
+            "node": x, "encrypted_networks": [], "traffic": {"containers": [], "links": [], "missing": []},
+            "status": {"checked": [x], "problems": [problem], "notes": [x]},
+            "nodes": [{"id": x, "name": x, "state": x, "vtep": x, "version": x}],
+            "networks": [{"Name": x, "IPAM": {"Config": [{"Subnet": x}]}}],
+            "services": [{"name": x, "published": [], "networks": [], "ready": 0, "backends": [backend]}],
+            "policy": {"rules": [{"id": x, "subject": x, "action": x, "target": x}]},
+        });
+        browser.value(&format!("void (window.fetch = async () => Response.json({state}))"));
+        for list in ["#problems code", "#notes", "#host-list", "#network-list", "#service-list", "#rule-list"] {
+            browser.wait_text(list, x);
+        }
+        assert_eq!(browser.count("img, b"), 0);
+
+        let (head, tail) = ("production-europe-west", "consumer-of-the-queue");
+        let names =
+            json!(["db", "db", format!("{head}-a-{tail}"), format!("{head}-b-{tail}"), "a".repeat(30), "a".repeat(31)]);
+        let shown = browser.value(&format!(
+            "import('./captions.js').then(({{ abridge, qualifyNamesakes }}) => {{
+                const boxes = {names}.map((name, key) => ({{ name, key: String(key) }}));
+                qualifyNamesakes(boxes);
+                const all = boxes.map(box => box.name);
+                return all.map(name => abridge(name, all.filter(it => it !== name), text => text.length <= 16));
+            }})"
+        ));
+        let shown: BTreeSet<String> = serde_json::from_value(shown).unwrap();
+        assert!(shown.len() == 6 && shown.iter().all(|name| name.chars().count() <= 16), "{shown:?}");
+    }
+}
