@@ -15,6 +15,7 @@ use super::mounts::{self, MAX_SYMLINK_DEPTH, RUN_DIRECTORIES};
 
 /// Where udisks mounts disks. A project there is more than the working directory.
 const REMOVABLE_MEDIA: &str = "/run/media";
+const TEMPORARY_DIRECTORY_VARIABLES: [&str; 4] = ["TMPDIR", "TMP", "TEMP", "TMUX_TMPDIR"];
 
 /// What comes back at a path.
 enum Restored {
@@ -40,6 +41,7 @@ pub(super) fn hide(kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
     let mut hidden = HiddenDirectories::of_this_host();
     hidden.keep_top_links();
     hidden.keep_runtime_directories();
+    hidden.keep_temporary_directories();
     for socket in kept_sockets {
         hidden.keep(socket).with_context(|| format!("cannot keep the socket {}", socket.display()))?;
     }
@@ -108,6 +110,13 @@ impl HiddenDirectories {
             {
                 *mode = 0o700;
             }
+        }
+    }
+
+    /// They come back empty, since servers put their sockets there. One that the host lacks is missing here too.
+    fn keep_temporary_directories(&mut self) {
+        for directory in TEMPORARY_DIRECTORY_VARIABLES.into_iter().filter_map(env::var_os) {
+            _ = std::path::absolute(directory).and_then(|directory| self.keep_way_to(&directory));
         }
     }
 

@@ -22,7 +22,7 @@ mkdir -p /run/media/ada/disk; mount -t tmpfs -o uid=4711 none /run/media/ada/dis
 
 /// A version manager, agents, and a tmux server.
 const USERS_SETUP: &str = r#"
-mkdir -p versions/22/bin old $XDG_RUNTIME_DIR/{shells,bin,agents}
+mkdir -p versions/22/bin old $XDG_RUNTIME_DIR/{shells,bin,agents,tmp}
 ln -s ~/versions/22 $XDG_RUNTIME_DIR/shells/1
 for program in versions/22/bin/tool old/tool $XDG_RUNTIME_DIR/bin/shim; do
     printf '#!/bin/sh\necho %s\n' $program >$program; chmod +x $program
@@ -37,6 +37,7 @@ git init --quiet /run/media/ada/disk/project; mkdir /run/media/ada/disk/project/
 
 const SESSION: &str = "
 export PATH=$XDG_RUNTIME_DIR/shells/1/bin:$XDG_RUNTIME_DIR/bin:~/old:$PATH SSH_AUTH_SOCK=$XDG_RUNTIME_DIR/agents/current
+export TMPDIR=$XDG_RUNTIME_DIR/tmp
 cd /run/media/ada/disk/project/src";
 
 /// Each with a part of what it prints, so that none fails in the same way on both sides.
@@ -60,6 +61,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("cd $(mktemp -d); serve s; reach s", "s"),
     ("env | grep -v -e ^_= -e ^SHLVL= | sort", "HOME=/home/ada"),
     ("hostname; getent hosts localhost", "desktop"),
+    ("dirname $(mktemp)", "/run/user/4711/tmp"),
     ("curl -sS good.test", "hello"),
 ];
 

@@ -122,9 +122,9 @@ fn what_comes_back_from_run_brings_no_socket_along() {
     let desktop = Desktop::new();
 
     let seen = desktop.user(
-        "cd $XDG_RUNTIME_DIR; mkdir project bin; touch secret
+        "cd $XDG_RUNTIME_DIR; mkdir project bin tmp; touch secret tmp/secret; export TMPDIR=$PWD/tmp
         serve $PWD/bus; serve $PWD/project/s; serve $PWD/bin/s; PATH=$PWD/bin:$PATH
-        cd project; vxmesh run --allow good.test -- sh -c 'reach s $PWD/s ../bin/s ../bus; ls ..'",
+        cd project; vxmesh run --allow good.test -- sh -c 'reach s $PWD/s ../bin/s ../bus; ls ..; ls $TMPDIR'",
     );
-    assert_eq!(seen, "\nbin\nproject\n");
+    assert_eq!(seen, "\nbin\nproject\ntmp\n");
 }
