@@ -20,7 +20,7 @@ use rustix::process::{WaitOptions, wait};
 
 use super::signal_relay::SignalRelay;
 use super::survey::HostSurvey;
-use super::{capabilities, child, mounts, sandbox};
+use super::{capabilities, child, mounts, process_ids, sandbox};
 use crate::host::os::stderr;
 
 /// The statuses of a shell.
@@ -54,6 +54,9 @@ pub(crate) struct InitArgs {
     /// Close all other unix sockets of the host with Landlock
     #[arg(long)]
     strict_sockets: bool,
+    /// Give processes the ids after this one
+    #[arg(long, value_name = "PID")]
+    last_pid: Option<u32>,
     /// The program, and its arguments
     #[arg(last = true)]
     program: Vec<OsString>,
@@ -88,6 +91,9 @@ impl InitArgs {
         // Keep the program from using ptrace(2) on this process, which keeps its capabilities.
         prctl::set_dumpable(false)?;
         mounts::mount_own_proc()?;
+        if let Some(last_pid) = self.last_pid {
+            process_ids::continue_after(last_pid);
+        }
 
         if self.confine {
             self.enter_sandbox(socket)?;

@@ -13,7 +13,7 @@
 //! | --- | --- |
 //! | `capabilities` | gets them for the daemon and the inits, and keeps them from the command |
 //! | `child` | starts an init, passes signals to it, and waits |
-//! | `init` | the first process of a PID namespace |
+//! | `init`, `process_ids` | the first process of a PID namespace; the ids of the others |
 //! | `signal_relay` | lets each signal reach the command once |
 //! | `survey` | asks `socket_search` (with `proc_tables`), `ssh_config` and `account` about the host |
 //! | `sandbox` | confines the command: `hidden_sockets`, `hidden_directories`, `resolv_conf`, `seccomp` |
@@ -43,6 +43,7 @@ mod mounts;
 mod network;
 mod own_daemon;
 mod proc_tables;
+mod process_ids;
 mod proxy;
 mod relay;
 mod resolv_conf;
@@ -205,6 +206,8 @@ impl RunArgs {
     /// The options by which the command's init confines it.
     fn init_options(&self) -> anyhow::Result<Vec<OsString>> {
         let mut options: Vec<OsString> = vec!["--confine".into()];
+        options.extend(["--last-pid".into(), process_ids::choose_last().to_string().into()]);
+
         for kept in &self.keep_socket {
             if !fs::metadata(kept).is_ok_and(|found| found.file_type().is_socket()) {
                 bail!("{kept:?} is no unix socket: give --keep-socket the path of one");

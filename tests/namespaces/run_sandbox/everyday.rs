@@ -62,6 +62,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("env | grep -v -e ^_= -e ^SHLVL= | sort", "HOME=/home/ada"),
     ("hostname; getent hosts localhost", "desktop"),
     ("dirname $(mktemp)", "/run/user/4711/tmp"),
+    ("(($$ > 9)) && echo no early process id", "no early"),
     ("curl -sS good.test", "hello"),
 ];
 
@@ -87,6 +88,16 @@ fn everyday_commands_print_and_end_as_they_do_outside() {
         assert_eq!((inside.out, inside.err, inside.code), (outside.out, outside.err, outside.code), "{command}");
     }
     assert_eq!(desktop.user("cat /run/media/ada/disk/project/notes"), "line\nline\n");
+}
+
+#[test]
+fn parallel_runs_have_different_process_ids() {
+    need!(can_run(&[]));
+    let desktop = Desktop::new();
+
+    let script = "(for job in 1 2; do vxmesh run --allow good.test -- sh -c 'echo $$' & done; wait) | sort -u | wc -l";
+    assert_eq!(desktop.user(script), "2\n");
+    assert_eq!(desktop.root(script), "2\n");
 }
 
 #[test]
