@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | ioctl(2) with TIOCSTI or TIOCLINUX | type or paste into the terminal, for the user's shell to run |
 //! | socket(2) with AF_VSOCK | reach the hypervisor, from any network namespace |
-//! | socketcall(2) with SYS_SOCKET, on i386 | do the same; its arguments are in memory, where no filter sees them |
+//! | socketcall(2) with SYS_SOCKET, on i386 | do the same, if the kernel has vsock; no filter sees its arguments |
 //! | io_uring_setup(2) | do the same, by IORING_OP_SOCKET |
 //!
 //! seccompiler is of no use here. Its filters kill 32-bit programs, and it sets no_new_privs, which would break su(1)
@@ -13,8 +13,10 @@
 use std::env::consts::ARCH;
 use std::io;
 use std::mem::offset_of;
+use std::path::Path;
 
 use libc::{ENOSYS, EPERM, c_int, c_ulong, seccomp_data, sock_filter, sock_fprog};
+use socket2::{Domain, Socket, Type};
 
 /// The numbers of the calls in one system call ABI. Any program can use all ABIs of its kernel.
 struct Abi {
@@ -42,6 +44,7 @@ const IO_URING_SETUP: u32 = 425;
 const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 /// linux/net.h.
 const SYS_SOCKET: u32 = 1;
+const VSOCK_DEVICE: &str = "/sys/class/misc/vsock";
 
 /// Holds if a word of `seccomp_data`, masked, has this value.
 #[derive(Clone, Copy)]
@@ -93,7 +96,11 @@ fn program() -> Vec<sock_filter> {
 
         let vsock = Condition::argument(0, libc::AF_VSOCK as u32);
         refuse(&mut program, &[arch, Condition::call(abi.socket), vsock], EPERM);
-        if let Some(socketcall) = abi.socketcall {
+        // Only x86 and x86_64 ask the kernel, which may have to look for a module.
+        if let Some(socketcall) = abi.socketcall
+            && ARCH.starts_with(abi.name)
+            && !lacks_vsock()
+        {
             refuse(&mut program, &[arch, Condition::call(socketcall), Condition::argument(0, SYS_SOCKET)], ENOSYS);
         }
     }
@@ -102,6 +109,14 @@ fn program() -> Vec<sock_filter> {
     refuse(&mut program, &[Condition::call(IO_URING_SETUP)], ENOSYS);
     program.push(statement(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW));
     program
+}
+
+/// Whether the kernel has no vsock, and loads none on demand. In doubt it has one.
+fn lacks_vsock() -> bool {
+    // A filter around vxmesh can give the same error and leave socketcall open, as systemd's RestrictAddressFamilies
+    // does. So sysfs must agree.
+    Path::new(VSOCK_DEVICE).try_exists().is_ok_and(|exists| !exists)
+        && Socket::new(Domain::VSOCK, Type::STREAM, None).is_err_and(|e| e.raw_os_error() == Some(libc::EAFNOSUPPORT))
 }
 
 /// Appends instructions that fail the call if all conditions hold, and otherwise go on behind themselves.

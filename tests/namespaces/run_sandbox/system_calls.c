@@ -41,7 +41,7 @@ static long call_i386(long number, long first, long second, long third) {
 }
 
 static void other_abis(int terminal) {
-    static int arguments[] = {AF_VSOCK, SOCK_STREAM, 0};
+    static int arguments[] = {AF_INET, SOCK_STREAM, 0};
     const long x32 = 0x40000000;
     show("x32 TIOCSTI", syscall(x32 | 514, terminal, TIOCSTI, &letter));
     show("x32 AF_VSOCK", syscall(x32 | 41, AF_VSOCK, SOCK_STREAM, 0));

@@ -23,14 +23,29 @@ fn typing_and_vsock_are_refused() {
 
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn they_are_refused_to_32_bit_programs_too() {
+fn they_are_refused_to_32_bit_programs_too_and_socketcall_only_beside_vsock() {
     need!(can_run(&["cc"]));
     let desktop = desktop_with_program();
     if !desktop.try_user("./system_calls has-i386").ok() {
         return support::skip("this kernel runs no 32-bit programs");
     }
 
-    let expected = "x32 TIOCSTI: EPERM\nx32 AF_VSOCK: EPERM\nTIOCSTI: EPERM\nTIOCLINUX: EPERM\nTIOCGWINSZ: ok\n\
-        AF_VSOCK: EPERM\nAF_INET: ok\nsocketcall: ENOSYS\n";
-    assert_eq!(desktop.user("vxmesh run --allow good.test -- ./system_calls i386"), expected);
+    desktop.install("without.c", include_str!("without.c"));
+    desktop.user("cc -o without /mnt/without.c");
+    let expect_socketcall = |wrapper: &str, result: &str| {
+        let expected = format!(
+            "x32 TIOCSTI: EPERM\nx32 AF_VSOCK: EPERM\nTIOCSTI: EPERM\nTIOCLINUX: EPERM\nTIOCGWINSZ: ok\n\
+             AF_VSOCK: EPERM\nAF_INET: ok\nsocketcall: {result}\n"
+        );
+        assert_eq!(desktop.user(&format!("{wrapper} vxmesh run --allow good.test -- ./system_calls i386")), expected);
+    };
+
+    desktop.root("mount -t tmpfs none /sys/class/misc");
+    let lacks_vsock = desktop.user("./system_calls").contains("AF_VSOCK: EAFNOSUPPORT");
+    expect_socketcall("", if lacks_vsock { "ok" } else { "ENOSYS" });
+    expect_socketcall("./without vsock", "ok");
+
+    // Now only a filter pretends that the kernel has none.
+    desktop.root("mkdir /sys/class/misc/vsock");
+    expect_socketcall("./without vsock", "ENOSYS");
 }
