@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ pub(super) const LOCALHOST: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAd
 const MAX_CONNECTIONS_PER_LISTENER: usize = 400;
 /// After accept(2) has found no free descriptor.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a reset waits for a peer to take the bytes that came before it.
+const FLUSH_TIMEOUT_MS: u16 = 5000;
 
 /// Serves a client. After an error, the client gets a reset.
 pub(super) type ConnectionHandler = Arc<dyn Fn(&TcpStream) -> io::Result<()> + Send + Sync>;
@@ -92,31 +95,124 @@ impl Listener {
     }
 }
 
-/// Runs both directions of a connection, and passes the end of each on. `send` writes to the server, and `receive` to
-/// the client.
+/// Runs both directions of a connection, and passes the end of each on: a FIN as a FIN, and a failure as a reset once
+/// the caller closes the sockets. `send` writes to the server, and `receive` to the client.
 pub(super) fn both_ways(
     client: &TcpStream,
     server: &TcpStream,
     send: impl FnOnce() -> io::Result<()>,
     receive: impl FnOnce() -> io::Result<()> + Send,
 ) -> io::Result<()> {
+    let [client, server] = [client, server].map(RelayedSocket::new);
     thread::scope(|scope| {
-        thread::Builder::new().spawn_scoped(scope, || pass_end(receive(), client))?;
-        pass_end(send(), server);
-        Ok(())
-    })
+        thread::Builder::new().spawn_scoped(scope, || client.pass_end(receive(), &server))?;
+        server.pass_end(send(), &client);
+        io::Result::Ok(())
+    })?;
+
+    for side in [client, server] {
+        if side.is_aborted.into_inner() {
+            flush(side.socket);
+            reset(side.socket);
+        }
+    }
+    Ok(())
 }
 
-/// Passes the end of one direction on. After an error, the other direction must end too.
-fn pass_end(copied: io::Result<()>, to: &TcpStream) {
-    _ = to.shutdown(if copied.is_ok() { Shutdown::Write } else { Shutdown::Both });
+/// One side of a relayed connection, and how the direction towards it has ended.
+struct RelayedSocket<'a> {
+    socket: &'a TcpStream,
+    has_sent_fin: AtomicBool,
+    is_aborted: AtomicBool,
+}
+
+impl<'a> RelayedSocket<'a> {
+    fn new(socket: &'a TcpStream) -> RelayedSocket<'a> {
+        RelayedSocket { socket, has_sent_fin: AtomicBool::new(false), is_aborted: AtomicBool::new(false) }
+    }
+
+    /// Ends the direction from `source` to this socket.
+    fn pass_end(&self, copied: io::Result<()>, source: &RelayedSocket) {
+        if copied.is_ok() && source.has_ended_cleanly() {
+            self.has_sent_fin.store(true, Ordering::SeqCst);
+            _ = self.socket.shutdown(Shutdown::Write);
+        } else {
+            self.is_aborted.store(true, Ordering::SeqCst);
+            // This wakes the other direction, and sends nothing.
+            _ = self.socket.shutdown(Shutdown::Read);
+        }
+    }
+
+    /// Whether the end of file that was read here is the peer's FIN. The kernel reports a reset only once, so after a
+    /// write has got the error, a read gets an end of file too.
+    fn has_ended_cleanly(&self) -> bool {
+        let is_reset = self.socket.peer_addr().is_err() && !self.has_sent_fin.load(Ordering::SeqCst);
+        !is_reset && !self.is_aborted.load(Ordering::SeqCst)
+    }
+}
+
+/// Waits until the kernel has sent all that was written. A reset would discard it, such as a server's error message.
+fn flush(socket: &TcpStream) {
+    if SockRef::from(socket).set_tcp_notsent_lowat(1).is_ok() {
+        _ = poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)], FLUSH_TIMEOUT_MS);
+    }
 }
 
 pub(super) fn copy(mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
     io::copy(&mut from, &mut to).map(drop)
 }
 
-/// Makes the close a reset, so that the client does not take it for an empty answer.
-fn reset(client: &TcpStream) {
-    _ = SockRef::from(client).set_linger(Some(Duration::ZERO));
+/// Makes the close a reset, so that the peer does not take what it has got for the whole.
+fn reset(socket: &TcpStream) {
+    _ = SockRef::from(socket).set_linger(Some(Duration::ZERO));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{ErrorKind, Read, Write};
+
+    use super::*;
+
+    fn connected_pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind((LOCALHOST[0], 0)).unwrap();
+        (TcpStream::connect(listener.local_addr().unwrap()).unwrap(), listener.accept().unwrap().0)
+    }
+
+    fn relay(client: TcpStream, server: TcpStream) {
+        thread::spawn(move || both_ways(&client, &server, || copy(&client, &server), || copy(&server, &client)));
+    }
+
+    #[test]
+    fn a_reset_of_either_side_follows_its_bytes_also_if_a_write_has_taken_the_error() {
+        for (is_server, is_error_taken) in [(true, false), (true, true), (false, false), (false, true)] {
+            let (mut aborting, broken) = connected_pair();
+            let (mut reader, intact) = connected_pair();
+            aborting.write_all(b"half").unwrap();
+            reset(&aborting);
+            drop(aborting);
+            while is_error_taken && (&broken).write(b"x").is_ok() {}
+
+            if is_server {
+                relay(intact, broken)
+            } else {
+                relay(broken, intact)
+            }
+            let mut received = Vec::new();
+            assert_eq!(reader.read_to_end(&mut received).unwrap_err().kind(), ErrorKind::ConnectionReset);
+            assert_eq!(received, b"half");
+        }
+    }
+
+    #[test]
+    fn a_client_that_has_closed_its_half_gets_the_answer_and_a_clean_end() {
+        let (client, front) = connected_pair();
+        let (mut server, back) = connected_pair();
+        relay(front, back);
+
+        client.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(io::read_to_string(&server).unwrap(), "");
+        server.write_all(b"whole").unwrap();
+        drop(server);
+        assert_eq!(io::read_to_string(&client).unwrap(), "whole");
+    }
 }

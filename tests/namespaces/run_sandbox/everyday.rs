@@ -20,7 +20,7 @@ echo 'Port 79' >/etc/policies/home; install -d -m 700 -o 4711 .ssh; ln -s /etc/p
 mkdir -p /run/media/ada/disk; mount -t tmpfs -o uid=4711 none /run/media/ada/disk
 "#;
 
-/// A version manager, agents, and a tmux server.
+/// A version manager, agents, a tmux server, and a proxy.
 const USERS_SETUP: &str = r#"
 mkdir -p versions/22/bin old $XDG_RUNTIME_DIR/{shells,bin,agents,tmp}
 ln -s ~/versions/22 $XDG_RUNTIME_DIR/shells/1
@@ -31,6 +31,7 @@ done
 mkdir -m 700 .gnupg; gpgconf --launch gpg-agent
 ssh-agent -a $XDG_RUNTIME_DIR/agents/1; ln -s 1 $XDG_RUNTIME_DIR/agents/current
 tmux new-session -d cat
+office-servers
 
 git init --quiet /run/media/ada/disk/project; mkdir /run/media/ada/disk/project/src
 "#;
@@ -63,6 +64,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("hostname; getent hosts localhost", "desktop"),
     ("dirname $(mktemp)", "/run/user/4711/tmp"),
     ("(($$ > 9)) && echo no early process id", "no early"),
+    ("curl -s 127.0.0.1:9100; echo $?", "half\n56"),
     ("curl -sS good.test", "hello"),
 ];
 
@@ -74,10 +76,11 @@ fn everyday_commands_print_and_end_as_they_do_outside() {
         return support::skip("libnss-systemd is not installed");
     }
     desktop.install("directory-service", include_str!("directory_service.py"));
+    desktop.install("office-servers", include_str!("office_servers.py"));
     desktop.root(ADMINISTRATORS_SETUP);
     desktop.user(USERS_SETUP);
 
-    let run = "vxmesh run --allow good.test:80 --keep-socket $SSH_AUTH_SOCK \
+    let run = "vxmesh run --allow good.test:80 --host-port 9100 --keep-socket $SSH_AUTH_SOCK \
         --keep-socket $(gpgconf --list-dirs agent-socket) --";
     for (command, part) in COMMANDS {
         desktop.install("everyday", command);
