@@ -8,6 +8,10 @@ use vxmesh_fuzz::wire::http_proxy::{MAX_PROXY_HEAD_LEN, ProxyMessage, ProxyReque
 fn check(request: &ProxyRequest, rest: &[u8]) {
     assert!(request.server.host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte)));
 
+    // The next proxy gets no user part that it could take for the host.
+    let target = request.forwarded.split(|byte| *byte == b' ').nth(1).unwrap();
+    assert!(target.split(|byte| *byte == b'/').take(3).all(|part| !part.contains(&b'@')));
+
     let passed_on = [&request.forwarded, rest].concat();
     // The new head has a field more, which may be one too many.
     if passed_on.len() < MAX_PROXY_HEAD_LEN && request.forwarded.split(|byte| *byte == b'\n').count() < 256 {
@@ -19,6 +23,7 @@ fn check(request: &ProxyRequest, rest: &[u8]) {
 fuzz_target!(|input: &[u8]| {
     if let Ok(Some(response)) = TunnelResponse::read(input) {
         assert!(response.len <= input.len());
+        assert!((response.len as u64).checked_add(response.body_len.unwrap_or(0)).is_some());
     }
 
     let mut reader = RequestReader::new(None);

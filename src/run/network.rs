@@ -94,7 +94,7 @@ impl CommandNetwork {
         let mut environment = Vec::new();
         for proxy in &self.proxies {
             let listener = namespace.run_io(|| self.bind_unpublished_port()).context("cannot listen for the proxy")?;
-            let url = format!("http://{}", listener.local_addr()?);
+            let url = proxy.url_for_command(listener.local_addr()?);
             environment.extend(proxy.variables.iter().map(|variable| (*variable, url.clone())));
             self.proxy_listeners.push(listener);
         }

@@ -147,7 +147,7 @@ pub(crate) fn is_switching_protocols(stream: &[u8]) -> Option<bool> {
 }
 
 /// The value of a field that must not come twice.
-fn only_value<'a>(fields: &[Header<'a>], name: &str) -> Result<Option<&'a [u8]>, Unparsed> {
+pub(super) fn only_value<'a>(fields: &[Header<'a>], name: &str) -> Result<Option<&'a [u8]>, Unparsed> {
     let mut named = fields.iter().filter(|field| field.name.eq_ignore_ascii_case(name));
     let value = named.next().map(|field| field.value.trim_ascii());
     if named.next().is_some() { Err(Invalid) } else { Ok(value) }

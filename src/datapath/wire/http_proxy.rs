@@ -91,7 +91,7 @@ pub enum ProxyMessage {
 #[doc(hidden)]
 pub struct RequestReader {
     expected: Expected,
-    /// The value of `Proxy-Authorization` that replaces the client's.
+    /// The value of `Proxy-Authorization` for a request that has none.
     authorization: Option<String>,
 }
 
@@ -162,16 +162,18 @@ impl RequestReader {
 
         // A proxy goes by the target, and replaces `Host` (section 3.2.2).
         push_field(&mut head, "Host", target.host_field.as_bytes());
-        if let Some(authorization) = &self.authorization {
+
+        // The answer to TRACE quotes the request, and would show the password to the client (RFC 9110 section 9.3.8).
+        let has_credentials =
+            request.headers.iter().any(|field| field.name.eq_ignore_ascii_case("proxy-authorization"));
+        if let Some(authorization) = &self.authorization
+            && !has_credentials
+            && method != "TRACE"
+        {
             push_field(&mut head, "Proxy-Authorization", authorization.as_bytes());
         }
-        for field in request.headers.iter() {
-            let is_credential = field.name.eq_ignore_ascii_case("proxy-authorization");
-            let is_replaced =
-                field.name.eq_ignore_ascii_case("host") || (is_credential && self.authorization.is_some());
-            if !is_replaced {
-                push_field(&mut head, field.name, field.value);
-            }
+        for field in request.headers.iter().filter(|field| !field.name.eq_ignore_ascii_case("host")) {
+            push_field(&mut head, field.name, field.value);
         }
 
         head.extend_from_slice(b"\r\n");
@@ -196,7 +198,13 @@ impl RequestTarget {
         let (written_scheme, rest) = url.split_once("://")?;
         let (scheme, default_port) = URL_SCHEMES.into_iter().find(|it| it.0.eq_ignore_ascii_case(written_scheme))?;
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let server = Authority::parse(authority, Some(default_port))?;
+        // The user part is not passed on (RFC 9110 section 4.2.4), so no proxy can take it for the host. Clients send
+        // `Authorization` too. Where one of these two characters ends the authority, the client means another server.
+        let (user, host_and_port) = authority.rsplit_once('@').unwrap_or(("", authority));
+        if user.contains(['#', '\\']) {
+            return None;
+        }
+        let server = Authority::parse(host_and_port, Some(default_port))?;
 
         let host_field = if server.port == default_port { server.bracketed_host() } else { server.to_string() };
         // A proxy that ends the authority only at a slash would find b.org in `http://a.org?@b.org/`.
@@ -224,6 +232,10 @@ pub struct TunnelResponse {
     pub len: usize,
     /// Whether the status is 2xx, so that the server's bytes follow.
     pub is_open: bool,
+    /// Whether the status is 407, so that the client may repeat its request with credentials.
+    pub is_challenge: bool,
+    /// `None` unless `Content-Length` alone says where the response ends.
+    pub body_len: Option<u64>,
 }
 
 impl TunnelResponse {
@@ -232,12 +244,22 @@ impl TunnelResponse {
         let mut fields = [EMPTY_HEADER; MAX_HTTP_FIELDS];
         let mut response = Response::new(&mut fields);
         match response.parse(stream) {
-            Ok(Status::Complete(len)) => {
-                Ok(Some(TunnelResponse { len, is_open: matches!(response.code, Some(200..300)) }))
-            }
+            Ok(Status::Complete(len)) => Ok(Some(TunnelResponse {
+                len,
+                is_open: matches!(response.code, Some(200..300)),
+                is_challenge: response.code == Some(407),
+                body_len: content_length(response.headers),
+            })),
             Ok(Status::Partial) if stream.len() < MAX_PROXY_HEAD_LEN => Ok(None),
             _ => Err(InvalidMessage),
         }
+    }
+}
+
+fn content_length(fields: &[Header]) -> Option<u64> {
+    match (http::only_value(fields, "transfer-encoding"), http::only_value(fields, "content-length")) {
+        (Ok(None), Ok(Some(length))) => http::number(length, 10),
+        _ => None,
     }
 }
 
@@ -260,11 +282,37 @@ mod tests {
             ("CONNECT [2001:DB8::0:1]:22", "CONNECT [2001:db8::1]:22", "[2001:db8::1]:22"),
             ("GET HTTP://a.org:80/x?y", "GET http://a.org/x?y", "a.org"),
             ("GET http://a.org:81?@b.org/", "GET http://a.org:81/?@b.org/", "a.org:81"),
+            ("GET http://b.org:80@a.org/", "GET http://a.org/", "a.org"),
+            ("GET http://ada@b.org:secret@a.org/@x", "GET http://a.org/@x", "a.org"),
         ];
         for (line, expected, host) in cases {
-            let head = forwarded(&format!("{line} HTTP/1.1\r\nhost: b.org\r\nproxy-authorization: x\r\nAccept: */*"));
+            let head = forwarded(&format!("{line} HTTP/1.1\r\nhost: b.org\r\nAccept: */*"));
             let fields = format!("Host: {host}\r\nProxy-Authorization: Basic own\r\nAccept: */*");
             assert_eq!(head, Ok(format!("{expected} HTTP/1.1\r\n{fields}\r\n\r\n")));
+        }
+    }
+
+    #[test]
+    fn a_request_with_its_own_credentials_or_for_an_echo_does_not_get_the_users() {
+        for head in [
+            "GET http://a.org/ HTTP/1.1\r\nHost: a.org\r\nproxy-authorization: Digest x",
+            "TRACE http://a.org/ HTTP/1.1\r\nHost: a.org\r\nMax-Forwards: 0",
+        ] {
+            assert_eq!(forwarded(head), Ok(format!("{head}\r\n\r\n")));
+        }
+    }
+
+    #[test]
+    fn a_challenge_has_a_length_only_if_that_is_beyond_doubt() {
+        for (fields, body_len) in [
+            ("Content-Length: 5", Some(5)),
+            ("Content-Length: 5\r\nContent-Length: 6", None),
+            ("Content-Length: 5\r\nTransfer-Encoding: chunked", None),
+            ("Connection: close", None),
+        ] {
+            let head = format!("HTTP/1.1 407 Who\r\n{fields}\r\n\r\n");
+            let expected = TunnelResponse { len: head.len(), is_open: false, is_challenge: true, body_len };
+            assert_eq!(TunnelResponse::read(head.as_bytes()), Ok(Some(expected)));
         }
     }
 
@@ -272,7 +320,9 @@ mod tests {
     fn a_request_that_proxies_read_in_different_ways_is_invalid() {
         let heads = [
             "GET / HTTP/1.1\r\nHost: a.org",
-            "GET http://a.org@b.org/ HTTP/1.1",
+            "GET http://a.org\\@b.org/ HTTP/1.1",
+            "GET http://a.org@/ HTTP/1.1",
+            "CONNECT a.org@b.org:443 HTTP/1.1",
             "GET http://a.org#@b.org/ HTTP/1.1",
             "GET http://a.org:65616/ HTTP/1.1",
             "GET cache_object://a.org/ HTTP/1.1",

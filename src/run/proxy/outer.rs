@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::OnceLock;
 
 use anyhow::bail;
@@ -22,8 +22,10 @@ pub(in crate::run) struct OuterProxy {
     pub(in crate::run) server: Authority,
     /// The variables that name it. Never empty.
     pub(in crate::run) variables: Vec<&'static str>,
-    /// The value of `Proxy-Authorization`.
+    /// The value of `Proxy-Authorization`, if the URL has a password.
     pub(super) authorization: Option<String>,
+    /// The user of a URL without a password, as it is written there.
+    user: Option<String>,
     addresses: OnceLock<Vec<IpAddr>>,
 }
 
@@ -46,9 +48,9 @@ impl OuterProxy {
                 (Err(error), _) => return Err(error),
             };
 
-            let same = proxies
-                .iter_mut()
-                .find(|known| known.server == proxy.server && known.authorization == proxy.authorization);
+            let same = proxies.iter_mut().find(|known| {
+                known.server == proxy.server && known.authorization == proxy.authorization && known.user == proxy.user
+            });
             match same {
                 Some(known) => known.variables.push(variable),
                 None => proxies.push(proxy),
@@ -77,8 +79,20 @@ impl OuterProxy {
         let Some(server) = Authority::parse(rest.trim_end_matches('/'), Some(DEFAULT_PROXY_PORT)) else {
             bail!("${variable} is no URL of a proxy: write http://[USER:PASSWORD@]HOST:PORT, or unset it");
         };
-        let authorization = credentials.map(basic_authorization);
-        Ok(OuterProxy { server, variables: vec![variable], authorization, addresses: OnceLock::new() })
+        let (authorization, user) = match credentials {
+            Some(credentials) if credentials.contains(':') => (Some(basic_authorization(credentials)), None),
+            user => (None, user.map(str::to_owned)),
+        };
+        Ok(OuterProxy { server, variables: vec![variable], authorization, user, addresses: OnceLock::new() })
+    }
+
+    /// The URL that leads the command to its own proxy at `address`. A user without a password stays in it, since that
+    /// is what makes git ask its credential helper.
+    pub(in crate::run) fn url_for_command(&self, address: SocketAddr) -> String {
+        match &self.user {
+            Some(user) => format!("http://{user}@{address}"),
+            None => format!("http://{address}"),
+        }
     }
 
     pub(super) fn connect(&self) -> io::Result<TcpStream> {
@@ -157,10 +171,7 @@ impl OuterProxy {
 fn basic_authorization(credentials: &str) -> String {
     // These three mean something in a form, but not here.
     let as_form = credentials.replace('+', "%2B").replace('&', "%26").replace('=', "%3D");
-    let mut decoded: String = form_urlencoded::parse(as_form.as_bytes()).map(|(text, _)| text).collect();
-    if !credentials.contains(':') {
-        decoded.push(':');
-    }
+    let decoded: String = form_urlencoded::parse(as_form.as_bytes()).map(|(text, _)| text).collect();
     format!("Basic {}", BASE64.encode(decoded.as_bytes()))
 }
 

@@ -2,7 +2,9 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
+use std::os::fd::AsFd;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vxmesh_datapath::core::edge::inspector::{Inspection, NameInspector};
 use vxmesh_datapath::wire::http_proxy::{
     Authority, InvalidMessage, ProxyMessage, ProxyRequest, RequestReader, TunnelResponse,
@@ -31,15 +33,7 @@ pub(in crate::run) fn serve(client: &TcpStream, outer: &OuterProxy, judge: &Prox
     let reader = RequestReader::new(outer.authorization.clone());
     let mut session = Session { client: HeldStream::new(client), reader, outer, judge };
 
-    let request = match session.next_message() {
-        Ok(Some(ProxyMessage::Request(request))) => request,
-        Ok(_) => return Ok(()),
-        Err(e) if e.kind() == ErrorKind::InvalidData => return answer(client, "400 Bad Request", INVALID_REQUEST),
-        Err(e) => return Err(e),
-    };
-    if !judge.admit(&request.server) {
-        return answer(client, "403 Forbidden", &format!("the rules do not allow {}", request.server));
-    }
+    let Some(request) = session.next_allowed_request()? else { return Ok(()) };
 
     let upstream = match outer.connect() {
         Ok(upstream) => upstream,
@@ -51,13 +45,29 @@ pub(in crate::run) fn serve(client: &TcpStream, outer: &OuterProxy, judge: &Prox
     };
     // A CONNECT request turns the connection into a tunnel to its server.
     if request.is_tunnel {
-        return session.tunnel(&request, &upstream);
+        return session.tunnel(request, &upstream);
     }
     // With plain HTTP, `pass_requests` checks each further request too. Responses are copied unparsed.
     relay::both_ways(client, &upstream, || session.pass_requests(request, &upstream), || relay::copy(&upstream, client))
 }
 
 impl Session<'_> {
+    /// Reads and judges a request while no response is under way. `None` if the connection is over: the client has
+    /// left, or has got our refusal.
+    fn next_allowed_request(&mut self) -> io::Result<Option<ProxyRequest>> {
+        let client = self.client.socket;
+        match self.next_message() {
+            Ok(Some(ProxyMessage::Request(request))) if self.judge.admit(&request.server) => return Ok(Some(request)),
+            Ok(Some(ProxyMessage::Request(request))) => {
+                answer(client, "403 Forbidden", &format!("the rules do not allow {}", request.server))?;
+            }
+            Ok(_) => {}
+            Err(e) if e.kind() == ErrorKind::InvalidData => answer(client, "400 Bad Request", INVALID_REQUEST)?,
+            Err(e) => return Err(e),
+        }
+        Ok(None)
+    }
+
     /// `None` at the end of the stream.
     fn next_message(&mut self) -> io::Result<Option<ProxyMessage>> {
         loop {
@@ -95,27 +105,53 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn tunnel(&mut self, request: &ProxyRequest, upstream: &TcpStream) -> io::Result<()> {
+    /// Passes CONNECT on, and again with each answer to a 407. Returns the server to which a tunnel is open then.
+    fn open_tunnel(&mut self, mut request: ProxyRequest, server: &mut HeldStream) -> io::Result<Option<Authority>> {
+        let client = self.client.socket;
+        loop {
+            self.pass_request(&request, server.socket)?;
+            let response = read_response(server)?;
+            if response.is_open {
+                server.pass(response.len as u64, client)?;
+                return Ok(Some(request.server));
+            }
+            let Some(body_len) = response.body_len.filter(|_| response.is_challenge) else {
+                return pass_last_response(server, client).map(|()| None);
+            };
+
+            server.pass(response.len as u64 + body_len, client)?;
+            if !self.await_client(server)? {
+                return Ok(None);
+            }
+            match self.next_allowed_request()? {
+                Some(next) if next.is_tunnel => request = next,
+                _ => return Ok(None),
+            }
+        }
+    }
+
+    /// Waits for the client's next bytes. `false` if the outer proxy closes first, or sends what nobody has asked for:
+    /// that must not count as its answer to the next CONNECT.
+    fn await_client(&self, server: &HeldStream) -> io::Result<bool> {
+        let timeout = if self.client.held().is_empty() { PollTimeout::NONE } else { PollTimeout::ZERO };
+        let mut ready = [server.socket, self.client.socket].map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN));
+        poll(&mut ready, timeout)?;
+        Ok(server.held().is_empty() && ready[0].any() == Some(false))
+    }
+
+    fn tunnel(&mut self, request: ProxyRequest, upstream: &TcpStream) -> io::Result<()> {
         let client = self.client.socket;
         let mut server = HeldStream::new(upstream);
-        self.pass_request(request, upstream)?;
-
-        let response = read_response(&mut server)?;
-        server.pass(response.len as u64, client)?;
-        if !response.is_open {
-            // The outer proxy would take the client's next bytes for a request, with nobody to judge it.
-            upstream.shutdown(Shutdown::Write)?;
-            return server.pass_rest(client);
-        }
+        let Some(to) = self.open_tunnel(request, &mut server)? else { return Ok(()) };
 
         // As in the edge: on other ports, the server may speak first.
-        let inspector = match request.server.port {
+        let inspector = match to.port {
             443 => Some(NameInspector::tls()),
             80 => Some(NameInspector::http()),
             _ => None,
         };
-        match inspector.filter(|_| self.judge.needs_name(&request.server)) {
-            Some(inspector) => self.relay_checked(inspector, &request.server, server),
+        match inspector.filter(|_| self.judge.needs_name(&to)) {
+            Some(inspector) => self.relay_checked(inspector, &to, server),
             None => relay::both_ways(client, upstream, || self.client.pass_rest(upstream), || server.pass_rest(client)),
         }
     }
@@ -175,6 +211,18 @@ impl Session<'_> {
             }
         }
     }
+}
+
+/// Passes on the response to a CONNECT that has failed, as the connection's last. The outer proxy would take the
+/// client's next bytes for a request, with nobody to judge it.
+fn pass_last_response(server: &mut HeldStream, mut client: &TcpStream) -> io::Result<()> {
+    // Without this field, a client would send its credentials on this connection, and not on a new one.
+    let status_line_len = server.held().iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+    server.pass(status_line_len as u64, client)?;
+    client.write_all(b"Connection: close\r\n")?;
+
+    server.socket.shutdown(Shutdown::Write)?;
+    server.pass_rest(client)
 }
 
 fn read_response(server: &mut HeldStream) -> io::Result<TunnelResponse> {

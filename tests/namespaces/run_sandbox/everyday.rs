@@ -68,6 +68,52 @@ const COMMANDS: &[(&str, &str)] = &[
     ("curl -sS good.test", "hello"),
 ];
 
+/// Behind a proxy whose URL has a user, but no password.
+const PROXIED_COMMANDS: &[(&str, &str)] = &[
+    ("echo ${http_proxy%@*}", "http://ada"),
+    ("fetch --proxy-anyauth far.test; fetch --proxy-anyauth --proxytunnel far.test", "proxied\nproxied"),
+    ("fetch --proxy-anyauth --proxytunnel --proxy-header Answer:chunked far.test", "proxied"),
+    ("fetch --request-target http://builder:word@far.test/ far.test", "proxied"),
+    ("fetch far.test/abort; echo $?; fetch --proxytunnel far.test/abort; echo $?", "half\n56\nhalf\n56"),
+];
+
+/// `session` prepares the shell, and `run` is the command line of vxmesh.
+fn assert_same_outside_and_inside(desktop: &Desktop, session: &str, run: &str, commands: &[(&str, &str)]) {
+    for (command, part) in commands {
+        desktop.install("everyday", command);
+        let outside = desktop.try_user(&format!("{session}\nbash /mnt/everyday"));
+        assert!(outside.out.contains(part), "{command}: {outside:?}");
+
+        let inside = desktop.try_user(&format!("{session}\n{run} bash /mnt/everyday"));
+        assert_eq!((inside.out, inside.err, inside.code), (outside.out, outside.err, outside.code), "{command}");
+    }
+}
+
+#[test]
+fn commands_with_their_own_password_pass_a_proxy_as_they_do_outside_but_only_to_allowed_sites() {
+    need!(can_run(&["curl"]));
+    let desktop = Desktop::new();
+    desktop.install("office-servers", include_str!("office_servers.py"));
+    desktop.install("fetch", "#!/bin/sh\nexec curl -s --proxy ${http_proxy#*@} --proxy-user ada:secret \"$@\"");
+    desktop.user("office-servers");
+
+    let session = "export http_proxy=http://ada@127.0.0.1:3128";
+    let run = "vxmesh run --allow far.test:80 --log log --";
+    assert_same_outside_and_inside(&desktop, session, run, PROXIED_COMMANDS);
+
+    // The request after the 407 is for another site, and so is a URL whose user looks like the allowed one.
+    desktop.install(
+        "hostile",
+        r#"exec 3<>/dev/tcp/127.0.0.1/${http_proxy##*:}
+        printf 'CONNECT %s HTTP/1.1\r\n\r\n' far.test:80 other.test:81 >&3; grep -o 'HTTP/1.1 ...' <&3
+        fetch --request-target http://far.test:secret@other.test/ far.test"#,
+    );
+    let said = desktop.user(&format!("{session}\n{run} bash /mnt/hostile"));
+    assert_eq!(said, "HTTP/1.1 407\nHTTP/1.1 403\nvxmesh run: the rules do not allow other.test:80\n");
+    let log = desktop.user("cat log");
+    assert!(log.contains("other.test:81") && !log.contains("secret"), "{log}");
+}
+
 #[test]
 fn everyday_commands_print_and_end_as_they_do_outside() {
     need!(can_run(&["ssh", "gpg-connect-agent", "tmux", "git", "bwrap", "script", "curl"]));
@@ -82,14 +128,7 @@ fn everyday_commands_print_and_end_as_they_do_outside() {
 
     let run = "vxmesh run --allow good.test:80 --host-port 9100 --keep-socket $SSH_AUTH_SOCK \
         --keep-socket $(gpgconf --list-dirs agent-socket) --";
-    for (command, part) in COMMANDS {
-        desktop.install("everyday", command);
-        let outside = desktop.try_user(&format!("{SESSION}\nbash /mnt/everyday"));
-        assert!(outside.out.contains(part), "{command}: {outside:?}");
-
-        let inside = desktop.try_user(&format!("{SESSION}\n{run} bash /mnt/everyday"));
-        assert_eq!((inside.out, inside.err, inside.code), (outside.out, outside.err, outside.code), "{command}");
-    }
+    assert_same_outside_and_inside(&desktop, SESSION, run, COMMANDS);
     assert_eq!(desktop.user("cat /run/media/ada/disk/project/notes"), "line\nline\n");
 }
 
