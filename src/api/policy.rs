@@ -102,6 +102,9 @@ pub struct PolicyCheck {
     pub target: String,
     /// Who begins the connection.
     pub direction: Direction,
+    /// How long to wait for a domain's addresses, if less than five seconds. Without any, it counts as public.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lookup_timeout_ms: Option<u64>,
 }
 
 /// The answer to a [`PolicyCheck`].

@@ -32,8 +32,13 @@ impl CommandEndpoint {
     }
 
     /// Asks the resolver only for a name that the command may ask for.
-    pub(super) fn check(&self, target: String) -> anyhow::Result<api::PolicyDecision> {
-        let check = api::PolicyCheck { subject: self.id.clone(), target, direction: Direction::Egress };
+    pub(super) fn check(&self, target: &str, lookup_timeout_ms: Option<u64>) -> anyhow::Result<api::PolicyDecision> {
+        let check = api::PolicyCheck {
+            subject: self.id.clone(),
+            target: target.to_owned(),
+            direction: Direction::Egress,
+            lookup_timeout_ms,
+        };
         self.client.post(&path(&["policy", "check"]), &check)
     }
 

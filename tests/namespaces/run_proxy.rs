@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
@@ -175,6 +175,19 @@ fn the_advice_names_sites_and_never_the_proxy() {
     }
     let open = proxied.run("--allow any", "curl -sS other.test");
     assert_eq!((&*open.out, &*open.err), ("hello\n", ""));
+}
+
+#[test]
+fn an_allowed_site_does_not_wait_for_a_resolver_that_ignores_it() {
+    need!(can_proxy());
+    let proxied = ProxiedLab::new();
+    let _silent = proxied.lab.host.bind(|| UdpSocket::bind("127.0.0.2:53"));
+    fs::write(proxied.lab.path("etc/resolv.conf"), "nameserver 127.0.0.2\n").unwrap();
+
+    // A whole lookup never takes less than 5 s. Each try has a new name, so a stalled machine only costs another one.
+    let script = "for site in far.test other.test pypi.org github.com; do curl -s -m 4.5 $site && break; done";
+    let output = proxied.run_behind("ada:s-cret@192.168.77.8:3128", "--allow any", script);
+    assert_eq!(output.out, "hello\n", "{output:?}");
 }
 
 mod long {

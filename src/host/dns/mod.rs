@@ -76,7 +76,7 @@ pub(crate) use resolv::{
 use service::DnsResponder;
 use sockets::DnsServerTask;
 use stored::StoredSockets;
-pub(crate) use stub::{StubLookup, local_query, look_up_host, look_up_inside};
+pub(crate) use stub::{StubLookup, local_query, look_up_host, look_up_inside, look_up_within};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 

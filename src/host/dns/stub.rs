@@ -30,8 +30,13 @@ pub(crate) struct StubLookup {
 /// Looks for the addresses of both families, from the calling thread's namespace. Like a C library, it tries each
 /// candidate of the search list at one resolver after the other. Blocks.
 pub(crate) fn look_up_inside(config: &StubConfig, name: &str) -> StubLookup {
+    look_up_within(config, name, STUB_LOOKUP_TIMEOUT)
+}
+
+/// As [`look_up_inside`], for a caller that has less time.
+pub(crate) fn look_up_within(config: &StubConfig, name: &str, timeout: Duration) -> StubLookup {
     let mut lookup = StubLookup::default();
-    let deadline = Instant::now() + STUB_LOOKUP_TIMEOUT;
+    let deadline = Instant::now() + timeout.min(STUB_LOOKUP_TIMEOUT);
 
     for candidate in config.candidates(name) {
         for (position, server) in config.servers.iter().enumerate() {

@@ -14,7 +14,8 @@ use crate::api::{Action, PolicyDecision};
 use crate::run::endpoint::CommandEndpoint;
 use crate::run::hosts_file::HostsFile;
 
-/// A verdict may have waited 5 s for a resolver that knows no outside names, as is usual behind a proxy.
+/// Behind a proxy, the host's resolver often ignores outside names, and each new site waits this long.
+const QUICK_LOOKUP_TIMEOUT_MS: u64 = 400;
 const VERDICT_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_CACHED_VERDICTS: usize = 1024;
 
@@ -87,7 +88,7 @@ impl ProxyJudge {
             return cached.report.clone();
         }
 
-        let decision = match self.target_of(server).and_then(|target| self.endpoint.check(target)) {
+        let decision = match self.target_of(server).and_then(|target| self.ask_daemon(&target)) {
             Ok(decision) => decision,
             // Not cached, since the daemon may only be restarting.
             Err(error) => {
@@ -104,6 +105,15 @@ impl ProxyJudge {
         let expires = Instant::now() + VERDICT_LIFETIME;
         cache.insert(server.clone(), CachedVerdict { report: report.clone(), expires });
         report
+    }
+
+    /// Waits for a slow resolver only if the server would be refused without it, as under a rule `DOMAIN@SUBNET`.
+    fn ask_daemon(&self, target: &str) -> anyhow::Result<PolicyDecision> {
+        match self.endpoint.check(target, Some(QUICK_LOOKUP_TIMEOUT_MS)) {
+            Ok(decision) if decision.allowed || decision.address.is_some() => Ok(decision),
+            // After an error too: a host's daemon before 0.6 refuses the timeout.
+            _ => self.endpoint.check(target, None),
+        }
     }
 
     /// The server as rules write it.

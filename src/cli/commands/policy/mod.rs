@@ -185,7 +185,8 @@ impl PolicyCommand {
             PolicyCommand::Suggest { subject, output } => suggest(client, &subject, &output),
             PolicyCommand::Presets { output } => presets(&output),
             PolicyCommand::Check { subject, target, ingress, output } => {
-                check(client, &api::PolicyCheck { subject, target, direction: direction(ingress) }, &output)
+                let request = api::PolicyCheck { subject, target, direction: direction(ingress), ..Default::default() };
+                check(client, &request, &output)
             }
         }
     }

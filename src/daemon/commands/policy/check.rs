@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::dns::stub::StubConfig;
@@ -31,7 +32,7 @@ use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource};
 use crate::daemon::shared::policy_view;
 use crate::daemon::shared::state::DaemonState;
-use crate::host::dns::{host_resolvers, look_up_inside};
+use crate::host::dns::{host_resolvers, look_up_within};
 use crate::host::error::Error;
 
 /// The port of a check that names none.
@@ -92,7 +93,8 @@ impl Control {
     pub(in crate::daemon) fn check_policy(&self, check: &api::PolicyCheck) -> Result<api::PolicyDecision, Error> {
         let subjects = self.find_subjects(&check.subject)?;
         let Target { peer, ports } = one_target(&self.lock().node, check)?;
-        let domain_addresses = self.resolve_if_domain(&subjects, &peer);
+        let timeout = check.lookup_timeout_ms.map_or(Duration::MAX, Duration::from_millis);
+        let domain_addresses = self.resolve_if_domain(&subjects, &peer, timeout);
 
         let state = self.lock();
         let containers = containers_of(&state.node, &subjects);
@@ -115,7 +117,7 @@ impl Control {
     }
 
     /// A domain's addresses at this host's resolvers. A name that the subjects may not ask for is not asked. Blocks.
-    fn resolve_if_domain(&self, subjects: &[Subject], peer: &Peer) -> Vec<IpAddr> {
+    fn resolve_if_domain(&self, subjects: &[Subject], peer: &Peer, timeout: Duration) -> Vec<IpAddr> {
         let Peer::Domain(name) = peer else { return Vec::new() };
         let may_ask = {
             let node = &self.lock().node;
@@ -127,7 +129,7 @@ impl Control {
         let resolvers = self.dns.resolvers();
         let mut config = StubConfig::parse("");
         config.servers = if resolvers.is_empty() { host_resolvers() } else { resolvers };
-        if may_ask { look_up_inside(&config, name).addresses } else { Vec::new() }
+        if may_ask { look_up_within(&config, name, timeout).addresses } else { Vec::new() }
     }
 }
 
