@@ -1,7 +1,7 @@
 //! Follows refusals while the command runs, since the daemon keeps only the latest connections.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Write};
+use std::io;
 use std::net::IpAddr;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
@@ -16,7 +16,6 @@ use super::proxy::{ProxyReport, ProxyVerdict};
 use super::summary::RefusalTally;
 use crate::api::{self, FlowReport, Verdict};
 use crate::client::encode;
-use crate::host::os::stderr::escape_control;
 
 const REFUSAL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The daemon forgets the names of /etc/hosts after a day.
@@ -30,19 +29,9 @@ const MAX_PROXIED_TARGETS: usize = 1024;
 
 /// What `vxmesh run` prints after the command.
 pub(super) struct Summary {
-    lines: Vec<String>,
+    pub(super) lines: Vec<String>,
     /// Why the lines are not complete.
     pub(super) failure: Option<anyhow::Error>,
-}
-
-impl Summary {
-    /// Unlike an error, a long list of targets is not abridged.
-    pub(super) fn print(&self) {
-        for line in &self.lines {
-            // The terminal may be gone, and the command's status must still be passed on.
-            _ = writeln!(io::stderr(), "vxmesh: {}", escape_control(line));
-        }
-    }
 }
 
 pub(super) struct RefusalFollower {

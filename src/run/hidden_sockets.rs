@@ -1,5 +1,6 @@
 //! Hides the host's unix sockets from the command, by a mount of /dev/null on each.
 
+use std::env;
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -10,23 +11,47 @@ use std::thread;
 use anyhow::Context;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use vxmesh_controlplane::tables::shell_word;
 
 use super::mounts;
 use super::socket_search::{BoundSockets, socket_at};
 
 /// For a user who has no inotify instances left.
 const RECHECK_INTERVAL_MS: u16 = 1000;
+/// gpg-agent alone has four.
+const MAX_ADVISED_SOCKETS: usize = 10;
 
-/// `kept` sockets stay open under all their paths.
 pub(super) fn hide(sockets: &[PathBuf], kept: &[PathBuf]) -> anyhow::Result<()> {
-    let kept: Vec<Metadata> = kept.iter().filter_map(|path| socket_at(path)).collect();
-    for path in sockets {
-        let Some(socket) = socket_at(path) else { continue };
-        if !kept.iter().any(|kept| kept.dev() == socket.dev() && kept.ino() == socket.ino()) {
-            cover(path).with_context(|| format!("cannot hide the socket {}", path.display()))?;
-        }
+    for path in without_kept(sockets, kept) {
+        cover(path).with_context(|| format!("cannot hide the socket {}", path.display()))?;
     }
     Ok(())
+}
+
+/// The paths that still lead to a socket, and to no kept one: those stay open under all their paths.
+fn without_kept<'a>(sockets: &'a [PathBuf], kept: &[PathBuf]) -> impl Iterator<Item = &'a PathBuf> {
+    let kept: Vec<_> = kept.iter().filter_map(|path| socket_at(path)).map(|it| (it.dev(), it.ino())).collect();
+    sockets.iter().filter(move |path| socket_at(path).is_some_and(|it| !kept.contains(&(it.dev(), it.ino()))))
+}
+
+/// The summary's lines about the hidden sockets that a failed command may have missed: those in its home and its
+/// working directory. There it cannot start a server of its own either, as gpg tries in ~/.gnupg.
+pub(super) fn advice(mut sockets: Vec<PathBuf>, kept: &[PathBuf]) -> Vec<String> {
+    let directories = [env::home_dir(), env::current_dir().ok()].into_iter().flatten().flat_map(fs::canonicalize);
+    // A service's working directory is /, which has all sockets.
+    let directories: Vec<PathBuf> = directories.filter(|directory| directory.parent().is_some()).collect();
+    sockets.retain(|socket| directories.iter().any(|directory| socket.starts_with(directory)));
+
+    let hidden: Vec<&PathBuf> = without_kept(&sockets, kept).collect();
+    let mut lines = Vec::new();
+    for socket in hidden.iter().take(MAX_ADVISED_SOCKETS) {
+        let path = shell_word(&socket.to_string_lossy());
+        lines.push(format!("a unix socket was hidden. If the command needs it, add: --keep-socket {path}"));
+    }
+    if hidden.len() > MAX_ADVISED_SOCKETS {
+        lines.push(format!("and {} more; `ss -lx` lists unix sockets", hidden.len() - MAX_ADVISED_SOCKETS));
+    }
+    lines
 }
 
 fn cover(socket: &Path) -> io::Result<()> {

@@ -24,8 +24,8 @@ use super::{capabilities, child, mounts, process_ids, sandbox};
 use crate::host::os::stderr;
 
 /// The statuses of a shell.
-const PROGRAM_UNUSABLE: i32 = 126;
-const PROGRAM_NOT_FOUND: i32 = 127;
+pub(super) const PROGRAM_UNUSABLE: i32 = 126;
+pub(super) const PROGRAM_NOT_FOUND: i32 = 127;
 
 /// Be the first process of a PID namespace of `vxmesh run`
 #[derive(Debug, Args)]

@@ -71,11 +71,12 @@ use nix::unistd::getegid;
 use self::child::InitChild;
 use self::follower::RefusalFollower;
 pub(crate) use self::init::InitArgs;
+use self::init::{PROGRAM_NOT_FOUND, PROGRAM_UNUSABLE};
 use self::network::{CommandNetwork, NetworkArgs};
 use self::own_daemon::{OWN_NETWORK, OwnDaemon};
 use self::relay::Relays;
 use self::rules::{allowed_targets, targets};
-use self::survey::SurveyChild;
+use self::survey::{HostSurvey, SurveyChild};
 use crate::api::{self, Action, Direction, RuleSpec};
 use crate::client::{Client, path};
 use crate::host::config::user_dirs;
@@ -191,7 +192,7 @@ impl RunArgs {
             self.learn,
             uses_host_daemon,
         )?;
-        let status = init.run();
+        let status = init.run()?;
         // The end of the init also ends the processes that the command has left behind.
         drop(init);
 
@@ -200,7 +201,18 @@ impl RunArgs {
             // Detach at once. If this fails, the host's daemon does it a second after this process has ended.
             _ = client.delete(&format!("{}?drain=0", path(&["endpoints", &endpoint.id])));
         }
-        status
+        // A signal is no failure of the command's own, and a program that cannot start has missed no socket.
+        if status.code().is_some_and(|code| ![0, PROGRAM_UNUSABLE, PROGRAM_NOT_FOUND].contains(&code)) {
+            self.print_hidden_sockets(&state_directory);
+        }
+        Ok(status)
+    }
+
+    /// This is only advice, so its failure must not replace the command's status.
+    fn print_hidden_sockets(&self, state_directory: &Path) {
+        let Ok(survey) = HostSurvey::load(state_directory) else { return };
+        let sockets = survey.sockets.into_iter().map(Into::into).collect();
+        summary::print(&hidden_sockets::advice(sockets, &self.keep_socket));
     }
 
     /// The options by which the command's init confines it.
@@ -307,7 +319,7 @@ fn drain_and_print_summary(
 ) {
     let drained = drain(client, endpoint, relays);
     let summary = refusals.finish();
-    summary.print();
+    summary::print(&summary.lines);
     if let Some(error) = drained.err().or(summary.failure) {
         // If the command's own daemon has failed, that is the cause to report.
         let cause = own_daemon.and_then(OwnDaemon::failure).unwrap_or(error);

@@ -11,6 +11,8 @@ use std::time::SystemTime;
 use anyhow::anyhow;
 use serde::Serialize;
 
+use crate::host::os::stderr::escape_control;
+
 /// A scan would fill the screen.
 const MAX_REFUSAL_LINES: usize = 20;
 /// Further refusals are only counted. It bounds the log too.
@@ -161,4 +163,12 @@ fn append(mut log: &File, Refusal { server, protocol, remedy }: &Refusal) -> io:
     let logged = LoggedRefusal { time, server, protocol, advice: remedy.option(), reason: remedy.reason() };
     // One write, since several runs may share the file.
     log.write_all((serde_json::to_string(&logged)? + "\n").as_bytes())
+}
+
+/// Unlike an error, a long list of targets is not abridged.
+pub(super) fn print(lines: &[String]) {
+    for line in lines {
+        // The terminal may be gone, and the command's status must still be passed on.
+        _ = writeln!(io::stderr(), "vxmesh: {}", escape_control(line));
+    }
 }

@@ -128,3 +128,19 @@ fn what_comes_back_from_run_brings_no_socket_along() {
     );
     assert_eq!(seen, "\nbin\nproject\ntmp\n");
 }
+
+#[test]
+fn only_a_failed_command_is_told_of_the_hidden_sockets_in_its_home_and_working_directory() {
+    need!(can_run(&[]));
+    let desktop = Desktop::new();
+    desktop.user("mkdir /tmp/project; serve ~/agent; serve ~/kept; serve '/tmp/project/a;b'; serve /tmp/elsewhere");
+    let run = "cd /tmp/project; vxmesh run --allow good.test --keep-socket ~/kept";
+
+    assert_eq!(desktop.try_user(&format!("{run} true")).err, "");
+
+    let failed = desktop.try_user(&format!("{run} false"));
+    let advice: Vec<&str> = failed.err.lines().map(|line| line.split_once("add: ").unwrap().1).collect();
+    assert_eq!(advice, ["--keep-socket /home/ada/agent", "--keep-socket '/tmp/project/a;b'"]);
+    assert_eq!(failed.code, Some(1));
+    assert_eq!(desktop.user(&format!("{run} {} reach ~/agent 'a;b'", advice.join(" "))), "/home/ada/agent a;b\n");
+}
