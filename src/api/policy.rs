@@ -146,6 +146,10 @@ pub struct PolicySuggestions {
     pub targets: Vec<String>,
     /// The targets of attempts that were refused.
     pub refused: Vec<String>,
+    /// Servers outside that were reached by a name without a dot, such as `db:5432`. In a rule, that name would mean a
+    /// container.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub short_names: Vec<String>,
     /// What the lists lack, one sentence each.
     pub warnings: Vec<String>,
 }

@@ -1,11 +1,12 @@
 //! Finds the option that makes a refused call work, and opens nothing else. Where there is none, it says why.
 
 use std::cell::{LazyCell, OnceCell};
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use vxmesh_controlplane::dns::CLUSTER_DOMAIN;
 use vxmesh_controlplane::dns::stub::StubConfig;
-use vxmesh_datapath::core::plan::EgressDenyList;
 use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target, is_public};
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, UDP};
@@ -13,10 +14,10 @@ use vxmesh_datapath::wire::http_proxy::Authority;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::endpoint::CommandEndpoint;
-use super::hosts_file::HostsFile;
+use super::hosts_file::{HostsFile, is_own_address, own_host_name};
 use super::proxy::{OuterProxy, ProxyReport, ProxyVerdict};
 use super::relay::LOCALHOST;
-use super::rules::is_own_address;
+use super::short_names;
 use super::summary::{Refusal, Remedy};
 use crate::api::{DnsQuery, FlowReport, PartyKind};
 use crate::host::dns::sandbox_resolv_conf;
@@ -36,6 +37,8 @@ pub(super) struct Advisor {
     pub(super) endpoint: Arc<CommandEndpoint>,
     pub(super) hosts: Arc<HostsFile>,
     pub(super) proxies: Vec<Arc<OuterProxy>>,
+    /// The short names in the rules for which the host had no address.
+    pub(super) unresolved_names: BTreeSet<String>,
     pub(super) is_learning: bool,
     pub(super) is_on_network: bool,
     pub(super) has_allowlist: OnceCell<bool>,
@@ -73,11 +76,11 @@ impl Advisor {
 
     fn of_query(&self, report: &FlowReport, queries: &RecentQueries) -> Option<Refusal> {
         let name = &*report.flow.destination.name;
-        if OPTIONAL_SERVICES.iter().any(|service| name.starts_with(service)) || self.is_search_step(name, queries) {
+        if self.is_incidental(name) || self.is_search_step(name, queries) {
             return None;
         }
 
-        if name.ends_with(".arpa") && !name.ends_with(HOME_DOMAIN) {
+        if is_reverse_lookup(name) {
             let remedy = Remedy::Reason("most programs do without them".to_owned());
             return Some(Refusal { server: "reverse lookups".to_owned(), protocol: "DNS".to_owned(), remedy });
         }
@@ -86,23 +89,64 @@ impl Advisor {
             avoid_proxy(proxy)
         } else if let Some(remedy) = denying_rule(report) {
             remedy
+        } else if self.unresolved_names.contains(name) {
+            Remedy::Reason("the host had no usable address for it when the command started".to_owned())
         } else {
             self.allow(Call { host: name, address: None, ports: tcp_port(LIKELY_PORT), is_own_host: false })
         };
         Some(Refusal { server: name.to_owned(), protocol: "DNS".to_owned(), remedy })
     }
 
+    /// Whether a query is no attempt to reach a server. git and others look up their host's own name, and the C library
+    /// asks for the address family that a short name lacks in /etc/hosts.
+    fn is_incidental(&self, name: &str) -> bool {
+        OPTIONAL_SERVICES.iter().any(|service| name.starts_with(service))
+            || name == own_host_name()
+            || (!name.contains('.') && self.hosts.has(name))
+    }
+
+    /// The host's search domains.
+    fn search_domains(&self) -> impl Iterator<Item = &String> {
+        let config = self.resolv_conf.get_or_init(|| StubConfig::parse(&sandbox_resolv_conf()));
+        config.search_domains().iter().filter(|domain| ![CLUSTER_DOMAIN, "."].contains(&domain.as_str()))
+    }
+
     /// Whether the C library has asked for a name only on its way through the search domains.
     fn is_search_step(&self, name: &str, queries: &RecentQueries) -> bool {
-        let domains = self.resolv_conf.get_or_init(|| StubConfig::parse(&sandbox_resolv_conf())).search_domains();
-        // For a name without a dot, it is the copies that can have an address.
+        // For a name without a dot, the copies are meant, unless they all turn out not to exist.
         if !name.contains('.') {
-            return !domains.is_empty() && !self.is_on_network;
+            let is_bare = self.is_on_network || self.unresolved_names.contains(name);
+            return !is_bare && !self.search_domains().all(|domain| is_missing_in(name, domain, queries));
         }
 
-        // An original that is allowed and does not exist leaves its copy as the name that was meant.
-        let mut originals = domains.iter().filter_map(|domain| without_search_domain(name, domain));
-        originals.any(|original| queries.iter().any(|query| query.name == original && is_refused_or_resolved(query)))
+        let mut originals = self.search_domains().filter_map(|domain| without_search_domain(name, domain));
+        originals.any(|original| {
+            let mut asked = queries.iter().filter(|query| query.name == original);
+            if self.is_incidental(original) || self.unresolved_names.contains(original) {
+                return asked.next().is_some();
+            }
+            // An original that is allowed and does not exist leaves its copy as the name that was meant.
+            original.contains('.') && asked.any(is_refused_or_resolved)
+        })
+    }
+
+    /// For `--learn`: the names among the command's latest queries that would count as refusals without a rule.
+    pub(super) fn names_looked_up(&self) -> anyhow::Result<BTreeSet<String>> {
+        let queries = self.endpoint.dns_queries()?;
+        let mut names: BTreeSet<String> = queries.iter().map(|query| query.name.clone()).collect();
+        names.retain(|name| !self.is_incidental(name) && !is_reverse_lookup(name) && !name.ends_with(CLUSTER_DOMAIN));
+
+        // Of a name and its copies in the search domains, the one with an address is meant, or else the original.
+        for query in &queries {
+            for original in self.search_domains().filter_map(|domain| without_search_domain(&query.name, domain)) {
+                if query.rcode == "NOERROR" {
+                    names.remove(original);
+                } else if queries.iter().any(|query| query.name == original) {
+                    names.remove(&query.name);
+                }
+            }
+        }
+        Ok(names)
     }
 
     /// Explains a failed connection of the command that `run` has sandboxed, for the summary at its end. Returns the
@@ -209,14 +253,7 @@ impl Advisor {
     }
 
     fn allow(&self, call: Call) -> Remedy {
-        let mut targets: Vec<Target> = call.targets().into_iter().flat_map(|it| self.by_hosts_file(it)).collect();
-        // Without a network, a bare word is only good for the host and for a name in /etc/hosts.
-        targets.retain(|target| match &target.peer {
-            Peer::Name(name) => {
-                self.is_on_network || call.is_own_host || self.hosts.addresses_of(name).next().is_some()
-            }
-            _ => true,
-        });
+        let targets = call.targets().into_iter().flat_map(|it| self.by_hosts_file(it)).collect();
         self.allow_targets(call, targets)
     }
 
@@ -235,7 +272,7 @@ impl Advisor {
             );
         }
         if targets.is_empty() {
-            return Remedy::Reason("a rule needs a domain with a dot, or an address".to_owned());
+            return Remedy::Reason("no rule can have this name".to_owned());
         }
 
         let mut list: Vec<String> = targets.iter().map(Target::to_string).collect();
@@ -248,7 +285,7 @@ impl Advisor {
 
     fn is_always_closed(&self, address: IpAddr) -> bool {
         let is_group_on_network = self.is_on_network && address.is_multicast();
-        !is_group_on_network && !EgressDenyList::default().allow(SocketAddr::new(address, 0))
+        !is_group_on_network && short_names::is_always_closed(address)
     }
 
     /// The names that /etc/hosts has for a target's address, since the address would open every site there.
@@ -331,18 +368,28 @@ fn proxied_call(ProxyReport { server, address, .. }: &ProxyReport) -> Call<'_> {
     Call { host: &server.host, address: *address, ports: tcp_port(server.port), is_own_host }
 }
 
-/// The command chooses the names, and people paste the advice into a shell. So a name must read back as itself.
+/// The command chooses the names, and people paste the advice into a shell. So a name must read back as itself, and
+/// not as a keyword.
 fn peer_named(host: &str) -> Option<Peer> {
     let peer = host.parse::<Target>().ok()?.peer;
     let is_single = matches!(peer, Peer::Domain(_) | Peer::Prefix(_) | Peer::Name(_));
-    if is_single && peer.to_string() == host { Some(peer) } else { None }
+    if is_single && host != HOST_WORD && peer.to_string() == host { Some(peer) } else { None }
 }
 
-/// The name with a dot to which the C library may have appended a search domain, to make `name`.
+/// The name to which the C library may have appended a search domain, to make `name`.
 fn without_search_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
     let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-    let original = name.strip_suffix(&domain)?.strip_suffix('.')?;
-    if original.contains('.') { Some(original) } else { None }
+    name.strip_suffix(&domain)?.strip_suffix('.')
+}
+
+/// Whether the resolver has been asked for a name in this search domain, and has not found it.
+fn is_missing_in(name: &str, domain: &str, queries: &RecentQueries) -> bool {
+    let mut copies = queries.iter().filter(|query| without_search_domain(&query.name, domain) == Some(name));
+    copies.any(|query| !is_refused_or_resolved(query))
+}
+
+fn is_reverse_lookup(name: &str) -> bool {
+    name.ends_with(".arpa") && !name.ends_with(HOME_DOMAIN)
 }
 
 fn is_refused_or_resolved(query: &DnsQuery) -> bool {

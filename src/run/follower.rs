@@ -11,6 +11,7 @@ use anyhow::anyhow;
 
 use super::advice::Advisor;
 use super::background;
+use super::learning::LearnedList;
 use super::localhost_watch::LocalhostWatch;
 use super::proxy::{ProxyReport, ProxyVerdict};
 use super::summary::RefusalTally;
@@ -92,9 +93,12 @@ impl Follower {
         let unreported = self.take_unreported_flows();
         let mut failure = unreported.and(self.poll()).err();
         let mut lines = self.sources.tally.lines();
+        if self.proxied.len() >= MAX_PROXIED_TARGETS {
+            lines.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
+        }
         if self.sources.advisor.is_learning {
-            match self.learned_lines() {
-                Ok(learned) => lines.extend(learned),
+            match LearnedList::collect(&self.sources.advisor, &self.sources.tally, self.proxied) {
+                Ok(list) => lines.extend(list.lines()),
                 Err(error) => failure = Some(error),
             }
         }
@@ -155,25 +159,6 @@ impl Follower {
             }
         }
         Ok(())
-    }
-
-    fn learned_lines(&self) -> anyhow::Result<Vec<String>> {
-        let RefusalSources { advisor, tally, .. } = &self.sources;
-        let suggestions = advisor.endpoint.suggestions()?;
-        let mut lines = suggestions.warnings;
-        if self.proxied.len() >= MAX_PROXIED_TARGETS {
-            lines.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
-        }
-
-        let mut targets = self.proxied.clone();
-        for suggested in &suggestions.targets {
-            match advisor.learned(suggested) {
-                Ok(learned) => targets.extend(learned),
-                Err(why) => lines.push(why),
-            }
-        }
-        lines.push(tally.learned_line(targets));
-        Ok(lines)
     }
 }
 

@@ -20,10 +20,10 @@
 //! | `mounts` | the state's tmpfs, /proc, bind mounts |
 //! | `own_daemon` | the daemon for this one command |
 //! | `network` | sets up all of the following |
-//! | `rules`, `hosts_file` | localhost and the names of /etc/hosts in `--allow` |
+//! | `rules`, `hosts_file`, `short_names` | localhost, the names of /etc/hosts, and those without a dot in rules |
 //! | `host_ports`, `proxy`, `relay` | `--host-port` and `--publish`; the HTTP proxy; their connections |
 //! | `follower`, `endpoint`, `localhost_watch` | collects refusals: from the daemon, and at the command's localhost |
-//! | `advice`, `summary` | the option for each refusal; `--log`, the summary, and `--learn` |
+//! | `advice`, `summary`, `learning` | the option for each refusal; the summary; `--learn` |
 //! | `background` | starts their threads |
 
 mod account;
@@ -38,6 +38,7 @@ mod hidden_sockets;
 mod host_ports;
 mod hosts_file;
 mod init;
+mod learning;
 mod localhost_watch;
 mod mounts;
 mod network;
@@ -50,6 +51,7 @@ mod resolv_conf;
 mod rules;
 mod sandbox;
 mod seccomp;
+mod short_names;
 mod signal_relay;
 mod socket_search;
 mod ssh_config;
@@ -155,12 +157,12 @@ impl RunArgs {
     /// Does the work of `run`: builds a sandbox with its own network namespace and firewall rules, runs the user's
     /// command in it, and prints the connections that were refused. Returns the command's exit status.
     fn supervise(&self, socket: Option<PathBuf>) -> anyhow::Result<ExitStatus> {
-        // This checks the rules, the forwarded ports and the user's HTTP proxies, before anything is started.
-        let mut command_net = CommandNetwork::prepare(&self.forwarding, self.rules()?)?;
-        let init_options = self.init_options()?;
-        let host_socket = socket.unwrap_or_else(user_dirs::default_socket);
         // With `--network`, the host's daemon serves the command. Otherwise it gets one of its own.
         let uses_host_daemon = self.network.is_some();
+        // This checks the rules, the forwarded ports and the user's HTTP proxies, before anything is started.
+        let mut command_net = CommandNetwork::prepare(&self.forwarding, self.rules()?, uses_host_daemon)?;
+        let init_options = self.init_options()?;
+        let host_socket = socket.unwrap_or_else(user_dirs::default_socket);
 
         // A child process surveys the host, for example for the unix sockets to hide from the command. It must start
         // now, since it could not inspect other processes from inside the namespaces that follow.
@@ -178,6 +180,9 @@ impl RunArgs {
 
         // Start the sandbox's init process, which reads the survey, and holds the command back until `init.run()`.
         survey.save(&state_directory)?;
+        if let Some(copy) = &command_net.hosts_copy {
+            fs::write(state_directory.join(hosts_file::HOSTS_COPY), copy)?;
+        }
         let control_socket = state_directory.join("command");
         let mut init =
             InitChild::spawn(&namespace, &control_socket, &init_options, &self.command, &proxy_variables, None)?;
@@ -185,13 +190,7 @@ impl RunArgs {
         // The command may run once its network interface (the endpoint) has the rules, and a thread collects refusals.
         let client = &daemon.client;
         let endpoint = self.attach(client, &daemon.netns_path, &command_net.rules.specs)?;
-        let follower = command_net.start_proxies_and_refusal_follower(
-            &namespace,
-            client,
-            &endpoint,
-            self.learn,
-            uses_host_daemon,
-        )?;
+        let follower = command_net.start_proxies_and_refusal_follower(&namespace, client, &endpoint, self.learn)?;
         let status = init.run()?;
         // The end of the init also ends the processes that the command has left behind.
         drop(init);

@@ -1,6 +1,7 @@
 //! What `vxmesh run` does for the command's network besides the endpoint: forwarded ports, the proxy, and refusals.
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::TcpListener;
 use std::ops::RangeInclusive;
@@ -18,7 +19,8 @@ use super::hosts_file::HostsFile;
 use super::localhost_watch::LocalhostWatch;
 use super::proxy::{self, OuterProxy, ProxyJudge, ProxyReport};
 use super::relay::{LOCALHOST, Relays};
-use super::rules::CommandRules;
+use super::rules::{CommandRules, allows_own_name, written_rules};
+use super::short_names;
 use super::summary::{RefusalTally, open_log};
 use crate::api::{self, RuleSpec};
 use crate::client::Client;
@@ -50,7 +52,12 @@ impl NetworkArgs {
 pub(super) struct CommandNetwork {
     pub(super) rules: CommandRules,
     pub(super) relays: Relays,
+    /// The command's /etc/hosts, if it differs from the host's.
+    pub(super) hosts_copy: Option<String>,
     hosts: Arc<HostsFile>,
+    unresolved_names: BTreeSet<String>,
+    /// `--network`: the command is on a network of the host's daemon.
+    is_on_network: bool,
     ports: ForwardedPorts,
     proxies: Vec<Arc<OuterProxy>>,
     /// In the order of `proxies`.
@@ -60,11 +67,19 @@ pub(super) struct CommandNetwork {
 
 impl CommandNetwork {
     /// Finds all bad input. It starts no thread, so a user namespace can follow.
-    pub(super) fn prepare(arguments: &NetworkArgs, rules: Vec<RuleSpec>) -> anyhow::Result<CommandNetwork> {
-        let hosts = HostsFile::read().unwrap_or_else(|error| {
+    pub(super) fn prepare(
+        arguments: &NetworkArgs,
+        rules: Vec<RuleSpec>,
+        is_on_network: bool,
+    ) -> anyhow::Result<CommandNetwork> {
+        let mut hosts = HostsFile::read().unwrap_or_else(|error| {
             stderr::report("warning", &[format!("cannot read /etc/hosts, so no rule opens its names: {error}")]);
             HostsFile::default()
         });
+        let written = written_rules(&rules).map_err(anyhow::Error::msg)?;
+        let unresolved_names = if is_on_network { BTreeSet::new() } else { short_names::resolve(&written, &mut hosts) };
+        let hosts_copy = hosts.copy_for_command(&|entry| written.iter().any(|rule| allows_own_name(rule, entry)));
+
         let rules = CommandRules::new(rules, &hosts).map_err(anyhow::Error::msg)?;
         let proxies = OuterProxy::of_environment()?;
 
@@ -76,7 +91,10 @@ impl CommandNetwork {
         Ok(CommandNetwork {
             rules,
             relays: Relays::default(),
+            hosts_copy,
             hosts: Arc::new(hosts),
+            unresolved_names,
+            is_on_network,
             ports,
             proxies: proxies.into_iter().map(Arc::new).collect(),
             proxy_listeners: Vec::new(),
@@ -117,21 +135,19 @@ impl CommandNetwork {
     /// collection of refused connections for the final summary. Warns if the command can bypass its firewall rules.
     /// Call this when the command's interface (`endpoint`) has its rules, and before the command starts.
     ///
-    /// `is_learning` stands for `--learn`. `is_on_network` stands for `--network`: the command is on a network of the
-    /// host's daemon.
+    /// `is_learning` stands for `--learn`.
     pub(super) fn start_proxies_and_refusal_follower(
         &mut self,
         namespace: &Namespace,
         client: &Client,
         endpoint: &api::Endpoint,
         is_learning: bool,
-        is_on_network: bool,
     ) -> anyhow::Result<RefusalFollower> {
         let client = Client::new(client.socket().to_owned())?;
         let endpoint = Arc::new(CommandEndpoint { client, id: endpoint.id.clone() });
 
         let mut warnings = self.proxy_bypass_warnings();
-        let static_hosts = self.static_hosts_for_domain_rules(is_on_network);
+        let static_hosts = self.static_hosts_for_domain_rules();
         if let Err(error) = endpoint.register_static_hosts(&static_hosts) {
             warnings.push(format!("rules by domain do not hold for the names in /etc/hosts: {error:#}"));
         }
@@ -148,8 +164,9 @@ impl CommandNetwork {
             endpoint,
             hosts: self.hosts.clone(),
             proxies: self.proxies.clone(),
+            unresolved_names: self.unresolved_names.clone(),
             is_learning,
-            is_on_network,
+            is_on_network: self.is_on_network,
             has_allowlist: OnceCell::new(),
             resolv_conf: OnceCell::new(),
         };
@@ -170,9 +187,9 @@ impl CommandNetwork {
 
     /// The daemon learns the addresses for rules by domain from DNS answers, so it must be told of the names in
     /// /etc/hosts. Returns these, or none if there can be no such rule.
-    fn static_hosts_for_domain_rules(&self, is_on_network: bool) -> api::StaticHosts {
+    fn static_hosts_for_domain_rules(&self) -> api::StaticHosts {
         // With `--network`, the network may have such rules even if the command has none.
-        let has_domains = is_on_network || self.rules.rules.iter().any(|rule| rule.target.peer.is_domain());
+        let has_domains = self.is_on_network || self.rules.rules.iter().any(|rule| rule.target.peer.is_domain());
         if has_domains { self.hosts.domains() } else { api::StaticHosts::default() }
     }
 

@@ -1,16 +1,14 @@
 //! What `--allow` and `--deny` mean beyond a container's rules: localhost is the host's, and /etc/hosts is trusted.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use vxmesh_datapath::core::policy::{Peer, Ports, Rule, Target, is_public, parse_targets};
 use vxmesh_datapath::wire::frame::protocol::TCP;
 
-use super::hosts_file::{HostsEntry, HostsFile};
+use super::hosts_file::{HostsEntry, HostsFile, is_own_address};
 use super::relay::LOCALHOST;
 use crate::api::{Action, RuleSpec};
-use crate::host::net::underlay::source_towards;
 
 const LOCALHOST_NAME: &str = "localhost";
 
@@ -88,6 +86,25 @@ impl CommandRules {
     }
 }
 
+/// The rules as the user has written them, with one target each.
+pub(super) fn written_rules(specs: &[RuleSpec]) -> Result<Vec<Rule>, String> {
+    let mut rules = Vec::new();
+    for spec in specs {
+        rules.extend(Rule::parse_list(spec.action, spec.direction, &spec.target)?);
+    }
+    Ok(rules)
+}
+
+/// Whether a written rule allows the host under this one of its names. `host:PORT` does so under all of them.
+pub(super) fn allows_own_name(Rule { action, target, .. }: &Rule, entry: &HostsEntry) -> bool {
+    let is_named = match &target.peer {
+        Peer::Name(name) | Peer::Domain(name) => *name == entry.name || target.may_mean_host(),
+        Peer::Prefix(net) => *net == entry.address.into(),
+        peer => *peer == Peer::Host,
+    };
+    *action == Action::Allow && is_named
+}
+
 fn spec_of(rule: &Rule) -> RuleSpec {
     RuleSpec::new(rule.action, rule.direction, rule.target.to_string())
 }
@@ -143,11 +160,6 @@ pub(super) fn tcp_ports(ports: Ports) -> Option<RangeInclusive<u16>> {
 
 fn is_localhost(target: &Target) -> bool {
     LOCALHOST.iter().any(|ip| target.peer == Peer::Prefix((*ip).into()))
-}
-
-/// Whether an interface of the host has the address. Sends nothing.
-pub(super) fn is_own_address(address: IpAddr) -> bool {
-    !address.is_loopback() && source_towards((address, 9).into()) == Some(address)
 }
 
 #[cfg(test)]

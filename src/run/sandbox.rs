@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use nix::mount::{MntFlags, umount2};
 
+use super::hosts_file::HOSTS_COPY;
 use super::survey::HostSurvey;
 use super::{capabilities, hidden_directories, hidden_sockets, mounts, resolv_conf, seccomp};
 use crate::host::dns::sandbox_resolv_conf;
@@ -53,6 +54,10 @@ fn mount_copies(state: &Path, survey: &HostSurvey) -> anyhow::Result<()> {
         let rows = fs::read(&missing.file).with_context(|| format!("cannot read {}", missing.file.display()))?;
         // At the top, because the last row may lack its newline, or be NIS's `+`.
         copies.push((&missing.file, [&missing.row[..], &rows].concat()));
+    }
+    match fs::read(state.join(HOSTS_COPY)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        content => copies.push(("/etc/hosts".as_ref(), content?)),
     }
 
     for (number, (target, content)) in copies.into_iter().enumerate() {

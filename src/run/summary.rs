@@ -1,7 +1,7 @@
-//! What `vxmesh run` says of refusals: the lines of `--log`, the summary, and the list of `--learn`.
+//! What `vxmesh run` says of refusals: the lines of `--log`, and the summary.
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::host::os::stderr::escape_control;
 
 /// A scan would fill the screen.
-const MAX_REFUSAL_LINES: usize = 20;
+pub(super) const MAX_REFUSAL_LINES: usize = 20;
 /// Further refusals are only counted. It bounds the log too.
 const MAX_DISTINCT_REFUSALS: usize = 10_000;
 
@@ -36,7 +36,7 @@ pub(super) enum Remedy {
 
 impl Remedy {
     /// As it is typed into a shell.
-    fn option(&self) -> Option<String> {
+    pub(super) fn option(&self) -> Option<String> {
         match self {
             Remedy::Allow(targets) => match targets.join(",") {
                 list if list.contains('[') => Some(format!("--allow '{list}'")),
@@ -135,26 +135,8 @@ impl RefusalTally {
         lines
     }
 
-    /// The last line of `--learn`. The host's ports are closed without any rule too, so the remedies belong to it.
-    pub(super) fn learned_line(&self, mut targets: BTreeSet<String>) -> String {
-        let mut host_ports = Vec::new();
-        for refusal in self.counts.keys() {
-            match &refusal.remedy {
-                Remedy::Allow(missing) => targets.extend(missing.iter().cloned()),
-                Remedy::HostPort(_) => host_ports.extend(refusal.remedy.option()),
-                Remedy::Reason(_) => {}
-            }
-        }
-
-        let mut options = Vec::new();
-        if !targets.is_empty() {
-            options.extend(Remedy::Allow(targets.into_iter().collect()).option());
-        }
-        options.extend(host_ports);
-        if options.is_empty() {
-            return "the command has reached no server".to_owned();
-        }
-        format!("to allow what the command has reached: {}", options.join(" "))
+    pub(super) fn remedies(&self) -> impl Iterator<Item = &Remedy> {
+        self.counts.keys().map(|refusal| &refusal.remedy)
     }
 }
 

@@ -110,6 +110,48 @@ fn an_allowed_name_holds_for_its_address_in_the_hosts_file() {
 }
 
 #[test]
+fn a_short_name_of_the_hosts_resolver_is_learned_advised_allowed_and_denied() {
+    need!(can_run());
+    let lab = lab_with_servers();
+    lab.zone.set("cache", &["192.168.77.30"]);
+
+    assert_eq!(learned(&lab.run(USER, "--learn", "curl -s cache")), "--allow cache:80");
+    assert_eq!(advice(&lab.run(USER, "--allow cache.home.test:443", "curl -s cache")), ["--allow cache:443"]);
+
+    // getent asks for IPv6 first, which neither name has.
+    let script = "curl -s cache wiki cache:8080; getent hosts cache wiki >/dev/null";
+    let passed = lab.run(USER, "--allow cache:80,wiki:80", script);
+    assert_eq!(passed.out, "hello\nhello\n");
+    assert_eq!(passed.err, "vxmesh: refused: cache:8080 (TCP, once). To allow it, add: --allow cache:8080\n");
+    assert_eq!(lab.run(USER, "--deny cache", "curl -s cache good.test").out, "hello\n");
+}
+
+#[test]
+fn a_short_name_without_a_usable_address_opens_nothing_and_stops_no_run() {
+    need!(can_run());
+    let lab = lab_with_servers();
+    lab.zone.set("linklocal", &["169.254.7.7"]);
+    lab.zone.set("loop", &["127.0.0.1"]);
+
+    let script = "getent hosts typo linklocal loop; curl -s localhost:5432 good.test; echo ran";
+    let output = lab.run(USER, "--allow typo,linklocal,loop:5432", script);
+    assert_eq!((&*output.out, output.err.matches("has no effect").count()), ("ran\n", 3), "{output:?}");
+    assert_eq!(advice(&output), ["--allow good.test:443", "--host-port 5432"]);
+}
+
+#[test]
+fn learning_names_each_server_that_it_leaves_out() {
+    need!(can_run());
+    let lab = lab_with_servers();
+    lab.zone.set("host", &["203.0.113.31"]);
+
+    let output = lab.run(USER, "--learn", "curl -s wiki host gone.test; getent hosts six.test");
+    assert_eq!(learned(&output), "--allow wiki.home.test:80");
+    let left_out: Vec<&str> = output.err.lines().filter_map(|line| Some(line.split_once(" is left out")?.0)).collect();
+    assert_eq!(left_out, ["vxmesh: \"host\"", "vxmesh: gone.test", "vxmesh: host", "vxmesh: six.test"]);
+}
+
+#[test]
 fn nothing_is_advised_that_nobody_wants_or_that_would_not_help() {
     need!(can_run());
     let lab = lab_with_servers();

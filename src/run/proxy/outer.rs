@@ -11,7 +11,8 @@ use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target, is_public};
 use vxmesh_datapath::wire::http_proxy::Authority;
 
 use crate::api::Action;
-use crate::run::rules::{CommandRules, covers_domain, is_own_address, tcp_ports};
+use crate::run::hosts_file::is_own_address;
+use crate::run::rules::{CommandRules, covers_domain, tcp_ports};
 
 /// The fallbacks come last.
 const PROXY_VARIABLES: [&str; 6] = ["https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];

@@ -1,5 +1,5 @@
 //! A developer's computer with the user `ada`. It has its own processes, /etc, /home, /run and /tmp, so the tests meet
-//! only the sockets that they make. good.test answers HTTP.
+//! only the sockets that they make. good.test and db answer HTTP.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Write};
@@ -82,6 +82,7 @@ impl Desktop {
     pub(super) fn new() -> Desktop {
         let (host, outside, zone) = host_and_sites();
         zone.set("good.test", &["203.0.113.5"]);
+        zone.set("db", &["192.168.77.30"]);
         serve_http(outside.bind(|| TcpListener::bind("[::]:80")));
 
         let programs = TempDir::new().unwrap();

@@ -5,11 +5,13 @@ use std::path::Path;
 use super::desktop::{Desktop, can_run};
 use support::docs::page::Page;
 
-/// An account from a directory service, ssh's files as Fedora has them, and a project on a removable disk.
+/// An account from a directory service, /etc/hosts as in a pod, ssh's files as Fedora has them, and a project on a
+/// removable disk.
 const ADMINISTRATORS_SETUP: &str = r#"
 sed -i /^ada:/d /etc/passwd /etc/group
 printf 'passwd: files systemd\ngroup: files systemd\nhosts: files dns\n' >/etc/nsswitch.conf
 directory-service
+printf '127.0.0.1 localhost\n::1 localhost\n198.51.100.1 desktop.pod.test desktop\n' >/etc/hosts
 
 rm -rf /etc/ssh; mkdir -p /etc/ssh/ssh_config.d /etc/policies
 echo 'Include /etc/ssh/ssh_config.d/*.conf' >/etc/ssh/ssh_config
@@ -65,6 +67,12 @@ const COMMANDS: &[(&str, &str)] = &[
     ("dirname $(mktemp)", "/run/user/4711/tmp"),
     ("(($$ > 9)) && echo no early process id", "no early"),
     ("curl -s 127.0.0.1:9100; echo $?", "half\n56"),
+    (
+        "python3 -c 'from socket import *; name = gethostname(); server = create_server((name, 0)); \
+         create_connection((name, server.getsockname()[1]))' && hostname -f",
+        "desktop.pod.test",
+    ),
+    ("curl -sS db", "hello"),
     ("curl -sS good.test", "hello"),
 ];
 
@@ -126,10 +134,25 @@ fn everyday_commands_print_and_end_as_they_do_outside() {
     desktop.root(ADMINISTRATORS_SETUP);
     desktop.user(USERS_SETUP);
 
-    let run = "vxmesh run --allow good.test:80 --host-port 9100 --keep-socket $SSH_AUTH_SOCK \
+    let run = "vxmesh run --allow good.test:80,db:80 --host-port 9100 --keep-socket $SSH_AUTH_SOCK \
         --keep-socket $(gpgconf --list-dirs agent-socket) --";
     assert_same_outside_and_inside(&desktop, SESSION, run, COMMANDS);
     assert_eq!(desktop.user("cat /run/media/ada/disk/project/notes"), "line\nline\n");
+}
+
+#[test]
+fn a_name_of_the_host_leads_there_only_if_a_rule_allows_it() {
+    need!(can_run(&[]));
+    let desktop = Desktop::new();
+    desktop.root("echo '198.51.100.1 desktop.pod.test desktop' >/etc/hosts");
+
+    for (target, hosts) in [
+        ("any", "127.0.0.1 desktop.pod.test desktop\n"),
+        ("desktop:8001", "198.51.100.1 desktop\n127.0.0.1 desktop.pod.test\n"),
+        ("host:8001", "198.51.100.1 desktop.pod.test desktop\n"),
+    ] {
+        assert_eq!(desktop.user(&format!("vxmesh run --allow {target} -- cat /etc/hosts")), hosts);
+    }
 }
 
 #[test]

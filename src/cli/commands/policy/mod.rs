@@ -208,6 +208,9 @@ fn suggest(client: &Client, subject: &str, output: &FormatArg) -> anyhow::Result
     let route = format!("{}?subject={}", path(&["policy", "suggestions"]), encode(subject));
     let suggestions: api::PolicySuggestions = client.get(&route)?;
     output::report("warning", &suggestions.warnings);
+    for target in &suggestions.short_names {
+        output::report("warning", &[format!("{target} is left out: a rule needs a domain with a dot, or an address")]);
+    }
     output.show(&suggestions, &suggestions::script(subject, &suggestions))
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vxmesh_controlplane::tables::{Refusal, Tables};
-use vxmesh_datapath::core::policy::{Peer, Ports, Subject, Target};
+use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Subject, Target};
 use vxmesh_datapath::core::release::Release;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, TCP};
 use vxmesh_datapath::wire::protocol::Protocol;
@@ -41,12 +41,22 @@ impl Control {
 
         let mut passed = BTreeSet::new();
         let mut refused = BTreeSet::new();
+        let mut short_names = BTreeSet::new();
         let mut warnings = BTreeSet::new();
         for query in clients.queries {
             let api::Calls { calls, is_complete, missing } = self.calls(query).await?;
             for call in &calls {
                 let list = if call.refused { &mut refused } else { &mut passed };
                 list.extend(targets(call, level));
+
+                if let Some(name) = name_without_target(call, level) {
+                    let target = Target { peer: Peer::Name(name.to_ascii_lowercase()), ports: ports_of(call) };
+                    if is_short_name(&target) {
+                        short_names.insert(target.to_string());
+                    } else {
+                        warnings.insert(format!("{name:?} is left out: no rule can have this name"));
+                    }
+                }
             }
             for node in &missing {
                 warnings.insert(format!("host {} is left out: {}", node.node_name, node.reason));
@@ -67,6 +77,7 @@ impl Control {
         Ok(api::PolicySuggestions {
             targets: passed.iter().map(Target::to_string).collect(),
             refused: refused.difference(&passed).map(Target::to_string).collect(),
+            short_names: short_names.into_iter().collect(),
             warnings: warnings.into_iter().collect(),
         })
     }
@@ -105,7 +116,22 @@ fn flow_query(tables: &Tables, subject: &Subject) -> Option<api::FlowQuery> {
 fn targets(call: &Call, level: Release) -> impl Iterator<Item = Target> {
     let ports = ports_of(call);
     let targets = peers_of(call, level).into_iter().map(move |peer| Target { peer, ports });
-    targets.filter(|target| target.to_string().parse::<Target>().is_ok_and(|read| read == *target))
+    targets.filter(reads_back)
+}
+
+fn reads_back(target: &Target) -> bool {
+    target.to_string().parse::<Target>().is_ok_and(|read| read == *target)
+}
+
+/// The name of a server outside that was reached, if no rule by domain can have it.
+fn name_without_target(call: &Call, level: Release) -> Option<&str> {
+    let (CallTarget::Domain(name) | CallTarget::PrivateDomain(name, _)) = &call.target else { return None };
+    if !call.refused && targets(call, level).next().is_none() { Some(name) } else { None }
+}
+
+/// Whether a target is a name without a dot, and would not open a port of the host.
+fn is_short_name(target: &Target) -> bool {
+    matches!(&target.peer, Peer::Name(name) if !name.contains('.') && name != HOST_WORD) && reads_back(target)
 }
 
 /// The narrowest peers for a call that a cluster of this `level` knows.
