@@ -80,11 +80,6 @@ impl Advisor {
             return None;
         }
 
-        if is_reverse_lookup(name) {
-            let remedy = Remedy::Reason("most programs do without them".to_owned());
-            return Some(Refusal { server: "reverse lookups".to_owned(), protocol: "DNS".to_owned(), remedy });
-        }
-
         let remedy = if let Some(proxy) = self.proxies.iter().find(|proxy| proxy.server.host == name) {
             avoid_proxy(proxy)
         } else if let Some(remedy) = denying_rule(report) {
@@ -388,7 +383,7 @@ fn is_missing_in(name: &str, domain: &str, queries: &RecentQueries) -> bool {
     copies.any(|query| !is_refused_or_resolved(query))
 }
 
-fn is_reverse_lookup(name: &str) -> bool {
+pub(super) fn is_reverse_lookup(name: &str) -> bool {
     name.ends_with(".arpa") && !name.ends_with(HOME_DOMAIN)
 }
 

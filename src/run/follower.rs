@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::anyhow;
 
-use super::advice::Advisor;
+use super::advice::{Advisor, is_reverse_lookup};
 use super::background;
 use super::learning::LearnedList;
 use super::localhost_watch::LocalhostWatch;
@@ -29,10 +29,13 @@ const MAX_COUNTED_FLOWS: usize = 16_384;
 const MAX_PROXIED_TARGETS: usize = 1024;
 
 /// What `vxmesh run` prints after the command.
+#[derive(Default)]
 pub(super) struct Summary {
     pub(super) lines: Vec<String>,
     /// Why the lines are not complete.
     pub(super) failure: Option<anyhow::Error>,
+    pub(super) has_refusals: bool,
+    pub(super) is_log_file_wrong: bool,
 }
 
 pub(super) struct RefusalFollower {
@@ -73,7 +76,7 @@ impl RefusalFollower {
         drop(self.stop);
         match self.thread.join() {
             Ok(summary) => summary,
-            Err(_) => Summary { lines: Vec::new(), failure: Some(anyhow!("the list of refusals is lost")) },
+            Err(_) => Summary { failure: Some(anyhow!("the list of refusals is lost")), ..Summary::default() },
         }
     }
 }
@@ -92,17 +95,20 @@ impl Follower {
 
         let unreported = self.take_unreported_flows();
         let mut failure = unreported.and(self.poll()).err();
-        let mut lines = self.sources.tally.lines();
+        let RefusalSources { advisor, localhost, mut tally, .. } = self.sources;
+        tally.finish(&localhost.own_ports);
+
+        let mut lines = tally.lines();
         if self.proxied.len() >= MAX_PROXIED_TARGETS {
             lines.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
         }
-        if self.sources.advisor.is_learning {
-            match LearnedList::collect(&self.sources.advisor, &self.sources.tally, self.proxied) {
+        if advisor.is_learning {
+            match LearnedList::collect(&advisor, &tally, self.proxied) {
                 Ok(list) => lines.extend(list.lines()),
                 Err(error) => failure = Some(error),
             }
         }
-        Summary { lines, failure }
+        Summary { lines, failure, has_refusals: tally.has_refusals(), is_log_file_wrong: tally.is_log_file_wrong }
     }
 
     fn poll(&mut self) -> anyhow::Result<()> {
@@ -131,8 +137,11 @@ impl Follower {
     fn count(&mut self, mut flows: Vec<FlowReport>) {
         flows.retain(|report| report.flow.fate.verdict == Verdict::Dropped);
         flows.retain(|report| is_query(report) || self.counted.insert(report));
+        let reverse = flows.extract_if(.., |it| is_query(it) && is_reverse_lookup(&it.flow.destination.name));
+        self.sources.tally.reverse_lookups += reverse.count();
+
         for refusal in self.sources.advisor.of_flows(&flows) {
-            self.sources.tally.add(refusal, 1);
+            self.sources.tally.add(refusal);
         }
     }
 
@@ -140,7 +149,7 @@ impl Follower {
         let RefusalSources { advisor, proxy_reports, tally, .. } = &mut self.sources;
         for report in proxy_reports.try_iter() {
             if let Some(refusal) = advisor.of_proxy(&report) {
-                tally.add(refusal, 1);
+                tally.add(refusal);
             }
             if advisor.is_learning
                 && report.verdict == ProxyVerdict::Allowed
@@ -155,7 +164,7 @@ impl Follower {
         let RefusalSources { advisor, localhost, published, tally, .. } = &mut self.sources;
         for (port, attempts) in localhost.take()? {
             if !published.contains(&port) {
-                tally.add(advisor.of_localhost(port), attempts);
+                tally.add_at_localhost(port, advisor.of_localhost(port), attempts);
             }
         }
         Ok(())

@@ -24,6 +24,7 @@
 //! | `host_ports`, `proxy`, `relay` | `--host-port` and `--publish`; the HTTP proxy; their connections |
 //! | `follower`, `endpoint`, `localhost_watch` | collects refusals: from the daemon, and at the command's localhost |
 //! | `advice`, `summary`, `learning` | the option for each refusal; the summary; `--learn` |
+//! | `refusal_log`, `output_file` | `--log`; writes where the command can put links |
 //! | `background` | starts their threads |
 
 mod account;
@@ -42,10 +43,12 @@ mod learning;
 mod localhost_watch;
 mod mounts;
 mod network;
+mod output_file;
 mod own_daemon;
 mod proc_tables;
 mod process_ids;
 mod proxy;
+mod refusal_log;
 mod relay;
 mod resolv_conf;
 mod rules;
@@ -61,6 +64,7 @@ mod survey;
 use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::thread::sleep;
@@ -71,7 +75,7 @@ use clap::Args;
 use nix::unistd::getegid;
 
 use self::child::InitChild;
-use self::follower::RefusalFollower;
+use self::follower::{RefusalFollower, Summary};
 pub(crate) use self::init::InitArgs;
 use self::init::{PROGRAM_NOT_FOUND, PROGRAM_UNUSABLE};
 use self::network::{CommandNetwork, NetworkArgs};
@@ -87,6 +91,8 @@ use crate::host::sandbox::netns::Namespace;
 
 /// The status for a failure of vxmesh itself, as env(1) and `docker run` have it.
 const RUN_FAILED: i32 = 125;
+/// The status of `--fail-on-refusal`. timeout(1) has 124.
+const SOMETHING_REFUSED: i32 = 123;
 /// How long connections may stand still after the command's end. A server need not close its side.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -123,6 +129,9 @@ pub(crate) struct RunArgs {
     /// Refuse nothing, and print the --allow list that would let the command pass
     #[arg(long, conflicts_with_all = ["allow", "deny"])]
     learn: bool,
+    /// Exit with status 123 if anything was refused, even if the command has ignored that
+    #[arg(long, conflicts_with = "learn")]
+    fail_on_refusal: bool,
     /// Attach the command to this network, by the host's daemon; needs root
     #[arg(long)]
     network: Option<String>,
@@ -155,7 +164,7 @@ impl RunArgs {
     }
 
     /// Does the work of `run`: builds a sandbox with its own network namespace and firewall rules, runs the user's
-    /// command in it, and prints the connections that were refused. Returns the command's exit status.
+    /// command in it, and prints the connections that were refused. Returns the status to exit with.
     fn supervise(&self, socket: Option<PathBuf>) -> anyhow::Result<ExitStatus> {
         // With `--network`, the host's daemon serves the command. Otherwise it gets one of its own.
         let uses_host_daemon = self.network.is_some();
@@ -195,7 +204,7 @@ impl RunArgs {
         // The end of the init also ends the processes that the command has left behind.
         drop(init);
 
-        drain_and_print_summary(client, &endpoint.id, &command_net.relays, follower, daemon.own.as_ref());
+        let summary = drain_and_print_summary(client, &endpoint.id, &command_net.relays, follower, daemon.own.as_ref());
         if uses_host_daemon {
             // Detach at once. If this fails, the host's daemon does it a second after this process has ended.
             _ = client.delete(&format!("{}?drain=0", path(&["endpoints", &endpoint.id])));
@@ -204,7 +213,19 @@ impl RunArgs {
         if status.code().is_some_and(|code| ![0, PROGRAM_UNUSABLE, PROGRAM_NOT_FOUND].contains(&code)) {
             self.print_hidden_sockets(&state_directory);
         }
-        Ok(status)
+        Ok(self.final_status(status, &summary))
+    }
+
+    /// The command's status, unless that would hide a refusal from a job that asks for them.
+    fn final_status(&self, of_command: ExitStatus, summary: &Summary) -> ExitStatus {
+        let is_in_doubt = summary.is_log_file_wrong || (self.fail_on_refusal && summary.failure.is_some());
+        let code = match of_command.code() {
+            Some(_) if self.fail_on_refusal && summary.has_refusals => SOMETHING_REFUSED,
+            Some(0) if is_in_doubt => RUN_FAILED,
+            // A death by a signal is always passed on, or Ctrl-C would not end the calling script.
+            _ => return of_command,
+        };
+        ExitStatus::from_raw(libc::W_EXITCODE(code, 0))
     }
 
     /// This is only advice, so its failure must not replace the command's status.
@@ -308,22 +329,23 @@ fn new_network_namespace() -> anyhow::Result<Namespace> {
 }
 
 /// Lets the ended command's connections finish, and prints those that were refused. A failure is only printed, so that
-/// `run` still exits with the command's status.
+/// `run` can still exit with the command's status.
 fn drain_and_print_summary(
     client: &Client,
     endpoint: &str,
     relays: &Relays,
     refusals: RefusalFollower,
     own_daemon: Option<&OwnDaemon>,
-) {
+) -> Summary {
     let drained = drain(client, endpoint, relays);
     let summary = refusals.finish();
     summary::print(&summary.lines);
-    if let Some(error) = drained.err().or(summary.failure) {
+    if let Some(error) = drained.as_ref().err().or(summary.failure.as_ref()) {
         // If the command's own daemon has failed, that is the cause to report.
-        let cause = own_daemon.and_then(OwnDaemon::failure).unwrap_or(error);
-        stderr::print_error(&format!("{cause:#}"));
+        let cause = own_daemon.and_then(OwnDaemon::failure);
+        stderr::print_error(&format!("{:#}", cause.as_ref().unwrap_or(error)));
     }
+    summary
 }
 
 /// Waits until the command's last bytes have left. They would be lost with the namespace, or with the edge process.

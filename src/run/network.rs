@@ -2,7 +2,6 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::TcpListener;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -18,10 +17,11 @@ use super::host_ports::{ForwardedPorts, port_range};
 use super::hosts_file::HostsFile;
 use super::localhost_watch::LocalhostWatch;
 use super::proxy::{self, OuterProxy, ProxyJudge, ProxyReport};
+use super::refusal_log::RefusalLog;
 use super::relay::{LOCALHOST, Relays};
 use super::rules::{CommandRules, allows_own_name, written_rules};
 use super::short_names;
-use super::summary::{RefusalTally, open_log};
+use super::summary::RefusalTally;
 use crate::api::{self, RuleSpec};
 use crate::client::Client;
 use crate::host::os::stderr;
@@ -62,7 +62,7 @@ pub(super) struct CommandNetwork {
     proxies: Vec<Arc<OuterProxy>>,
     /// In the order of `proxies`.
     proxy_listeners: Vec<TcpListener>,
-    log: Option<File>,
+    log: Option<RefusalLog>,
 }
 
 impl CommandNetwork {
@@ -86,7 +86,7 @@ impl CommandNetwork {
         let mut host_ports = rules.host_ports();
         host_ports.extend(arguments.host_port.iter().cloned().flatten());
         let ports = ForwardedPorts::bind(host_ports, arguments.publish.iter().cloned().flatten().collect())?;
-        let log = arguments.log.as_deref().map(open_log).transpose()?;
+        let log = arguments.log.as_deref().map(RefusalLog::open).transpose()?;
 
         Ok(CommandNetwork {
             rules,

@@ -1,16 +1,13 @@
 //! What `vxmesh run` says of refusals: the lines of `--log`, and the summary.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::fs::File;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
-use std::os::fd::AsFd;
-use std::path::Path;
 use std::time::SystemTime;
 
-use anyhow::anyhow;
 use serde::Serialize;
 
+use super::refusal_log::RefusalLog;
 use crate::host::os::stderr::escape_control;
 
 /// A scan would fill the screen.
@@ -75,46 +72,68 @@ struct LoggedRefusal<'a> {
     reason: Option<&'a str>,
 }
 
-/// `-` is stderr.
-pub(super) fn open_log(path: &Path) -> anyhow::Result<File> {
-    let opened = match path.to_str() {
-        Some("-") => io::stderr().as_fd().try_clone_to_owned().map(File::from),
-        _ => File::options().append(true).create(true).open(path),
-    };
-    // Some files can be opened, and refuse every write.
-    let tried = opened.and_then(|file| rustix::io::write(&file, &[]).map(|_| file).map_err(Into::into));
-    tried.map_err(|e| anyhow!("cannot write to {} ({e}): give --log another file, or - for stderr", path.display()))
-}
-
 /// All refusals of a run.
 #[derive(Debug, Default)]
 pub(super) struct RefusalTally {
     counts: BTreeMap<Refusal, u64>,
     /// Attempts that were too many to be told apart.
     pub(super) unlisted: u64,
-    log: Option<File>,
+    /// They get no answer either, but fail no job.
+    pub(super) reverse_lookups: usize,
+    /// The refusal for each port of the command's localhost.
+    at_localhost: BTreeMap<u16, Refusal>,
+    log: Option<RefusalLog>,
     log_error: Option<io::Error>,
+    /// Whether a job that goes by the file of `--log` could be misled.
+    pub(super) is_log_file_wrong: bool,
 }
 
 impl RefusalTally {
-    pub(super) fn new(log: Option<File>) -> RefusalTally {
+    pub(super) fn new(log: Option<RefusalLog>) -> RefusalTally {
         RefusalTally { log, ..RefusalTally::default() }
     }
 
-    pub(super) fn add(&mut self, refusal: Refusal, count: u64) {
+    pub(super) fn add(&mut self, refusal: Refusal) {
+        self.count(refusal, 1, None);
+    }
+
+    /// Adds calls to a port of the command's localhost, which [`RefusalTally::finish`] may take back.
+    pub(super) fn add_at_localhost(&mut self, port: u16, refusal: Refusal, count: u64) {
+        self.at_localhost.insert(port, refusal.clone());
+        self.count(refusal, count, Some(port));
+    }
+
+    fn count(&mut self, refusal: Refusal, count: u64, local_port: Option<u16>) {
         let is_full = self.counts.len() >= MAX_DISTINCT_REFUSALS;
         match self.counts.entry(refusal) {
             Entry::Occupied(known) => *known.into_mut() += count,
             Entry::Vacant(_) if is_full => self.unlisted += count,
             Entry::Vacant(new) => {
-                if let Some(log) = &self.log
-                    && let Err(error) = append(log, new.key())
+                if let Some(log) = &mut self.log
+                    && let Ok(line) = log_line(new.key())
                 {
-                    self.log_error = Some(error);
+                    log.append(line, local_port);
                 }
                 new.insert(count);
             }
         }
+    }
+
+    /// Takes back the calls to `own_ports`, with which the command has waited for its own servers, and ends the log.
+    pub(super) fn finish(&mut self, own_ports: &BTreeSet<u16>) {
+        for refusal in own_ports.iter().filter_map(|port| self.at_localhost.get(port)) {
+            self.counts.remove(refusal);
+        }
+
+        if let Some(log) = self.log.take() {
+            let is_file = log.is_file();
+            self.log_error = log.finish(own_ports).err();
+            self.is_log_file_wrong = is_file && self.log_error.is_some();
+        }
+    }
+
+    pub(super) fn has_refusals(&self) -> bool {
+        !self.counts.is_empty() || self.unlisted > 0
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
@@ -129,6 +148,9 @@ impl RefusalTally {
         if self.unlisted > 0 {
             lines.push(format!("{} further attempts have failed, too many to tell apart", self.unlisted));
         }
+        if self.reverse_lookups > 0 {
+            lines.push("reverse lookups got no answer: most programs do without them".to_owned());
+        }
         if let Some(error) = &self.log_error {
             lines.push(format!("the file of --log lacks refusals: {error}"));
         }
@@ -140,11 +162,10 @@ impl RefusalTally {
     }
 }
 
-fn append(mut log: &File, Refusal { server, protocol, remedy }: &Refusal) -> io::Result<()> {
+fn log_line(Refusal { server, protocol, remedy }: &Refusal) -> serde_json::Result<String> {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     let logged = LoggedRefusal { time, server, protocol, advice: remedy.option(), reason: remedy.reason() };
-    // One write, since several runs may share the file.
-    log.write_all((serde_json::to_string(&logged)? + "\n").as_bytes())
+    Ok(serde_json::to_string(&logged)? + "\n")
 }
 
 /// Unlike an error, a long list of targets is not abridged.

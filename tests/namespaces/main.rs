@@ -45,6 +45,7 @@
 //! | [`gvisor`] | containers with a network stack in userspace |
 //! | [`run`] | `vxmesh run` |
 //! | [`run_advice`] | its refusals: `--log`, the summary, and what it advises |
+//! | [`run_job`] | it guards a CI job: `--fail-on-refusal`, `--allow-file`, and files that the job removes |
 //! | [`run_ports`] | its `--publish` and `--host-port` |
 //! | [`run_proxy`] | it runs behind an HTTP proxy |
 //! | [`run_sandbox`] | its unix sockets, system calls and signals; everyday commands |
@@ -178,6 +179,7 @@ mod root_helper;
 mod router;
 mod run;
 mod run_advice;
+mod run_job;
 mod run_ports;
 mod run_proxy;
 mod run_sandbox;
