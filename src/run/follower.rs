@@ -34,6 +34,8 @@ pub(super) struct Summary {
     pub(super) lines: Vec<String>,
     /// Why the lines are not complete.
     pub(super) failure: Option<anyhow::Error>,
+    /// With `--learn`.
+    pub(super) learned: Option<LearnedList>,
     pub(super) has_refusals: bool,
     pub(super) is_log_file_wrong: bool,
 }
@@ -102,13 +104,23 @@ impl Follower {
         if self.proxied.len() >= MAX_PROXIED_TARGETS {
             lines.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
         }
+        let mut learned = None;
         if advisor.is_learning {
             match LearnedList::collect(&advisor, &tally, self.proxied) {
-                Ok(list) => lines.extend(list.lines()),
+                Ok(list) => {
+                    lines.extend(list.lines());
+                    learned = Some(list);
+                }
                 Err(error) => failure = Some(error),
             }
         }
-        Summary { lines, failure, has_refusals: tally.has_refusals(), is_log_file_wrong: tally.is_log_file_wrong }
+        Summary {
+            lines,
+            failure,
+            learned,
+            has_refusals: tally.has_refusals(),
+            is_log_file_wrong: tally.is_log_file_wrong,
+        }
     }
 
     fn poll(&mut self) -> anyhow::Result<()> {

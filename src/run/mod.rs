@@ -19,6 +19,7 @@
 //! | `sandbox` | confines the command: `hidden_sockets`, `hidden_directories`, `resolv_conf`, `seccomp` |
 //! | `mounts` | the state's tmpfs, /proc, bind mounts |
 //! | `own_daemon` | the daemon for this one command |
+//! | `target_list`, `allow_file` | reads lists of targets; reads and writes the file of `--allow-file` |
 //! | `network` | sets up all of the following |
 //! | `rules`, `hosts_file`, `short_names` | localhost, the names of /etc/hosts, and those without a dot in rules |
 //! | `host_ports`, `proxy`, `relay` | `--host-port` and `--publish`; the HTTP proxy; their connections |
@@ -29,6 +30,7 @@
 
 mod account;
 mod advice;
+mod allow_file;
 mod background;
 mod capabilities;
 mod child;
@@ -60,6 +62,7 @@ mod socket_search;
 mod ssh_config;
 mod summary;
 mod survey;
+mod target_list;
 
 use std::ffi::OsString;
 use std::fs;
@@ -74,6 +77,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use nix::unistd::getegid;
 
+use self::allow_file::{AllowFile, LearnedFile, mistaken_file_warning};
 use self::child::InitChild;
 use self::follower::{RefusalFollower, Summary};
 pub(crate) use self::init::InitArgs;
@@ -81,8 +85,8 @@ use self::init::{PROGRAM_NOT_FOUND, PROGRAM_UNUSABLE};
 use self::network::{CommandNetwork, NetworkArgs};
 use self::own_daemon::{OWN_NETWORK, OwnDaemon};
 use self::relay::Relays;
-use self::rules::{allowed_targets, targets};
 use self::survey::{HostSurvey, SurveyChild};
+use self::target_list::{allowed_targets, targets};
 use crate::api::{self, Action, Direction, RuleSpec};
 use crate::client::{Client, path};
 use crate::host::config::user_dirs;
@@ -93,6 +97,8 @@ use crate::host::sandbox::netns::Namespace;
 const RUN_FAILED: i32 = 125;
 /// The status of `--fail-on-refusal`. timeout(1) has 124.
 const SOMETHING_REFUSED: i32 = 123;
+/// An allowlist with only this target opens nothing: no packet is forwarded to that address.
+const NO_SERVER: &str = "0.0.0.0";
 /// How long connections may stand still after the command's end. A server need not close its side.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -115,6 +121,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 Examples:
   vxmesh run --allow pypi.org:443,files.pythonhosted.org:443 -- pip install requests
   vxmesh run --learn -- npm ci
+  vxmesh run --allow-file allow.txt --fail-on-refusal -- make test
   vxmesh run --allow api.example.com:443 --host-port 11434 -- agent
   vxmesh run --allow registry.npmjs.org:443 --publish 5173 --log refused.json -- npm run dev
   vxmesh run --allow github.com:22 --keep-socket \"$SSH_AUTH_SOCK\" -- git pull
@@ -123,6 +130,9 @@ pub(crate) struct RunArgs {
     /// Allow connections to these targets, and close all others; see `vxmesh policy allow --help`
     #[arg(long, value_name = "TARGET", value_parser = allowed_targets)]
     allow: Vec<String>,
+    /// Allow the targets in this file, one on a line; with --learn, add the new ones to it
+    #[arg(long, value_name = "FILE")]
+    allow_file: Option<PathBuf>,
     /// Refuse connections to these targets, such as `private`
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     deny: Vec<String>,
@@ -171,6 +181,7 @@ impl RunArgs {
         // This checks the rules, the forwarded ports and the user's HTTP proxies, before anything is started.
         let mut command_net = CommandNetwork::prepare(&self.forwarding, self.rules()?, uses_host_daemon)?;
         let init_options = self.init_options()?;
+        let learned_file = self.allow_file.as_deref().filter(|_| self.learn).map(LearnedFile::open).transpose()?;
         let host_socket = socket.unwrap_or_else(user_dirs::default_socket);
 
         // A child process surveys the host, for example for the unix sockets to hide from the command. It must start
@@ -212,6 +223,9 @@ impl RunArgs {
         // A signal is no failure of the command's own, and a program that cannot start has missed no socket.
         if status.code().is_some_and(|code| ![0, PROGRAM_UNUSABLE, PROGRAM_NOT_FOUND].contains(&code)) {
             self.print_hidden_sockets(&state_directory);
+        }
+        if let Some(file) = learned_file {
+            file.write(summary.learned.as_ref().context("nothing was learned for --allow-file: try again")?)?;
         }
         Ok(self.final_status(status, &summary))
     }
@@ -277,17 +291,27 @@ impl RunArgs {
             bail!("the command is missing: write it after --, as in `vxmesh run --allow pypi.org:443 -- make`");
         }
 
-        let mut rules = Vec::new();
-        rules.extend(self.allow.iter().map(|target| RuleSpec::new(Action::Allow, Direction::Egress, target)));
-        rules.extend(self.deny.iter().map(|target| RuleSpec::new(Action::Deny, Direction::Egress, target)));
+        let warnings: Vec<_> = self.allow.iter().chain(&self.deny).filter_map(|it| mistaken_file_warning(it)).collect();
+        stderr::report("warning", &warnings);
 
-        if rules.is_empty() && !self.learn && self.network.is_none() {
+        let mut allowed = self.allow.clone();
+        if let Some(path) = self.allow_file.as_ref().filter(|_| !self.learn) {
+            allowed.extend(AllowFile::read(path)?.lists);
+            // An empty file is an allowlist too. Without any `allow`, everything would be open.
+            if allowed.is_empty() {
+                allowed.push(NO_SERVER.to_owned());
+            }
+        }
+        if allowed.is_empty() && self.deny.is_empty() && !self.learn && self.network.is_none() {
             if !self.forwarding.has_ports() {
                 bail!("no rule is given: add --allow TARGET, or --learn to find the targets, or --network NETWORK");
             }
-            // An allowlist that opens nothing, since nobody else is on that network.
-            rules.push(RuleSpec::new(Action::Allow, Direction::Egress, format!("network:{OWN_NETWORK}")));
+            allowed.push(NO_SERVER.to_owned());
         }
+
+        let mut rules = Vec::new();
+        rules.extend(allowed.iter().map(|target| RuleSpec::new(Action::Allow, Direction::Egress, target)));
+        rules.extend(self.deny.iter().map(|target| RuleSpec::new(Action::Deny, Direction::Egress, target)));
         Ok(rules)
     }
 }

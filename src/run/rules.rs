@@ -1,43 +1,13 @@
 //! What `--allow` and `--deny` mean beyond a container's rules: localhost is the host's, and /etc/hosts is trusted.
 
 use std::collections::BTreeSet;
-use std::ops::RangeInclusive;
 
-use vxmesh_datapath::core::policy::{Peer, Ports, Rule, Target, is_public, parse_targets};
-use vxmesh_datapath::wire::frame::protocol::TCP;
+use vxmesh_datapath::core::policy::{Peer, Rule, Target, is_public};
 
 use super::hosts_file::{HostsEntry, HostsFile, is_own_address};
 use super::relay::LOCALHOST;
+use super::target_list::{covers_domain, tcp_ports};
 use crate::api::{Action, RuleSpec};
-
-const LOCALHOST_NAME: &str = "localhost";
-
-/// Checks the form of a list of targets.
-pub(super) fn targets(list: &str) -> Result<String, String> {
-    parse_targets(list).map(|_| list.to_owned())
-}
-
-/// Checks a list of `--allow`, and writes `localhost` as its address, since a container's rules refuse the word.
-pub(super) fn allowed_targets(list: &str) -> Result<String, String> {
-    let words = list.split_inclusive(|c: char| c == ',' || c.is_whitespace()).map(with_loopback_address);
-    targets(&words.collect::<Result<String, String>>()?)
-}
-
-/// `word` may end in its separator.
-fn with_loopback_address(word: &str) -> Result<String, String> {
-    let host_at = word.find("://").map_or(0, |at| at + "://".len());
-    let (scheme, rest) = word.split_at(host_at);
-    let host_len = rest.find(|c: char| ",:/".contains(c) || c.is_whitespace()).unwrap_or(rest.len());
-    if !rest[..host_len].eq_ignore_ascii_case(LOCALHOST_NAME) {
-        return Ok(word.to_owned());
-    }
-
-    let written = format!("{scheme}{}{}", LOCALHOST[0], &rest[host_len..]);
-    match written.trim_end().trim_end_matches(',').parse::<Target>() {
-        Ok(target) if target.ports.range.is_some() && tcp_ports(target.ports).is_some() => Ok(written),
-        _ => Err("localhost needs a TCP port or a range, as in localhost:5432".to_owned()),
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct CommandRules {
@@ -144,20 +114,6 @@ fn is_short_name(target: &Target, name: &str) -> bool {
     matches!(&target.peer, Peer::Name(own) if own == name) && !target.may_mean_host()
 }
 
-/// Whether a peer is this domain, or a wildcard above it.
-pub(super) fn covers_domain(peer: &Peer, name: &str) -> bool {
-    match peer {
-        Peer::Domain(domain) => domain == name,
-        Peer::Subdomains(parent) => name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')),
-        _ => false,
-    }
-}
-
-pub(super) fn tcp_ports(ports: Ports) -> Option<RangeInclusive<u16>> {
-    let (first, last) = ports.range.unwrap_or((1, u16::MAX));
-    if matches!(ports.protocol, None | Some(TCP)) { Some(first..=last) } else { None }
-}
-
 fn is_localhost(target: &Target) -> bool {
     LOCALHOST.iter().any(|ip| target.peer == Peer::Prefix((*ip).into()))
 }
@@ -166,6 +122,7 @@ fn is_localhost(target: &Target) -> bool {
 mod tests {
     use super::*;
     use crate::api::Direction;
+    use crate::run::target_list::allowed_targets;
 
     fn rules(allowed: &str, denied: &str) -> CommandRules {
         let hosts = HostsFile::parse("127.0.0.1 localhost app.test ads.example.org\n0.0.0.0 off.test\n");

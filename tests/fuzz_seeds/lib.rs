@@ -15,6 +15,7 @@ pub use shared::*;
 #[path = "../../fuzz/targets"]
 pub mod targets {
     pub mod adopt;
+    pub mod allow_file;
     pub mod balance;
     pub mod coalesce;
     pub mod connections;

@@ -334,6 +334,10 @@ fn bad_input_is_one_sentence_and_starts_nothing() {
         ("vxmesh run -- touch ran", 125, "no rule is given"),
         ("vxmesh run --allow :443 -- touch ran", 125, "its host is missing"),
         ("vxmesh run --learn --keep-socket /etc/hosts -- touch ran", 125, "is no unix socket"),
+        ("vxmesh run --allow-file missing -- touch ran", 125, "cannot read missing"),
+        ("vxmesh run --allow-file /dev/zero -- touch ran", 125, "has over 1 MiB"),
+        ("(echo; echo a:b:c) >list; vxmesh run --allow-file list -- touch ran", 125, "list, line 2: "),
+        ("vxmesh run --learn --allow-file /etc/list -- touch ran", 125, "cannot write to /etc/list"),
         ("vxmesh run --network blue -- touch ran", 125, "needs root"),
         ("vxmesh run --allow any -- no-such-program", 127, "cannot run \"no-such-program\""),
         ("vxmesh run --allow any -- /etc/hosts", 126, "cannot run \"/etc/hosts\""),
@@ -374,6 +378,7 @@ fn a_command_joins_a_network_of_the_hosts_daemon() {
 
 mod long {
     use super::*;
+    use crate::run_job::REFUSED;
 
     /// Ends all processes of a namespace.
     struct Servers<'a>(&'a Netns, Child);
@@ -385,10 +390,50 @@ mod long {
         }
     }
 
+    /// Mocks of PyPI, npm's registry and GitHub, all at one address outside.
+    fn start_registries(lab: &Lab) -> Servers<'_> {
+        let home = lab.path("home");
+        fs::write(lab.path("etc/passwd"), format!("user:x:{USER}:{USER}::{}:/bin/sh\n", home.display())).unwrap();
+        std::os::unix::fs::chown(&home, Some(USER), Some(USER)).unwrap();
+        fs::set_permissions(&home, Permissions::from_mode(0o755)).unwrap();
+        for name in ["pypi.org", "files.pythonhosted.org", "registry.npmjs.org", "github.com"] {
+            lab.zone.set(name, &["203.0.113.5"]);
+        }
+        lab.outside.run("sysctl -w net.ipv4.ip_unprivileged_port_start=0");
+        let mut servers = lab.program(USER, &["bash", "-c", include_str!("run_registries.sh")]);
+        let servers = Servers(&lab.outside, lab.outside.enter(|| servers.spawn().unwrap()));
+        wait_until("the servers listen", || {
+            [":22 ", ":443 "].iter().all(|it| lab.outside.run("ss -Htln").contains(it))
+        });
+        servers
+    }
+
     #[test]
     #[ignore = "tests/long runs it"]
     fn twenty_run_at_once() {
         run_at_once_and_kill::<20>();
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_job_with_pip_and_git_learns_its_list_passes_with_it_and_fails_for_one_more_site() {
+        need!(can_run().and_then(|()| ["/usr/bin/pip", "git", "ssh", "dropbear"].into_iter().try_for_each(tool)));
+        let lab = Lab::new();
+        let _servers = start_registries(&lab);
+        let job = "set -e; cd $(mktemp -dp .)
+            GIT_SSL_CAINFO=~/ca.pem git clone -q https://github.com/repo/.git
+            pip install -q --cert ~/ca.pem --no-cache-dir --disable-pip-version-check -t . demo";
+
+        let learned = lab.run(USER, "--learn --allow-file allow.txt", job);
+        let list = fs::read_to_string(lab.path("home/allow.txt")).unwrap();
+        assert_eq!(list, "files.pythonhosted.org:443\ngithub.com:443\npypi.org:443\n", "{learned:?}");
+
+        let options = "--allow-file allow.txt --fail-on-refusal";
+        let passed = lab.run(USER, options, job);
+        assert!(passed.ok() && !passed.err.contains("vxmesh"), "{passed:?}");
+
+        let failed = lab.run(USER, options, &format!("{job}; curl -s https://registry.npmjs.org || true"));
+        assert!(failed.code == REFUSED && failed.err.contains("refused: registry.npmjs.org"), "{failed:?}");
     }
 
     #[test]
@@ -398,22 +443,7 @@ mod long {
             can_run().and_then(|()| ["/usr/bin/pip", "npm", "git", "ssh", "dropbear"].into_iter().try_for_each(tool))
         );
         let lab = Lab::new();
-        let home = lab.path("home");
-        fs::write(lab.path("etc/passwd"), format!("user:x:{USER}:{USER}::{}:/bin/sh\n", home.display())).unwrap();
-        // git looks up the host's own name.
-        let own_name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
-        fs::write(lab.path("etc/hosts"), format!("127.0.0.1 localhost {own_name}")).unwrap();
-        std::os::unix::fs::chown(&home, Some(USER), Some(USER)).unwrap();
-        fs::set_permissions(&home, Permissions::from_mode(0o755)).unwrap();
-        for name in ["pypi.org", "files.pythonhosted.org", "registry.npmjs.org", "github.com"] {
-            lab.zone.set(name, &["203.0.113.5"]);
-        }
-        lab.outside.run("sysctl -w net.ipv4.ip_unprivileged_port_start=0");
-        let mut servers = lab.program(USER, &["bash", "-c", include_str!("run_registries.sh")]);
-        let _servers = Servers(&lab.outside, lab.outside.enter(|| servers.spawn().unwrap()));
-        wait_until("the servers listen", || {
-            [":22 ", ":443 "].iter().all(|it| lab.outside.run("ss -Htln").contains(it))
-        });
+        let _servers = start_registries(&lab);
 
         let cases = [
             ("@pypi", "pypi.org", "pip install -q --cert ~/ca.pem --retries 0 --disable-pip-version-check -t . demo"),

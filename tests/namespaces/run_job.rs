@@ -80,3 +80,35 @@ fn a_log_that_the_command_removes_is_made_again_and_no_link_is_followed() {
     assert!(output.code == RUN_FAILED && output.err.contains("lacks refusals"), "{output:?}");
     assert_eq!(read(&lab, "private/log"), "mine\n");
 }
+
+#[test]
+fn learning_adds_to_the_list_as_it_was_and_writes_through_no_link() {
+    need!(can_run());
+    let lab = lab_with_servers();
+    lab.run(USER, "--allow good.test", r"printf '# ours\r\ngood.test:80' >list; echo any >private");
+    let script = "curl -s good.test six.test localhost:3000";
+
+    for attack in ["ln -sf private list", "echo ,any >>list"] {
+        let output = lab.run(USER, "--learn --allow-file list", &format!("{script}; {attack}"));
+        assert_eq!(read(&lab, "list"), "# ours\r\ngood.test:80\r\nsix.test:80\r\nlocalhost:3000\r\n", "{output:?}");
+    }
+
+    let passed = lab.run(USER, "--allow-file list --fail-on-refusal", &format!("{script}; ln -sf private list"));
+    assert_eq!((passed.code, &*passed.out), (Some(0), "hello\nhello\nhello\n"), "{passed:?}");
+    let linked = lab.run(USER, "--learn --allow-file list", script);
+    assert!(linked.code == RUN_FAILED && linked.err.contains("it is a link"), "{linked:?}");
+    assert_eq!(read(&lab, "private"), "any\n");
+}
+
+#[test]
+fn an_empty_list_or_one_that_is_given_as_a_target_opens_nothing() {
+    need!(can_run());
+    let lab = lab_with_servers();
+    fs::write(lab.path("home/empty"), "# nothing yet\n").unwrap();
+    fs::write(lab.path("home/allow.list"), "any\n").unwrap();
+
+    let empty = lab.run(USER, "--allow-file empty --deny other.test --fail-on-refusal", "curl -s good.test");
+    assert_eq!((empty.code, &*empty.out), (REFUSED, ""), "{empty:?}");
+    let mistaken = lab.run(USER, "--allow allow.list", "curl -s good.test");
+    assert!(mistaken.out.is_empty() && mistaken.err.contains("only --allow-file reads"), "{mistaken:?}");
+}

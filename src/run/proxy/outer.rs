@@ -12,7 +12,8 @@ use vxmesh_datapath::wire::http_proxy::Authority;
 
 use crate::api::Action;
 use crate::run::hosts_file::is_own_address;
-use crate::run::rules::{CommandRules, covers_domain, tcp_ports};
+use crate::run::rules::CommandRules;
+use crate::run::target_list::{covers_domain, tcp_ports};
 
 /// The fallbacks come last.
 const PROXY_VARIABLES: [&str; 6] = ["https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"];

@@ -1,0 +1,17 @@
+//! The file of `vxmesh run --allow-file`. What it gives reads back as itself, and a comment changes nothing.
+#![no_main]
+
+#[allow(dead_code)]
+#[path = "../../src/run/target_list.rs"]
+mod target_list;
+
+use libfuzzer_sys::fuzz_target;
+use target_list::lists_in_file;
+
+fuzz_target!(|input: &[u8]| {
+    let text = String::from_utf8_lossy(input);
+    let Ok(lists) = lists_in_file(&text) else { return };
+
+    assert_eq!(lists_in_file(&lists.join("\n")).as_ref(), Ok(&lists));
+    assert_eq!(lists_in_file(&text.replace('\n', "#,any\n")), Ok(lists));
+});
