@@ -303,8 +303,8 @@ fn commands_and_a_ci_job_run_without_a_daemon() {
 
     // The job fails for a refusal that its script ignores.
     hosts.prepare(0, r"printf '#!/bin/sh\ndig example.com || true\n' >test.sh");
-    let job = &block_with(&page, "./test.sh").text;
-    hosts.prepare(0, &format!("if bash -ec '{job}' </dev/null; then false; fi; grep example.com refused.json"));
+    let job = &block_with(&page, "--fail-on-refusal").text;
+    hosts.prepare(0, &format!("status=0; bash -ec '{job}' </dev/null || status=$?; test $status = 123"));
 }
 
 fn run_after_the_guide(name: &str) {

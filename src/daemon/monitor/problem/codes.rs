@@ -17,7 +17,7 @@ use vxmesh_datapath::core::limits::bounds::{
     NEW_FLOW_RATE,
 };
 
-use super::wording::{Clause, ArgumentText, compose};
+use super::wording::{ArgumentText, Clause, compose};
 use crate::api::{Problem, ProblemDetails, ProblemParts};
 use crate::host::os::redact::without_tokens;
 
