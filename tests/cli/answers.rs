@@ -426,7 +426,8 @@ fn a_problem_has_a_line_for_each_part() {
     let mut status = status();
     status["problems"] = json!([{
         "what": "all in one line", "seconds": 5, "summary": "port 80 is closed", "effect": "clients fail",
-        "cause": "nginx\n has it", "remedies": [{"action": "stop it"}, {"when": "if it is needed", "action": "move it"}],
+        "cause": "nginx\n has it",
+        "remedies": [{"action": "stop it"}, {"when": "if it is needed", "action": "move it"}],
     }]);
 
     let output = run_at(&FakeDaemon::start([(200, status)]), &["status"]);

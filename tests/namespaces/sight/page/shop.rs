@@ -156,7 +156,7 @@ fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
     let mut shop = Shop::start(&fabric);
     let ui = desk.enter(|| Running::start(&mut shop.hosts[0].command(&["ui"])));
     let url = ui.line_with("http://127.0.0.1:");
-    browser.screen((1280, 830), "light");
+    browser.screen((1280, 798), "light");
     shop.make_traffic();
     browser.open(&url);
     browser.wait_text("#summary", "3 hosts, 30 containers");
@@ -198,6 +198,7 @@ fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
     browser.wait_text("#problems", "node host-c does not answer");
     shop.hosts[0].kill_9();
     browser.wait_text("#failure", "Not up to date: the daemon does not answer");
+    assert_eq!(browser.text("#verdict"), "");
 }
 
 fn the_map_has_workloads_from_clients_to_servers(browser: &Browser) {

@@ -162,8 +162,8 @@ function serviceList({ services }, model, view) {
     title: "Services",
     columns: [
       ["Name", "first"],
-      ["Virtual IP", "extra figure"],
-      ["Published", "extra figure"],
+      ["Virtual IP", "extra whole"],
+      ["Published", "extra whole"],
       ["State", "word"],
       ["Backends", ""],
     ],
@@ -182,7 +182,7 @@ function ruleList({ policy }) {
   return {
     title: "Rules",
     columns: [
-      ["For", ""],
+      ["For", "whole"],
       ["Rule", ""],
     ],
     entries,
@@ -211,8 +211,8 @@ export function renderCluster(state, model, view) {
   }
 
   // Without containers there is nothing to draw, so the page says how to get some.
-  const isEmpty = !model.containers.length && !model.links.length;
-  const network = state.networks[0]?.Name;
+  const isEmpty = !model.links.length && state.nodes.every(it => !it.endpoints);
+  const network = state.networks.find(it => !it.Name.startsWith("vxmesh-ingress"))?.Name;
   const commands = [
     !network && "vxmesh network create blue",
     "ip netns add web",

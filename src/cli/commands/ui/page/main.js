@@ -81,6 +81,7 @@ async function refresh() {
     } catch (error) {
       update(byId("failure"), [prose(`Not up to date: ${messageOf(error)}`)]);
       byId("failure").hidden = false;
+      update(byId("verdict"), []);
     }
   }
   // A large cluster, or a slow tunnel, is not kept busy all the time.

@@ -16,7 +16,7 @@ const labelled = (label, text) => html("p", {}, span("quiet", prose(`${capitaliz
 
 /** @param {Problem} problem */
 function problemItem({ what, summary, effect, cause, remedies, hosts, seconds }) {
-  const origin = `reported by ${firstFew(hosts)}${seconds ? `, for ${duration(seconds)}` : ""}`;
+  const origin = `reported by ${firstFew(hosts, 5)}${seconds ? `, for ${duration(seconds)}` : ""}`;
   return html(
     "li",
     {},
