@@ -2,6 +2,7 @@
 
 mod additions;
 mod block_mtu;
+mod container_model;
 mod endpoint_owners;
 mod manifest;
 mod rules;

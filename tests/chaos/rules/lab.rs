@@ -87,10 +87,24 @@ impl RuleLab {
     }
 
     /// The containers of the second host start before its daemon does, so that they can send from the first moment.
-    pub(super) fn prepare(&self, step: &RuleStep) {
-        if let RuleStep::PowerOn = step {
-            self.change_namespaces("add");
+    pub(super) fn prepare(&mut self, step: &RuleStep) {
+        let RuleStep::PowerOn { is_staged } = step else { return };
+        if *is_staged {
+            self.run_without_containers();
         }
+        self.change_namespaces("add");
+    }
+
+    /// Runs the second host's daemon until it has deleted the rules of its former endpoints, also the late ones.
+    fn run_without_containers(&mut self) {
+        self.hosts[1].restart();
+        wait_members(&self.hosts.each_ref());
+        wait_until("only the first host's containers have rules", || {
+            let rules = listed_rules(&self.hosts[0]);
+            let mut names = rules.iter().filter_map(|rule| rule.subject.strip_prefix("container:"));
+            names.all(|name| ["c0", "c1"].contains(&name))
+        });
+        self.hosts[1].terminate();
     }
 
     fn change_namespaces(&self, verb: &str) {
@@ -106,8 +120,7 @@ impl RuleLab {
             }
             RuleStep::Remove { rule, at } => {
                 let (host, meant) = (&self.hosts[*at], (action(rule), target(rule.port), subject(rule)));
-                let all: Vec<vxmesh::api::PolicyRule> =
-                    serde_json::from_str(&host.ok("policy ls --format json")).unwrap();
+                let all = listed_rules(host);
                 let is_meant = |it: &&vxmesh::api::PolicyRule| {
                     (&*it.action.to_string(), &it.target, &it.subject) == (meant.0, &meant.1, &meant.2)
                 };
@@ -144,7 +157,7 @@ impl RuleLab {
                 self.change_namespaces("del");
                 support::cluster::wait_down(&self.hosts[0], &self.hosts[1]);
             }
-            RuleStep::PowerOn => {
+            RuleStep::PowerOn { .. } => {
                 self.hosts[1].restart();
                 wait_members(&self.hosts.each_ref());
                 wait_until("the containers are back", || self.containers.iter().all(|c| c.has_interface("eth0")));
@@ -188,6 +201,10 @@ impl RuleLab {
         let stream = socket.into();
         echo(&stream).map(|()| stream)
     }
+}
+
+fn listed_rules(host: &Host) -> Vec<vxmesh::api::PolicyRule> {
+    serde_json::from_str(&host.ok("policy ls --format json")).unwrap()
 }
 
 fn copy_directory(from: &Path, to: &Path) {

@@ -22,7 +22,7 @@ use self::lab::{RuleLab, bind, echo, server, target};
 use self::model::{EgressPath, HOST_PORT, PORTS, RuleModel, RuleStep, RuleSubject, host_of};
 use support::{CONVERGENCE_WAIT, holds_within};
 
-const FIXED_SEED: u64 = 246;
+const FIXED_SEED: u64 = 189;
 const STEPS: usize = 40;
 /// Shorter than a write to the disk, so shorter than any gap between two changes.
 const PROBE_INTERVAL: Duration = Duration::from_micros(300);
@@ -37,14 +37,40 @@ fn a_fixed_seed_keeps_to_the_model() {
 fn the_fixed_seed_has_every_step() {
     let has_all = |seed: &u64| {
         let script = RuleModel::script(*seed, STEPS);
-        let is_late = |pair: &[RuleStep]| match pair {
-            [RuleStep::Add { rule, .. }, RuleStep::PowerOn] => rule.subject == RuleSubject::Container(3),
-            _ => false,
-        };
         let kinds: HashSet<_> = script.iter().map(discriminant).collect();
-        kinds.len() == 9 && script.windows(2).any(is_late) && restores_own_rules(&script)
+        kinds.len() == 9 && boots_with_own_rules(&script) && restores_own_rules(&script)
     };
     assert!(has_all(&FIXED_SEED), "this seed has: {:?}", (0..).find(has_all));
+}
+
+/// Whether the second host's containers return with own rules that decide a path: those from before it went off, late
+/// ones, and late ones that find the containers stopped.
+fn boots_with_own_rules(script: &[RuleStep]) -> bool {
+    let mut model = RuleModel::new();
+    let mut at_power_off = model.rules.clone();
+    let (mut has_early, mut has_late, mut has_late_while_stopped) = (false, false, false);
+
+    for step in script {
+        model.apply(step);
+        let decides = |is_early: bool| {
+            let mut without = model.clone();
+            without.rules.retain(|rule| {
+                let is_own = matches!(rule.subject, RuleSubject::Container(c) if host_of(c) == 1);
+                !is_own || at_power_off.contains(rule) != is_early
+            });
+            without.paths() != model.paths()
+        };
+        match step {
+            RuleStep::PowerOff => at_power_off = model.rules.clone(),
+            RuleStep::PowerOn { is_staged } => {
+                has_early |= decides(true);
+                has_late |= !is_staged && decides(false);
+                has_late_while_stopped |= *is_staged && decides(false);
+            }
+            _ => {}
+        }
+    }
+    has_early && has_late && has_late_while_stopped
 }
 
 /// Whether a restore meets a container with two interfaces, of which only its own rules close a path.

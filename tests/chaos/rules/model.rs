@@ -65,7 +65,10 @@ pub(super) enum RuleStep {
         at: usize,
     },
     PowerOff,
-    PowerOn,
+    PowerOn {
+        /// Whether the daemon first runs once without its containers, so that late rules find them stopped.
+        is_staged: bool,
+    },
     /// Host 1 gets a backup from before it had containers, and they are attached again as `status` advises.
     Restore {
         /// Its containers that have `eth1`.
@@ -139,7 +142,7 @@ impl RuleModel {
                 self.rules.extend(rules);
             }
             RuleStep::PowerOff => self.is_off = true,
-            RuleStep::PowerOn => self.is_off = false,
+            RuleStep::PowerOn { .. } => self.is_off = false,
             RuleStep::Restore { .. } => {}
         }
     }
@@ -151,7 +154,7 @@ impl RuleModel {
                 .flatten()
                 .take(steps)
                 .collect();
-        script.extend(model.is_off.then_some(RuleStep::PowerOn));
+        script.extend(model.is_off.then_some(RuleStep::PowerOn { is_staged: false }));
         script
     }
 
@@ -176,7 +179,7 @@ impl RuleModel {
                 RuleStep::Restore { connected: self.connected.iter().copied().filter(|c| host_of(*c) == 1).collect() }
             }
             _ if !self.is_off => return None,
-            16 | 17 => RuleStep::PowerOn,
+            dice @ (16 | 17) => RuleStep::PowerOn { is_staged: dice == 17 },
             _ => {
                 let subject = RuleSubject::Container(CONTAINERS - 1 - rng.below(2));
                 RuleStep::Add { rule: ModelRule { subject, ..self.any_rule(rng, &self.services) }, at }

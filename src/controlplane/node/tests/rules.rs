@@ -27,7 +27,7 @@ fn send(hosts: &mut [NodeState; 2], from: usize, is_sent: impl Fn(&SignedEntry) 
     hosts[1 - from].update_tables(NOW);
 }
 
-fn sync(hosts: &mut [NodeState; 2]) {
+pub(super) fn sync(hosts: &mut [NodeState; 2]) {
     [0, 1, 0, 1, 0, 1].into_iter().for_each(|from| send(hosts, from, |_| true));
 }
 
@@ -37,7 +37,7 @@ fn run_version(host: &mut NodeState, program: &str) {
 }
 
 /// Two hosts of this version, with a network and the service `shop`. Each owns a part of the subnet.
-fn cluster() -> ([NodeState; 2], Id) {
+pub(super) fn cluster() -> ([NodeState; 2], Id) {
     let mut hosts = pair();
     hosts.iter_mut().for_each(|host| run_version(host, "0.3.0"));
     let network = create(&mut hosts[0], "red", "10.1.0.0/24");
@@ -68,12 +68,12 @@ fn rules(texts: &[&str]) -> Vec<Rule> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-fn change(host: &mut NodeState, subject: &Subject, add: &[&str], remove: &[&str]) {
+pub(super) fn change(host: &mut NodeState, subject: &Subject, add: &[&str], remove: &[&str]) {
     host.change_rules(NOW, subject, &rules(add), &rules(remove)).unwrap();
     host.update_tables(NOW);
 }
 
-fn texts(host: &NodeState, subject: &Subject) -> Vec<String> {
+pub(super) fn texts(host: &NodeState, subject: &Subject) -> Vec<String> {
     host.tables.rules_of(subject).iter().map(Rule::to_string).collect()
 }
 
