@@ -296,6 +296,16 @@ mod methods {
             self.has_egress(endpoint)
         }
 
+        pub fn finish_attach(
+            &mut self,
+            now: Now,
+            endpoint: &EndpointRecord,
+            container: Option<String>,
+            made: impl FnOnce(&mut crate::node::Attachment),
+        ) -> Result<(), Refusal> {
+            self.complete_attach(now, EndpointRecord { container, ..endpoint.clone() }, Default::default(), made)
+        }
+
         pub fn strays(&self) -> impl Iterator<Item = (Id, Id, &EndpointBody)> {
             self.orphaned_endpoints()
         }

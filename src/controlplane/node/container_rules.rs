@@ -1,44 +1,213 @@
-//! A container's own rules hold on all its interfaces.
+//! A container's own rules outlive its endpoints, and hold on all of them.
 //!
-//! Each endpoint is a subject of its own, and only the container's host knows which endpoints share a namespace. So
-//! that host repeats each change of one endpoint's rules on the others.
+//! Each endpoint's entries have a copy of them, and so have the parked rules. Only the container's host knows which
+//! copies belong together. One function reads them all, and one changes them all. Only this file writes the entry of an
+//! endpoint, so none can begin without its container's rules, or end without parking them.
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::policy::{ANY_PUBLIC_ADDRESS, Action, Attempt, Direction, Peer, Rule, Subject};
+use vxmesh_datapath::core::policy::{
+    ANY_PUBLIC_ADDRESS, Action, Attempt, Direction, Labels, Peer, Rule, Subject, check_labels,
+};
 use vxmesh_datapath::wire::frame::protocol::TCP;
 
-use super::rule_follower::OwnRuleChange;
-use super::{Attachment, NodeState, Sandbox};
-use crate::tables::{EndpointRecord, Id, Refusal};
+use super::records::{self, EndpointRate};
+use super::rule_entries::{EndpointLabels, RulesKey};
+use super::rule_follower::{DepartedEndpoint, OwnRuleChange};
+use super::{ContainerIdentity, NodeState};
+use crate::cluster::entry::{EntryBody, EntryKey, Realm};
+use crate::tables::{EndpointBody, EndpointRecord, Id, Refusal};
+
+/// The oldest give way.
+const MAX_DEPARTED_ENDPOINTS: usize = 4096;
+
+/// The labels and the own rules of one endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EndpointPolicy {
+    pub labels: Labels,
+    pub rules: Vec<Rule>,
+}
 
 impl NodeState {
-    /// The endpoints in the same container as a local one, with that one.
-    pub fn container_endpoints(&self, id: &Id) -> Vec<&EndpointRecord> {
-        let Some(own) = self.attachments.get(id) else { return Vec::new() };
-        let same = self.attachments.iter().filter(|(other, a)| *other == id || share_container(own, a));
-        same.filter_map(|(id, _)| self.tables.get_endpoint(id)).collect()
+    /// Publishes a local endpoint with all rules of its container, and with `given`. Call it again whenever more is
+    /// known of the container: Docker tells its id, its namespace and its labels only after the attach.
+    pub fn derive_endpoint(
+        &mut self,
+        now: Now,
+        endpoint: &EndpointRecord,
+        given: EndpointPolicy,
+    ) -> Result<(), Refusal> {
+        let EndpointRecord { network, id, .. } = *endpoint;
+        check_labels(&given.labels).map_err(Refusal::Invalid)?;
+        let rules = [self.container_rules(endpoint)?, given.rules].concat();
+        if !rules.is_empty() {
+            self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;
+        }
+        if let Some(engine_id) = &endpoint.container {
+            self.write_parked(now, network, engine_id, &[]);
+        }
+
+        // These are sent before the endpoint's own entry. Peers keep the rate only for a restore of this host.
+        if !given.labels.is_empty() {
+            EndpointLabels::write(&mut self.machine, now, network, id, given.labels);
+        }
+        if let Some(attachment) = self.attachments.get(&id).filter(|_| !self.is_published(endpoint)) {
+            let place = (Some(self.machine.me()), Realm::Network(network), id);
+            self.machine.write_addition(now, place, EndpointRate::of(attachment.rate));
+        }
+
+        self.write_endpoint(now, endpoint);
+        self.pass_on_late_rules(now);
+        Ok(())
     }
 
-    /// Gives a local endpoint the own rules of its container's other endpoints.
-    pub fn inherit_rules(&mut self, now: Now, id: &Id) -> Result<(), Refusal> {
-        let others = self.container_endpoints(id).into_iter().filter(|other| other.id != *id);
-        let rules: Vec<Rule> = others.flat_map(|e| self.tables.rules_of(&Subject::Endpoint(e.id))).cloned().collect();
-        if rules.is_empty() { Ok(()) } else { self.change_rules(now, &Subject::Endpoint(*id), &rules, &[]) }
+    /// Writes the cluster's entry for a changed local endpoint. A new one is published only if it can have its rules.
+    pub fn publish_endpoint(&mut self, now: Now, endpoint: &EndpointRecord) {
+        match self.is_published(endpoint) {
+            true => self.write_endpoint(now, endpoint),
+            false => _ = self.derive_endpoint(now, endpoint, EndpointPolicy::default()),
+        }
+    }
+
+    fn write_endpoint(&mut self, now: Now, endpoint: &EndpointRecord) {
+        let key = EntryKey::Endpoint(self.machine.me(), endpoint.network, endpoint.id);
+        self.machine.write(now, key, Some(EntryBody::Endpoint(endpoint.entry())));
+        records::write_endpoint_extensions(&mut self.machine, now, endpoint.network, endpoint.id, Some(endpoint));
+        self.release_addresses(endpoint);
+    }
+
+    pub(super) fn release_addresses(&mut self, endpoint: &EndpointRecord) {
+        let network = self.tables.network_of(endpoint);
+        let shared = network.map(|n| endpoint.shared_addresses(n)).unwrap_or_default();
+        for ip in endpoint.addresses.iter().chain(&shared) {
+            self.machine.release(endpoint.network, *ip);
+        }
+    }
+
+    /// Deletes the entries of one of this node's endpoints, and parks the rules of an engine's container.
+    pub(super) fn delete_endpoint(&mut self, now: Now, network: Id, id: Id) {
+        let key = EntryKey::Endpoint(self.machine.me(), network, id);
+        let engine_id = self.machine.replica().content::<EndpointBody>(&key).and_then(|body| body.container.clone());
+        let rules = self.policy_of(&id).rules;
+        if let Some(engine_id) = engine_id.filter(|_| !rules.is_empty()) {
+            self.park_rules(now, &engine_id, Some(network), &rules);
+        }
+
+        self.machine.write(now, key, None);
+        records::write_endpoint_extensions(&mut self.machine, now, network, id, None);
+    }
+
+    pub fn policy_of(&self, id: &Id) -> EndpointPolicy {
+        let labels = self.tables.labels_of(id).cloned().unwrap_or_default();
+        EndpointPolicy { labels, rules: self.tables.rules_of(&Subject::Endpoint(*id)).to_vec() }
+    }
+
+    /// The ids and names of a container's published endpoints on this node, with the orphans.
+    fn entries_of<'a>(&'a self, container: ContainerIdentity<'a>) -> impl Iterator<Item = (Id, &'a str)> {
+        self.machine.endpoints_at(self.machine.me()).filter_map(move |(_, network, id, body)| {
+            let owner =
+                ContainerIdentity::new(network, &body.name, body.container.as_deref(), self.attachments.get(&id));
+            owner.is(container).then_some((id, body.name.as_str()))
+        })
+    }
+
+    /// The rules that an endpoint's container has anywhere else.
+    fn container_rules(&self, endpoint: &EndpointRecord) -> Result<Vec<Rule>, Refusal> {
+        let mut rules = endpoint.container.as_ref().map_or(Ok(Vec::new()), |id| self.parked_rules(id))?;
+        for (id, name) in self.entries_of(self.container_of(endpoint)).filter(|(id, _)| *id != endpoint.id) {
+            rules.extend_from_slice(self.complete_rules(id, name)?);
+        }
+        Ok(rules)
+    }
+
+    /// The own rules of the endpoint `name`. Fails if some are missing, since the rest could leave a successor open.
+    pub(super) fn complete_rules(&self, id: Id, name: &str) -> Result<&[Rule], Refusal> {
+        if self.tables.awaits_rules(&Subject::Endpoint(id)) {
+            return Err(Refusal::Conflict(format!(
+                "the rules of {name} have not reached this host: try again, or drop them with `vxmesh detach {name}`"
+            )));
+        }
+        Ok(self.tables.rules_of(&Subject::Endpoint(id)))
+    }
+
+    /// Repeats a change of one endpoint's rules on all other copies of its container's rules.
+    fn change_container_rules(&mut self, now: Now, change: &OwnRuleChange) -> Result<(), Refusal> {
+        let source = self.tables.get_endpoint(&change.endpoint).filter(|source| self.is_published(source));
+        let (network, container) = match (source, self.departed.get(&change.endpoint)) {
+            (Some(source), _) => (source.network, self.container_of(source)),
+            (None, Some(departed)) if self.rules.late.contains(&change.endpoint) => {
+                (departed.network, departed.identity())
+            }
+            // An endpoint that goes, or whose attach is undone, loses its rules without anybody's wish.
+            (None, _) => return Ok(()),
+        };
+        let endpoints: Vec<Id> = self.entries_of(container).map(|(id, _)| id).collect();
+
+        if let Some(engine_id) = container.engine_id().map(str::to_owned)
+            && let Ok(parked) = self.parked_rules(&engine_id)
+        {
+            self.park_rules(now, &engine_id, endpoints.is_empty().then_some(network), &change.applied_to(parked));
+        }
+
+        // The source too, unless it is alone: opposite changes of two endpoints would otherwise change places for ever.
+        let mut result = Ok(());
+        for id in endpoints.iter().filter(|_| endpoints != [change.endpoint]) {
+            result = result.and(self.change_rules(now, &Subject::Endpoint(*id), &change.add, &change.remove));
+        }
+        result
     }
 
     pub(super) fn spread_own_rules(&mut self, now: Now) {
-        for OwnRuleChange { endpoint, add, remove } in std::mem::take(&mut self.rules.own_changes) {
-            // An endpoint that goes, or whose attach is undone, loses its rules without anybody's wish.
-            let Some(source) = self.tables.get_endpoint(&endpoint).filter(|e| self.is_published(e)) else { continue };
-            let container = source.container.clone();
-            let all: Vec<Id> = self.container_endpoints(&endpoint).iter().map(|e| e.id).collect();
-            // The source too: opposite changes of two endpoints would otherwise change places for ever.
-            for id in all.iter().filter(|_| all.len() > 1) {
-                // This fails while a member runs a version without rules, which `status` reports.
-                let _ = self.change_rules(now, &Subject::Endpoint(*id), &add, &remove);
+        for change in std::mem::take(&mut self.rules.own_changes) {
+            // This fails while a member runs a version without rules, which `status` reports.
+            let _ = self.change_container_rules(now, &change);
+        }
+    }
+
+    /// Call this before an endpoint is detached whose container keeps its rules over a restart. Another host may
+    /// change them while this one is off or cut off, and that change then arrives *late*, for an endpoint that is gone.
+    pub fn record_departure(&mut self, id: &Id) {
+        // Without other members no rule is late.
+        let endpoint = self.tables.get_endpoint(id).filter(|_| self.machine.replica().others().next().is_some());
+        let Some(EndpointRecord { network, name, container, .. }) = endpoint.cloned() else { return };
+        let number = self.departed.values().map(|departed| departed.number + 1).max().unwrap_or_default();
+        self.departed.insert(*id, DepartedEndpoint { network, name, container, number });
+        self.changes.departed.insert(*id);
+
+        if self.departed.len() <= MAX_DEPARTED_ENDPOINTS {
+            return;
+        }
+        if let Some((&oldest, _)) = self.departed.iter().min_by_key(|(_, departed)| departed.number) {
+            self.departed.remove(&oldest);
+            self.changes.departed.insert(oldest);
+            self.rules.doubt(&Subject::Endpoint(oldest));
+        }
+    }
+
+    /// The changes that other hosts have made to the rules of departed endpoints.
+    pub fn late_rules(&self) -> Vec<(DepartedEndpoint, OwnRuleChange)> {
+        let mut changes = Vec::new();
+        for &endpoint in &self.rules.late {
+            let (add, remove) = RulesKey::of(&Subject::Endpoint(endpoint)).read_edits(&self.machine);
+            if let Some(departed) = self.departed.get(&endpoint) {
+                changes.push((departed.clone(), OwnRuleChange { endpoint, add, remove }));
             }
-            if let Some(container) = container.filter(|_| !remove.is_empty()) {
-                self.unpark_removed(now, &container, &remove);
+        }
+        changes
+    }
+
+    /// Gives a late change to its container, and deletes its entries.
+    pub fn pass_on_rules(&mut self, now: Now, late: &OwnRuleChange) -> Result<(), Refusal> {
+        self.change_container_rules(now, late)?;
+        RulesKey::of(&Subject::Endpoint(late.endpoint)).delete(&mut self.machine, now);
+        Ok(())
+    }
+
+    /// Passes on at once all but the rules of stopped containers that the daemon follows. Other changes that have
+    /// come with them may rely on them. What fails here stays among [`NodeState::late_rules`].
+    pub(super) fn pass_on_late_rules(&mut self, now: Now) {
+        for (departed, late) in self.late_rules() {
+            if departed.container.is_some() || self.entries_of(departed.identity()).next().is_some() {
+                let _ = self.pass_on_rules(now, &late);
             }
         }
     }
@@ -100,13 +269,4 @@ impl NodeState {
 
 fn is_for_egress(rule: &Rule, action: Action) -> bool {
     (rule.action, rule.direction, rule.dry_run) == (action, Direction::Egress, false)
-}
-
-fn share_container(a: &Attachment, b: &Attachment) -> bool {
-    match (&a.sandbox, &b.sandbox) {
-        // The TAPs of all VMs are in the host's namespace, as an engine's are until it moves them.
-        (Sandbox::Tap(_), _) | (_, Sandbox::Tap(_)) => false,
-        _ if a.engine && b.engine => a.sandbox == b.sandbox,
-        _ => a.namespace == b.namespace,
-    }
 }

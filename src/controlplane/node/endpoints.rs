@@ -1,14 +1,14 @@
 //! Attaches and detaches the endpoints of this host.
 //!
 //! An attach takes two steps, since the interface is made between them: [`NodeState::attach`] chooses the addresses,
-//! and [`NodeState::finish_attach`] publishes the endpoint.
+//! and [`NodeState::complete_attach`] publishes the endpoint.
 
 use std::time::SystemTime;
 
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::Subject;
 
-use super::{Attachment, IpamResult, NodeState, records};
+use super::{Attachment, EndpointPolicy, IpamResult, NodeState};
 use crate::tables::{
     EndpointRecord, Id, NetworkRecord, NewEndpoint, Published, Refusal, ServiceMembership, check_list_lengths,
 };
@@ -41,7 +41,7 @@ impl NodeState {
             return Err(missing);
         }
 
-        // Reserved until `finish_attach` or `abandon_attach`, so that a concurrent attach gets other addresses.
+        // Reserved until `complete_attach` or `abandon_attach`, so that a concurrent attach gets other addresses.
         let shared = endpoint.shared_addresses(&network);
         for ip in endpoint.addresses.iter().chain(&shared) {
             self.machine.reserve(network.id, *ip, Now::MAX);
@@ -126,32 +126,22 @@ impl NodeState {
     }
 
     /// Publishes an endpoint whose interface exists now. `made` completes the record of the interface.
-    pub fn finish_attach(
+    pub fn complete_attach(
         &mut self,
         now: Now,
-        endpoint: &EndpointRecord,
-        container: Option<String>,
+        mut endpoint: EndpointRecord,
+        mut given: EndpointPolicy,
         made: impl FnOnce(&mut Attachment),
     ) -> Result<(), Refusal> {
         if !self.attachments.contains_key(&endpoint.id) {
             let why = "the endpoint was released while it was attached";
             return Err(Refusal::Conflict(why.to_owned()));
         }
-        let mut endpoint = EndpointRecord { container, ..endpoint.clone() };
-        self.replace_orphans(now, &mut endpoint)?;
-
-        if let Some(container) = &endpoint.container {
-            self.unpark_rules(now, &endpoint.id, container)?;
-        }
-        self.inherit_rules(now, &endpoint.id)?;
-        self.write_staged_policy(now, endpoint.network, endpoint.id)?;
+        self.replace_orphans(now, &mut endpoint, &mut given)?;
         self.change_attachment(&endpoint.id, made);
-        self.replicate_rate(now, &endpoint);
 
         endpoint.default_route = self.gets_default_route(&endpoint);
-        self.publish_endpoint(now, &endpoint);
-        self.pass_on_late_rules(now);
-        Ok(())
+        self.derive_endpoint(now, &endpoint, given)
     }
 
     /// Rolls back an attach whose interface could not be created.
@@ -159,23 +149,7 @@ impl NodeState {
         self.release_addresses(endpoint);
         self.stale |= self.tables.remove_endpoint(&endpoint.id);
         self.attachments.remove(&endpoint.id);
-        self.rules.staged.remove(&endpoint.id);
         self.rules.doubt(&Subject::Endpoint(endpoint.id));
-    }
-
-    /// Writes the cluster's entry for a new or changed local endpoint.
-    pub fn publish_endpoint(&mut self, now: Now, endpoint: &EndpointRecord) {
-        let EndpointRecord { network, id, .. } = *endpoint;
-        records::write_endpoint(&mut self.machine, now, network, id, Some(endpoint));
-        self.release_addresses(endpoint);
-    }
-
-    fn release_addresses(&mut self, endpoint: &EndpointRecord) {
-        let network = self.tables.network_of(endpoint);
-        let shared = network.map(|n| endpoint.shared_addresses(n)).unwrap_or_default();
-        for ip in endpoint.addresses.iter().chain(&shared) {
-            self.machine.release(endpoint.network, *ip);
-        }
     }
 
     /// Removes an endpoint whose interface is gone. Returns the endpoint that has the container's default route

@@ -19,8 +19,8 @@
 //! | `networks`, `endpoints`, `services`, `rules` | the commands |
 //! | `rule_entries`, `rule_follower`, `rule_subjects` | rules and labels in entries; the tables follow; subjects |
 //! | `rule_notes` | what a command has closed and opened, in words |
-//! | `container_rules` | a container's own rules on all its interfaces |
-//! | `late_rules` | rules that arrive after their endpoint has gone |
+//! | `container_identity` | which endpoints and records are one container's |
+//! | `container_rules` | publishes each endpoint with its container's own rules |
 //! | `parked_rules` | the rules of an engine's stopped containers |
 //! | `orphans` | endpoints that a restore has left without their interfaces |
 //! | `default_route` | which of a container's networks has the default route |
@@ -31,6 +31,7 @@
 mod allocation;
 mod attachment;
 mod availability;
+mod container_identity;
 mod container_rules;
 mod default_route;
 mod departure;
@@ -39,7 +40,6 @@ mod endpoint_owners;
 mod endpoints;
 mod given_settings;
 pub mod health;
-mod late_rules;
 mod network_edits;
 mod network_seed;
 mod networks;
@@ -70,6 +70,8 @@ use vxmesh_datapath::core::release::Release;
 
 pub(crate) use self::allocation::lowest_address;
 pub use self::attachment::{Attachment, EngineLabels, NamespaceId};
+pub use self::container_identity::ContainerIdentity;
+pub use self::container_rules::EndpointPolicy;
 pub use self::departure::LeaveAttempt;
 pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;

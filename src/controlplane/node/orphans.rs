@@ -6,12 +6,12 @@
 use std::net::IpAddr;
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::policy::{Subject, check_labels};
+use vxmesh_datapath::core::policy::Subject;
 
-use super::NodeState;
 use super::records::EndpointRate;
 use super::rule_entries::EndpointLabels;
 use super::rule_follower::RuleChange;
+use super::{ContainerIdentity, EndpointPolicy, NodeState};
 use crate::cluster::entry::Realm;
 use crate::tables::{EndpointBody, EndpointRecord, Id, NetworkRecord, NewEndpoint, Refusal, ServiceMembership};
 
@@ -49,15 +49,17 @@ impl NodeState {
 
     /// Deletes the orphans with the name or an address of an endpoint that is about to be published. If the container
     /// is the same, the endpoint gets what they had.
-    pub(super) fn replace_orphans(&mut self, now: Now, endpoint: &mut EndpointRecord) -> Result<(), Refusal> {
-        // Docker's allocator gives an orphan's address to any container, and names that container only later.
-        let is_of_docker = self.attachments.get(&endpoint.id).is_some_and(|attachment| attachment.engine);
-
+    pub(super) fn replace_orphans(
+        &mut self,
+        now: Now,
+        endpoint: &mut EndpointRecord,
+        given: &mut EndpointPolicy,
+    ) -> Result<(), Refusal> {
         for orphan in self.orphans_with(endpoint.network, &endpoint.name, &endpoint.addresses) {
-            let ids = orphan.body.container.as_ref().zip(endpoint.container.as_ref());
-            let is_same_container = !is_of_docker && ids.is_none_or(|(old, new)| old == new);
-            if is_same_container {
-                self.inherit_policy(&orphan, &endpoint.id)?;
+            let owner =
+                ContainerIdentity::new(orphan.network, &orphan.body.name, orphan.body.container.as_deref(), None);
+            if self.container_of(endpoint).succeeds(owner) {
+                self.inherit_policy(&orphan, &endpoint.id, given)?;
                 self.inherit_names(&orphan, endpoint);
             } else {
                 self.report_lost_rules(&orphan);
@@ -65,13 +67,6 @@ impl NodeState {
             self.delete_endpoint(now, orphan.network, orphan.id);
         }
         Ok(())
-    }
-
-    /// Only this host applies the rate. The others keep it for the case that this one is restored.
-    pub(super) fn replicate_rate(&mut self, now: Now, endpoint: &EndpointRecord) {
-        let rate = self.attachments.get(&endpoint.id).and_then(|attachment| EndpointRate::of(attachment.rate));
-        let place = (Some(self.machine.me()), Realm::Network(endpoint.network), endpoint.id);
-        self.machine.write_addition(now, place, rate);
     }
 
     fn orphans_with(&self, network: Id, name: &str, addresses: &[IpAddr]) -> Vec<Orphan> {
@@ -86,23 +81,12 @@ impl NodeState {
     }
 
     /// Rules, labels and rate. Those of the new request come first.
-    fn inherit_policy(&mut self, orphan: &Orphan, heir: &Id) -> Result<(), Refusal> {
-        let subject = Subject::Endpoint(orphan.id);
-        if self.tables.awaits_rules(&subject) {
-            let name = &orphan.body.name;
-            return Err(Refusal::Conflict(format!(
-                "the rules of {name} have not come back to this host: try again, or drop them with `vxmesh detach \
-                 {name}`"
-            )));
-        }
-
+    fn inherit_policy(&mut self, orphan: &Orphan, heir: &Id, given: &mut EndpointPolicy) -> Result<(), Refusal> {
         let me = self.machine.me();
-        let (labels, rules) = self.rules.staged.entry(*heir).or_default();
-        rules.extend_from_slice(self.tables.rules_of(&subject));
+        given.rules.extend_from_slice(self.complete_rules(orphan.id, &orphan.body.name)?);
         for (key, value) in EndpointLabels::read(&self.machine, me, orphan.network, orphan.id) {
-            labels.entry(key).or_insert(value);
+            given.labels.entry(key).or_insert(value);
         }
-        check_labels(labels).map_err(Refusal::Invalid)?;
 
         if let Some(rate) = self.machine.addition::<EndpointRate>(Some(me), Realm::Network(orphan.network), orphan.id) {
             self.change_attachment(heir, |attachment| attachment.rate = attachment.rate.or(rate.bandwidth()));

@@ -2,21 +2,19 @@
 //! which would be open without them.
 //!
 //! They go by the engine's id, so no other container gets them. Engines do not tell when a stopped container is
-//! removed, so the oldest give way.
-
-use std::collections::BTreeSet;
+//! removed, so the oldest give way. Each network that a container has left has an equal copy: 0.5 looks only there.
 
 use blake2::{Blake2s256, Digest};
 use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::{Rule, Subject};
 
+use super::NodeState;
 use super::edits::ids_like;
-use super::{NodeState, records};
 use crate::cluster::entry::{EntryKey, Realm};
 use crate::cluster::extensions::{self, ExtensionContent};
 use crate::compact::CollectBTree;
-use crate::tables::{EndpointBody, Id, Refusal};
+use crate::tables::{Id, Refusal};
 
 /// The most entries of one node on one network. Nearly every container needs only one.
 const MAX_PARKED_ENTRIES: usize = 1024;
@@ -34,45 +32,36 @@ impl ExtensionContent for ParkedRules {
 }
 
 impl NodeState {
-    /// Deletes the entries of one of this node's endpoints, and keeps the rules of an engine's container. Nothing else
-    /// deletes an endpoint's entry.
-    pub(super) fn delete_endpoint(&mut self, now: Now, network: Id, id: Id) {
-        let entry = self.machine.replica().content::<EndpointBody>(&EntryKey::Endpoint(self.machine.me(), network, id));
-        let container = entry.and_then(|entry| entry.container.clone());
-        let rules = self.tables.rules_of(&Subject::Endpoint(id)).to_vec();
-        if let Some(container) = container.filter(|_| !rules.is_empty()) {
-            self.write_parked(now, network, &container, rules);
-        }
-
-        records::write_endpoint(&mut self.machine, now, network, id, None);
+    /// The rules that a container has left on any network. Fails if this version cannot read one.
+    pub(super) fn parked_rules(&self, engine_id: &str) -> Result<Vec<Rule>, Refusal> {
+        let ids = parked_ids(engine_id);
+        let keys = self.tables.networks().flat_map(|network| self.parked_keys(network.id, ids));
+        let texts = keys.filter_map(|key| self.read_parked(&key)).flat_map(|parked| parked.rules).into_set();
+        texts.iter().map(|text| text.parse().map_err(Refusal::Invalid)).collect()
     }
 
-    /// Changes the rules of a stopped container. Adds to those that are parked on the network.
-    pub(super) fn change_parked(&mut self, now: Now, (network, container): (Id, &str), add: &[Rule], remove: &[Rule]) {
-        let Ok(old) = self.read_parked(&self.parked_keys(network, parked_ids(container))) else { return };
-        let gone: BTreeSet<Rule> = remove.iter().chain(add).map(Rule::enforced).into_set();
-        let kept = old.iter().filter(|rule| !gone.contains(&rule.enforced()));
-        let new: Vec<Rule> = kept.chain(add).cloned().collect();
-        if new != old {
-            self.write_parked(now, network, container, new);
+    /// Replaces a container's parked rules, on the networks that have some and on the one that it has `left`.
+    pub(super) fn park_rules(&mut self, now: Now, engine_id: &str, left: Option<Id>, rules: &[Rule]) {
+        let ids = parked_ids(engine_id);
+        for network in Vec::from_iter(self.tables.networks().map(|network| network.id)) {
+            if left == Some(network) || !self.parked_keys(network, ids).is_empty() {
+                self.write_parked(now, network, engine_id, rules);
+            }
         }
     }
 
-    /// A container that is connected to one of its former networks again must not get back what it has lost since.
-    pub(super) fn unpark_removed(&mut self, now: Now, container: &str, removed: &[Rule]) {
-        let networks: Vec<Id> = self.tables.networks().map(|network| network.id).collect();
-        for network in networks {
-            self.change_parked(now, (network, container), &[], removed);
+    /// Replaces the rules that are parked for a container on one network.
+    pub(super) fn write_parked(&mut self, now: Now, network: Id, engine_id: &str, rules: &[Rule]) {
+        let [mut id, last] = parked_ids(engine_id);
+        let old_keys = self.parked_keys(network, [id, last]);
+        let entries = split_into_entries(rules);
+        if entries == Vec::from_iter(old_keys.iter().filter_map(|key| self.read_parked(key))) {
+            return;
         }
-    }
-
-    /// Replaces the rules that are parked for a container on a network.
-    fn write_parked(&mut self, now: Now, network: Id, container: &str, rules: Vec<Rule>) {
-        let [mut id, last] = parked_ids(container);
-        self.delete_entries(now, self.parked_keys(network, [id, last]));
+        self.delete_entries(now, old_keys);
 
         let me = self.machine.me();
-        for (number, entry) in (0..=u8::MAX).zip(split_into_entries(&rules)) {
+        for (number, entry) in (0..=u8::MAX).zip(entries) {
             id.0[31] = number;
             self.machine.write_addition(now, (Some(me), Realm::Network(network), id), Some(entry));
         }
@@ -89,26 +78,8 @@ impl NodeState {
         self.delete_entries(now, oldest_first);
     }
 
-    /// Gives a local endpoint the rules that its container had before it stopped.
-    pub fn unpark_rules(&mut self, now: Now, endpoint: &Id, container: &str) -> Result<(), Refusal> {
-        let keys = self.keys_parked_for(endpoint, container);
-        if keys.is_empty() {
-            return Ok(());
-        }
-        let rules = self.read_parked(&keys).map_err(Refusal::Invalid)?;
-        self.change_rules(now, &Subject::Endpoint(*endpoint), &rules, &[])?;
-        self.delete_entries(now, keys);
-        Ok(())
-    }
-
-    fn read_parked(&self, keys: &[EntryKey]) -> Result<Vec<Rule>, String> {
-        let bodies = keys.iter().filter_map(|key| self.machine.replica().content::<Vec<u8>>(key));
-        let entries = bodies.filter_map(|bytes| extensions::read::<ParkedRules>(bytes));
-        entries.flat_map(|parked| parked.rules).map(|text| text.parse()).collect()
-    }
-
-    pub fn has_parked_rules(&self, endpoint: &Id, container: &str) -> bool {
-        !self.keys_parked_for(endpoint, container).is_empty()
+    fn read_parked(&self, key: &EntryKey) -> Option<ParkedRules> {
+        extensions::read(self.machine.replica().content::<Vec<u8>>(key)?)
     }
 
     /// Whether a new container on a network may turn out to have rules, once its engine tells its id and its service.
@@ -120,11 +91,6 @@ impl NodeState {
             Subject::Service(id) => self.tables.get_service(id).is_some_and(|service| service.is_on(network)),
             _ => false,
         })
-    }
-
-    fn keys_parked_for(&self, endpoint: &Id, container: &str) -> Vec<EntryKey> {
-        let endpoint = self.tables.get_endpoint(endpoint).filter(|e| self.attachments.contains_key(&e.id));
-        endpoint.map(|e| self.parked_keys(e.network, parked_ids(container))).unwrap_or_default()
     }
 
     fn parked_keys(&self, network: Id, ids: [Id; 2]) -> Vec<EntryKey> {
@@ -144,7 +110,7 @@ impl NodeState {
 fn split_into_entries(rules: &[Rule]) -> Vec<ParkedRules> {
     let mut entries = Vec::<ParkedRules>::new();
     let mut room = 0;
-    for text in rules.iter().map(Rule::to_string) {
+    for text in rules.iter().map(Rule::to_string).into_set() {
         // With postcard's length prefix.
         let stored_len = text.len() + 2;
         if room < stored_len {
@@ -160,6 +126,6 @@ fn split_into_entries(rules: &[Rule]) -> Vec<ParkedRules> {
     entries
 }
 
-fn parked_ids(container: &str) -> [Id; 2] {
-    ids_like(Id(Blake2s256::digest(container).into()))
+fn parked_ids(engine_id: &str) -> [Id; 2] {
+    ids_like(Id(Blake2s256::digest(engine_id).into()))
 }

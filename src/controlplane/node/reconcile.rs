@@ -11,11 +11,11 @@ use super::availability::DrainedNode;
 use super::network_edits::{self, LabelEdit};
 use super::rule_entries::EndpointLabels;
 use super::service_edits::ServiceEdit;
-use super::{DirtyRecords, EndpointOwner, NamespaceId, NodePresence, NodeState, UndoLog, edits, records};
+use super::{DirtyRecords, EndpointOwner, NodePresence, NodeState, UndoLog, edits, records};
 use crate::cluster::entry::{EndpointBody, EntryKey, ExtensionKey, IpamResource, NodeId};
 use crate::cluster::extensions::ExtensionContent;
 use crate::compact::CollectBTree;
-use crate::tables::{EndpointLocation, EndpointRecord, Id, Refusal, Sandbox};
+use crate::tables::{EndpointLocation, EndpointRecord, Id, Refusal};
 
 const KEYS_PER_PIECE: usize = 1024;
 
@@ -374,23 +374,6 @@ impl NodeState {
         match named.split_first() {
             Some((first, others)) if others.iter().all(|e| self.is_same_container(first, e)) => Ok(named),
             _ => self.endpoint(now, reference).map(|endpoint| vec![endpoint]),
-        }
-    }
-
-    /// Whether two endpoints are known to be in one container. Of other hosts, only the engines' ids tell.
-    pub(super) fn is_same_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
-        let namespace = self.container_namespace(a);
-        let same_namespace = namespace.is_some() && namespace == self.container_namespace(b);
-        let same_id = a.container.is_some() && a.container == b.container;
-        a.holder == b.holder && (same_namespace || same_id)
-    }
-
-    /// The namespace of a local endpoint. `None` for a VM: the TAPs of all VMs are in the host's namespace.
-    fn container_namespace(&self, endpoint: &EndpointRecord) -> Option<NamespaceId> {
-        let attachment = self.attachments.get(&endpoint.id)?;
-        match attachment.sandbox {
-            Sandbox::Tap(_) => None,
-            _ => Some(attachment.namespace),
         }
     }
 

@@ -163,26 +163,20 @@ pub(super) fn endpoint(
     }
 }
 
-/// Writes an endpoint of this host. `None` deletes the endpoint with its extensions.
-pub(super) fn write_endpoint(
+/// Writes the fields of this host's endpoint that its entry lacks. `None` deletes all its extensions.
+pub(super) fn write_endpoint_extensions(
     machine: &mut ClusterState,
     now: Now,
     network: Id,
     id: Id,
     endpoint: Option<&EndpointRecord>,
 ) {
-    let key = EntryKey::Endpoint(machine.me(), network, id);
-    if let Some(endpoint) = endpoint {
-        machine.write(now, key, Some(EntryBody::Endpoint(endpoint.entry())));
-    }
-
     let place = (Some(machine.me()), Realm::Network(network), id);
     let prefixes = endpoint.map(|endpoint| endpoint.allowed.clone()).filter(|allowed| !allowed.is_empty());
     machine.write_addition(now, place, prefixes.map(|prefixes| AllowedAddresses { prefixes }));
     machine.write_addition(now, place, endpoint.and_then(|endpoint| OverflowPorts::of(&endpoint.published)));
 
     if endpoint.is_none() {
-        machine.write(now, key, None);
         EndpointLabels::write(machine, now, network, id, Labels::new());
         machine.write_addition(now, place, None::<EndpointRate>);
         RulesKey::of(&Subject::Endpoint(id)).delete(machine, now);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::policy::{Labels, Rule, Subject};
+use vxmesh_datapath::core::policy::{Rule, Subject};
 
 use super::rule_entries::{RulesKey, StoredRules};
 use crate::cluster::entry::{EntryKey, NodeId};
@@ -28,8 +28,6 @@ pub(super) struct RuleFollower {
     pub(super) own_changes: Vec<OwnRuleChange>,
     /// Departed endpoints for which entries have arrived.
     pub(super) late: BTreeSet<Id>,
-    /// The labels and rules of endpoints that are being attached.
-    pub(super) staged: BTreeMap<Id, (Labels, Vec<Rule>)>,
 }
 
 /// A change of a subject's rules, for the event log.
@@ -49,6 +47,14 @@ pub struct OwnRuleChange {
     pub endpoint: Id,
     pub add: Vec<Rule>,
     pub remove: Vec<Rule>,
+}
+
+impl OwnRuleChange {
+    /// A new rule replaces its own form in or outside a dry run.
+    pub fn applied_to(&self, rules: Vec<Rule>) -> Vec<Rule> {
+        let gone = self.remove.iter().chain(&self.add).map(Rule::enforced).into_set();
+        rules.into_iter().filter(|rule| !gone.contains(&rule.enforced())).chain(self.add.clone()).collect()
+    }
 }
 
 /// A former endpoint of this host, whose container may come back.

@@ -60,17 +60,6 @@ impl NodeState {
         siblings.map(|sibling| Subject::Endpoint(sibling.id)).collect()
     }
 
-    /// Another host does not tell its namespaces, so there one name on several networks counts as one container.
-    fn counts_as_one_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
-        let is_alike = a.holder == b.holder && a.name == b.name;
-        (is_alike && self.has_unknown_container(a) && self.has_unknown_container(b)) || self.is_same_container(a, b)
-    }
-
-    /// Whether neither an engine's id nor a local namespace tells an endpoint's container.
-    fn has_unknown_container(&self, endpoint: &EndpointRecord) -> bool {
-        endpoint.container.is_none() && !self.attachments.contains_key(&endpoint.id)
-    }
-
     /// The endpoints of the one container that `name` stands for. Fails if it stands for several containers.
     /// Containers on hosts that do not answer count too: their rules wait for them.
     fn container_subjects(&self, now: Now, name: &str) -> Result<Option<Vec<Subject>>, Refusal> {

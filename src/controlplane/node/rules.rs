@@ -1,17 +1,17 @@
-//! Commands for rules, and for the labels of endpoints.
+//! Commands for rules.
 
 use std::collections::BTreeMap;
 
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::policy::{Labels, Peer, Rule, RuleSpec, Subject, Target, check_labels, parse_rule_targets};
+use vxmesh_datapath::core::policy::{Peer, Rule, RuleSpec, Subject, Target, parse_rule_targets};
 use vxmesh_datapath::core::release::Release;
 
-use super::rule_entries::{EndpointLabels, MAX_SUBJECT_RULES, RulesKey, StoredRules, write_rules};
+use super::rule_entries::{MAX_SUBJECT_RULES, RulesKey, StoredRules, write_rules};
 use super::rule_follower::RuleChange;
 use super::{NodeState, records};
 use crate::cluster::entry::{EntryKey, NodeId};
 use crate::compact::CollectBTree;
-use crate::tables::{Id, Refusal};
+use crate::tables::Refusal;
 
 impl NodeState {
     /// Fails if a member would not obey rules, or could not read one of these: it would close their subject.
@@ -132,49 +132,9 @@ impl NodeState {
         }
     }
 
-    /// Replaces the labels of a local endpoint.
-    pub fn set_labels(&mut self, now: Now, id: &Id, labels: Labels) -> Result<(), Refusal> {
-        check_labels(&labels).map_err(Refusal::Invalid)?;
-        let endpoint = self.tables.get_endpoint(id).filter(|_| self.attachments.contains_key(id));
-        let Some(network) = endpoint.map(|endpoint| endpoint.network) else {
-            return Err(Refusal::NotFound(format!("endpoint {} is not on this host", id.short())));
-        };
-        match self.machine.replica().get(&EntryKey::Endpoint(self.machine.me(), network, *id)) {
-            Some(_) => EndpointLabels::write(&mut self.machine, now, network, *id, labels),
-            None => self.rules.staged.entry(*id).or_default().0 = labels,
-        }
-        Ok(())
-    }
-
-    /// Gives labels and rules to an endpoint that is being attached. They are written with it.
-    pub fn stage_policy(&mut self, id: &Id, labels: Labels, rules: Vec<Rule>) -> Result<(), Refusal> {
-        check_labels(&labels).map_err(Refusal::Invalid)?;
-        if !rules.is_empty() {
-            self.check_can_have_rules(&rules)?;
-        }
-        if !(labels.is_empty() && rules.is_empty()) {
-            self.rules.staged.insert(*id, (labels, rules));
-        }
-        Ok(())
-    }
-
-    /// The labels and the own rules of an endpoint, for the one that follows it in its container.
-    pub fn policy_of(&self, id: &Id) -> (Labels, Vec<Rule>) {
-        let labels = self.tables.labels_of(id).cloned().unwrap_or_default();
-        (labels, self.tables.rules_of(&Subject::Endpoint(*id)).to_vec())
-    }
-
     /// The names of members that were downgraded to a version without rules.
     pub fn members_without_rules(&self) -> Vec<String> {
         self.members_before(Release::WITH_POLICY)
-    }
-
-    /// Writes what was staged for an endpoint. Call this first, so that its labels are sent before its own entry.
-    pub fn write_staged_policy(&mut self, now: Now, network: Id, id: Id) -> Result<(), Refusal> {
-        let Some((labels, rules)) = self.rules.staged.remove(&id) else { return Ok(()) };
-        self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;
-        EndpointLabels::write(&mut self.machine, now, network, id, labels);
-        Ok(())
     }
 
     /// The changes of rules since the last call, by this host and by others.

@@ -113,9 +113,15 @@ fn begin(host: &mut NodeState, network: &Id, n: u8) -> EndpointRecord {
 
 fn attach(host: &mut NodeState, network: &Id, n: u8) -> EndpointRecord {
     let endpoint = begin(host, network, n);
-    host.finish_attach(NOW, &endpoint, None, |made| made.index = Some(n.into())).unwrap();
+    host.complete_attach(NOW, endpoint.clone(), Default::default(), |made| made.index = Some(n.into())).unwrap();
     host.update_tables(NOW);
     host.tables.get_endpoint(&endpoint.id).unwrap().clone()
+}
+
+/// Writes or deletes an endpoint's entry without an attach, as a captured member can.
+fn forge_endpoint(machine: &mut ClusterState, network: Id, id: Id, endpoint: Option<&EndpointRecord>) {
+    let body = endpoint.map(|endpoint| crate::cluster::entry::EntryBody::Endpoint(endpoint.entry()));
+    machine.write(NOW, EntryKey::Endpoint(machine.me(), network, id), body);
 }
 
 /// Asks a host for an address, as the other host.
@@ -316,7 +322,7 @@ fn an_entry_with_the_id_of_another_hosts_endpoint_does_not_remove_it() {
     let mut other = start(2, first.machine.replica().entries().cloned().collect());
     let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };
     for written in [Some(&copy), None] {
-        records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, written);
+        forge_endpoint(&mut other.machine, network, endpoint.id, written);
         let entries = other.machine.replica().entries().cloned().collect();
         first.machine.merge_entries(NOW, other.machine.me(), RpcResponse::Entries(entries)).unwrap();
         assert_eq!(first.machine.endpoints().count(), 1 + usize::from(written.is_some()));

@@ -9,10 +9,9 @@ use std::time::{Duration, SystemTime};
 use vxmesh_controlplane::cluster::entry::SignedEntry;
 use vxmesh_controlplane::cluster::secret::token::JoinToken;
 use vxmesh_controlplane::cluster::voting::RemovalReason;
-use vxmesh_controlplane::node::{Attachment, IpamResult, NamespaceId, NodeState};
+use vxmesh_controlplane::node::{Attachment, EndpointPolicy, IpamResult, NamespaceId, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, NewEndpoint};
 use vxmesh_datapath::core::Now;
-use vxmesh_datapath::core::policy::{Labels, Rule};
 
 use super::bootstrap::read_token;
 use crate::daemon::Control;
@@ -167,7 +166,7 @@ impl Control {
         &self,
         endpoint: &EndpointRecord,
         attachment: &Attachment,
-        (labels, rules): &(Labels, Vec<Rule>),
+        policy: &EndpointPolicy,
     ) -> Result<(), Error> {
         // The new node may not have heard of the network yet, and this lookup syncs with other hosts if so. It returns
         // the state's lock, which must be released before `decide`.
@@ -177,11 +176,7 @@ impl Control {
         let attached_at = SystemTime::now();
         let added = self.decide(|node, now| {
             let added = add_as_before(node, now, endpoint, attachment, attached_at)?;
-
-            // Its labels and rules must be replicated before the endpoint itself, so that they hold from the start.
-            node.stage_policy(&endpoint.id, labels.clone(), rules.clone())?;
-            node.write_staged_policy(now, added.network, endpoint.id)?;
-            node.publish_endpoint(now, &added);
+            node.derive_endpoint(now, &added, policy.clone())?;
             Ok(added)
         })?;
 

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use vxmesh_controlplane::cluster::replica::MAX_CONTAINER_ID_LEN;
 use vxmesh_controlplane::dns::stub::MAX_STUB_SERVERS;
-use vxmesh_controlplane::node::{Attachment, EngineLabels, GivenSettings, TapKind, interface_exists};
+use vxmesh_controlplane::node::{Attachment, EndpointPolicy, EngineLabels, GivenSettings, TapKind, interface_exists};
 use vxmesh_controlplane::tables::{EndpointRecord, Id, NewEndpoint, Origin, check_ifname};
 use vxmesh_datapath::core::plan::PortId;
 use vxmesh_datapath::core::shard::ShardId;
@@ -98,8 +98,10 @@ impl Control {
         namespace.keep(&request.sandbox);
 
         // No `?` here: `commit_attach` takes the error, and rolls the reservation back.
-        let tap = self.prepare_interface(&with_policy, &namespace, &endpoint, &attachment);
-        self.commit_attach(&endpoint, request.container.clone(), tap)?;
+        let setup = self.setup(&endpoint, &attachment);
+        let tap = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
+        // A VM that was restored from a snapshot keeps its old addresses, which its TAP must translate.
+        self.commit_attach(&endpoint, &with_policy, tap.map(|tap| tap.for_guest(&attachment, &endpoint)))?;
 
         let rule_warnings = self.notes_on_specs(&with_policy.rules);
         if request.follow {
@@ -117,22 +119,6 @@ impl Control {
         let mut shown = self.endpoint(&endpoint.id.to_string())?;
         shown.warnings.extend(rule_warnings);
         Ok(shown)
-    }
-
-    /// Stages the labels and rules of a reserved endpoint, so that they hold from its first packet, and creates its TAP
-    /// in `namespace`.
-    fn prepare_interface(
-        &self,
-        request: &api::AttachWithPolicy,
-        namespace: &Namespace,
-        endpoint: &EndpointRecord,
-        attachment: &Attachment,
-    ) -> Result<OpenedTap, Error> {
-        let setup = self.setup(endpoint, attachment);
-        self.stage_policy(&endpoint.id, request)?;
-        let tap = namespace.run(|| self.create_tap(&setup, attachment.kind, &request.endpoint))?;
-        // A VM that was restored from a snapshot keeps its old addresses, which its TAP must translate.
-        Ok(tap.for_guest(attachment, endpoint))
     }
 
     /// Hands the request for a new endpoint to the reattacher, which repeats it when the container restarts. If that
@@ -204,12 +190,6 @@ impl Control {
             request.endpoint.service = service.map(|service| service.name.clone());
             request.endpoint.weight = Some(membership.weight);
         }
-    }
-
-    pub(in crate::daemon) fn stage_policy(&self, id: &Id, request: &api::AttachWithPolicy) -> Result<(), Error> {
-        let node = &mut self.lock().node;
-        let rules = node.resolve_rules(&request.rules)?;
-        Ok(node.stage_policy(id, request.labels.clone(), rules)?)
     }
 
     /// Opens the network namespace (the sandbox) in which an attach is to create its interface. For a TAP on the host,
@@ -389,17 +369,20 @@ impl Control {
         Ok(opened)
     }
 
-    /// Commits an attach: publishes the endpoint, and hands its TAP to the data plane. Rolls the reservation back if
-    /// `opened` is an error.
+    /// Commits an attach: publishes the endpoint with the labels and rules of `request`, and only then hands its TAP to
+    /// the data plane. Rolls the reservation back if `opened` is an error.
     pub(super) fn commit_attach(
         &self,
         endpoint: &EndpointRecord,
-        container: Option<String>,
+        request: &api::AttachWithPolicy,
         opened: Result<OpenedTap, Error>,
     ) -> Result<(), Error> {
         let published = opened.and_then(|OpenedTap { tap, index, reason }| {
             self.change(|state| {
-                Ok(state.node.finish_attach(self.now(), endpoint, container, |attachment| {
+                let rules = state.node.resolve_rules(&request.rules)?;
+                let given = EndpointPolicy { labels: request.labels.clone(), rules };
+                let named = EndpointRecord { container: request.endpoint.container.clone(), ..endpoint.clone() };
+                Ok(state.node.complete_attach(self.now(), named, given, |attachment| {
                     attachment.kind = tap.kind();
                     attachment.reason = reason;
                     attachment.index = index.filter(|_| !attachment.engine);

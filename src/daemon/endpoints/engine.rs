@@ -216,9 +216,8 @@ impl Control {
         // Errors go to `commit_attach`, which rolls the reservation back.
         let setup = self.setup(&endpoint, &attachment);
         let policy = api::AttachWithPolicy { rules: plug.rules.clone(), ..Default::default() };
-        let staged = self.stage_policy(&endpoint.id, &policy);
-        let tap = staged.and_then(|()| self.own.run(|| self.create_movable_tap(&setup)));
-        self.commit_attach(&endpoint, None, tap)?;
+        let tap = self.own.run(|| self.create_movable_tap(&setup));
+        self.commit_attach(&endpoint, &policy, tap)?;
         self.log_notes_on_specs(&plug.rules);
         self.edge.reconcile();
 
@@ -404,7 +403,9 @@ impl Control {
         self.change(|state| {
             state.node.change_attachment(id, |attachment| attachment.ifname.clone_from(&interface.ifname));
             // Only now is it known whether `vxmesh attach` has given the same container an interface.
-            state.node.inherit_rules(self.now(), id)?;
+            if let Some(endpoint) = state.endpoint_here(id).cloned() {
+                state.node.derive_endpoint(self.now(), &endpoint, Default::default())?;
+            }
 
             for sibling in of_sandbox(state, identity) {
                 let default_route = interface.default_route_macs.contains(&sibling.mac);
@@ -417,7 +418,7 @@ impl Control {
         })
     }
 
-    /// Applies the engine's name, aliases and service of a container to its endpoint.
+    /// Applies the engine's name, aliases and service of a container to its endpoint, and the rules that its id has.
     pub fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
@@ -441,10 +442,7 @@ impl Control {
                 service: membership,
                 ..old.clone()
             };
-            if described != *old {
-                state.node.publish_endpoint(self.now(), &described);
-            }
-            Ok(())
+            Ok(state.node.derive_endpoint(self.now(), &described, Default::default())?)
         })
     }
 

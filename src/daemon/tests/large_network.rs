@@ -59,7 +59,7 @@ impl Watcher {
                 json!({"sandbox": {"pid": 1}, "namespace": {"dev": 1, "ino": 1}, "ifname": "a", "kind": "fast"});
             let (new, place) = (NewEndpoint::default(), serde_json::from_value(place).unwrap());
             let own = host.attach(now, &network.id, &new, &Id([3; 32]), &place, CREATED).unwrap();
-            host.finish_attach(now, &own, None, |_| {}).unwrap();
+            host.complete_attach(now, own.clone(), Default::default(), |_| {}).unwrap();
             host.tables.bind(&own.id, PortId::FIRST);
             network
         });

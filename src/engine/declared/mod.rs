@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{Attachment, EngineLabels, GivenSettings, NamespaceId, NodeState, Sandbox};
+use vxmesh_controlplane::node::{Attachment, ContainerIdentity, EngineLabels, GivenSettings, NamespaceId, NodeState};
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
 use vxmesh_datapath::core::limits::abridge::abridge;
 use vxmesh_datapath::core::limits::bandwidth::{Bandwidth, BitRate};
@@ -164,22 +164,13 @@ fn differences(node: &NodeState, engine: ContainerEngine, declarations: &[Declar
     let local: Vec<LocalEndpoint<'_>> =
         node.attachments.iter().filter_map(|(id, it)| Some((node.tables.get_endpoint(id)?, it))).collect();
     for declaration in declarations {
-        let endpoints: Vec<LocalEndpoint<'_>> =
-            local.iter().copied().filter(|endpoint| declaration.container.has_endpoint(*endpoint)).collect();
+        let container = declaration.container;
+        let identity = ContainerIdentity::reported(&container.network_owner, container.namespace);
+        let mut endpoints = local.clone();
+        endpoints.retain(|(it, _)| container.endpoints.contains(&it.id) || identity.is(node.container_of(it)));
         found.extend(declaration.difference(node, engine, &endpoints));
     }
     found
-}
-
-impl ReportedContainer {
-    fn has_endpoint(&self, (endpoint, attachment): LocalEndpoint<'_>) -> bool {
-        // The records of Docker's endpoints and of VMs have the host's namespace, as `--network host` has.
-        let is_in_own_namespace = !attachment.engine && !matches!(attachment.sandbox, Sandbox::Tap(_));
-
-        self.endpoints.contains(&endpoint.id)
-            || endpoint.container.as_ref() == Some(&self.network_owner)
-            || is_in_own_namespace && self.namespace == Some(attachment.namespace)
-    }
 }
 
 impl Declaration<'_> {

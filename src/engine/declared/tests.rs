@@ -22,7 +22,8 @@ fn node() -> NodeState {
         cluster.decide(0, |node, now| node.attach(now, &network, &new, &ENDPOINT, &attachment, SystemTime::UNIX_EPOCH));
 
     let mut node = cluster.nodes.remove(0);
-    node.finish_attach(NODE_TIME, &endpoint, Some("infra".into()), |_| {}).unwrap();
+    let endpoint = EndpointRecord { container: Some("infra".into()), ..endpoint };
+    node.complete_attach(NODE_TIME, endpoint, Default::default(), |_| {}).unwrap();
     node.update_tables(NODE_TIME);
     node
 }

@@ -159,8 +159,6 @@ impl DockerDriver {
         blocking(move || {
             // Grant that access first: once a container is described, its packets to the host are rejected without it.
             control.open_host_to(&endpoint, has_host_gateway, &resolvers)?;
-            // A restarted container gets back the rules that it had before it stopped.
-            control.restore_rules(&endpoint, &description.container)?;
             control.describe(&endpoint, &description)
         })
         .await

@@ -140,7 +140,7 @@ impl World {
     /// Publishes an endpoint whose interface was made.
     fn finish_attach(&mut self, host: usize, endpoint: &EndpointRecord) {
         let done = self.change(host, |node, clock| {
-            node.finish_attach(clock, endpoint, None, |_| {})?;
+            node.complete_attach(clock, endpoint.clone(), Default::default(), |_| {})?;
             Ok(node.machine.me())
         });
         let Some(me) = done else {

@@ -29,7 +29,7 @@ fn try_allow(host: &mut NodeState, network: &Id, n: u8, allowed: &[&str]) -> Res
 
 fn allow(host: &mut NodeState, network: &Id, n: u8, allowed: &[&str]) -> EndpointRecord {
     let endpoint = try_allow(host, network, n, allowed).unwrap();
-    host.finish_attach(NOW, &endpoint, None, |_| {}).unwrap();
+    host.complete_attach(NOW, endpoint.clone(), Default::default(), |_| {}).unwrap();
     host.update_tables(NOW);
     host.tables.get_endpoint(&endpoint.id).unwrap().clone()
 }
@@ -61,7 +61,7 @@ fn a_port_on_several_hosts_waits_for_the_last_upgrade() {
         let attachment = attachment(&format!("eth{n}"));
         let endpoint = host.attach(NOW, &network, &new, &Id([n; 32]), &attachment, CREATED);
         let endpoint = endpoint.map_err(|why| format!("{why:?}"))?;
-        host.finish_attach(NOW, &endpoint, None, |_| {}).unwrap();
+        host.complete_attach(NOW, endpoint.clone(), Default::default(), |_| {}).unwrap();
         host.update_tables(NOW);
         Ok::<_, String>(())
     };

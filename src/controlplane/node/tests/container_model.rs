@@ -8,7 +8,7 @@ use vxmesh_datapath::core::policy::Subject;
 use super::rules::{change, cluster, sync, texts};
 use super::*;
 
-const SEEDS: u64 = 8;
+const SEEDS: u64 = 18;
 const STEPS: usize = 60;
 const RULES: [&str; 4] = ["allow a.org", "allow b.org", "deny private", "deny 203.0.113.9"];
 const HOST_NAMESPACE: NamespaceId = NamespaceId { dev: 4, ino: 0 };
@@ -130,7 +130,8 @@ impl ContainerModel {
         let network = self.networks[network];
         let endpoint = decide(host, |host, now| host.attach(now, &network, &new, &id, &attachment, CREATED));
         let engine_id = (container.attacher == Attacher::Podman).then(|| name.clone());
-        host.finish_attach(NOW, &endpoint, engine_id, |_| ()).unwrap();
+        let named = EndpointRecord { container: engine_id, ..endpoint.clone() };
+        host.complete_attach(NOW, named, Default::default(), |_| ()).unwrap();
         host.update_tables(NOW);
 
         if is_docker {
@@ -266,8 +267,7 @@ fn toggle(host: &mut NodeState, endpoint: Id, rule: &str, is_in_force: bool) {
 
 /// As the daemon does when dockerd names an endpoint's container.
 fn describe(host: &mut NodeState, endpoint: &EndpointRecord) {
-    host.unpark_rules(NOW, &endpoint.id, endpoint.container.as_ref().unwrap()).unwrap();
-    host.publish_endpoint(NOW, endpoint);
+    host.derive_endpoint(NOW, endpoint, EndpointPolicy::default()).unwrap();
     host.update_tables(NOW);
 }
 
@@ -275,5 +275,12 @@ fn describe(host: &mut NodeState, endpoint: &EndpointRecord) {
 fn a_container_has_its_rules_on_each_new_endpoint() {
     for seed in 0..SEEDS {
         ContainerModel::run(seed, false);
+    }
+}
+
+#[test]
+fn a_container_takes_its_rules_along_to_other_networks() {
+    for seed in 0..SEEDS {
+        ContainerModel::run(seed, true);
     }
 }

@@ -39,13 +39,13 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
             holder.detach(NOW, &endpoint);
             tell(&holder, &mut other);
             std::mem::swap(&mut holder, &mut other);
-            records::write_endpoint(&mut holder.machine, NOW, network, id, Some(&endpoint));
+            forge_endpoint(&mut holder.machine, network, id, Some(&endpoint));
         }
         let of = |name: &str, host: &NodeState| Some((name.to_owned(), host.machine.own().name.clone()));
         tell(&holder, &mut other);
         tell(&holder, &mut third);
         let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };
-        records::write_endpoint(&mut other.machine, NOW, network, id, Some(&copy));
+        forge_endpoint(&mut other.machine, network, id, Some(&copy));
         assert_eq!(tell(&other, &mut third).endpoint_owners, [id].into());
         assert_eq!(shown(&third, &id), of("c1", &holder));
         let joined = start(3, entries(&third));
@@ -54,7 +54,7 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
         // The holder's entry now has the higher version.
         tell(&other, &mut holder);
         let renamed = EndpointRecord { name: "new".into(), ..endpoint.clone() };
-        records::write_endpoint(&mut holder.machine, NOW, network, id, Some(&renamed));
+        forge_endpoint(&mut holder.machine, network, id, Some(&renamed));
         tell(&holder, &mut third);
         assert_eq!(shown(&third, &id), of("new", &holder));
 
@@ -64,10 +64,10 @@ fn the_first_holder_of_an_id_stays_while_its_entry_lives() {
         restarted.rebuild_tables(NOW);
         assert_eq!(shown(&restarted, &id), of("new", &holder));
 
-        records::write_endpoint(&mut holder.machine, NOW, network, id, None);
+        forge_endpoint(&mut holder.machine, network, id, None);
         assert_eq!(tell(&holder, &mut third).endpoint_owners, [id].into());
         assert_eq!(shown(&third, &id), of("copy", &other));
-        records::write_endpoint(&mut other.machine, NOW, network, id, None);
+        forge_endpoint(&mut other.machine, network, id, None);
         tell(&other, &mut third);
         assert_eq!((shown(&third, &id), third.remote_nodes.len()), (None, 0));
         assert_eq!(third.endpoint_owners.of(&id), []);
@@ -82,7 +82,7 @@ fn a_later_entry_takes_the_place_of_a_detached_local_endpoint() {
     holder.tables.bind(&endpoint.id, PortId::FIRST);
     tell(&holder, &mut other);
     let copy = EndpointRecord { name: "copy".into(), ..endpoint.clone() };
-    records::write_endpoint(&mut other.machine, NOW, network, endpoint.id, Some(&copy));
+    forge_endpoint(&mut other.machine, network, endpoint.id, Some(&copy));
     tell(&other, &mut holder);
     holder.detach(NOW, &endpoint);
     holder.update_tables(NOW);

@@ -88,8 +88,8 @@ fn join(host: &mut NodeState, network: &Id, n: u8, labels: Labels, service: Opti
     let namespace = NamespaceId { dev: 4, ino: (n % 100).into() };
     let attachment = Attachment { namespace, ..attachment(&format!("eth{n}")) };
     let endpoint = decide(host, |host, now| host.attach(now, network, &new, &Id([n; 32]), &attachment, CREATED));
-    host.stage_policy(&endpoint.id, labels, Vec::new()).unwrap();
-    host.finish_attach(NOW, &endpoint, Some(format!("engine-{}", n % 100)), |_| ()).unwrap();
+    let named = EndpointRecord { container: Some(format!("engine-{}", n % 100)), ..endpoint.clone() };
+    host.complete_attach(NOW, named, EndpointPolicy { labels, rules: Vec::new() }, |_| ()).unwrap();
     host.update_tables(NOW);
     host.tables.bind(&endpoint.id, PortId(n.into()));
     endpoint
@@ -127,7 +127,8 @@ fn an_endpoint_obeys_its_own_rules_and_those_of_its_service_labels_and_network()
         |host: &mut NodeState, own| (1..=5).filter(|port| reaches(host, own, outside, *port)).collect::<Vec<_>>();
     assert_eq!(open(&mut hosts[0], &web), [5]);
     assert_eq!(open(&mut hosts[0], &other), [1, 2, 3, 5]);
-    hosts[0].set_labels(NOW, &other.id, team("video")).unwrap();
+    let other = hosts[0].tables.get_endpoint(&other.id).unwrap().clone();
+    hosts[0].derive_endpoint(NOW, &other, EndpointPolicy { labels: team("video"), rules: Vec::new() }).unwrap();
     hosts[0].update_tables(NOW);
     assert_eq!(open(&mut hosts[0], &other), [1, 2, 5]);
 }
@@ -291,6 +292,33 @@ fn a_containers_own_rules_hold_on_all_its_interfaces() {
     change(host, &first, &[], &["allow b.org"]);
     let again = Subject::Endpoint(join(host, &blue, 202, Labels::new(), None).id);
     assert_eq!([texts(host, &first), texts(host, &again)], [["allow c.org", "deny private"]; 2]);
+}
+
+#[test]
+fn an_endpoint_that_is_published_past_the_attach_has_its_containers_rules() {
+    let (mut hosts, network) = cluster();
+    let host = &mut hosts[0];
+    let first = attach(host, &network, 2);
+    change(host, &Subject::Endpoint(first.id), &["deny any"], &[]);
+
+    let second = begin(host, &network, 3);
+    host.publish_endpoint(NOW, &second);
+    host.update_tables(NOW);
+    assert_eq!(texts(host, &Subject::Endpoint(second.id)), ["deny any"]);
+}
+
+#[test]
+fn a_container_whose_rules_are_incomplete_gets_no_further_endpoint() {
+    let (mut hosts, network) = cluster();
+    let host = &mut hosts[0];
+    let first = attach(host, &network, 2);
+    host.tables.put_rule_set(Subject::Endpoint(first.id), Vec::new(), true);
+
+    let second = begin(host, &network, 3);
+    let refusal = host.complete_attach(NOW, second.clone(), EndpointPolicy::default(), |_| ()).unwrap_err();
+    assert!(refusal.to_string().contains("the rules of c2 have not reached this host"), "{refusal}");
+    host.publish_endpoint(NOW, &second);
+    assert!(!host.is_published(&second));
 }
 
 #[test]
@@ -497,8 +525,8 @@ fn a_container_that_is_attached_again_after_a_restore_has_all_that_it_had() {
     let new = NewEndpoint { aliases: vec!["helper".into()], backing, ..plain.clone() };
     let limited = Attachment { rate, ..attachment("eth0") };
     let old = decide(&mut hosts[0], |host, now| host.attach(now, &network, &new, &Id([2; 32]), &limited, CREATED));
-    hosts[0].stage_policy(&old.id, team("video"), rules(&["allow pypi.org"])).unwrap();
-    hosts[0].finish_attach(NOW, &old, None, |_| ()).unwrap();
+    let policy = EndpointPolicy { labels: team("video"), rules: rules(&["allow pypi.org"]) };
+    hosts[0].complete_attach(NOW, old.clone(), policy.clone(), |_| ()).unwrap();
     hosts[0].update_tables(NOW);
     restore(&mut hosts);
 
@@ -508,7 +536,7 @@ fn a_container_that_is_attached_again_after_a_restore_has_all_that_it_had() {
     let failed = begin_again(&mut hosts[0], 3);
     hosts[0].abandon_attach(&failed);
     let heir = begin_again(&mut hosts[0], 4);
-    hosts[0].finish_attach(NOW, &heir, None, |_| ()).unwrap();
+    hosts[0].complete_attach(NOW, heir.clone(), Default::default(), |_| ()).unwrap();
     hosts[0].update_tables(NOW);
     sync(&mut hosts);
 
@@ -516,7 +544,7 @@ fn a_container_that_is_attached_again_after_a_restore_has_all_that_it_had() {
     for host in &hosts {
         let heir = host.tables.get_endpoint(&heir.id).unwrap();
         assert_eq!((&heir.addresses, &heir.aliases, &heir.service), (&old.addresses, &old.aliases, &old.service));
-        assert_eq!(host.policy_of(&heir.id), (team("video"), rules(&["allow pypi.org"])));
+        assert_eq!(host.policy_of(&heir.id), policy);
         assert_eq!((host.machine.endpoints().count(), host.tables.rule_sets().count()), (1, 1));
     }
 }

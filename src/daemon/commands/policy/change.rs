@@ -72,14 +72,6 @@ impl Control {
         }
     }
 
-    /// Gives an engine's endpoint the rules that its container had before it stopped.
-    pub(crate) fn restore_rules(&self, endpoint: &Id, container: &str) -> Result<(), Error> {
-        if !self.lock().node.has_parked_rules(endpoint, container) {
-            return Ok(());
-        }
-        self.change(|state| Ok(state.node.unpark_rules(self.now(), endpoint, container)?))
-    }
-
     /// Whether a new container of an engine must wait until its id and its service are known.
     pub(crate) fn awaits_description(&self, network: &Id) -> bool {
         self.lock().node.rules_depend_on_engine(network)

@@ -206,11 +206,8 @@ impl Reattacher {
 /// Gives the policy in `copy` back to a container that version 0.2 has reattached without it. That container's record
 /// has a new endpoint id instead of `old_id`, but the same network and name. Returns whether there is such a record.
 fn restore_policy(records: &mut BTreeMap<Id, ReattachRecord>, old_id: Id, copy: ReattachRecord) -> bool {
-    if records.contains_key(&old_id) {
-        return false;
-    }
-    let name = copy.request.name.unwrap_or_default();
-    let heir = records.values_mut().find(|record| record.is_for(&copy.request.network, &name) && !record.has_policy());
+    let Some(container) = copy.identity().filter(|_| !records.contains_key(&old_id)) else { return false };
+    let heir = records.values_mut().find(|record| record.is_for(container) && !record.has_policy());
     // Without such a record, version 0.2 has forgotten the container.
     let Some(heir) = heir else { return false };
 

@@ -1,8 +1,8 @@
 //! Keeps a followed container's labels, rules and rate for its return.
 
-use vxmesh_controlplane::node::{DepartedEndpoint, OwnRuleChange};
+use vxmesh_controlplane::node::{DepartedEndpoint, EndpointPolicy, OwnRuleChange};
 use vxmesh_controlplane::tables::Id;
-use vxmesh_datapath::core::policy::{Labels, Rule, RuleSpec, Subject};
+use vxmesh_datapath::core::policy::{Labels, RuleSpec, Subject};
 
 use super::Reattacher;
 use crate::api::{self, Bandwidth};
@@ -52,7 +52,7 @@ impl Reattacher {
 
     /// Stores the present labels and rules of an endpoint, so that a restart does not open its container.
     pub(in crate::daemon) fn keep_policy(&self, id: &Id) -> Result<(), Error> {
-        let (labels, rules) = {
+        let EndpointPolicy { labels, rules } = {
             let state = self.shared.lock();
             let all = locked(&self.all);
             let tables = &state.node.tables;
@@ -78,13 +78,10 @@ impl Reattacher {
 
     /// Changes the rules with which a stopped container will return.
     fn change_rules(&self, departed: &DepartedEndpoint, change: &OwnRuleChange) -> Result<(), Error> {
-        let network = departed.network.to_string();
-        let found = self.away().into_iter().find(|(_, followed)| followed.is_for(&network, &departed.name));
+        let found = self.away().into_iter().find(|(_, followed)| followed.is_for(departed.identity()));
         let Some((id, followed)) = found else { return Ok(()) };
 
-        let mut rules = self.shared.lock().node.resolve_rules(&followed.rules)?;
-        let gone: Vec<Rule> = change.remove.iter().chain(&change.add).map(Rule::enforced).collect();
-        rules.retain(|rule| !gone.contains(&rule.enforced()));
-        self.update(&id, |known| known.rules = rules.iter().chain(&change.add).map(api::RuleSpec::from).collect())
+        let rules = change.applied_to(self.shared.lock().node.resolve_rules(&followed.rules)?);
+        self.update(&id, |known| known.rules = rules.iter().map(api::RuleSpec::from).collect())
     }
 }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use vxmesh_controlplane::node::ContainerIdentity;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::policy::{Labels, Rule, RuleSpec};
 use vxmesh_datapath::wire::mac::Mac;
@@ -54,9 +55,15 @@ impl ReattachRecord {
         !(self.labels.is_empty() && self.rules.is_empty() && self.rate.is_unlimited())
     }
 
-    /// `network` is an id.
-    pub(super) fn is_for(&self, network: &str, name: &str) -> bool {
-        self.request.network == network && self.request.name.as_deref() == Some(name)
+    /// `None` only for a damaged record: the stored request has the network's id and the endpoint's name.
+    pub(super) fn identity(&self) -> Option<ContainerIdentity<'_>> {
+        let api::Attach { network, name, container, .. } = &self.request;
+        let network = serde_json::from_value(network.as_str().into()).ok()?;
+        Some(ContainerIdentity::new(network, name.as_ref()?, container.as_deref(), None))
+    }
+
+    pub(super) fn is_for(&self, container: ContainerIdentity<'_>) -> bool {
+        self.identity().is_some_and(|own| own.is(container))
     }
 }
 

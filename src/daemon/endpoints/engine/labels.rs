@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{EngineLabels, GivenSettings, Sandbox};
+use vxmesh_controlplane::node::{EndpointPolicy, EngineLabels, GivenSettings, Sandbox};
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::limits::bandwidth::Bandwidth;
 use vxmesh_datapath::core::policy::{Labels, RuleSpec, Subject};
@@ -59,14 +59,13 @@ impl Control {
     fn store_labels(&self, id: &Id, labels: Labels, rules: &[RuleSpec], rate: Bandwidth) -> Result<(), Error> {
         self.change(|state| {
             let node = &mut state.node;
-            let now = self.now();
             if !node.attachments.contains_key(id) {
                 return Ok(());
             }
 
-            node.set_labels(now, id, labels)?;
-            let resolved = node.resolve_rules(rules)?;
-            node.change_rules(now, &Subject::Endpoint(*id), &resolved, &[])?;
+            let endpoint = node.tables.endpoint(&id.to_string())?.clone();
+            let given = EndpointPolicy { labels, rules: node.resolve_rules(rules)? };
+            node.derive_endpoint(self.now(), &endpoint, given)?;
             node.change_attachment(id, |attachment| {
                 attachment.labels = EngineLabels::Applied;
                 attachment.rate = attachment.rate.or(rate);

@@ -135,7 +135,8 @@ impl Cluster {
         let node = &mut self.nodes[host];
         let endpoint = node.attach(NODE_TIME, network, &new, &id, &attachment, SystemTime::UNIX_EPOCH).unwrap();
         let service = service.map(|service| ServiceMembership { service, weight: 1, standing: BackendHealth::Ready });
-        node.finish_attach(NODE_TIME, &EndpointRecord { service, ..endpoint }, Some(id.to_string()), |_| {}).unwrap();
+        let endpoint = EndpointRecord { service, container: Some(id.to_string()), ..endpoint };
+        node.complete_attach(NODE_TIME, endpoint, Default::default(), |_| {}).unwrap();
         self.gossip();
     }
 
