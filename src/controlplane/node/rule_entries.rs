@@ -45,7 +45,7 @@ impl ExtensionContent for RulePage {
     const KIND: u16 = extensions::RULE_PAGE_KIND;
 }
 
-/// The id begins as the subject's digest, and ends in a hash of the edit.
+/// The id begins as the subject's digest, and ends in a hash of the edit and its writer's version.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RuleEdit {
     subject: Subject,
@@ -380,14 +380,12 @@ fn split_into_edits<'a>(
 fn write_edits(machine: &mut ClusterState, now: Now, key: RulesKey, edits: Vec<RuleEdit>) {
     for edit in edits {
         let bytes = postcard::to_stdvec(&edit).unwrap_or_default();
+        // A repeated edit gets a key of its own. Under the earlier one's, it could lose to a concurrent deletion of
+        // that key, as when its container restarts.
+        let hash = Blake2s256::new_with_prefix(machine.replica().newest().0.to_be_bytes()).chain_update(&bytes);
         let mut id = key.first;
-        id.0[24..].copy_from_slice(&Blake2s256::digest(&bytes)[24..]);
+        id.0[24..].copy_from_slice(&hash.finalize()[24..]);
         let entry = extensions::key::<RuleEdit>(None, key.realm, id);
-
-        // An equal body would keep its old version, and with it its place before the edit that has undone it.
-        if machine.replica().get(&entry).is_some() {
-            machine.write(now, entry, None);
-        }
         machine.write(now, entry, Some(EntryBody::Extension(bytes)));
     }
 

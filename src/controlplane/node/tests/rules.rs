@@ -360,6 +360,27 @@ fn a_change_that_comes_after_a_restart_reaches_the_container() {
 }
 
 #[test]
+fn a_rule_that_a_container_once_had_can_come_late_too() {
+    let (mut hosts, network) = cluster();
+    let web = join(&mut hosts[0], &network, 2, Labels::new(), None);
+    let former = Subject::Endpoint(web.id);
+    change(&mut hosts[0], &former, &["deny any"], &[]);
+    change(&mut hosts[0], &former, &[], &["deny any"]);
+    sync(&mut hosts);
+
+    change(&mut hosts[1], &former, &["deny any"], &[]);
+    // These writes give the deletions below higher versions than the other host's change has.
+    create(&mut hosts[0], "blue", "10.2.0.0/24");
+    hosts[0].record_departure(&web.id);
+    hosts[0].detach(NOW, &web);
+    hosts[0].update_tables(NOW);
+    let successor = join(&mut hosts[0], &network, 102, Labels::new(), None);
+    sync(&mut hosts);
+
+    assert_eq!(texts(&hosts[0], &Subject::Endpoint(successor.id)), ["deny any"]);
+}
+
+#[test]
 fn rules_wait_for_the_last_old_member() {
     let (mut hosts, network) = cluster();
     let subject = Subject::Network(network);
