@@ -2,13 +2,15 @@
 
 use std::fs;
 
+use serde_json::json;
 use tempfile::NamedTempFile;
-use vxmesh::api::TrafficReport;
+use vxmesh::api::{Endpoint, TrafficReport};
 
-use support::cluster::{all_ping, container, ip, wait_agreement, wait_down};
+use support::cluster::{Container, all_ping, container, ip, wait_agreement, wait_down};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{Family, Pair, wait_members, wait_network};
+use support::netns::Netns;
 use support::problems::wait_named;
 use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
@@ -25,7 +27,15 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     wait_network("red", &hosts.each_ref());
     let first = container(&hosts[0], "red", "");
     let kept = container(&hosts[2], "red", "--ip 10.1.0.100 --alias web");
-    let lost = container(&hosts[2], "red", "--ip 10.1.0.101");
+    let ns = Netns::new("lost");
+    let endpoint = attach_as_engine(&hosts[2], &ns, &["10.1.0.101"]);
+    let lost = Container { ns, endpoint, ip: ip(101) };
+    let stopped = Netns::new("stopped");
+    attach_as_engine(&hosts[2], &stopped, &[]);
+    for name in [kept.name(), lost.name(), stopped.name()] {
+        hosts[2].ok(&format!("policy deny {name} 203.0.113.9"));
+    }
+    hosts[2].ok(&format!("detach {}", stopped.name()));
     all_ping(&[&first, &kept, &lost]);
     let id = |host: &Host| host.nodes().iter().find(|node| node.this).unwrap().id.clone();
     let before = id(&hosts[2]);
@@ -36,7 +46,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     assert!(removed, "the others remove the host: {:?}", hosts[0].nodes());
     let mut other = None;
     wait_until("the address is free", || {
-        let ns = support::netns::Netns::new("c");
+        let ns = Netns::new("c");
         let answer = hosts[1].try_line(&format!("attach red --netns {} --ip {}", ns.name(), lost.ip));
         other = Some(ns);
         answer.ok()
@@ -62,8 +72,22 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     };
     assert!(holds_within(CONVERGENCE_WAIT, || named(&hosts[2])), "{:?}", hosts[2].status().problems);
     assert!(!lost.ns.has_interface("eth0"));
-    hosts[2].attach("red", &lost.ns, "");
+    attach_as_engine(&hosts[2], &lost.ns, &[]);
     wait_until("the problem is over", || !named(&hosts[2]));
+
+    attach_as_engine(&hosts[2], &stopped, &[]);
+    let is_closed = |name| hosts[2].ok(&format!("policy ls {name}")).contains("203.0.113.9");
+    assert_eq!([kept.name(), lost.name(), stopped.name()].map(is_closed), [true; 3]);
+}
+
+/// Attaches a container to `red`, with its name as an engine's id.
+fn attach_as_engine(host: &Host, ns: &Netns, ips: &[&str]) -> Endpoint {
+    let name = ns.name();
+    let request =
+        json!({ "network": "red", "sandbox": { "netns": name }, "name": name, "container": name, "ips": ips });
+    let answer = host.api("POST", "/v1/endpoints", &request);
+    assert!(answer.status < 300, "{answer:?}");
+    host.endpoint(name)
 }
 
 /// The host hears of its removal before its file has the new token, and is restarted in between.

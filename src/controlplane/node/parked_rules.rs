@@ -11,7 +11,7 @@ use vxmesh_datapath::core::policy::{Rule, Subject};
 
 use super::NodeState;
 use super::edits::ids_like;
-use crate::cluster::entry::{EntryKey, Realm};
+use crate::cluster::entry::{EntryBody, EntryKey, ExtensionKey, Realm};
 use crate::cluster::extensions::{self, ExtensionContent};
 use crate::compact::CollectBTree;
 use crate::tables::{Id, Refusal};
@@ -41,7 +41,7 @@ impl NodeState {
     }
 
     /// Replaces a container's parked rules, on the networks that have some and on the one that it has `left`.
-    pub(super) fn park_rules(&mut self, now: Now, engine_id: &str, left: Option<Id>, rules: &[Rule]) {
+    pub fn park_rules(&mut self, now: Now, engine_id: &str, left: Option<Id>, rules: &[Rule]) {
         let ids = parked_ids(engine_id);
         for network in Vec::from_iter(self.tables.networks().map(|network| network.id)) {
             if left == Some(network) || !self.parked_keys(network, ids).is_empty() {
@@ -69,10 +69,34 @@ impl NodeState {
         self.evict_oldest_parked(now, network);
     }
 
-    fn evict_oldest_parked(&mut self, now: Now, network: Id) {
-        let mut oldest_first = self.parked_keys(network, [Id::FIRST, Id::LAST]);
-        oldest_first.sort_by_cached_key(|key| self.machine.replica().entry(key).map(|entry| entry.version));
+    /// This node's entries with parked rules, the oldest of each network first.
+    pub fn parked_entries(&self) -> Vec<(ExtensionKey, EntryBody)> {
+        let keys = self.tables.networks().flat_map(|network| self.oldest_parked_first(network.id));
+        let entries = keys.filter_map(|key| match key {
+            EntryKey::Extension(extension) => Some((extension, self.machine.replica().get(&key)?.clone())),
+            _ => None,
+        });
+        entries.collect()
+    }
 
+    /// Takes over the [`NodeState::parked_entries`] of the node that this host was. Peers drop them with that node.
+    pub fn adopt_parked(&mut self, now: Now, entries: Vec<(ExtensionKey, EntryBody)>) {
+        for (key, body) in entries {
+            let key = EntryKey::Extension(ExtensionKey { owner: Some(self.machine.me()), ..key });
+            if !self.machine.replica().is_orphan(&key) {
+                self.machine.write(now, key, Some(body));
+            }
+        }
+    }
+
+    fn oldest_parked_first(&self, network: Id) -> Vec<EntryKey> {
+        let mut keys = self.parked_keys(network, [Id::FIRST, Id::LAST]);
+        keys.sort_by_cached_key(|key| self.machine.replica().entry(key).map(|entry| entry.version));
+        keys
+    }
+
+    fn evict_oldest_parked(&mut self, now: Now, network: Id) {
+        let mut oldest_first = self.oldest_parked_first(network);
         let excess = oldest_first.len().saturating_sub(MAX_PARKED_ENTRIES);
         oldest_first.truncate(excess);
         self.delete_entries(now, oldest_first);

@@ -119,7 +119,10 @@ impl Control {
 
         let joined = self.change(|state| {
             let tag = state.cluster.tag.0;
-            self.restart_cluster_state(state, StoredIdentity { tag, ..newcomer }, entries)
+            let parked = state.node.parked_entries();
+            self.restart_cluster_state(state, StoredIdentity { tag, ..newcomer }, entries)?;
+            state.node.adopt_parked(self.now(), parked);
+            Ok(())
         });
         if let Err(error) = joined {
             // The old node stays, and gets its TAPs back.
@@ -131,7 +134,7 @@ impl Control {
 
         for ((endpoint, attachment), policy) in endpoints.iter().zip(&policies) {
             if let Err(why) = self.attach_again(endpoint, attachment, policy) {
-                self.cut_off(endpoint, attachment, &why);
+                self.cut_off(endpoint, attachment, policy, &why);
             }
         }
 
@@ -185,7 +188,12 @@ impl Control {
         Ok(())
     }
 
-    fn cut_off(&self, endpoint: &EndpointRecord, attachment: &Attachment, why: &Error) {
+    fn cut_off(&self, endpoint: &EndpointRecord, attachment: &Attachment, policy: &EndpointPolicy, why: &Error) {
+        // The new node has no entry of this endpoint, from which a detach could park the rules.
+        if let Some(id) = endpoint.container.as_ref().filter(|_| !policy.rules.is_empty()) {
+            self.change_nowait(|state| state.node.park_rules(self.now(), id, Some(endpoint.network), &policy.rules));
+        }
+
         let problem = codes::endpoint_cut_off(&endpoint.name, why);
         delete_interface(attachment, endpoint, None);
         self.forget(endpoint);

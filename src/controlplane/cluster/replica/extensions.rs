@@ -27,7 +27,7 @@ impl Replica {
 
     /// Whether a key is an extension whose network is deleted. The node that deletes a network may not know
     /// the extension's kind, and so cannot delete the extension with it.
-    pub(super) fn is_orphan(&self, key: &EntryKey) -> bool {
+    pub(crate) fn is_orphan(&self, key: &EntryKey) -> bool {
         let EntryKey::Extension(ExtensionKey { realm: Realm::Network(network), .. }) = key else {
             return false;
         };
