@@ -217,6 +217,73 @@ mod long {
         labels_that_podman_passes_to_no_plugin(&host);
     }
 
+    /// Starts with 0.5, and changes between that and today's program. `run` makes the networks `web` and `other`, and
+    /// starts the container `job` on the first. Its rule comes from no label, so only vxmesh can remember it.
+    fn stays_closed_between_versions(host: &Host, engine: &str, daemon_option: &str, run: &str) {
+        let released = match support::released_program("0.5") {
+            Ok(program) => program,
+            Err(why) => return support::skip(&why),
+        };
+        std::fs::copy(released, host.file("/run/released")).unwrap();
+        std::fs::copy(support::host::binary(), host.file("/run/today")).unwrap();
+        let start = |version: &str| {
+            host.run(&format!("ln -f /run/{version} /run/bin/vxmesh"));
+            host.start_daemon(daemon_option);
+        };
+        let calls = format!("{engine} exec job {}", CALLS.trim_start_matches("busybox"));
+
+        start("released");
+        host.run(run);
+        eventually(host, "vxmesh policy deny job 192.0.2.9:82");
+        // Docker's container loses its interface on the bridge.
+        host.run(&format!("{engine} restart -t 0 job"));
+        assert_eq!(host.run(&calls), "81");
+
+        for version in ["today", "released"] {
+            host.stop_vxmesh();
+            start(version);
+            assert_eq!(host.run(&calls), "81", "running over the change to {version}");
+            host.run(&format!("{engine} restart -t 0 job"));
+            assert_eq!(host.run(&calls), "81", "restarted under {version}");
+        }
+
+        for version in ["today", "released", "today"] {
+            host.run(&format!("{engine} stop -t 0 job"));
+            host.stop_vxmesh();
+            start(version);
+            host.run(&format!("{engine} start job"));
+            assert_eq!(host.run(&calls), "81", "stopped over the change to {version}");
+        }
+
+        host.run(&format!("{engine} network disconnect web job; {engine} network connect other job"));
+        eventually(host, "vxmesh policy ls job | grep 192.0.2.9:82");
+        host.run(&format!("{engine} restart -t 0 job"));
+        assert_eq!(host.run(&calls), "81", "on another network");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn dockers_container_stays_closed_over_an_upgrade_a_restart_and_a_downgrade() {
+        need!(engines::can_run());
+        let underlay = Underlay::new();
+        let (_server, host) = (server(&underlay), Host::start(&underlay, 1));
+        let create = "docker network create -d vxmesh --ipam-driver vxmesh";
+        let run = format!("{create} web; {create} other; docker run -d --name job --network web busybox web");
+        stays_closed_between_versions(&host, "docker", "--docker", &run);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn podmans_container_stays_closed_over_an_upgrade_a_restart_and_a_downgrade() {
+        need!(podman::can_run_newer());
+        let underlay = Underlay::new();
+        let (_server, host) = (server(&underlay), Host::without_engine(&underlay, 1));
+        podman::prepare_newer(&host);
+        let run = "vxmesh install podman web; vxmesh install podman other; \
+                   podman run --detach --cgroup-parent /$CGROUP --name job --network web busybox web";
+        stays_closed_between_versions(&host, "podman", "", run);
+    }
+
     /// As under vxmesh.service, whose `ProtectSystem=strict` keeps Podman from taking its locks.
     #[test]
     #[ignore = "tests/long runs it"]
