@@ -11,6 +11,7 @@ mod compat;
 
 pub mod core;
 pub mod edge;
+pub mod sys;
 #[warn(missing_docs)]
 pub mod wire;
 pub mod workers;

@@ -73,6 +73,7 @@
 //! | [`encrypted`] | encrypted networks: secrecy on the underlay, forged frames |
 //! | [`edges`] | egress and published ports |
 //! | [`nat_compare`] | what programs observe behind vxmesh, and behind the kernel's NAT |
+//! | [`busy_host`] | the priority of the threads that carry frames, and their wait for a core |
 //! | [`host_routes`] | the host's routes to containers: who may use them, and what they must not hide |
 //! | [`ports`] | source ports that are used again, addresses that move |
 //! | [`source_ports`] | the source ports of VXLAN beside published and reserved ports |
@@ -106,6 +107,7 @@ mod attach;
 mod balance;
 mod bandwidth;
 mod big_tcp;
+mod busy_host;
 mod captured_member;
 mod clocks;
 mod cluster;

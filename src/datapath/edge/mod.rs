@@ -110,6 +110,8 @@ use tcp::TcpProxy;
 use udp::UdpProxy;
 use udp_recv::UdpRecvBuffers;
 
+use crate::sys::priority;
+
 released_names!(edge);
 
 /// File descriptors that no flow may take: the process's own, the first listeners, the daemon's connection.
@@ -159,6 +161,7 @@ pub fn run(settings: EdgeSettings<'_>) -> io::Result<()> {
         Some(handover) => PrivilegedResources::take_over(handover, user)?,
         None => PrivilegedResources::open(settings.socket, user)?,
     };
+    priority::raise_for_forwarding();
     process::drop_privileges(user);
 
     // The quotas follow from the descriptor limit and the host's memory. TCP connections share their descriptors with

@@ -5,7 +5,11 @@
 //! the worker therefore spins for up to [`BUSY_POLL_WINDOW`], with sched_yield(2) between polls. If it does not get the
 //! CPU back soon, other threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later
 //! than one that is woken.
+//!
+//! Polling resumes only once the host has been idle again. A mere pause would not do: a yield hardly gives way to
+//! another cgroup, so with the unit's weight each new attempt would take a core from the containers for a long time.
 
+use std::fs;
 use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,26 +20,51 @@ use mio::{Events, Poll};
 const BUSY_POLL_WINDOW: Duration = Duration::from_micros(100);
 /// If `yield_now` takes longer than this, the CPU is contended.
 const MAX_YIELD_TIME: Duration = Duration::from_millis(1);
-/// No busy polling for this long after contention.
+/// After contention, the worker looks at this interval whether it may poll again.
 const BUSY_POLL_BACKOFF: Duration = Duration::from_millis(100);
+/// The idle time, in cores, from which polling resumes. Above one step of /proc/uptime in each interval.
+const MIN_IDLE_CORES: f64 = 0.15;
 
 /// Decides from the last waits whether to poll or to sleep.
 #[derive(Debug, Default)]
 pub(super) struct BusyPoll {
     /// Whether the last wait was short.
     last_wait_was_short: bool,
-    /// The end of the backoff after contention.
-    backoff_until: Option<Instant>,
+    /// When the CPU was last found to be contended. `None` while the worker may poll.
+    contention: Option<HostIdleTime>,
+}
+
+/// The seconds for which all cores together have been idle, up to a moment.
+#[derive(Clone, Copy, Debug)]
+struct HostIdleTime {
+    at: Instant,
+    /// `None` if the kernel does not say.
+    seconds: Option<f64>,
+}
+
+impl HostIdleTime {
+    #[cold]
+    fn read(at: Instant) -> HostIdleTime {
+        let uptime = fs::read_to_string("/proc/uptime").unwrap_or_default();
+        HostIdleTime { at, seconds: uptime.split_whitespace().nth(1).and_then(|idle| idle.parse().ok()) }
+    }
+
+    /// Whether the cores are known to have had no time to spare since `earlier`.
+    fn is_saturated_since(self, earlier: HostIdleTime) -> bool {
+        let Some((now, before)) = self.seconds.zip(earlier.seconds) else { return false };
+        now - before < MIN_IDLE_CORES * (self.at - earlier.at).as_secs_f64()
+    }
 }
 
 impl BusyPoll {
-    /// Waits until there are events, or `patience` has passed. `None` waits forever.
+    /// Waits until there are events, or `timeout` has passed. `None` waits forever.
     pub(super) fn wait(&mut self, poll: &mut Poll, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
         if timeout == Some(Duration::ZERO) {
             return poll.poll(events, timeout);
         }
         let start = Instant::now();
-        if !self.is_worthwhile(start) || !self.spin(poll, events, start, timeout)? {
+        self.review_contention(start, HostIdleTime::read);
+        if !self.is_worthwhile() || !self.spin(poll, events, start, timeout)? {
             let left = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
             poll.poll(events, left)?;
         }
@@ -53,7 +82,7 @@ impl BusyPoll {
     ) -> io::Result<bool> {
         let limit = timeout.unwrap_or(BUSY_POLL_WINDOW).min(BUSY_POLL_WINDOW);
         let mut before = start;
-        while before - start < limit && self.is_worthwhile(before) {
+        while before - start < limit && self.is_worthwhile() {
             poll.poll(events, Some(Duration::ZERO))?;
             if !events.is_empty() {
                 return Ok(true);
@@ -66,13 +95,23 @@ impl BusyPoll {
         Ok(false)
     }
 
-    fn is_worthwhile(&self, now: Instant) -> bool {
-        self.last_wait_was_short && self.backoff_until.is_none_or(|until| now >= until)
+    fn is_worthwhile(&self) -> bool {
+        self.last_wait_was_short && self.contention.is_none()
+    }
+
+    /// Lets the worker poll again if the host has had idle time since the last look.
+    fn review_contention(&mut self, now: Instant, read_idle_time: impl FnOnce(Instant) -> HostIdleTime) {
+        if let Some(earlier) = self.contention
+            && self.last_wait_was_short
+            && now >= earlier.at + BUSY_POLL_BACKOFF
+        {
+            self.contention = Some(read_idle_time(now)).filter(|idle| idle.is_saturated_since(earlier));
+        }
     }
 
     fn record_yield_time(&mut self, now: Instant, length: Duration) {
         if length > MAX_YIELD_TIME {
-            self.backoff_until = Some(now + BUSY_POLL_BACKOFF);
+            self.contention = Some(HostIdleTime::read(now));
         }
     }
 }
@@ -88,9 +127,9 @@ mod tests {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
         let mut busy_poll = BusyPoll::default();
-        assert!(!busy_poll.is_worthwhile(Instant::now()));
+        assert!(!busy_poll.is_worthwhile());
         // Even on a busy machine, one of these waits is short.
-        while !busy_poll.is_worthwhile(Instant::now()) {
+        while !busy_poll.is_worthwhile() {
             waker.wake().unwrap();
             busy_poll.wait(&mut poll, &mut events, None).unwrap();
             assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
@@ -98,7 +137,7 @@ mod tests {
         let start = Instant::now();
         busy_poll.wait(&mut poll, &mut events, Some(2 * BUSY_POLL_WINDOW)).unwrap();
         assert!(events.is_empty() && start.elapsed() >= 2 * BUSY_POLL_WINDOW, "patience is kept");
-        assert!(!busy_poll.is_worthwhile(Instant::now()), "nothing came");
+        assert!(!busy_poll.is_worthwhile(), "nothing came");
     }
 
     /// How often this thread has slept.
@@ -114,7 +153,7 @@ mod tests {
         for close in [true, false] {
             // Something else may send this thread to sleep, but not each time.
             let awake = (0..20).any(|_| {
-                let mut busy_poll = BusyPoll { last_wait_was_short: close, backoff_until: None };
+                let mut busy_poll = BusyPoll { last_wait_was_short: close, contention: None };
                 let before = sleeps();
                 busy_poll.wait(&mut poll, &mut events, Some(BUSY_POLL_WINDOW / 2)).unwrap();
                 sleeps() == before
@@ -127,7 +166,7 @@ mod tests {
     fn what_comes_while_it_watches_is_found() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
-        let mut busy_poll = BusyPoll { last_wait_was_short: true, backoff_until: None };
+        let mut busy_poll = BusyPoll { last_wait_was_short: true, contention: None };
         waker.wake().unwrap();
         assert!(busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap());
         assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
@@ -137,11 +176,24 @@ mod tests {
     #[test]
     fn a_core_that_others_want_is_left_to_them() {
         let now = Instant::now();
-        let mut busy_poll = BusyPoll { last_wait_was_short: true, backoff_until: None };
+        let mut busy_poll = BusyPoll { last_wait_was_short: true, contention: None };
         busy_poll.record_yield_time(now, MAX_YIELD_TIME);
-        assert!(busy_poll.is_worthwhile(now), "a moment is no crowd");
+        assert!(busy_poll.is_worthwhile(), "a moment is no crowd");
         busy_poll.record_yield_time(now, 2 * MAX_YIELD_TIME);
-        assert!(!busy_poll.is_worthwhile(now + BUSY_POLL_BACKOFF / 2));
-        assert!(busy_poll.is_worthwhile(now + BUSY_POLL_BACKOFF));
+        assert!(!busy_poll.is_worthwhile());
+    }
+
+    #[test]
+    fn polling_resumes_only_after_the_host_has_been_idle() {
+        let start = Instant::now();
+        let contention = Some(HostIdleTime { at: start, seconds: Some(7.0) });
+        let mut busy_poll = BusyPoll { last_wait_was_short: true, contention };
+
+        for (ms, idle_seconds, polls) in [(50, 7.05, false), (100, 7.01, false), (5000, 7.2, false), (5100, 7.25, true)]
+        {
+            let now = start + Duration::from_millis(ms);
+            busy_poll.review_contention(now, |at| HostIdleTime { at, seconds: Some(idle_seconds) });
+            assert_eq!(busy_poll.is_worthwhile(), polls, "after {ms} ms");
+        }
     }
 }

@@ -15,6 +15,7 @@ use super::shared::SharedByShards;
 use super::worker_pool::{STOP_WORKER_TOKEN, WorkerPool};
 use crate::core::Now;
 use crate::core::shard::{PerShard, ShardId};
+use crate::sys::priority;
 
 /// Most events of one epoll_wait(2).
 const WORKER_EPOLL_EVENTS: usize = 256;
@@ -24,6 +25,7 @@ pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     let shared = shard.forwarder.shared.clone();
     let name = if shared.is_sharded() { "vxmesh-common" } else { "vxmesh-worker" };
     Builder::new().name(name.into()).spawn(move || {
+        priority::raise_for_forwarding();
         let mut waiting = EpollWaiter::new(shared);
         while shard.turn().is_continue() && waiting.wait(shard.due(), &mut shard.poll) {
             shard.on_events(&waiting.polled);
@@ -79,6 +81,7 @@ fn spawn(
 
 /// A worker's main loop: gives a turn to each of its shards that has events or an expired timer.
 fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuffers) {
+    priority::raise_for_forwarding();
     let mut waiting = EpollWaiter::new(pool.shared.clone());
     let mut due: PerShard<Option<Now>> = Default::default();
     while waiting.wait(due.into_iter().flatten().min(), &mut poll) {

@@ -104,6 +104,12 @@ fn program() -> Result<BpfProgram, BackendError> {
     // Any advice but these two, which with CAP_SYS_ADMIN take pages of memory out of service.
     rules.allow(SYS_madvise, &[(2, Ne, MADV_HWPOISON), (2, Ne, MADV_SOFT_OFFLINE)])?;
 
+    // The workers start under this filter, and each asks for its own priority. Without CAP_SYS_NICE, the kernel grants
+    // no more than the unit's limits.
+    for call in [SYS_sched_getattr, SYS_sched_setattr] {
+        rules.allow(call, &[(0, Eq, 0)])?;
+    }
+
     for option in [PR_GET_NAME, PR_SET_DUMPABLE, PR_SET_NAME, PR_SET_TIMERSLACK] {
         rules.allow(SYS_prctl, &[(0, Eq, option)])?;
     }
