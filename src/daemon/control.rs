@@ -3,6 +3,7 @@
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
+use super::components::cpu_shortage::CpuShortage;
 use super::components::dns::ContainerDns;
 use super::components::drain::Drains;
 use super::components::edge::EdgeSupervisor;
@@ -25,6 +26,7 @@ pub struct Control {
     pub(super) reattacher: Reattacher,
     pub(super) drains: Drains,
     pub(super) observer: Arc<TrafficObserver>,
+    pub(super) cpu_shortage: Arc<CpuShortage>,
     pub(super) netns_paths: NetnsPaths,
     /// The ciphers that this host can use.
     pub(super) cipher_ranking: CipherRanking,
@@ -45,6 +47,7 @@ impl Control {
             reattacher: Reattacher::open(shared.clone())?,
             drains: Drains::new(shared.clone()),
             observer: Arc::new(TrafficObserver::new(shared.clone())?),
+            cpu_shortage: Arc::default(),
             netns_paths: NetnsPaths::open(&shared.options.data_dir, shared.own.id(), runtime_dirs),
             shared,
             cipher_ranking,

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
-use support::host::{Host, daemon_user};
+use support::host::{Host, daemon_user, with_mount};
+use support::lab::{Family, one_host, underlay};
 use support::{root, wait_until};
 
 use crate::edges::EgressLab;
@@ -48,4 +50,41 @@ fn only_the_threads_that_carry_frames_ask_for_priority() {
         assert!([0, 100_000].contains(&attributes.sched_runtime), "{name}: {}", attributes.sched_runtime);
         assert!(attributes.sched_nice == -5 || !may_lower_nice, "{name}: {}", attributes.sched_nice);
     }
+}
+
+#[test]
+fn the_workers_wait_for_a_core_is_a_metric() {
+    need!(root());
+    need!(fs::metadata("/proc/self/schedstat").map(drop).map_err(|_| "the kernel has no schedstat".to_owned()));
+    let host = one_host();
+    let waited = || -> f64 {
+        let page = host.metrics();
+        let value = page.lines().find_map(|line| line.strip_prefix("vxmesh_worker_cpu_wait_seconds_total "));
+        value.unwrap().parse().unwrap()
+    };
+
+    // Each scrape wakes a worker.
+    let before = waited();
+    wait_until("the wait grows", || waited() > before);
+}
+
+#[test]
+fn a_quota_that_throttles_the_daemon_is_a_note_while_it_does() {
+    need!(root());
+    let cgroup = tempfile::tempdir().unwrap();
+    fs::set_permissions(cgroup.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    // Version 1 of cgroups has a directory for the controller.
+    std::os::unix::fs::symlink(".", cgroup.path().join("cpu")).unwrap();
+    let mount = format!("--bind {} /sys/fs/cgroup", cgroup.path().display());
+    let (_files, program) = with_mount(tempfile::tempdir().unwrap(), &mount);
+    let (ns, _other) = underlay(Family::V4);
+    let host = Host::start_program(&program, ns, Family::V4.vtep(1), &[], None);
+
+    let mut periods = 0;
+    wait_until("status has the note", || {
+        periods += 10;
+        fs::write(cgroup.path().join("cpu.stat"), format!("nr_periods 9999\nnr_throttled {periods}\n")).unwrap();
+        host.ok("status").contains("CPUQuota")
+    });
+    wait_until("the note is gone", || !host.ok("status").contains("CPUQuota"));
 }

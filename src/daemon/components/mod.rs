@@ -13,8 +13,9 @@
 //! | `rates` | names the containers that their own bandwidth limit holds back |
 //! | [`settings`] | the settings in force, and how the configuration file differs |
 //! | `privileges`, `rootless` | giving up root for `--user`; what differs for a daemon that never had it |
-//! | `watchdog` | finds stalled workers |
+//! | `watchdog`, `cpu_shortage` | find workers that are stalled, or wait for a core |
 
+pub(super) mod cpu_shortage;
 pub(super) mod dns;
 pub(super) mod drain;
 pub(super) mod edge;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::cpu_shortage::CpuShortage;
 use crate::daemon::monitor::supervisor::Job;
 use crate::daemon::monitor::systemd;
 use crate::daemon::shared::state::DaemonShared;
@@ -16,7 +17,7 @@ const MAX_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECKS_BEFORE_RESTART: u32 = 10;
 
 /// Watches the workers until the runtime ends.
-pub(in crate::daemon) fn start(shared: &Arc<DaemonShared>) {
+pub(in crate::daemon) fn start(shared: &Arc<DaemonShared>, cpu_shortage: Arc<CpuShortage>) {
     let timeout = systemd::watchdog_timeout();
     if let Some(timeout) = timeout {
         tokio::spawn(keep_alive(shared.clone(), MAX_KEEP_ALIVE_INTERVAL.min(timeout / 4)));
@@ -25,6 +26,8 @@ pub(in crate::daemon) fn start(shared: &Arc<DaemonShared>) {
     let dataplane = shared.dataplane.clone();
     let mut stalled_checks = 0u32;
     let check = Box::new(move || {
+        cpu_shortage.check(&dataplane);
+
         dataplane.check_workers();
         stalled_checks = if dataplane.stalled_workers().is_empty() { 0 } else { stalled_checks.saturating_add(1) };
         if stalled_checks >= CHECKS_BEFORE_RESTART && timeout.is_some() {

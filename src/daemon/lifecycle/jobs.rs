@@ -33,7 +33,7 @@ pub(in crate::daemon) fn start(control: &Arc<Control>, events: Receiver<Dataplan
     supervisor.spawn_inline(Job::PROBLEMS, infallible(control, Control::scan_problems));
 
     // Watch for stalled workers, lost traffic and unreachable members.
-    watchdog::start(&control.shared);
+    watchdog::start(&control.shared, control.cpu_shortage.clone());
     losses::start(control);
     diagnose::start(control);
     // If this host was removed for a long absence and has not finished joining again, go on with that.

@@ -33,6 +33,7 @@ impl Control {
                 .into_iter()
                 .chain(self.queueing_note())
                 .chain(self.held_back(&|_| true))
+                .chain(self.cpu_shortage.note())
                 .collect(),
             confinement: privileges::in_force(),
             settings: self.settings_in_force(),

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -58,6 +59,8 @@ pub(super) struct SharedByShards {
     /// One for each shard.
     pub(super) counters: Vec<Arc<Counters>>,
     pub(super) heartbeats: PerShard<CachePadded<Heartbeat>>,
+    /// The directory in /proc of each thread that runs shards, in the order of their start.
+    pub(super) threads_in_proc: ArcSwap<Vec<PathBuf>>,
     pub(super) records: RecordCount,
     pub(super) queries: PerShard<ResolverQueue>,
     /// Set by the shards, and cleared by the daemon before it saves.
@@ -81,6 +84,7 @@ impl SharedByShards {
             loads: Default::default(),
             counters: polls.iter().map(|_| Arc::default()).collect(),
             heartbeats: Default::default(),
+            threads_in_proc: ArcSwap::default(),
             records: RecordCount::default(),
             queries: Default::default(),
             has_unsaved_connections: AtomicBool::new(false),

@@ -1,5 +1,6 @@
 //! The worker threads. A worker owns only its buffers and its epoll. All state is in the [`Shard`]s.
 
+use std::fs;
 use std::io;
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
@@ -25,7 +26,7 @@ pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     let shared = shard.forwarder.shared.clone();
     let name = if shared.is_sharded() { "vxmesh-common" } else { "vxmesh-worker" };
     Builder::new().name(name.into()).spawn(move || {
-        priority::raise_for_forwarding();
+        become_worker(&shared);
         let mut waiting = EpollWaiter::new(shared);
         while shard.turn().is_continue() && waiting.wait(shard.due(), &mut shard.poll) {
             shard.on_events(&waiting.polled);
@@ -79,9 +80,19 @@ fn spawn(
     Builder::new().name(name).spawn(move || body(&pool_of_thread)).inspect_err(|_| pool.stop())
 }
 
+/// Raises the calling thread's priority, and lets the daemon find out how long it still waits for a core.
+fn become_worker(shared: &SharedByShards) {
+    priority::raise_for_forwarding();
+
+    // Not gettid(2): /proc may be that of another PID namespace.
+    if let Ok(directory) = fs::canonicalize("/proc/thread-self") {
+        shared.threads_in_proc.rcu(|others| Vec::from_iter(others.iter().chain([&directory]).cloned()));
+    }
+}
+
 /// A worker's main loop: gives a turn to each of its shards that has events or an expired timer.
 fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuffers) {
-    priority::raise_for_forwarding();
+    become_worker(&pool.shared);
     let mut waiting = EpollWaiter::new(pool.shared.clone());
     let mut due: PerShard<Option<Now>> = Default::default();
     while waiting.wait(due.into_iter().flatten().min(), &mut poll) {

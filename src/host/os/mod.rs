@@ -3,11 +3,13 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`descriptors`], `malloc` | RLIMIT_NOFILE; returns large buffers to the kernel |
+//! | `cpu_wait` | how long threads wait for a core; a cgroup's CPU quota |
 //! | `static_glibc` | name resolution in a static binary |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
 //! | [`text`], `redact` | decodes UTF-8 and UTF-16 files; removes tokens from text |
 //! | `progress`, `stderr` | a progress line on a terminal; failures and warnings |
 
+pub(crate) mod cpu_wait;
 pub mod descriptors;
 #[cfg(target_env = "gnu")]
 pub(crate) mod malloc;

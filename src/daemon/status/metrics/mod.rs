@@ -19,6 +19,7 @@ use vxmesh_datapath::workers::counters::TRAFFIC;
 use self::text::{MetricsPage, distinct, labels};
 use crate::api;
 use crate::daemon::commands::service;
+use crate::daemon::components::cpu_shortage;
 use crate::daemon::components::seal::view::SessionViews;
 use crate::daemon::shared::state::DaemonState;
 use crate::daemon::{Control, cluster};
@@ -93,6 +94,10 @@ impl Control {
         }
         outside(&mut page, &status);
         traffic(&mut page, &status);
+
+        let waited: Duration = cpu_shortage::wait_by_worker(&self.dataplane).iter().sum();
+        let help = "Time for which the workers have waited for a core.";
+        page.counter("worker_cpu_wait_seconds", help, [("", waited.as_secs_f64())]);
         page.into_text()
     }
 

@@ -23,7 +23,12 @@ impl MetricsPage {
     }
 
     /// Writes a counter, and appends `_total` to its name.
-    pub(super) fn counter<L: Display>(&mut self, name: &str, help: &str, samples: impl IntoIterator<Item = (L, u64)>) {
+    pub(super) fn counter<L: Display, V: Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = (L, V)>,
+    ) {
         self.metric(&format!("vxmesh_{name}_total"), "counter", help, samples);
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -56,6 +57,11 @@ impl Dataplane {
         let Some(pool) = &self.worker_pool else { return vec![state(Some(1), &[ShardId::COMMON])] };
         let workers = (1..).zip(pool.shards_by_worker()).map(|(number, shards)| state(Some(number), &shards));
         workers.chain([state(None, &[ShardId::COMMON])]).collect()
+    }
+
+    /// The directory in /proc of each thread that carries frames. The order never changes.
+    pub fn threads_in_proc(&self) -> Arc<Vec<PathBuf>> {
+        self.shared.threads_in_proc.load_full()
     }
 
     /// Checks that each shard has had a turn since the last call, and wakes it. Call this once a second.

@@ -1,0 +1,103 @@
+//! Notes in `status` that the daemon gets too little CPU time: its workers wait for a core, or a quota throttles it.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use vxmesh_datapath::workers::Dataplane;
+
+use crate::host::os::cpu_wait;
+
+/// Long enough that the start of a program is no shortage.
+const CPU_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+/// The share of an interval for which a worker may wait without a note.
+const MAX_CPU_WAIT_PERCENT: u128 = 20;
+/// A tenth of an interval's periods, which have 100 ms by default.
+const MAX_THROTTLED_PERIODS: u64 = 5;
+
+#[derive(Debug, Default)]
+pub(in crate::daemon) struct CpuShortage {
+    /// The last sample, and the note about the interval before it.
+    last: Mutex<Option<(CpuSample, Option<String>)>>,
+}
+
+/// Counters that only grow.
+#[derive(Debug)]
+struct CpuSample {
+    at: Instant,
+    wait_by_worker: Vec<Duration>,
+    throttled_periods: u64,
+}
+
+/// For how long each worker has waited for a core since its start.
+pub(in crate::daemon) fn wait_by_worker(dataplane: &Dataplane) -> Vec<Duration> {
+    dataplane.threads_in_proc().iter().filter_map(|thread| cpu_wait::run_delay(thread)).collect()
+}
+
+impl CpuShortage {
+    /// Takes a sample, if one is due.
+    pub(super) fn check(&self, dataplane: &Dataplane) {
+        if self.last().as_ref().is_some_and(|(sample, _)| sample.at.elapsed() < CPU_SAMPLE_INTERVAL) {
+            return;
+        }
+        let sample = CpuSample {
+            at: Instant::now(),
+            wait_by_worker: wait_by_worker(dataplane),
+            throttled_periods: cpu_wait::throttled_periods(),
+        };
+
+        let mut last = self.last();
+        let note = last.as_ref().and_then(|(earlier, _)| sample.note_since(earlier));
+        *last = Some((sample, note));
+    }
+
+    pub(in crate::daemon) fn note(&self) -> Option<String> {
+        self.last().as_ref().and_then(|(_, note)| note.clone())
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<(CpuSample, Option<String>)>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl CpuSample {
+    /// The shortage between two samples, with its remedy. A quota comes first, since no weight helps against it.
+    fn note_since(&self, earlier: &CpuSample) -> Option<String> {
+        if self.throttled_periods > earlier.throttled_periods + MAX_THROTTLED_PERIODS {
+            let note = "a cgroup's CPU quota throttles the daemon, which delays all containers' packets: raise or \
+                        remove CPUQuota of its unit or slice, or --cpus of its container";
+            return Some(note.to_owned());
+        }
+
+        let workers = self.wait_by_worker.iter().zip(&earlier.wait_by_worker);
+        let longest_wait = workers.map(|(now, before)| now.saturating_sub(*before)).max()?;
+        let percent = (100 * longest_wait.as_millis() / (self.at - earlier.at).as_millis()).min(100);
+        if percent <= MAX_CPU_WAIT_PERCENT {
+            return None;
+        }
+        Some(format!(
+            "a worker waits for a core {percent} % of the time, which delays packets: raise CPUWeight of the daemon's \
+             unit and of its slice, or limit the containers' CPU time"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lasting_wait_or_throttling_gets_a_note() {
+        let start = Instant::now();
+        let sample = |at, wait_ms: [u64; 2], throttled_periods| CpuSample {
+            at,
+            wait_by_worker: wait_ms.map(Duration::from_millis).to_vec(),
+            throttled_periods,
+        };
+        let earlier = sample(start, [9000, 0], 100);
+        let note = |wait_ms, periods| sample(start + CPU_SAMPLE_INTERVAL, wait_ms, periods).note_since(&earlier);
+
+        assert_eq!(note([9900, 900], 103), None);
+        assert!(note([9000, 3000], 100).unwrap().contains("waits for a core 60 %"));
+        assert!(note([9000, 3000], 140).unwrap().contains("CPUQuota"));
+    }
+}
