@@ -74,6 +74,7 @@
 //! | [`edges`] | egress and published ports |
 //! | [`nat_compare`] | what programs observe behind vxmesh, and behind the kernel's NAT |
 //! | [`busy_host`] | the priority of the threads that carry frames, and their wait for a core |
+//! | [`remedies`] | what the troubleshooting page advises, on hosts in use |
 //! | [`host_routes`] | the host's routes to containers: who may use them, and what they must not hide |
 //! | [`ports`] | source ports that are used again, addresses that move |
 //! | [`source_ports`] | the source ports of VXLAN beside published and reserved ports |
@@ -173,6 +174,7 @@ mod publish;
 mod reachability;
 mod refusals;
 mod reload;
+mod remedies;
 mod report;
 mod resolv_conf;
 mod restarts;

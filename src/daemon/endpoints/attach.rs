@@ -22,13 +22,12 @@ use crate::api::{self, Sandbox};
 use crate::daemon::Control;
 use crate::daemon::components::rootless;
 use crate::daemon::shared::state::{DaemonState, new_id};
-use crate::host::config::OffloadMode;
 use crate::host::dns;
 use crate::host::error::{Error, failed};
 use crate::host::net::netlink::{DefaultRoutePriority, InterfaceSetup, Netlink};
 use crate::host::sandbox::interface::{
     OpenedTap, clear_left_behind, create_vm_tap, delete_interface, gso_max_size, left_behind, one_per_family, open_tap,
-    own_link,
+    own_link, tap_kind,
 };
 use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::sandbox::restarted;
@@ -327,10 +326,7 @@ impl Control {
     }
 
     pub(super) fn tap_kind(&self) -> TapKind {
-        match self.options.offload {
-            OffloadMode::Auto => TapKind::Fast,
-            OffloadMode::Off => TapKind::Plain,
-        }
+        tap_kind(self.options.offload)
     }
 
     /// The netlink configuration of a new endpoint's interface.
@@ -363,9 +359,8 @@ impl Control {
         clear_left_behind(&netlink, &setup.ifname)?;
         let opened = open_tap(&setup.ifname, self.options.offload)?;
 
-        let gso_max_size = if opened.tap.kind() == TapKind::Fast { setup.gso_max_size } else { None };
         let priority = DefaultRoutePriority::of(request.container.as_deref());
-        netlink.configure_container(&InterfaceSetup { gso_max_size, ..setup.clone() }, opened.tap.queue(), priority)?;
+        netlink.configure_container(setup, opened.tap.queue(), priority)?;
         Ok(opened)
     }
 

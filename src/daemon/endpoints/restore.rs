@@ -7,6 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use vxmesh_controlplane::node::{Attachment, TapKind};
 use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id};
 use vxmesh_datapath::core::plan::PortId;
 use vxmesh_datapath::workers::tap::Tap;
@@ -84,11 +85,21 @@ impl Control {
     fn resume_tap(&self, id: &Id) -> Option<(Id, u32)> {
         let inherited = self.fd_store.claim(FdKey::tap(id))?;
         let (endpoint, attachment, _) = self.lock().attached(id)?;
-        let tap = Tap::resume(inherited, attachment.kind)?;
+        let tap = Tap::resume(inherited, self.kind_to_restore(&attachment))?;
         let queue = tap.queue();
         let opened = OpenedTap { tap, index: None, reason: None };
         self.adopt_tap(&endpoint, opened.for_guest(&attachment, &endpoint));
         Some((*id, queue))
+    }
+
+    /// The kind as which an existing interface is opened: the key `offload` may have changed since it was made.
+    fn kind_to_restore(&self, attachment: &Attachment) -> TapKind {
+        let kernel_refuses_offloads = attachment.kind == TapKind::Plain && attachment.reason.is_some();
+        match (attachment.kind, self.tap_kind()) {
+            (TapKind::Machine, _) | (TapKind::Threaded, TapKind::Fast) => attachment.kind,
+            _ if kernel_refuses_offloads => TapKind::Plain,
+            (_, configured) => configured,
+        }
     }
 
     /// Updates the MTU and queue length of a resumed TAP. The underlay's MTU may have changed during the restart.
@@ -126,7 +137,7 @@ impl Control {
         // Even if its path is not visible here, the namespace may be found through a process inside.
         let opened = match unseen.filter(|_| matches!(netns::of(&attachment), Ok(None))) {
             Some(why) => Err(Error::Failed(why)),
-            None => reopen(&attachment, &endpoint, mtu),
+            None => reopen(&Attachment { kind: self.kind_to_restore(&attachment), ..attachment }, &endpoint, mtu),
         };
 
         match opened {
@@ -150,6 +161,17 @@ impl Control {
     /// Gives an open interface to the data plane, unless the endpoint was detached meanwhile.
     pub(super) fn adopt_tap(&self, endpoint: &EndpointRecord, OpenedTap { tap, reason, .. }: OpenedTap) {
         self.fd_store.keep_tap(&endpoint.id, &tap);
+
+        // After a downgrade, the daemon reads the holder's descriptor as the kind that is stored.
+        let stored_kind = self.lock().node.attachments.get(&endpoint.id).map(|attachment| attachment.kind);
+        if stored_kind.is_some_and(|kind| kind != tap.kind()) {
+            self.change_nowait(|state| {
+                state.node.change_attachment(&endpoint.id, |stored| {
+                    stored.kind = tap.kind();
+                    stored.reason.clone_from(&reason);
+                });
+            });
+        }
 
         let mut state = self.lock();
         if state.unopened.remove(&endpoint.id).is_none() {

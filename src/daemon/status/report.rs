@@ -134,7 +134,7 @@ fn tap_offload(control: &Control, state: &DaemonState) -> api::OffloadState {
     let reason = if is_off {
         "switched off by --offload off".to_owned()
     } else if let Some(plain) = plain {
-        plain.reason.clone().unwrap_or_else(|| "some TAPs were made with --offload off; attach them anew".to_owned())
+        plain.reason.clone().unwrap_or_default()
     } else {
         attachments.values().find_map(|attachment| attachment.reason.clone()).unwrap_or_default()
     };

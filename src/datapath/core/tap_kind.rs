@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::id::Id;
 use crate::wire::mac::Mac;
 
-/// The offload mode of a TAP. The daemon's `--offload` only affects new attachments.
+/// The offload mode of a TAP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TapKind {

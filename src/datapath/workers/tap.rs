@@ -78,13 +78,12 @@ impl Tap {
         // `Fast` and `Threaded` have virtio-net headers and offloads, and `Plain` has neither. `Machine` is the TAP of
         // a VM: the VMM has it open, so the daemon uses a packet socket on the interface.
         let opened = match kind {
-            TapKind::Fast | TapKind::Threaded => {
-                open_fast(name, kind).map(|(file, missing_offload)| (TapDevice::Fast(file), missing_offload))
-            }
-            TapKind::Plain => open_plain(name).map(|file| (TapDevice::Plain(file), None)),
-            TapKind::Machine => packet_socket::open(name).map(|socket| (TapDevice::Machine(Box::new(socket)), None)),
+            TapKind::Fast | TapKind::Threaded => open_fast(name, kind).map(TapDevice::Fast),
+            TapKind::Plain => open_plain(name).map(TapDevice::Plain),
+            TapKind::Machine => packet_socket::open(name).map(|socket| TapDevice::Machine(Box::new(socket))),
         };
-        let (device, missing_offload) = opened.map_err(|e| explain(name, kind, &e))?;
+        let device = opened.map_err(|e| explain(name, kind, &e))?;
+        let missing_offload = device.set_offloads().map_err(|e| explain(name, kind, &e))?;
 
         // A packet socket needs no queue limit, because its buffer already has one in bytes.
         if kind == TapKind::Machine {
@@ -98,13 +97,17 @@ impl Tap {
         Ok((Tap::of(kind, device, queue_limit), missing_offload))
     }
 
-    /// Adopts the descriptor of a TAP that another process had open. Never `None`: the signature is a released one.
+    /// Adopts the descriptor of a TAP that another process had open. `None` if the device is gone, or was not opened
+    /// as this kind: only a new open can add or remove the virtio header.
     pub fn resume(file: OwnedFd, kind: TapKind) -> Option<Tap> {
         let device = match kind {
-            TapKind::Fast | TapKind::Threaded => TapDevice::Fast(file.into()),
             TapKind::Machine => TapDevice::Machine(Box::new(file.into())),
+            _ if has_virtio_header(&file).ok()? == (kind == TapKind::Plain) => return None,
+            TapKind::Fast | TapKind::Threaded => TapDevice::Fast(file.into()),
             TapKind::Plain => TapDevice::Plain(file.into()),
         };
+        device.set_offloads().ok()?;
+
         let budget = match kind {
             TapKind::Machine => None,
             _ => TapQueueLimit::attach(device.as_raw_fd()),
@@ -276,6 +279,21 @@ impl AsFd for Tap {
     }
 }
 
+impl TapDevice {
+    /// Sets the offloads that this way of reading can take, and returns a sentence about missing ones. They belong to
+    /// the interface and outlive its descriptors: a plain reader would get the super-frames of the reader before.
+    fn set_offloads(&self) -> io::Result<Option<String>> {
+        match self {
+            TapDevice::Fast(file) => return enable_offloads(file),
+            // A kernel that refuses the call has never switched any on.
+            TapDevice::Plain(file) => _ = set_offload(file, 0),
+            // The VMM sets them.
+            TapDevice::Machine(_) => {}
+        }
+        Ok(None)
+    }
+}
+
 impl AsRawFd for TapDevice {
     fn as_raw_fd(&self) -> RawFd {
         match self {
@@ -333,15 +351,25 @@ fn open_with_header(name: &str, flags: libc::c_int) -> io::Result<File> {
     Ok(file)
 }
 
-fn open_fast(name: &str, kind: TapKind) -> io::Result<(File, Option<String>)> {
+fn open_fast(name: &str, kind: TapKind) -> io::Result<File> {
     let file = open_with_header(name, if kind == TapKind::Threaded { IFF_NAPI } else { 0 })?;
     if kind == TapKind::Threaded {
         let buffer = THREADED_TAP_SNDBUF;
         // SAFETY: TUNSETSNDBUF reads one int from the pointer, which outlives the call.
         check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETSNDBUF, &raw const buffer) })?;
     }
-    let lack = offload(&file)?;
-    Ok((file, lack))
+    Ok(file)
+}
+
+/// TUNGETIFF: whether the TAP was opened with IFF_VNET_HDR.
+fn has_virtio_header(tap: &OwnedFd) -> io::Result<bool> {
+    // SAFETY: ifreq is plain data for which all-zero is a value.
+    let mut answer: libc::ifreq = unsafe { std::mem::zeroed() };
+    // SAFETY: TUNGETIFF writes one ifreq, which outlives the call.
+    check(unsafe { libc::ioctl(tap.as_raw_fd(), libc::TUNGETIFF, &raw mut answer) })?;
+    // SAFETY: the call has set this member of the union.
+    let flags = unsafe { answer.ifr_ifru.ifru_flags };
+    Ok(libc::c_int::from(flags) & libc::IFF_VNET_HDR != 0)
 }
 
 /// TUNSETIFF: creates the device, or attaches to a persistent one.
@@ -367,9 +395,8 @@ fn set_owner(device: &impl AsRawFd, owner: Option<u32>) -> io::Result<()> {
     check(unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOWNER, user) })
 }
 
-/// TUNSETOFFLOAD: turns on all offloads that the kernel has, and returns a sentence about missing ones. The setting
-/// belongs to the device, so each open must repeat it.
-fn offload(file: &File) -> io::Result<Option<String>> {
+/// TUNSETOFFLOAD: turns on all offloads that the kernel has, and returns a sentence about missing ones.
+fn enable_offloads(file: &File) -> io::Result<Option<String>> {
     const TSO_FLAGS: libc::c_uint = libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     const USO_FLAGS: libc::c_uint = libc::TUN_F_USO4 | libc::TUN_F_USO6;
     let Err(error) = set_offload(file, libc::TUN_F_CSUM | TSO_FLAGS | USO_FLAGS) else { return Ok(None) };

@@ -134,7 +134,7 @@ fn at_interface<T: Send>(
 /// Opens a TAP that an earlier daemon has made.
 fn reopen_tap(ifname: &str, kind: TapKind) -> io::Result<(Tap, Option<String>)> {
     retry_while_busy(
-        || Tap::open(ifname, kind),
+        || open_or_fall_back(ifname, kind),
         |opened| opened.as_ref().is_err_and(|e| e.kind() == ErrorKind::ResourceBusy),
     )
 }
@@ -187,24 +187,30 @@ pub(crate) fn open_tap(ifname: &str, offload: OffloadMode) -> Result<OpenedTap, 
     let exists = if_nametoindex(ifname).is_ok();
     let netlink = if exists { Some(Netlink::open()?) } else { None };
 
-    let (tap, reason) = open_fastest_tap(ifname, offload).map_err(|e| Error::Failed(e.to_string()))?;
+    let (tap, reason) = open_or_fall_back(ifname, tap_kind(offload)).map_err(|e| Error::Failed(e.to_string()))?;
     if let Some(netlink) = &netlink {
         set_txqueuelen(netlink, ifname, tap.kind(), tap.queue());
     }
     Ok(OpenedTap { tap, index: if_nametoindex(ifname).ok(), reason })
 }
 
-fn open_fastest_tap(ifname: &str, offload: OffloadMode) -> io::Result<(Tap, Option<String>)> {
-    let why_not_fast = match offload {
-        OffloadMode::Off => None,
-        OffloadMode::Auto => match Tap::open(ifname, TapKind::Fast) {
-            Ok(opened) => return Ok(opened),
-            Err(e) => Some(e.to_string()),
-        },
-    };
+/// The kind of TAP that the key `offload` asks for.
+pub(crate) fn tap_kind(offload: OffloadMode) -> TapKind {
+    match offload {
+        OffloadMode::Auto => TapKind::Fast,
+        OffloadMode::Off => TapKind::Plain,
+    }
+}
 
-    let (tap, reason) = Tap::open(ifname, TapKind::Plain)?;
-    Ok((tap, why_not_fast.or(reason)))
+/// As [`Tap::open`], but opens a plain TAP if the kernel refuses a fast one, and returns why.
+fn open_or_fall_back(ifname: &str, kind: TapKind) -> io::Result<(Tap, Option<String>)> {
+    match Tap::open(ifname, kind) {
+        Err(e) if kind == TapKind::Fast && e.kind() != ErrorKind::ResourceBusy => {
+            let (tap, _) = Tap::open(ifname, TapKind::Plain)?;
+            Ok((tap, Some(e.to_string())))
+        }
+        opened => opened,
+    }
 }
 
 /// The MAC and the addresses of a container's interface that vxmesh has made. After the loss of the daemon's state, the
