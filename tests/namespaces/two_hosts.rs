@@ -160,6 +160,20 @@ fn without_udp_segment() {
     assert_inactive(&lab.hosts.a, "udp-gso");
 }
 
+#[test]
+fn a_router_that_marks_every_packet_as_congested_stops_nothing() {
+    need!(root().and_then(|()| support::tool("nft")));
+    for (family, header) in [(Family::V4, "ip"), (Family::V6, "ip6")] {
+        let lab = lab(family, &[], &[]);
+        let router = &lab.hosts.b.ns;
+        router.run("nft add table inet router");
+        router.run("nft add chain inet router in { type filter hook prerouting priority raw ; }");
+        router.run(&format!("nft add rule inet router in udp dport 4789 {header} ecn set ce"));
+
+        lab.pings();
+    }
+}
+
 fn tap_kind(host: &Host, container: &Netns) -> String {
     match host.endpoint(container.name()).holder {
         Holder::Local { tap, .. } => tap,

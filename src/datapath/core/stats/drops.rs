@@ -138,7 +138,7 @@ reasons! {
     SpoofedIp = "spoofed-ip",
     /// A unicast frame from a VTEP for a MAC that has no endpoint here.
     NotHere = "not-here",
-    /// An ECN congestion mark (CE) on the outer header of a packet that is not ECN-capable (RFC 6040).
+    /// Only up to version 0.5: an ECN congestion mark (CE) on the outer header of a packet that is not ECN-capable.
     Congestion = "congestion",
     /// Probes of `network verify` over their rate limit.
     VerifyRate = "verify-rate",

@@ -196,8 +196,9 @@ impl ShardForwarder {
         if !self.fair.admit(|| (tunnel.vni, view.source)) {
             return Err(DropReason::Overload);
         }
-        // Copy the outer congestion mark inwards. A marked packet without ECN support must be dropped (RFC 6040).
-        ecn::decapsulate(inner.ecn, frame, &view).map_err(|_| DropReason::Congestion)?;
+        // Copy the outer congestion mark inwards. RFC 6040 would drop a marked packet without ECN support. Only a
+        // faulty router marks one, and it marks all, so the packet passes as it would without a tunnel.
+        _ = ecn::decapsulate(inner.ecn, frame, &view);
 
         let verdict = self.switch.from_vtep(plan, now, admission, frame, &view);
         trace::verdict(self.shard, (tunnel.vtep, tunnel.vni), &view, verdict);
