@@ -245,3 +245,26 @@ fn a_vpn_with_a_table_of_its_own_gets_only_the_subnets_that_it_names() {
     host.ok(&format!("detach {}", container.name()));
     wait_until("the rules go with the interface", || own_rules() == ["", ""]);
 }
+
+#[test]
+fn a_route_among_thousands_takes_a_subnet_from_the_containers_until_its_interface_is_down() {
+    need!(root());
+    let lab = EgressLab::<1>::new();
+    lab.network("");
+    let _container = lab.container(0, "");
+    let host = &lab.hosts[0];
+    let router = Netns::new("router");
+    cable(&host.ns, &router, "bgp0");
+    wait_until("the host has its route", || is_routed_to_containers(host, "10.1.0.2"));
+
+    // More events than the daemon's socket holds, and the one that matters at their end.
+    let others = (0..20_000).map(|n| format!("route add 9.{}.{}.0/24 dev bgp0\n", n / 256, n % 256));
+    let script = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(script.path(), String::from_iter(others) + "route add 10.1.0.200/32 dev bgp0\n").unwrap();
+    host.ns.ip(&format!("-batch {}", script.path().display()));
+    wait_until("the host's own route wins", || !is_routed_to_containers(host, "10.1.0.2"));
+
+    // The kernel removes these routes without an event.
+    host.ns.ip("link set bgp0 down");
+    wait_until("the route is back", || is_routed_to_containers(host, "10.1.0.2"));
+}

@@ -13,7 +13,7 @@ use super::Control;
 use crate::daemon::shared::fan_out::fan_out;
 use crate::host::error::{Error, blocking};
 use crate::host::inspect::upstream;
-use crate::host::net::netlink::Netlink;
+use crate::host::net::netlink::{Netlink, RouteExcerpt};
 use crate::host::net::underlay;
 use crate::host::sandbox::netns::Namespace;
 
@@ -170,7 +170,7 @@ fn in_use(dns: &[IpAddr]) -> Result<Vec<IpNet>, Error> {
     let mut addresses = netlink.addresses()?;
     addresses.retain(|address| address.global && links.iter().any(|link| link.index == address.index));
     let own = addresses.iter().map(|address| address.net.addr());
-    let single = upstream::find(&netlink, dns)?.into_keys().chain(own).map(IpNet::from);
+    let single = upstream::find(&RouteExcerpt::read(&netlink, &[])?, dns).into_keys().chain(own).map(IpNet::from);
     Ok(single.chain(underlay::all_host_routes(&netlink)?).collect())
 }
 

@@ -10,10 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::pending;
-use futures_util::{Stream, StreamExt};
-use rtnetlink::MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Ifaddr, Ipv6Route, Link};
-use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
-use rtnetlink::packet_route::RouteNetlinkMessage::{self, DelRoute, NewRoute};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use vxmesh_controlplane::cluster::entry::NodeId;
@@ -28,7 +24,7 @@ use crate::daemon::shared::state::{DaemonState, StoredIdentity};
 use crate::host::config::DaemonOptions;
 use crate::host::error::{Error, TRAFFIC_THREADS, blocking_reserved, failed};
 use crate::host::net::arp;
-use crate::host::net::netlink::Netlink;
+use crate::host::net::netlink::{KernelEvents, Netlink, RouteWatch};
 use crate::host::net::underlay::{self, HostUnderlay, VtepSelection};
 use crate::host::process::fd_store::FdKey;
 use crate::host::sandbox::interface;
@@ -59,7 +55,7 @@ pub(super) fn initial_underlay(
     let is_hidden = options.behind_nat;
     let selection = VtepSelection { advertise: local, public, is_hidden, last: last.as_ref(), peers: &peers };
 
-    match own.run(|| underlay::select(&Netlink::open()?, &selection)) {
+    match own.run(|| underlay::select(&Netlink::open()?, &mut RouteWatch::default(), &selection)) {
         Ok(found) => Ok((found, None)),
         // The host has no suitable address at present.
         Err(refusal @ Error::Refused(_)) => {
@@ -117,23 +113,20 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSocket
     let mut gossip_driver = tokio::spawn(driver::run(control.clone(), sockets));
     let mut job = control.supervisor.runner(Job::ADDRESS);
     let mut netlink_events = None;
+    let mut routes = RouteWatch::default();
     let mut suspicion = UnderlaySuspicion { must_recheck: true, known_peers: Vec::new() };
 
     loop {
         // Subscribe to changes of links, addresses and routes. After a failure, the next round tries again.
-        let groups = [Link, Ipv4Ifaddr, Ipv6Ifaddr, Ipv4Route, Ipv6Route];
-        if netlink_events.is_none()
-            && let Ok((connection, _, notifications)) = rtnetlink::new_multicast_connection(&groups)
-        {
-            tokio::spawn(connection);
-            netlink_events = Some(notifications);
+        if netlink_events.is_none() {
+            netlink_events = KernelEvents::open(&control.runtime, KernelEvents::ALL).ok();
         }
 
         // Without a subscription, a change would go unnoticed, so every round refreshes.
-        let needs_refresh = suspicion.take(&control) || netlink_events.is_none();
+        let needs_refresh = suspicion.take(&control) || routes.is_outdated() || netlink_events.is_none();
         job.run(async {
             if needs_refresh {
-                refresh_and_rebind(&control, &mut gossip_driver).await?;
+                refresh_and_rebind(&control, &mut routes, &mut gossip_driver).await?;
             }
             Ok::<(), Error>(())
         })
@@ -142,9 +135,9 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSocket
         // Wait for the job's next round, or for netlink. A burst of events causes only one refresh.
         tokio::select! {
             () = job.pause() => {}
-            () = changed(&mut netlink_events) => {
+            events = changed(netlink_events.as_ref()) => {
                 sleep(NETLINK_DEBOUNCE).await;
-                while netlink_events.as_mut().is_some_and(|events| events.try_recv().is_ok()) {}
+                events.discard();
                 suspicion.must_recheck = true;
             }
         }
@@ -178,9 +171,17 @@ impl UnderlaySuspicion {
 }
 
 /// Selects the underlay again, and restarts the gossip driver on new sockets if the address has changed.
-async fn refresh_and_rebind(control: &Arc<Control>, gossip_driver: &mut JoinHandle<()>) -> Result<(), Error> {
+async fn refresh_and_rebind(
+    control: &Arc<Control>,
+    routes: &mut RouteWatch,
+    gossip_driver: &mut JoinHandle<()>,
+) -> Result<(), Error> {
     let refresher = control.clone();
-    let new_sockets = blocking_reserved(&TRAFFIC_THREADS, move || refresher.refresh_underlay()).await?;
+    let mut lent_routes = std::mem::take(routes);
+    let refresh = move || (refresher.refresh_underlay(&mut lent_routes), lent_routes);
+    let (new_sockets, returned_routes) = blocking_reserved(&TRAFFIC_THREADS, refresh).await?;
+    *routes = returned_routes;
+
     if let Some(sockets) = new_sockets {
         gossip_driver.abort();
         *gossip_driver = tokio::spawn(driver::run(control.clone(), sockets));
@@ -190,19 +191,11 @@ async fn refresh_and_rebind(control: &Arc<Control>, gossip_driver: &mut JoinHand
     Ok(())
 }
 
-/// Waits for a netlink notification about a link, an address or a default route. Clears `messages` if the stream ends,
-/// so that the caller subscribes again.
-async fn changed<A>(messages: &mut Option<impl Stream<Item = (NetlinkMessage<RouteNetlinkMessage>, A)> + Unpin>) {
-    let Some(heard) = messages else { return pending().await };
-    while let Some((message, _)) = heard.next().await {
-        match message.payload {
-            // Ignore other routes: on a host that runs BGP, they change all the time.
-            NetlinkPayload::InnerMessage(NewRoute(route) | DelRoute(route))
-                if route.header.destination_prefix_length > 0 => {}
-            _ => return,
-        }
-    }
-    *messages = None;
+/// Waits for a change of a link, an address or a default route. Never returns without a subscription.
+async fn changed(events: Option<&KernelEvents>) -> &KernelEvents {
+    let Some(events) = events else { return pending().await };
+    events.changed().await;
+    events
 }
 
 impl DaemonState {
@@ -229,7 +222,7 @@ impl DaemonState {
 
 impl Control {
     /// Selects the underlay again. Returns new control sockets if the address has changed. Blocks.
-    fn refresh_underlay(&self) -> Option<ControlSockets> {
+    fn refresh_underlay(&self, routes: &mut RouteWatch) -> Option<ControlSockets> {
         let state = self.lock();
         let peers = state.peer_vteps();
         // A hidden host without peers may still change its family.
@@ -242,7 +235,7 @@ impl Control {
         let public = self.options.public_address().or(hidden_name);
         let is_hidden = self.options.behind_nat;
         let selection = VtepSelection { advertise, public, is_hidden, last: Some(&before), peers: &peers };
-        let found = self.own.run(|| underlay::select(&Netlink::open()?, &selection));
+        let found = self.own.run(|| underlay::select(&Netlink::open()?, routes, &selection));
         let new_sockets = found.and_then(|found| self.adopt_underlay(&before, found));
 
         let problem = match &new_sockets {

@@ -16,7 +16,7 @@ use super::nftables::bridge::DnsRedirect;
 use super::service::DnsResponder;
 use super::sockets::{DnsServerTask, DnsSockets};
 use crate::host::error::{Error, blocking};
-use crate::host::net::netlink::{AddressEvents, Netlink};
+use crate::host::net::netlink::{KernelEvents, Netlink};
 use crate::host::sandbox::sockets::listening_here;
 
 /// A bridge's resolver starts after the container has its address, and only some tens of milliseconds before the
@@ -50,7 +50,7 @@ impl BridgeWatch {
     }
 
     /// Follows the sandbox's addresses until the task is dropped.
-    pub(super) async fn run(mut self, events: AddressEvents) {
+    pub(super) async fn run(mut self, events: KernelEvents) {
         let mut changed = Instant::now();
         loop {
             let looked = blocking(move || {

@@ -87,7 +87,7 @@ use vxmesh_controlplane::tables::{Id, NetworkRecord, Tables};
 use vxmesh_datapath::core::plan::PortId;
 
 use super::error::Error;
-use super::net::netlink::AddressEvents;
+use super::net::netlink::KernelEvents;
 use super::process::fd_store::FdStore;
 use super::sandbox::netns::{self, Namespace};
 use super::storage::store::{self, Store};
@@ -430,8 +430,8 @@ impl DnsServer {
     ) -> Result<DnsServerTask, Error> {
         // The sockets come last: once the fd store has them, they must be served.
         let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
-        let (events, sockets) =
-            namespace.run(|| Ok((AddressEvents::open(runtime)?, sockets::DnsSockets::open(stored)?)))?;
+        let (events, sockets) = namespace
+            .run(|| Ok((KernelEvents::open(runtime, KernelEvents::ADDRESSES)?, sockets::DnsSockets::open(stored)?)))?;
 
         let service = self.service.clone();
         let client = DnsClient::Sandbox(identity);

@@ -7,8 +7,7 @@ use std::net::IpAddr;
 use vxmesh_controlplane::compact::CollectBTree;
 
 use crate::host::dns;
-use crate::host::error::Error;
-use crate::host::net::netlink::Netlink;
+use crate::host::net::netlink::RouteExcerpt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UpstreamRole {
@@ -17,9 +16,9 @@ pub(crate) enum UpstreamRole {
 }
 
 /// The gateways, the host's DNS servers, and those of `--dns`.
-pub(crate) fn find(netlink: &Netlink, dns: &[IpAddr]) -> Result<BTreeMap<IpAddr, UpstreamRole>, Error> {
+pub(crate) fn find(routes: &RouteExcerpt, dns: &[IpAddr]) -> BTreeMap<IpAddr, UpstreamRole> {
     let resolvers = dns::host_resolvers().into_iter().chain(dns.iter().copied());
     let resolvers = resolvers.map(|ip| (ip, UpstreamRole::Resolver));
-    let gateways = netlink.gateways()?.into_iter().map(|ip| (ip, UpstreamRole::Gateway));
-    Ok(resolvers.chain(gateways).into_map())
+    let gateways = routes.gateways().into_iter().map(|ip| (ip, UpstreamRole::Gateway));
+    resolvers.chain(gateways).into_map()
 }

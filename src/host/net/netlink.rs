@@ -7,7 +7,9 @@
 mod configure;
 mod host_port;
 mod reply_routes;
+mod route_watch;
 mod routes;
+pub(in crate::host) mod socket;
 mod veth;
 
 use std::fs;
@@ -31,9 +33,10 @@ use vxmesh_datapath::wire::mac::Mac;
 
 use crate::host::error::{Error, failed};
 pub(crate) use reply_routes::ReplyPorts;
+pub(crate) use route_watch::{RouteExcerpt, RouteWatch};
 pub(crate) use routes::DefaultRoutePriority;
 pub use routes::KernelRoute;
-pub(crate) use veth::AddressEvents;
+pub(crate) use socket::KernelEvents;
 
 released_names!(host_netlink);
 
@@ -47,6 +50,8 @@ type NetlinkReply = NetlinkMessage<RouteNetlinkMessage>;
 pub struct Netlink {
     runtime: Runtime,
     handle: Handle,
+    /// For the routing tables, which may be too large for `handle`.
+    route_dumps: socket2::Socket,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +125,9 @@ impl Netlink {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(failed("cannot open a netlink socket"))?;
         runtime.spawn(connection);
         drop(inside);
-        Ok(Netlink { runtime, handle })
+
+        let route_dumps = socket::open(libc::NETLINK_ROUTE).map_err(failed("cannot open a netlink socket"))?;
+        Ok(Netlink { runtime, handle, route_dumps })
     }
 
     /// Blocks on a request. The box keeps `block_on` from being monomorphized for each request.

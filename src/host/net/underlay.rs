@@ -14,24 +14,30 @@ pub use self::interfaces::HOST_TAP_NAME;
 use self::interfaces::InterfaceSnapshot;
 pub use self::select::HostUnderlay;
 pub(crate) use self::select::VtepSelection;
-use super::netlink::{KernelLink, KernelRoute, Netlink};
+use super::netlink::{KernelLink, KernelRoute, Netlink, RouteWatch};
 use crate::host::error::Error;
 
 released_names!(host_underlay);
 
 /// Finds the VTEP. The error is a [`Error::Refused`] if this host has no address to advertise at present.
-pub(crate) fn select(netlink: &Netlink, selection: &VtepSelection) -> Result<HostUnderlay, Error> {
-    InterfaceSnapshot::read(netlink)?.select(selection)
+pub(crate) fn select(
+    netlink: &Netlink,
+    routes: &mut RouteWatch,
+    selection: &VtepSelection,
+) -> Result<HostUnderlay, Error> {
+    InterfaceSnapshot::read(netlink, routes, selection.peers)?.select(selection)
 }
 
 /// Finds the VTEP of a host without a previous address and without peers.
 pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
-    select(netlink, &VtepSelection { advertise, public: None, is_hidden: false, last: None, peers: &[] })
+    let selection = VtepSelection { advertise, public: None, is_hidden: false, last: None, peers: &[] };
+    select(netlink, &mut RouteWatch::default(), &selection)
 }
 
 /// Finds the VTEP of a running daemon without peers.
 pub fn follow(netlink: &Netlink, before: &HostUnderlay, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
-    select(netlink, &VtepSelection { advertise, public: None, is_hidden: false, last: Some(before), peers: &[] })
+    let selection = VtepSelection { advertise, public: None, is_hidden: false, last: Some(before), peers: &[] };
+    select(netlink, &mut RouteWatch::default(), &selection)
 }
 
 /// The addresses at which a neighbour in a LAN may reach this host, beginning with `first`. Other bridges than that of

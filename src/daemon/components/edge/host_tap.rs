@@ -14,13 +14,13 @@ use super::egress::{outside_mtus, setup};
 use super::shadowed;
 use crate::daemon::shared::state::DaemonShared;
 use crate::host::error::{Error, failed};
-use crate::host::net::netlink::{KernelLink, KernelRoute, Netlink, usable};
+use crate::host::net::netlink::{KernelLink, KernelRoute, Netlink, RouteWatch, usable};
 use crate::host::net::underlay::HOST_TAP_NAME as IFNAME;
 use crate::host::sandbox::interface::open_tap;
 
 const HOST_TAP_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
-/// While no subnet and no address of the host changes. A check dumps the routing tables three times, which would be
-/// half of an idle daemon's work if the edge's job did it each second.
+/// While no subnet and no address of the host changes. A check lists the addresses and the routing rules, which would
+/// be much of an idle daemon's work if the edge's job did it each second.
 const HOST_TAP_CHECK_INTERVAL: Duration = Duration::from_millis(2900);
 
 /// The interface, while a network here can be reached.
@@ -32,6 +32,7 @@ pub(super) struct HostTap {
     pub(super) failure: Option<String>,
     /// The last check that succeeded.
     checked: Option<HostTapCheck>,
+    routes: RouteWatch,
 }
 
 /// When the interface and its routes were checked, and against what.
@@ -65,7 +66,7 @@ impl HostTap {
         })?;
 
         shared.dataplane.add_port(PortId::HOST, ShardId::COMMON, opened.tap);
-        Ok(HostTap { left_out: BTreeMap::new(), failure: None, checked: None })
+        Ok(HostTap { left_out: BTreeMap::new(), failure: None, checked: None, routes: RouteWatch::default() })
     }
 
     /// Whether the interface and its routes were checked lately, with the same subnets and addresses.
@@ -107,28 +108,34 @@ impl HostTap {
         self.checked = None;
         let start = Instant::now();
         let subnets = wanted_subnets(shared);
-        self.left_out = route_harmless_subnets(shared, &subnets)?;
+        self.left_out = route_harmless_subnets(shared, &subnets, &mut self.routes)?;
         self.checked = Some(HostTapCheck { at: start, subnets, up: up.clone() });
         Ok(())
     }
 }
 
 /// Routes `subnets` to the TAP `vxmesh0`, but for those whose route would do harm. Returns these, each with the reason.
-fn route_harmless_subnets(shared: &DaemonShared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet, String>, Error> {
-    // The subnets whose route would cut the host off from another host, its gateway or its DNS server.
-    let shadowing = shadowed::find(shared, subnets)?;
+fn route_harmless_subnets(
+    shared: &DaemonShared,
+    subnets: &[IpNet],
+    watch: &mut RouteWatch,
+) -> Result<BTreeMap<IpNet, String>, Error> {
     let [ipv4_mtu, _] = outside_mtus(shared);
 
     let host_namespace = &shared.own;
     host_namespace.run(|| {
         let netlink = Netlink::open()?;
         let Some(tap) = netlink.link(IFNAME)? else { return Ok(BTreeMap::new()) };
+        // Public subnets get no route anyway, and a wide one would overlap most routes of a BGP router.
+        let private: Vec<IpNet> = subnets.iter().copied().filter(|net| is_private(*net)).collect();
+        let routes = watch.around(&netlink, &private)?;
 
-        let mut left_out = public_or_already_routed(subnets, &tap, &netlink.routes()?);
-        left_out.extend(shadowing);
+        let mut left_out = public_or_already_routed(subnets, &tap, &routes.of_main_table());
+        // The subnets whose route would cut the host off from another host, its gateway or its DNS server.
+        left_out.extend(shadowed::find(shared, subnets, routes));
 
         let harmless = subnets.iter().copied().filter(|net| !left_out.contains_key(net)).into_set();
-        netlink.route_to_containers(&tap, &harmless, ipv4_mtu)?;
+        netlink.route_to_containers(&tap, &harmless, ipv4_mtu, routes)?;
         Ok(left_out)
     })
 }

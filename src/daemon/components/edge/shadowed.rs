@@ -8,18 +8,17 @@ use vxmesh_controlplane::dns::forward;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use crate::daemon::shared::state::DaemonShared;
-use crate::host::error::Error;
 use crate::host::inspect::upstream::{self, UpstreamRole};
-use crate::host::net::netlink::Netlink;
+use crate::host::net::netlink::RouteExcerpt;
 use crate::host::sandbox::sockets::listening_in;
 
 /// Finds those overlay `subnets` to which the host must not get a route, because it would shadow a machine that the
 /// host needs: a cluster member, another VTEP, or the host's gateway or DNS server. Returns each with a message for the
 /// user. Blocks.
-pub(super) fn find(shared: &DaemonShared, subnets: &[IpNet]) -> Result<BTreeMap<IpNet, String>, Error> {
+pub(super) fn find(shared: &DaemonShared, subnets: &[IpNet], routes: &RouteExcerpt) -> BTreeMap<IpNet, String> {
     // The addresses that the host must still reach, each with the words that precede it in the message.
     let mut machines: Vec<(IpAddr, String)> = Vec::new();
-    let upstream = shared.own.run(|| upstream::find(&Netlink::open()?, &shared.dns.resolvers()))?;
+    let upstream = upstream::find(routes, &shared.dns.resolvers());
     for (ip, role) in upstream.into_iter().filter(|(ip, _)| is_inside(subnets, ip)) {
         match role {
             UpstreamRole::Gateway => machines.push((ip, "the gateway".to_owned())),
@@ -45,7 +44,7 @@ pub(super) fn find(shared: &DaemonShared, subnets: &[IpNet]) -> Result<BTreeMap<
             reasons.insert(*subnet, why);
         }
     }
-    Ok(reasons)
+    reasons
 }
 
 fn is_inside(subnets: &[IpNet], ip: &IpAddr) -> bool {

@@ -18,7 +18,7 @@ use vxmesh_datapath::core::edge::{HOST_NEXT_HOP_MAC, HOST_TTL};
 
 use super::reply_routes::priority_of;
 use super::routes::{family, metrics, route, to_switch, via};
-use super::{KernelLink, KernelRoute, Netlink, refused, usable};
+use super::{KernelLink, KernelRoute, Netlink, RouteExcerpt, refused, usable};
 use crate::host::error::Error;
 
 /// The routing table for the host's own packets.
@@ -91,15 +91,15 @@ impl Netlink {
         link: &KernelLink,
         subnets: &BTreeSet<IpNet>,
         mtu: u16,
+        routes: &RouteExcerpt,
     ) -> Result<(), Error> {
-        let messages = self.route_messages()?;
-        let foreign = ForeignTables::of(&messages);
+        let foreign = ForeignTables::of(&routes.messages);
         // `HOST_TABLE` is consulted before other software's tables, such as a VPN's, so it must leave out the subnets
         // that those route.
         let mut wanted = SubnetsByTable { main_table: subnets.clone(), host_table: subnets.clone() };
         wanted.host_table.retain(|net| !foreign.overlap(*net));
 
-        let present = self.remove_unwanted_routes(link, &messages, &wanted, mtu)?;
+        let present = self.remove_unwanted_routes(link, &routes.messages, &wanted, mtu)?;
         for net in wanted.main_table.difference(&present.main_table) {
             self.replace_main_route(link, *net, mtu)?;
         }
@@ -226,9 +226,7 @@ impl Netlink {
 fn subnet_behind(link: &KernelLink, message: &RouteMessage) -> Option<IpNet> {
     let has_gateway = message.attributes.iter().any(|a| matches!(a, RouteAttribute::Gateway(_)));
     let route = route(message).filter(|route| has_gateway && route.index == Some(link.index))?;
-    // Old kernels list cached path MTUs as routes to single addresses.
-    let is_subnet = route.destination.prefix_len() < route.destination.max_prefix_len();
-    if is_subnet { Some(route.destination) } else { None }
+    Some(route.destination)
 }
 
 fn has_host_ttl(message: &RouteMessage) -> bool {

@@ -2,15 +2,18 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
+use std::ops::ControlFlow;
 
 use ipnet::IpNet;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_core::NetlinkPayload;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType};
+use rtnetlink::packet_route::route::{
+    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteType,
+};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use vxmesh_datapath::core::edge;
 
-use super::{KernelLink, Netlink, errno, reason, refused};
+use super::{KernelLink, Netlink, errno, reason, refused, socket};
 use crate::host::error::{Error, failed};
 
 /// A unicast route.
@@ -61,13 +64,22 @@ impl DefaultRoutePriority {
 impl Netlink {
     /// The unicast routes of the main table, both families.
     pub fn routes(&self) -> Result<Vec<KernelRoute>, Error> {
-        self.routes_in(|table| table == RouteHeader::RT_TABLE_MAIN)
+        let mut routes = Vec::new();
+        self.visit_routes(&mut |route, message| routes.extend(is_in_main_table(&message).then_some(route)))?;
+        Ok(routes)
     }
 
     /// The unicast routes of all tables, the main table first. VPNs such as Tailscale have a table of their own.
     pub fn all_routes(&self) -> Result<Vec<KernelRoute>, Error> {
-        let others = self.routes_in(|table| table != RouteHeader::RT_TABLE_MAIN)?;
-        Ok([self.routes()?, others].concat())
+        let mut main = Vec::new();
+        let mut others = Vec::new();
+        self.visit_routes(&mut |route, message| match is_in_main_table(&message) {
+            true => main.push(route),
+            false => others.push(route),
+        })?;
+
+        main.append(&mut others);
+        Ok(main)
     }
 
     /// The route that the kernel chooses for a destination, as `ip route get` shows it.
@@ -82,52 +94,26 @@ impl Netlink {
         }
     }
 
-    /// `wanted` gets RT_TABLE_COMPAT (252) for all tables above 255.
-    fn routes_in(&self, wanted: fn(u8) -> bool) -> Result<Vec<KernelRoute>, Error> {
-        let all = self.route_messages()?;
-        Ok(all.iter().filter(|message| wanted(message.header.table)).filter_map(route).collect())
-    }
-
-    /// The gateways of all routes that do not lead to an interface of vxmesh.
-    pub(crate) fn gateways(&self) -> Result<Vec<IpAddr>, Error> {
-        let ours: Vec<u32> = self.links()?.into_iter().filter(KernelLink::is_ours).map(|link| link.index).collect();
-
-        let mut gateways = Vec::new();
-        for message in self.route_messages()? {
-            let ifindex = route(&message).and_then(|route| route.index);
-            if ifindex.is_some_and(|index| ours.contains(&index)) {
-                continue;
-            }
-
-            for attribute in &message.attributes {
-                match attribute {
-                    RouteAttribute::MultiPath(hops) => {
-                        gateways.extend(hops.iter().flat_map(|hop| &hop.attributes).filter_map(gateway_in))
-                    }
-                    _ => gateways.extend(gateway_in(attribute)),
-                }
-            }
-        }
-        Ok(gateways)
-    }
-
-    /// The routes of all tables and both families, as the kernel describes them.
-    pub(super) fn route_messages(&self) -> Result<Vec<RouteMessage>, Error> {
-        let mut routes = Vec::new();
-        for any in [IpAddr::from([0; 4]), IpAddr::from([0u8; 16])] {
+    /// Calls `visit` for the unicast routes of all tables and both families, and keeps none: there may be a million.
+    pub(super) fn visit_routes(&self, visit: &mut dyn FnMut(KernelRoute, RouteMessage)) -> Result<(), Error> {
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut query = RouteMessage::default();
-            query.header.address_family = family(any);
-            let all = self.dump(&RouteNetlinkMessage::GetRoute(query));
-            for message in all.map_err(refused("cannot list routes"))? {
-                // A kernel without IPv6 answers with the routes of all other families.
+            query.header.address_family = family;
+
+            let dumped = socket::dump(&self.route_dumps, RouteNetlinkMessage::GetRoute(query), &mut |message| {
+                // A kernel without IPv6 answers with the routes of all other families. Clones are cached path MTUs.
                 if let RouteNetlinkMessage::NewRoute(message) = message
-                    && message.header.address_family == family(any)
+                    && message.header.address_family == family
+                    && !message.header.flags.contains(RouteFlags::Cloned)
+                    && let Some(route) = route(&message)
                 {
-                    routes.push(message);
+                    visit(route, message);
                 }
-            }
+                ControlFlow::Continue(())
+            });
+            dumped.map_err(failed("cannot list routes"))?;
         }
-        Ok(routes)
+        Ok(())
     }
 
     /// Adds default routes through an interface, one for each family. A family that has a default
@@ -249,11 +235,23 @@ pub(super) fn metrics(to: IpNet, mtu: u16, other: Option<RouteMetric>) -> Option
     if metrics.is_empty() { None } else { Some(RouteAttribute::Metrics(metrics)) }
 }
 
-fn gateway_in(attribute: &RouteAttribute) -> Option<IpAddr> {
-    match attribute {
-        RouteAttribute::Gateway(gateway) => ip(gateway),
-        _ => None,
+pub(super) fn is_in_main_table(message: &RouteMessage) -> bool {
+    message.header.table == RouteHeader::RT_TABLE_MAIN
+}
+
+/// The gateways among a route's attributes. With ECMP, there are several.
+pub(super) fn gateways_in(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
+    let mut gateways = Vec::new();
+    for attribute in attributes {
+        match attribute {
+            RouteAttribute::Gateway(gateway) => gateways.extend(ip(gateway)),
+            RouteAttribute::MultiPath(hops) => {
+                gateways.extend(hops.iter().flat_map(|hop| gateways_in(&hop.attributes)))
+            }
+            _ => {}
+        }
     }
+    gateways
 }
 
 pub(super) fn route(message: &RouteMessage) -> Option<KernelRoute> {

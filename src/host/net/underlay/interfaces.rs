@@ -3,8 +3,10 @@
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
+
 use crate::host::error::Error;
-use crate::host::net::netlink::{KernelAddress, KernelLink, KernelRoute, Netlink};
+use crate::host::net::netlink::{KernelAddress, KernelLink, KernelRoute, Netlink, RouteWatch};
 
 /// The TAP through which the host's own processes reach containers.
 pub const HOST_TAP_NAME: &str = "vxmesh0";
@@ -13,19 +15,30 @@ pub const HOST_TAP_NAME: &str = "vxmesh0";
 pub(super) struct InterfaceSnapshot {
     pub(super) links: Vec<KernelLink>,
     pub(super) addresses: Vec<KernelAddress>,
-    /// The main table.
+    /// Of the main table. These and `all_routes` are an excerpt, which is complete only for the peers.
     pub(super) routes: Vec<KernelRoute>,
     /// All tables. A VPN or a second network card often has one of its own.
     pub(super) all_routes: Vec<KernelRoute>,
 }
 
 impl InterfaceSnapshot {
-    pub(super) fn read(netlink: &Netlink) -> Result<InterfaceSnapshot, Error> {
+    pub(super) fn read(
+        netlink: &Netlink,
+        watch: &mut RouteWatch,
+        peers: &[IpAddr],
+    ) -> Result<InterfaceSnapshot, Error> {
+        let links = netlink.links()?;
+        let addresses = netlink.addresses()?;
+
+        // With the host's own addresses, so that the route to one of them does not stand for all of its interface.
+        let own = addresses.iter().filter(|address| address.global).map(|address| address.net.addr());
+        let destinations: Vec<IpNet> = own.chain(peers.iter().copied()).map(IpNet::from).collect();
+        let routes = watch.around(netlink, &destinations)?;
         Ok(InterfaceSnapshot {
-            links: netlink.links()?,
-            addresses: netlink.addresses()?,
-            routes: netlink.routes()?,
-            all_routes: netlink.all_routes()?,
+            links,
+            addresses,
+            routes: routes.of_main_table(),
+            all_routes: routes.of_all_tables().collect(),
         })
     }
 

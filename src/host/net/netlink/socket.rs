@@ -1,0 +1,121 @@
+//! Plain netlink sockets, for dumps and events of any number. The rtnetlink crate would queue them all in memory.
+
+use std::io::{self, Read};
+use std::ops::ControlFlow;
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use nix::sys::socket::{NetlinkAddr, bind};
+use rtnetlink::packet_core::{
+    NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+    NetlinkSerializable,
+};
+use socket2::{Domain, Socket, Type};
+use tokio::net::UnixDatagram;
+use tokio::runtime::Handle;
+
+use crate::host::error::{Error, failed};
+
+/// The kernel fills at most this much for one read of a dump.
+pub(super) const NETLINK_READ_LEN: usize = 32 << 10;
+/// The kernel answers at once. This only bounds a sandbox that ignores the request.
+const NETLINK_DUMP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most events that one call reads. A container or a routing daemon can make them faster than they are read.
+pub(super) const MAX_EVENTS_PER_READ: usize = 16_384;
+/// A `nlmsghdr`, and the first two bytes of a `rtmsg`: the family and the length of the destination's prefix.
+const ROUTE_EVENT_HEAD_LEN: usize = 18;
+
+/// Opens a socket of a netlink `protocol` in the calling thread's namespace.
+pub(in crate::host) fn open(protocol: libc::c_int) -> io::Result<Socket> {
+    Socket::new(Domain::from(libc::AF_NETLINK), Type::RAW, Some(protocol.into()))
+}
+
+/// Subscribes to `RTMGRP_…` groups in the calling thread's namespace. Reads do not block.
+pub(super) fn subscribe(groups: libc::c_int) -> io::Result<Socket> {
+    let socket = open(libc::NETLINK_ROUTE)?;
+    socket.set_nonblocking(true)?;
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups as u32))?;
+    Ok(socket)
+}
+
+/// Dumps a table, and gives each row to `visit`. After a break or an error, the socket takes no further dump.
+pub(in crate::host) fn dump<M: NetlinkSerializable + NetlinkDeserializable>(
+    mut socket: &Socket,
+    query: M,
+    visit: &mut dyn FnMut(M) -> ControlFlow<()>,
+) -> io::Result<()> {
+    let mut request = NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(query));
+    request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    request.finalize();
+    let mut buffer = vec![0; NETLINK_READ_LEN];
+    request.serialize(&mut buffer);
+    socket.set_read_timeout(Some(NETLINK_DUMP_TIMEOUT))?;
+    socket.send(&buffer[..request.buffer_len()])?;
+
+    loop {
+        let length = socket.read(&mut buffer)?;
+        for message in messages(&buffer[..length]) {
+            let next = match message {
+                NetlinkPayload::InnerMessage(row) => visit(row),
+                NetlinkPayload::Error(e) => return Err(e.to_io()),
+                NetlinkPayload::Done(done) if done.code < 0 => return Err(io::Error::from_raw_os_error(-done.code)),
+                NetlinkPayload::Done(_) => ControlFlow::Break(()),
+                _ => ControlFlow::Continue(()),
+            };
+            if next.is_break() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The messages of one datagram. One that cannot be decoded, such as an exotic route, must not hide the others.
+pub(super) fn messages<M: NetlinkDeserializable>(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkPayload<M>> {
+    let encoded = std::iter::from_fn(move || {
+        let length = u32::from_ne_bytes(*datagram.first_chunk()?) as usize;
+        let message = datagram.get(..length).filter(|message| !message.is_empty())?;
+        datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some(message)
+    });
+    encoded.filter_map(|message| Some(NetlinkMessage::deserialize(message).ok()?.payload))
+}
+
+/// A subscription that wakes a task. Any of tokio's datagram sockets can stand for the netlink socket.
+#[derive(Debug)]
+pub(crate) struct KernelEvents(UnixDatagram);
+
+impl KernelEvents {
+    pub(crate) const ADDRESSES: libc::c_int = libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;
+    /// Links, addresses and routes.
+    pub(crate) const ALL: libc::c_int =
+        libc::RTMGRP_LINK | KernelEvents::ADDRESSES | libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
+
+    /// Subscribes in the calling thread's namespace.
+    pub(crate) fn open(runtime: &Handle, groups: libc::c_int) -> Result<KernelEvents, Error> {
+        let _inside = runtime.enter();
+        let socket = subscribe(groups).and_then(|socket| UnixDatagram::from_std(socket.into()));
+        socket.map(KernelEvents).map_err(failed("cannot subscribe to changes of addresses"))
+    }
+
+    /// Waits for an event, and discards those that have come with it. Of routes, only default routes count: on a host
+    /// that runs BGP, the others change all the time. An error is an overflow (ENOBUFS), and so stands for events too.
+    pub(crate) async fn changed(&self) {
+        let mut head = [0; ROUTE_EVENT_HEAD_LEN];
+        while self.0.recv(&mut head).await.is_ok() && is_specific_route(head) {}
+        self.discard();
+    }
+
+    /// Discards the events that are waiting.
+    pub(crate) fn discard(&self) {
+        for _ in 0..MAX_EVENTS_PER_READ {
+            if self.0.try_recv(&mut [0]).is_err() {
+                break;
+            }
+        }
+    }
+}
+
+fn is_specific_route(head: [u8; ROUTE_EVENT_HEAD_LEN]) -> bool {
+    let [_, _, _, _, type_0, type_1, .., prefix_len] = head;
+    matches!(u16::from_ne_bytes([type_0, type_1]), libc::RTM_NEWROUTE | libc::RTM_DELROUTE) && prefix_len > 0
+}
