@@ -174,6 +174,16 @@ fn a_router_that_marks_every_packet_as_congested_stops_nothing() {
     }
 }
 
+#[test]
+fn containers_follow_the_mtu_of_the_route_between_their_hosts() {
+    need!(root());
+    let lab = lab(Family::V4, &[], &[]);
+    for (of_route, of_container) in [("mtu 1460", "mtu 1410"), ("", "mtu 1450")] {
+        lab.hosts.a.ns.ip(&format!("route replace 10.99.0.0/24 dev u0 {of_route}"));
+        support::wait_until(of_container, || lab.on_a.ip("link show eth0").contains(of_container));
+    }
+}
+
 fn tap_kind(host: &Host, container: &Netns) -> String {
     match host.endpoint(container.name()).holder {
         Holder::Local { tap, .. } => tap,

@@ -205,7 +205,8 @@ mod tests {
             bridge: false,
             alias: None,
         };
-        let route = |to, index| KernelRoute { destination: net(to), index: Some(index), source: None, metric: 0 };
+        let route =
+            |to, index| KernelRoute { destination: net(to), index: Some(index), source: None, metric: 0, mtu: None };
         let routes = [
             route("0.0.0.0/0", 2),
             route("192.168.1.0/24", 2),

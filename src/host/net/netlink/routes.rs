@@ -27,6 +27,8 @@ pub struct KernelRoute {
     pub source: Option<IpAddr>,
     /// The metric. The route with the lowest one is used.
     pub metric: u32,
+    /// The route's own MTU, if it has one.
+    pub mtu: Option<u32>,
 }
 
 /// That of 10.0.0.0/8 (RFC 1918), and of fd00::/8, the half of fc00::/7 that RFC 4193 lets sites use.
@@ -267,6 +269,7 @@ pub(super) fn route(message: &RouteMessage) -> Option<KernelRoute> {
     let mut index = None;
     let mut source = None;
     let mut metric = 0;
+    let mut mtu = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(destination) => to = ip(destination)?,
@@ -275,12 +278,20 @@ pub(super) fn route(message: &RouteMessage) -> Option<KernelRoute> {
             RouteAttribute::MultiPath(ways) => index = ways.first().map(|way| way.interface_index),
             RouteAttribute::PrefSource(address) => source = ip(address),
             RouteAttribute::Priority(priority) => metric = *priority,
+            RouteAttribute::Metrics(metrics) => mtu = metrics.iter().find_map(mtu_in),
             _ => {}
         }
     }
 
     let destination = IpNet::new(to, message.header.destination_prefix_length).ok()?;
-    Some(KernelRoute { destination, index, source, metric })
+    Some(KernelRoute { destination, index, source, metric, mtu })
+}
+
+fn mtu_in(metric: &RouteMetric) -> Option<u32> {
+    match metric {
+        RouteMetric::Mtu(mtu @ 1..) => Some(*mtu),
+        _ => None,
+    }
 }
 
 pub(super) fn family(ip: IpAddr) -> AddressFamily {

@@ -58,8 +58,12 @@ impl InterfaceSnapshot {
 
     /// The interface to a destination, by the longest prefix in the main table.
     pub(super) fn link_towards(&self, to: IpAddr) -> Option<&KernelLink> {
-        let matching = self.routes.iter().filter(|route| route.destination.contains(&to));
-        let best = matching.min_by_key(|r| (Reverse(r.destination.prefix_len()), r.metric))?;
-        self.link(best.index?)
+        self.link(best_route(&self.routes, to)?.index?)
     }
+}
+
+/// The route to a destination with the longest prefix, and then the lowest metric.
+pub(super) fn best_route(routes: &[KernelRoute], to: IpAddr) -> Option<&KernelRoute> {
+    let matching = routes.iter().filter(|route| route.destination.contains(&to));
+    matching.min_by_key(|route| (Reverse(route.destination.prefix_len()), route.metric))
 }

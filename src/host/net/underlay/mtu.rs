@@ -5,25 +5,24 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::interfaces::{HOST_TAP_NAME, InterfaceSnapshot};
+use super::interfaces::{HOST_TAP_NAME, InterfaceSnapshot, best_route};
 use crate::host::net::netlink::{KernelLink, KernelRoute};
 
 impl InterfaceSnapshot {
     /// The MTU from `vtep`, which `own` has, to the peers. `None` while a routed host has no routes.
     pub(super) fn mtu(&self, vtep: IpAddr, own: &KernelLink, peers: &[IpAddr]) -> Option<u32> {
-        let mut own_routes = self.all_routes.iter().filter(|route| route.index == Some(own.index));
-        let leads_to_peers = own_routes.any(|route| match peers {
-            [] => leads_to_others(route, vtep),
-            _ => peers.iter().any(|peer| route.destination.contains(peer)),
-        });
-        if !own.dead_end && leads_to_peers {
-            return Some(own.mtu);
+        let own_routes: Vec<_> =
+            self.all_routes.iter().copied().filter(|route| route.index == Some(own.index)).collect();
+        let by_own = match peers {
+            [] => self.largest_mtu(own_routes.iter().filter(|route| leads_to_others(route, vtep))),
+            _ => self.largest_mtu(peers.iter().filter_map(|peer| best_route(&own_routes, *peer))),
+        };
+        if by_own.is_some() {
+            return by_own;
         }
 
-        // The largest MTU, because path MTU probes find the smaller ones to single peers.
-        let towards = peers.iter().filter_map(|peer| self.link_towards(*peer));
-        let widest = towards.filter(|link| is_uplink(link)).map(|link| link.mtu).max();
-        let routed = widest.or_else(|| self.uplink(vtep).map(|link| link.mtu));
+        let to_peers = self.largest_mtu(peers.iter().filter_map(|peer| best_route(&self.routes, *peer)));
+        let routed = to_peers.or_else(|| self.uplink_mtu(vtep));
         match own.dead_end {
             true => routed,
             // A VPN's interface may not have its routes yet.
@@ -31,21 +30,28 @@ impl InterfaceSnapshot {
         }
     }
 
-    /// The interface of the default route, or the one with the smallest MTU among those that have routes.
-    fn uplink(&self, vtep: IpAddr) -> Option<&KernelLink> {
-        let routes = self.routes.iter().filter(|route| leads_to_others(route, vtep));
-        let links = routes.filter_map(|route| Some((route, self.link(route.index?)?)));
-        let uplinks = links.filter(|(_, link)| is_uplink(link));
-        let (_, link) = uplinks.min_by_key(|(route, link)| match route.destination.prefix_len() {
-            0 => (false, route.metric),
-            _ => (true, link.mtu),
-        })?;
-        Some(link)
+    /// The largest, because path MTU probes find the smaller ones to single peers.
+    fn largest_mtu<'a>(&self, routes: impl Iterator<Item = &'a KernelRoute>) -> Option<u32> {
+        routes.filter_map(|route| self.mtu_by(route)).max()
     }
-}
 
-fn is_uplink(link: &KernelLink) -> bool {
-    !link.dead_end && link.name != HOST_TAP_NAME
+    /// The MTU of the default route, or the smallest of the other routes.
+    fn uplink_mtu(&self, vtep: IpAddr) -> Option<u32> {
+        let routes = self.routes.iter().filter(|route| leads_to_others(route, vtep));
+        let uplinks = routes.filter_map(|route| Some((route, self.mtu_by(route)?)));
+        let (_, mtu) = uplinks.min_by_key(|(route, mtu)| match route.destination.prefix_len() {
+            0 => (false, route.metric),
+            _ => (true, *mtu),
+        })?;
+        Some(mtu)
+    }
+
+    /// The largest packet that leaves the host by a route, if any does. dhcpcd and router advertisements put the
+    /// network's MTU on the routes, and leave the interface at 1500.
+    fn mtu_by(&self, route: &KernelRoute) -> Option<u32> {
+        let link = self.link(route.index?).filter(|link| !link.dead_end && link.name != HOST_TAP_NAME)?;
+        Some(route.mtu.map_or(link.mtu, |mtu| mtu.min(link.mtu)))
+    }
 }
 
 /// The kernel gives an IPv6 interface routes to fe80::/64 and to its own /128, which lead to no peer.

@@ -37,7 +37,7 @@ fn fixed(index: u32, net: &str) -> KernelAddress {
 }
 
 fn route(to: &str, index: u32, metric: u32) -> KernelRoute {
-    KernelRoute { destination: to.parse().unwrap(), index: Some(index), source: None, metric }
+    KernelRoute { destination: to.parse().unwrap(), index: Some(index), source: None, metric, mtu: None }
 }
 
 fn host() -> InterfaceSnapshot {
@@ -268,6 +268,21 @@ fn an_interface_that_leads_to_no_peer_does_not_raise_the_mtu() {
     assert_eq!(mtu(&host, "203.0.113.1", &["203.0.113.99"]), 9000);
     host.links[3].mtu = 1280;
     assert_eq!(mtu(&host, "2001:db8:1::1", &[]), 1280, "a VPN without its routes");
+}
+
+#[test]
+fn the_mtu_of_a_route_counts_where_it_is_below_that_of_its_interface() {
+    let mut host = host();
+    host.addresses.push(fixed(LO, "203.0.113.7/32"));
+    let routes = [("0.0.0.0/0", 1400), ("192.0.2.0/24", 1460), ("192.0.2.77/32", 9000), ("::/0", 1480)];
+    host.set_routes(&routes.map(|(to, mtu)| KernelRoute { mtu: Some(mtu), ..route(to, ETH0, 0) }));
+    let mtu = |ip, peers: &[&str]| host.find(Some(ip), None, peers).unwrap().mtu;
+
+    assert_eq!(mtu("192.0.2.2", &["198.18.0.1"]), 1400);
+    assert_eq!(mtu("192.0.2.2", &["198.18.0.1", "192.0.2.3"]), 1460);
+    assert_eq!(mtu("192.0.2.2", &["192.0.2.77"]), 1500);
+    assert_eq!(mtu("2001:db8::2", &[]), 1480);
+    assert_eq!([mtu("203.0.113.7", &[]), mtu("203.0.113.7", &["192.0.2.3"])], [1400, 1460]);
 }
 
 #[test]
