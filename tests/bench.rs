@@ -124,6 +124,20 @@ fn a_slow_line_carries_no_more_than_its_rate() {
 }
 
 #[test]
+fn the_busy_loops_get_no_more_cores_than_the_machine_has() {
+    need!(root());
+    daemons::record_root();
+    let directory = TempDir::new().unwrap();
+    let arguments = ["--quick", "--rounds", "1", "--format", "json", "--row", "busy-trickle"];
+    let output = bench(&directory).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let cores = report["rows"][0]["lanes"][0]["value"]["median"].as_f64().unwrap();
+    assert!(cores > 0.0 && cores < report["machine"]["cores"].as_f64().unwrap() + 0.5, "{report}");
+}
+
+#[test]
 fn a_signal_takes_everything_down() {
     need!(root());
     daemons::record_root();

@@ -84,6 +84,8 @@ pub enum BenchLaneKind {
     Nebula,
     /// The lane that a row is about, with the daemons of another binary.
     Baseline,
+    /// As [`BenchLaneKind::Vxmesh`], with the CPU weight that the unit gives the daemons.
+    VxmeshWeighted,
 }
 
 impl fmt::Display for BenchLaneKind {
@@ -122,6 +124,7 @@ impl fmt::Display for BenchLaneKind {
             BenchLaneKind::Gotatun => "GotaTun",
             BenchLaneKind::Nebula => "Nebula",
             BenchLaneKind::Baseline => "baseline",
+            BenchLaneKind::VxmeshWeighted => "vxmesh, with its unit's weight",
         })
     }
 }

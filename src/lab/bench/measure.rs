@@ -5,6 +5,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use super::busy_host;
 use super::idle::IdleMemoryMeter;
 use super::lanes::BenchLane;
 use super::load::tcp::BulkStreams;
@@ -113,6 +114,9 @@ impl LoadMeter {
             BenchLoad::LoadedPing => self.ping_beside_tcp_stream(from, to),
             BenchLoad::FullLine(load) => uplink::sample(lane, load, self.time),
             BenchLoad::Neighbour(attack) => self.latency_under_attack(lane, attack),
+
+            // Beside threads that want all cores.
+            BenchLoad::BusyHost(load) => busy_host::sample(lane, to, load, self.time),
 
             // New connections.
             BenchLoad::Connections(payload) => connect::rate(from, to, payload, self.time).map(without_details),

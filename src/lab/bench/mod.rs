@@ -18,12 +18,14 @@
 //! | `queued` | a daemon alone, with filled queues |
 //! | `noisy_neighbour` | a container's latency beside a noisy neighbour |
 //! | `uplink` | a container's latency and share on a line that its neighbour fills |
+//! | `busy_host` | traffic beside threads that want all cores |
 //! | `search` | the highest packet rate with under 1 % loss |
 //! | `process` | CPU time and memory, of the daemons and of the machine |
 //! | [`stats`] | medians, spreads and ratios |
 //! | [`report`] | the result, as `--format json` shows it |
 //! | [`plot`] | the result as an SVG file |
 
+mod busy_host;
 mod edges;
 mod idle;
 mod kernel;

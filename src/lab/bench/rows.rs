@@ -3,11 +3,12 @@
 use anyhow::bail;
 use serde::Serialize;
 
+use super::busy_host::BusyLoad;
 use super::lanes::BenchLaneKind::{
     self, Bridge, Dnat, Gotatun, Haproxy, HaproxySplicing, Masquerade, Nebula, OneWorker, OneWorkerAes, Slirp4netns,
     TwoWorkers, TwoWorkersAes, Veth, Vxlan, Vxmesh, VxmeshAes, VxmeshChacha, VxmeshCrowded, VxmeshCutOff,
     VxmeshEncrypted, VxmeshIdle, VxmeshLocal, VxmeshOut, VxmeshPlain, VxmeshPublished, VxmeshPublishedAfar,
-    VxmeshRelayed, VxmeshRun, VxmeshShared, VxmeshVip, Wireguard, WireguardGo,
+    VxmeshRelayed, VxmeshRun, VxmeshShared, VxmeshVip, VxmeshWeighted, Wireguard, WireguardGo,
 };
 use super::lanes::UnderlayOffload::{self, Line20, Line100, Segmenting, Whole};
 use super::load::connect::ConnectionPayload;
@@ -55,6 +56,8 @@ pub(super) enum BenchLoad {
     LoadedPing,
     /// What a container gets of a line that its neighbour fills.
     FullLine(LineLoad),
+    /// Traffic beside threads that want all cores.
+    BusyHost(BusyLoad),
     /// Requests per second over UDP.
     EchoUdp,
     /// Requests per second over UDP, between all pairs of containers at once.
@@ -145,6 +148,10 @@ const fn unit_and_divisor(load: BenchLoad) -> (&'static str, f64) {
         // On a saturated uplink, eight streams measure a share of the bandwidth, and the other loads a latency.
         BenchLoad::FullLine(LineLoad::EightStreams) => ("% of the line", 1.0),
         BenchLoad::LoadedPing | BenchLoad::FullLine(_) => ("ms", microseconds_per_ms),
+        BenchLoad::BusyHost(BusyLoad::Ping) => ("ms", microseconds_per_ms),
+        BenchLoad::BusyHost(BusyLoad::Stream) => ("Gbit/s", 1.0),
+        BenchLoad::BusyHost(BusyLoad::Requests) => ("thousand requests/s", 1e3),
+        BenchLoad::BusyHost(BusyLoad::Flood | BusyLoad::Trickle) => ("cores", 1.0),
         BenchLoad::Connections(_) => ("thousand connections/s", 1e3),
         BenchLoad::ConnectionChurn => ("times the first rate", 1.0),
         BenchLoad::IdleConnections => ("KiB", 1.0),
@@ -174,6 +181,10 @@ impl BenchRow {
 
     const fn full_line(id: &'static str, title: &'static str, wire: UnderlayOffload, load: LineLoad) -> BenchRow {
         BenchRow { wire, ..BenchRow::new(id, title, BenchLoad::FullLine(load)).on(&[Vxlan, Vxmesh]) }
+    }
+
+    const fn busy_host(id: &'static str, title: &'static str, load: BusyLoad) -> BenchRow {
+        BenchRow::new(id, title, BenchLoad::BusyHost(load)).on(&[Vxlan, VxmeshWeighted])
     }
 
     const fn on(mut self, kinds: &'static [BenchLaneKind]) -> BenchRow {
@@ -211,6 +222,7 @@ impl BenchRow {
         match self.kinds {
             // Ratios are for values of which more is better.
             _ if matches!(self.load, BenchLoad::BulkCpu | BenchLoad::LoadedPing | BenchLoad::FullLine(_)) => None,
+            _ if matches!(self.load, BenchLoad::BusyHost(BusyLoad::Ping)) => None,
             [first @ (Vxmesh | OneWorker | VxmeshEncrypted), _, ..] => Some(*first),
             kinds => kinds.iter().copied().find(|kind| !kind.is_ours() && *kind != Veth),
         }
@@ -289,6 +301,12 @@ pub static BENCH_ROWS: &[BenchRow] = &[
         LineLoad::EightStreams,
     )
     .at_least(40.0, 50.0),
+    BenchRow::busy_host("busy-ping", "ping beside busy loops; less is better", BusyLoad::Ping).at_most(1.0, 0.3),
+    BenchRow::busy_host("busy-tcp-1", "TCP, 1 stream, beside busy loops", BusyLoad::Stream).ratio(0.7, 1.0),
+    BenchRow::busy_host("busy-requests", "request/response, TCP, beside busy loops", BusyLoad::Requests)
+        .ratio(0.25, 0.5),
+    BenchRow::busy_host("busy-flood", "what a UDP flood leaves to the busy loops", BusyLoad::Flood).ratio(0.8, 1.0),
+    BenchRow::busy_host("busy-trickle", "what a UDP trickle leaves to them", BusyLoad::Trickle).ratio(0.8, 1.0),
     BenchRow::new("workers-queued", "UDP, 64 bytes, the daemon alone with 30 filled queues", BenchLoad::Queued)
         .on(WORKER_LANES)
         .ratio(1.4, 1.8),

@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 
 use super::lanes::{BenchLane, BenchLaneKind, UnderlayOffload, set_offloads};
 use super::mesh::LaneEncryption::{self, Encrypted, Plaintext};
-use super::{edges, kernel, mesh, vpns};
+use super::{busy_host, edges, kernel, mesh, vpns};
 use crate::lab::cleanup::LabGuard;
 use crate::lab::underlay::LabUnderlay;
 
@@ -33,6 +33,9 @@ pub(super) fn build(kind: BenchLaneKind, wire: UnderlayOffload, guard: &LabGuard
         BenchLaneKind::VxmeshCrowded => {
             let lane = mesh::two_hosts(underlay(wire)?, &[], Plaintext, guard)?;
             mesh::add_container_pairs(lane, 500)
+        }
+        BenchLaneKind::VxmeshWeighted => {
+            busy_host::with_highest_weight(mesh::two_hosts(underlay(wire)?, &[], Plaintext, guard)?)
         }
         BenchLaneKind::VxmeshVip => mesh::behind_a_service(underlay(wire)?, guard),
         BenchLaneKind::VxmeshShared => mesh::beside_a_tenant(underlay(wire)?, guard),

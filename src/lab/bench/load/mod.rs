@@ -58,7 +58,7 @@ impl LoadEndpoint {
 }
 
 /// A UDP socket in a namespace that sends to one address.
-fn udp_client(from: &Namespace, to: SocketAddr) -> io::Result<UdpSocket> {
+pub(super) fn udp_client(from: &Namespace, to: SocketAddr) -> io::Result<UdpSocket> {
     let socket = from.run_io(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     socket.connect(to)?;
     Ok(socket)
