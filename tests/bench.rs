@@ -65,6 +65,7 @@ fn measures_and_leaves_nothing() {
         }
     }
     assert!(rows[3]["lanes"][0]["details"]["p99_us"].as_f64().unwrap() > 0.0);
+    assert_eq!(report["peer_versions"]["haproxy"].is_string(), rows[7]["lanes"][0]["lane"] == "haproxy");
     let attacked = &rows[5]["lanes"][0]["details"];
     for detail in ["silence_ms", "attack_per_second"] {
         assert!(attacked[detail].as_f64().unwrap() > 0.0, "{attacked}");

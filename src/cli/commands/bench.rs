@@ -111,6 +111,11 @@ fn page(report: &BenchReport) -> String {
             page += "  The rounds differ much: is the machine busy?\n";
         }
     }
+
+    let peers: Vec<String> = report.peer_versions.iter().map(|(peer, version)| format!("{peer} {version}")).collect();
+    if !peers.is_empty() {
+        page += &format!("\n{}", wrapped("", &format!("Compared with {}.", peers.join(", "))));
+    }
     page.extend(report.remarks.iter().map(|remark| format!("\n{}", wrapped("", remark))));
     page
 }

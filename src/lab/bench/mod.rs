@@ -110,6 +110,7 @@ fn perform(
     // Each lane is built once for each kind of underlay link (`wire`), and shared by the rows that need it.
     let kinds = options.rows.iter().flat_map(|row| row.kinds.iter().map(|kind| (*kind, row.wire)));
     let lanes = build(kinds.into_set(), guard, progress, report)?;
+    report.peer_versions.extend(lanes.keys().filter_map(|(kind, _)| Some((*kind, third_party::version(*kind)?))));
 
     // `--baseline` names another vxmesh binary to compare with. Each row's subject, the vxmesh lane that the row
     // judges, is built a second time with that binary.

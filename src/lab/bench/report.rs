@@ -33,6 +33,8 @@ pub struct BenchReport {
     pub seconds: f64,
     /// Remarks about the run, one sentence each.
     pub remarks: Vec<String>,
+    /// The versions of the other programs that were measured, as these report them.
+    pub peer_versions: BTreeMap<BenchLaneKind, String>,
     /// In the order in which they were measured.
     pub rows: Vec<BenchRowResult>,
 }
@@ -123,6 +125,7 @@ impl BenchReport {
             rounds: options.rounds,
             seconds: options.time.as_secs_f64(),
             remarks: Vec::new(),
+            peer_versions: BTreeMap::new(),
             rows: Vec::new(),
         };
         if cfg!(debug_assertions) {
@@ -273,6 +276,7 @@ pub(crate) mod tests {
             rounds: 5,
             seconds: 1.0,
             remarks: Vec::new(),
+            peer_versions: BTreeMap::new(),
             rows: Vec::new(),
         };
         let lanes = |values: [f64; 5], kind| (kind, values.map(sample).to_vec());

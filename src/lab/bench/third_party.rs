@@ -5,6 +5,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use super::lanes::BenchLaneKind;
 use crate::host::sandbox::netns::Namespace;
 use crate::lab::cleanup::LabGuard;
 
@@ -23,6 +24,23 @@ pub(super) fn run(tool: &mut Command, package: &str) -> io::Result<()> {
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     Err(unsupported(format!("{package}: {}", stderr.lines().next().unwrap_or(""))))
+}
+
+/// The version of the third-party program that a lane runs, if it runs one.
+pub(super) fn version(kind: BenchLaneKind) -> Option<String> {
+    let (program, flag) = match kind {
+        BenchLaneKind::WireguardGo => ("wireguard-go", "--version"),
+        BenchLaneKind::Gotatun => ("gotatun", "--version"),
+        BenchLaneKind::Nebula => ("nebula", "-version"),
+        BenchLaneKind::Slirp4netns => ("slirp4netns", "--version"),
+        BenchLaneKind::Haproxy => ("haproxy", "-v"),
+        _ => return None,
+    };
+
+    // Each has its own words around the number, as in "Version: 1.11.0" and "wireguard-go v0.0.20250522".
+    let output = String::from_utf8(Command::new(program).arg(flag).output().ok()?.stdout).ok()?;
+    let mut words = output.split_whitespace().map(|word| word.trim_start_matches('v'));
+    words.find(|word| word.starts_with(|first: char| first.is_ascii_digit())).map(str::to_owned)
 }
 
 /// Names the Debian package of a binary that is not installed.
