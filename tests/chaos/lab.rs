@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 use vxmesh::api;
 
+use crate::keys::DaemonKeys;
 use crate::model::{
     CONTAINERS, ChaosModel, ChaosParty, DISK_HOST, ENGINE_HOST, HOSTS, InjectedFault, ModelContainer, ModelPortMode,
     NETWORKS, PathTarget, PublishedPortOwner, Stall, TrafficPath,
@@ -34,9 +35,8 @@ pub(crate) const SERVER_PORT: u16 = 7000;
 /// The network and the name of the container that ends while the disk hangs. The model knows neither.
 pub(crate) const SHORT_LIVED: &str = "short-lived";
 const DATA_PORT: u16 = 4789;
-const CONTROL_PORT: u16 = 7946;
-/// The servers' port, and all that [`published_port`] returns.
-const OPEN_PORTS: &str = "7000, 8000-8199";
+/// The servers' port, the second gossip port, and all that [`published_port`] returns.
+const OPEN_PORTS: &str = "7000, 7947, 8000-8199";
 const LAN_HOST_NUMBER: u8 = 100;
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
@@ -71,7 +71,7 @@ impl ChaosLab {
             add_foreign_bridge(&ns, &bridged[host]);
             let booted = BootedProfile::boot(HostProfile::new(script.traits[host].clone(), OPEN_PORTS), &ns);
 
-            let arguments = arguments(host, script.workers[host], &disk, &docker);
+            let arguments = arguments(host, script.workers[host], DaemonKeys::default(), &disk, &docker);
             let arguments = Vec::from_iter(arguments.iter().map(String::as_str));
             let (vtep, data_dir) = (Fabric::vtep(numbers[host]), booted.profile.data_dir());
             let started = Host::start_program(&booted.program(), ns, vtep, &arguments, Some(&data_dir));
@@ -154,7 +154,7 @@ impl ChaosLab {
                 self.command(at, &format!("policy deny c{container} any/{protocol:?}"));
             }
             ChaosOperation::RemoveRules { container, at } => self.command(at, &format!("policy rm c{container} --all")),
-            ChaosOperation::Restart { host, how, workers } => self.restart(host, how, workers),
+            ChaosOperation::Restart { host, how, workers, keys } => self.restart(host, how, workers, keys),
             ChaosOperation::ChangeAddress { host } => {
                 self.change_address(host);
                 self.route_from_lan(model);
@@ -263,15 +263,15 @@ impl ChaosLab {
         run_script(&self.lan, "ip -batch", &String::from_iter(routes));
     }
 
-    fn restart(&mut self, host: usize, how: RestartKind, workers: u8) {
+    fn restart(&mut self, host: usize, how: RestartKind, workers: u8, keys: DaemonKeys) {
         let daemon = &mut self.hosts[host];
-        daemon.arguments = arguments(host, workers, &self.disk, &self.docker);
+        daemon.arguments = arguments(host, workers, keys, &self.disk, &self.docker);
         match how {
             RestartKind::Kill9 => daemon.kill_9(),
             _ => assert!(daemon.terminate().success()),
         }
         match how {
-            RestartKind::FailedStart => fail_to_start(daemon),
+            RestartKind::FailedStart => fail_to_start(daemon, keys.gossip_port()),
             RestartKind::KilledStart { after_ms } => {
                 daemon.start_again();
                 std::thread::sleep(Duration::from_millis(after_ms));
@@ -340,10 +340,10 @@ fn publish(option: &str, owner: PublishedPortOwner, mode: ModelPortMode) -> Stri
     format!(" {option} {mode}{ports},protocol=tcp {option} {mode}{ports},protocol=udp")
 }
 
-fn arguments(host: usize, workers: u8, disk: &Disk, docker: &MockDocker) -> Vec<String> {
+fn arguments(host: usize, workers: u8, keys: DaemonKeys, disk: &Disk, docker: &MockDocker) -> Vec<String> {
     // With Docker, the default ports are others.
-    let ports = format!("--data-port {DATA_PORT} --gossip-port {CONTROL_PORT}");
-    let line = format!("--name h{host} --advertise {UNDERLAY} --workers {workers} {ports}");
+    let keys = format!("--data-port {DATA_PORT} {}", keys.flags());
+    let line = format!("--name h{host} --advertise {UNDERLAY} --workers {workers} {keys}");
     let mut arguments = Vec::from_iter(line.split(' ').map(str::to_owned));
     arguments.extend(disk.arguments().into_iter().filter(|_| host == DISK_HOST));
     arguments.extend((host == ENGINE_HOST).then(|| docker.argument()));
@@ -400,12 +400,12 @@ fn run_script(ns: &Netns, program: &str, script: &str) {
     ns.run(&format!("{program} {}", file.path().display()));
 }
 
-fn fail_to_start(host: &mut Host) {
-    let other_program = host.ns.bind(|| UdpSocket::bind(("0.0.0.0", CONTROL_PORT)));
+fn fail_to_start(host: &mut Host, control_port: u16) {
+    let other_program = host.ns.bind(|| UdpSocket::bind(("0.0.0.0", control_port)));
     host.start_again();
     wait_until("the start fails", || host.has_ended());
     drop(other_program);
     // A process that another test is just starting may still have a copy of the socket.
-    let holders = format!("ss -Hlun sport = :{CONTROL_PORT}");
+    let holders = format!("ss -Hlun sport = :{control_port}");
     wait_until("the control port is free", || host.ns.run(&holders).is_empty());
 }

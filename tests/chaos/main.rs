@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`model`] | what exists, and what follows from it for each path |
 //! | [`operations`] | the steps that a seed stands for, and their effect on the model |
+//! | [`keys`] | the settings that change at a restart |
 //! | [`lab`] | the namespaces and daemons, and the steps' effect on them |
 //! | [`sockets`] | clients and echo servers |
 //! | [`probes`] | new connections after a step |
@@ -28,6 +29,7 @@ mod cluster_status;
 mod deadline;
 mod dice;
 mod explain;
+mod keys;
 mod lab;
 mod lasting;
 mod model;
@@ -104,7 +106,12 @@ fn traffic_goes_on_or_is_named_over_restarts_during_partial_faults() {
     let steps = faults.into_iter().flat_map(|fault| {
         [
             ChaosOperation::Break { fault, writer: 0 },
-            ChaosOperation::Restart { host: 1, how: operations::RestartKind::Orderly, workers: 1 },
+            ChaosOperation::Restart {
+                host: 1,
+                how: operations::RestartKind::Orderly,
+                workers: 1,
+                keys: Default::default(),
+            },
             ChaosOperation::Heal { fault },
         ]
     });

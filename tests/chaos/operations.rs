@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::dice::ChaosRng;
+use crate::keys::DaemonKeys;
 use crate::model::{
     CONTAINERS, ChaosModel, DISK_HOST, HOSTS, InjectedFault, ModelContainer, ModelPortMode, ModelService, NETWORKS,
     Outage, PathProtocol, SERVICES, Stall,
@@ -30,7 +31,7 @@ pub(crate) enum ChaosOperation {
     AddSubnet { network: usize, at: usize },
     Deny { container: usize, protocol: PathProtocol, at: usize },
     RemoveRules { container: usize, at: usize },
-    Restart { host: usize, how: RestartKind, workers: u8 },
+    Restart { host: usize, how: RestartKind, workers: u8, keys: DaemonKeys },
     ChangeAddress { host: usize },
     Break { fault: InjectedFault, writer: usize },
     Heal { fault: InjectedFault },
@@ -83,6 +84,7 @@ impl ChaosScript {
         let mut steps = Vec::from_iter((0..steps).flat_map(&mut next));
         steps.extend(chooser.take(OperationChooser::heal));
         make_faults_partial(&mut steps, &mut ChaosRng::new(seed.rotate_left(40)));
+        change_keys(&mut steps, &mut ChaosRng::new(seed.rotate_left(24)));
         let steps = add_stalls(steps, &mut ChaosRng::new(seed.rotate_left(16)));
 
         let mut trait_rng = ChaosRng::new(seed.rotate_left(48));
@@ -98,6 +100,23 @@ fn draw_traits(rng: &mut ChaosRng) -> BTreeSet<HostTrait> {
         traits.insert(HostTrait::PackagedUser);
     }
     traits
+}
+
+/// Gives each restart other settings.
+fn change_keys(steps: &mut [ChaosOperation], rng: &mut ChaosRng) {
+    let mut in_force = [DaemonKeys::default(); HOSTS];
+    let mut is_during_fault = false;
+    for step in steps {
+        match step {
+            ChaosOperation::Break { .. } => is_during_fault = true,
+            ChaosOperation::Heal { .. } => is_during_fault = false,
+            ChaosOperation::Restart { host, keys, .. } => {
+                in_force[*host].change(rng, is_during_fault);
+                *keys = in_force[*host];
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Opens half of the closed ports a little. `status` takes half a minute to name that, so the fixed seeds have none.
@@ -276,7 +295,7 @@ impl OperationChooser {
             RestartKind::FailedStart,
             killed_start,
         ])?;
-        Some(ChaosOperation::Restart { host, how, workers: self.workers() })
+        Some(ChaosOperation::Restart { host, how, workers: self.workers(), keys: DaemonKeys::default() })
     }
 
     fn change_address(&mut self) -> Option<ChaosOperation> {

@@ -96,7 +96,7 @@ impl Fabric {
 
     /// Drops the connections of control traffic. Hosts still take each other for up.
     pub fn without_calls(&self) {
-        self.rules("tcp dport 7946 drop");
+        self.rules("tcp dport 7946-7947 drop");
     }
 
     /// Closes a UDP port, from one host to another or for all hosts.
@@ -124,7 +124,7 @@ impl Fabric {
 
     /// Closes the ports of control traffic.
     pub fn close_control(&self) {
-        self.rules("udp dport 7946 drop\ntcp dport 7946 drop");
+        self.rules("udp dport 7946-7947 drop\ntcp dport 7946-7947 drop");
     }
 
     /// Drops IPv4 packets of more than `bytes` bytes.

@@ -78,6 +78,8 @@ host_traits! {
     ForwardDrop,
     /// The chain INPUT drops all but replies and the ports that were opened, as with ufw and firewalld.
     InputDrop,
+    /// The network card joins received packets (GRO), as real ones do and a veth does not.
+    UnderlayGro,
 
     /// The host reaches only its LAN.
     NoDefaultRoute,
@@ -91,6 +93,8 @@ host_traits! {
     Tailscale,
     /// The same with an exit node, and with access to the LAN.
     TailscaleExitNode,
+    /// 50,000 routes, a twentieth of what a BGP router has.
+    ManyRoutes,
 }
 
 /// Returns an error if this machine cannot imitate all traits.
@@ -99,7 +103,7 @@ pub fn can_run() -> Result<(), String> {
     if !Path::new("/dev/loop-control").exists() {
         return Err("there are no loop devices: `modprobe loop`".into());
     }
-    ["cc", "mkfs.ext4", "nft", "nsenter", "setpriv", "sysctl", "unshare"].into_iter().try_for_each(tool)
+    ["cc", "ethtool", "mkfs.ext4", "nft", "nsenter", "setpriv", "sysctl", "unshare"].into_iter().try_for_each(tool)
 }
 
 /// The traits of one host, and the files that they need.

@@ -182,6 +182,14 @@ table inet input_drop {
 END
 }
 
+UnderlayGro.boot() {
+    local card
+    for card in $(ip -brief link show type veth | cut -d @ -f 1); do
+        # A veth joins only what its sender could have joined, unless it forwards UDP so.
+        ethtool --features "$card" gro on rx-udp-gro-forwarding on
+    done
+}
+
 # Routes
 
 NoDefaultRoute.boot() {
@@ -232,4 +240,9 @@ TailscaleExitNode.boot() {
             ip "$family" route add throw "$subnet" table 52
         done
     done
+}
+
+ManyRoutes.boot() {
+    add_tunnel bgp0 100.127.0.2/30
+    printf 'route add %s.0/24 via 100.127.0.1\n' 20.{0..199}.{0..249} | ip -batch -
 }
