@@ -208,17 +208,19 @@ mod methods {
     use tokio::sync::mpsc;
 
     use crate::core::Now;
-    use crate::core::balance::SharedFlowState;
+    use crate::core::balance::{Balancer, SharedFlowState, SocketPair};
     use crate::core::conntrack::{FlowKey, TcpSegment};
-    use crate::core::edge::flows::NatTable;
+    use crate::core::edge::EdgeFlowId;
+    use crate::core::edge::flows::{NatFlowPhase, NatTable, with_next_client_ports};
     use crate::core::edge::handshakes::IngressHandshakes;
+    use crate::core::edge::return_paths::ReturnPaths;
     use crate::core::plan::{IngressTarget, NetworkPlan, Plan, PortId};
     use crate::core::seal::cipher::{AeadConstructor, CipherBackend, CipherSuite};
     use crate::core::seal::lane::LaneSender;
     use crate::core::shard::{PerShard, ShardId, ShardMap};
     use crate::core::stats::encryption::EncryptionCounters;
     use crate::core::switch::{FdbUpdate, Switch};
-    use crate::wire::frame::View;
+    use crate::wire::frame::{View, protocol};
     use crate::wire::mac::Mac;
     use crate::wire::vnet::Offload;
     use crate::wire::vxlan::Vni;
@@ -281,6 +283,38 @@ mod methods {
     impl NatTable {
         pub fn set_most(&mut self, max: usize) {
             self.set_limit(max)
+        }
+
+        pub fn call(&mut self, flow: EdgeFlowId, flow_key: FlowKey, is_taken: impl Fn(&FlowKey) -> bool) -> bool {
+            let free_key = with_next_client_ports(flow_key).find(|key| !self.is_live(key) && !is_taken(key));
+            self.open_ingress(flow, free_key)
+        }
+
+        pub fn rename(&mut self, flow: EdgeFlowId, is_taken: impl Fn(&FlowKey) -> bool) -> bool {
+            let mut keys = self.ends(flow).into_iter().flat_map(with_next_client_ports);
+            let Some(free_key) = keys.find(|key| !self.is_live(key) && !is_taken(key)) else { return false };
+            self.insert(flow, free_key, NatFlowPhase::Called);
+            true
+        }
+    }
+
+    impl<V: Copy + Eq + std::hash::Hash> ReturnPaths<V> {
+        pub fn enter(
+            &mut self,
+            flow_key: FlowKey,
+            by: V,
+            segment: Option<&TcpSegment>,
+            now: Now,
+            is_taken: impl Fn(&FlowKey) -> bool,
+        ) -> Option<u16> {
+            let (shown, _) = self.choose_key(flow_key, by, segment, now, is_taken)?;
+            self.record_as(flow_key, shown, by, segment, now).then_some(shown.outside.port())
+        }
+    }
+
+    impl Balancer {
+        pub fn is_taken(&self, vni: Vni, protocol: u8, ends: SocketPair, now: Now) -> bool {
+            protocol == protocol::TCP && self.has_open_flow(vni, protocol, ends, now)
         }
     }
 

@@ -17,7 +17,6 @@ use crate::core::limits::bounds;
 use crate::core::limits::token_bucket::{KeyedRateLimiter, TokenRate};
 use crate::core::plan::schedule::{hash_ip, mix};
 use crate::core::plan::{NetworkPlan, PortId};
-use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
 const CONNTRACK_LIMIT: usize = bounds::MAX_FLOWS;
@@ -145,11 +144,6 @@ impl Balancer {
             return None;
         }
         Some((id, sender))
-    }
-
-    /// Whether this 5-tuple belongs to a TCP connection that is not closed.
-    pub fn is_taken(&self, vni: Vni, protocol: u8, ends: SocketPair, now: Now) -> bool {
-        protocol == protocol::TCP && self.has_open_flow(vni, protocol, ends, now)
     }
 
     /// Whether this 5-tuple belongs to a flow of any protocol that is neither closed nor expired.

@@ -19,7 +19,17 @@ released_names!(core_edge_flows);
 const DEFAULT_MAX_EGRESS_FLOWS: usize = 8192;
 
 /// Source ports that are tried for a client whose own is taken.
-pub(super) const MAX_CLIENT_PORT_TRIES: usize = 64;
+const MAX_CLIENT_PORT_TRIES: usize = 64;
+
+/// The keys that a new client's flow may get: its own, and then those with the next source ports.
+pub(crate) fn with_next_client_ports(flow_key: FlowKey) -> impl Iterator<Item = FlowKey> {
+    let ports = (flow_key.outside.port()..=u16::MAX).chain(1024..);
+    ports.take(MAX_CLIENT_PORT_TRIES).map(move |port| at_port(&flow_key, port))
+}
+
+pub(super) fn at_port(flow_key: &FlowKey, port: u16) -> FlowKey {
+    FlowKey { outside: SocketAddr::new(flow_key.outside.ip(), port), ..*flow_key }
+}
 
 /// The state of a flow's sockets in the edge process.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -321,40 +331,19 @@ impl NatTable {
         }
     }
 
-    /// Creates an ingress flow. If a live flow has the same key, or `is_taken` says so, the client's source port is
-    /// translated. `false` if none of the next ports is free.
-    pub fn call(&mut self, flow: EdgeFlowId, flow_key: FlowKey, is_taken: impl Fn(&FlowKey) -> bool) -> bool {
-        if !self.allocate_client_port(flow, flow_key, is_taken) {
+    /// Creates an ingress flow, or counts a refusal if no key was free for its client. Returns whether one was.
+    pub(crate) fn open_ingress(&mut self, flow: EdgeFlowId, free_key: Option<FlowKey>) -> bool {
+        let Some(flow_key) = free_key else {
             self.stats.in_refused += 1;
             return false;
-        }
+        };
+
+        self.insert(flow, flow_key, NatFlowPhase::Called);
         match flow_key.protocol {
             protocol::TCP => self.stats.in_tcp += 1,
             _ => self.stats.in_udp += 1,
         }
         true
-    }
-
-    /// Translates the source port of an ingress flow anew, because the container has a connection with the present one.
-    pub fn rename(&mut self, flow: EdgeFlowId, is_taken: impl Fn(&FlowKey) -> bool) -> bool {
-        self.ends(flow).is_some_and(|flow_key| self.allocate_client_port(flow, flow_key, is_taken))
-    }
-
-    fn allocate_client_port(
-        &mut self,
-        flow: EdgeFlowId,
-        mut flow_key: FlowKey,
-        is_taken: impl Fn(&FlowKey) -> bool,
-    ) -> bool {
-        for _ in 0..MAX_CLIENT_PORT_TRIES {
-            if !self.is_live(&flow_key) && !is_taken(&flow_key) {
-                self.insert(flow, flow_key, NatFlowPhase::Called);
-                return true;
-            }
-            let port = flow_key.outside.port().checked_add(1).unwrap_or(1024);
-            flow_key.outside.set_port(port);
-        }
-        false
     }
 
     /// The flows of containers and virtual IPs for which `is_there` returns false.
@@ -455,6 +444,11 @@ mod tests {
         }
     }
 
+    fn call(flows: &mut NatTable, flow: EdgeFlowId, flow_key: FlowKey) -> bool {
+        let free_key = with_next_client_ports(flow_key).find(|candidate| !flows.is_live(candidate));
+        flows.open_ingress(flow, free_key)
+    }
+
     #[test]
     fn one_container_leaves_room_for_others() {
         let mut flows = NatTable::new(1);
@@ -471,7 +465,7 @@ mod tests {
         for n in 0..2 * DEFAULT_MAX_EGRESS_FLOWS as u32 {
             let client = SocketAddr::new([192, 0, 2, (n >> 14) as u8].into(), n as u16);
             let flow_key = FlowKey { outside: client, ..ends(1, 53) };
-            assert!(flows.call(EdgeFlowId(FIRST_INGRESS_FLOW + n), flow_key, |_| false));
+            assert!(call(&mut flows, EdgeFlowId(FIRST_INGRESS_FLOW + n), flow_key));
         }
         let opened = (0..=u16::MAX).filter(|port| flows.open(ends(1, *port), NatFlowPhase::Open).is_some());
         assert_eq!(opened.count(), DEFAULT_MAX_EGRESS_FLOWS / 2);
@@ -524,7 +518,7 @@ mod tests {
     #[test]
     fn clients_with_one_address_and_port_get_some_others() {
         let mut flows = NatTable::new(1);
-        let called = (0..1000).filter(|n| flows.call(EdgeFlowId(FIRST_INGRESS_FLOW + n), ends(1, 1), |_| false));
+        let called = (0..1000).filter(|n| call(&mut flows, EdgeFlowId(FIRST_INGRESS_FLOW + n), ends(1, 1)));
         assert_eq!(called.count(), MAX_CLIENT_PORT_TRIES);
     }
 
@@ -540,7 +534,7 @@ mod tests {
         flows.refuse(&udp);
         // A flow of before the start is open, but not new.
         flows.insert(EdgeFlowId(FIRST_INGRESS_FLOW), ends(2, 1), NatFlowPhase::Open);
-        assert!(flows.call(EdgeFlowId(FIRST_INGRESS_FLOW + 1), ends(2, 2), |_| false));
+        assert!(call(&mut flows, EdgeFlowId(FIRST_INGRESS_FLOW + 1), ends(2, 2)));
         let made = NatStats { out_tcp: 1, out_udp: 1, out_refused: 1, in_tcp: 1, ..NatStats::default() };
         assert_eq!(flows.stats(), NatStats { open: 4, ..made });
         flows.end(tcp, Now::ZERO);

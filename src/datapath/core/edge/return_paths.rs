@@ -2,16 +2,17 @@
 //! address of a host process that containers see as their gateway (SNAT).
 //!
 //! A client may use one source port for several hosts, and these may lead to one container. For UDP and for host
-//! processes, the later flow's port is then translated here: see [`ReturnPaths::enter`]. For other TCP clients, the
+//! processes, the later flow's port is then translated here: see `ReturnPaths::choose_key`. For other TCP clients, the
 //! ingress host chooses the port: see [`handshakes`](super::handshakes).
 
+use std::collections::BTreeSet;
 use std::hash::Hash;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::flows::{ExternalClientKey, MAX_CLIENT_PORT_TRIES, client_of};
+use super::flows::{ExternalClientKey, at_port, client_of, with_next_client_ports};
 use crate::core::Now;
 use crate::core::collections::map::{self, SeededMap};
 use crate::core::conntrack::{ConntrackTimeouts, FlowKey, FlowSide, TcpPhase, TcpSegment, TcpState};
@@ -21,6 +22,8 @@ use crate::wire::frame::protocol;
 use crate::wire::vxlan::Vni;
 
 const RETURN_PATH_LIMIT: usize = bounds::MAX_RETURN_PATHS;
+/// A client with more flows from one port, as a port scan has, counts as live without a look at all of them.
+const MAX_SEARCHED_FLOWS: usize = 64;
 
 #[derive(Debug)]
 struct ReturnPath<V> {
@@ -63,8 +66,8 @@ pub struct ReturnPaths<V> {
     paths: SeededMap<FlowKey, ReturnPath<V>>,
     /// Translated source ports, by the untranslated key and the path.
     translated_ports: SeededMap<(FlowKey, V), u16>,
-    /// The latest connection of each client, as the container sees them.
-    clients: SeededMap<ExternalClientKey, FlowKey>,
+    /// The keys of `paths`, as a client and the socket that it has called.
+    by_client: BTreeSet<(ExternalClientKey, SocketAddr)>,
     purges: PurgeSchedule,
     /// Connections that have begun.
     opened: u64,
@@ -78,7 +81,7 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         ReturnPaths {
             paths: map::map(seed),
             translated_ports: map::map(seed),
-            clients: map::map(seed),
+            by_client: BTreeSet::new(),
             purges: PurgeSchedule::new(RETURN_PATH_LIMIT),
             opened: 0,
             refused: 0,
@@ -94,37 +97,45 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         self.opened
     }
 
-    /// As [`ReturnPaths::record`], but translates the source port if another connection has it, or `is_taken` says so.
-    /// Returns the port that the container sees.
-    pub fn enter(
-        &mut self,
+    /// The key that the container sees for a client's packet, and whether the packet begins a flow. A new flow gets
+    /// another source port if one by another path has its own, or `is_taken` says so.
+    pub(crate) fn choose_key(
+        &self,
         flow_key: FlowKey,
         by: V,
         segment: Option<&TcpSegment>,
         now: Now,
         is_taken: impl Fn(&FlowKey) -> bool,
-    ) -> Option<u16> {
-        let client_port = flow_key.outside.port();
+    ) -> Option<(FlowKey, bool)> {
         let opens = segment.is_none_or(TcpSegment::opens);
-        // Only a new connection may get another port than it has had so far.
-        let tries = if opens && flow_key.is_connection() { MAX_CLIENT_PORT_TRIES } else { 1 };
-
-        let mut port = self.translated_port(&flow_key, by, opens).unwrap_or(client_port);
-        for _ in 0..tries {
-            let candidate = at_port(&flow_key, port);
-            // Another client may have taken the port of a connection that is over.
-            let is_known =
-                self.paths.get(&candidate).is_some_and(|path| path.by == by && is_live(&candidate, path, now));
-            if (is_known || !opens || !is_taken(&candidate)) && self.record(candidate, by, segment, now) {
-                match port == client_port {
-                    true => self.translated_ports.remove(&(flow_key, by)),
-                    false => self.translated_ports.insert((flow_key, by), port),
-                };
-                return Some(port);
-            }
-            port = port.checked_add(1).unwrap_or(1024);
+        let so_far = self.translated_port(&flow_key, by, opens).map_or(flow_key, |port| at_port(&flow_key, port));
+        if !opens || self.is_live_by(&so_far, by, now) {
+            return Some((so_far, false));
         }
-        None
+
+        let is_free = |candidate: &FlowKey| {
+            self.paths.get(candidate).is_none_or(|path| yields(candidate, path, opens, now)) && !is_taken(candidate)
+        };
+        Some((with_next_client_ports(so_far).find(is_free)?, true))
+    }
+
+    /// As [`ReturnPaths::record`], for a flow that the container sees as `shown`.
+    pub(crate) fn record_as(
+        &mut self,
+        flow_key: FlowKey,
+        shown: FlowKey,
+        by: V,
+        segment: Option<&TcpSegment>,
+        now: Now,
+    ) -> bool {
+        if !self.record(shown, by, segment, now) {
+            return false;
+        }
+        match shown == flow_key {
+            true => self.translated_ports.remove(&(flow_key, by)),
+            false => self.translated_ports.insert((flow_key, by), shown.outside.port()),
+        };
+        true
     }
 
     /// The client's translated source port. After a close, a new connection may have its own port again.
@@ -143,16 +154,18 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         own || self.translated_port(flow_key, by, false).is_some()
     }
 
-    /// Whether a connection of this client is not over.
+    /// Whether the client has a live flow from its port, to any container.
     pub fn has_client(&self, flow_key: &FlowKey, now: Now) -> bool {
-        // The client's latest connection may have ended before this one.
-        let Some(latest) = self.clients.get(&client_of(flow_key)) else { return false };
-        self.is_live(latest, now) || self.is_live(flow_key, now)
+        let client = client_of(flow_key);
+        let lowest = SocketAddr::from(([0; 4], 0));
+        let flows = self.by_client.range((client, lowest)..).take_while(|(of, _)| *of == client);
+        let mut keys = flows.map(|&(_, inside)| FlowKey { inside, ..*flow_key });
+        keys.by_ref().take(MAX_SEARCHED_FLOWS).any(|key| self.is_live(&key, now)) || keys.next().is_some()
     }
 
-    /// Whether the table has a connection of this client, even one that is over.
-    pub(crate) fn knows_client(&self, flow_key: &FlowKey) -> bool {
-        self.clients.contains_key(&client_of(flow_key))
+    /// Whether this very connection is not over, and has this path.
+    fn is_live_by(&self, flow_key: &FlowKey, by: V, now: Now) -> bool {
+        self.paths.get(flow_key).is_some_and(|path| path.by == by && is_live(flow_key, path, now))
     }
 
     /// Whether this very connection is not over.
@@ -200,13 +213,13 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         path.see(FlowSide::Client, segment);
 
         self.paths.insert(flow_key, path);
-        self.clients.insert(client_of(&flow_key), flow_key);
+        self.by_client.insert((client_of(&flow_key), flow_key.inside));
         self.opened += u64::from(flow_key.is_connection());
         true
     }
 
     fn longest_table_len(&self) -> usize {
-        self.paths.len().max(self.translated_ports.len()).max(self.clients.len())
+        self.paths.len().max(self.translated_ports.len())
     }
 
     /// Removes expired paths, if that is due.
@@ -224,7 +237,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
         });
 
         let paths = &self.paths;
-        self.clients.retain(|_, flow_key| paths.contains_key(flow_key));
+        self.by_client.retain(|&((vni, protocol, outside), inside)| {
+            paths.contains_key(&FlowKey { vni, protocol, inside, outside })
+        });
         self.translated_ports
             .retain(|(flow_key, by), port| paths.get(&at_port(flow_key, *port)).is_some_and(|path| path.by == *by));
         self.purges.on_purged(self.longest_table_len(), now);
@@ -244,7 +259,9 @@ impl<V: Copy + Eq + Hash> ReturnPaths<V> {
     }
 
     pub fn forget(&mut self, flow_key: &FlowKey) {
-        self.paths.remove(flow_key);
+        if self.paths.remove(flow_key).is_some() {
+            self.by_client.remove(&(client_of(flow_key), flow_key.inside));
+        }
     }
 
     /// Records a container's reply, and returns its path.
@@ -292,13 +309,9 @@ impl<V: Copy + Eq + Hash + Into<SocketAddr>> ReturnPaths<V> {
             self.translated_ports.insert((at_port(&flow_key, saved.by.port()), path.by), outside.port());
         }
         self.paths.insert(flow_key, ReturnPath { seen: now.saturating_sub(age), ..path });
-        self.clients.insert(client_of(&flow_key), flow_key);
+        self.by_client.insert((client_of(&flow_key), flow_key.inside));
         true
     }
-}
-
-fn at_port(flow_key: &FlowKey, port: u16) -> FlowKey {
-    FlowKey { outside: SocketAddr::new(flow_key.outside.ip(), port), ..*flow_key }
 }
 
 /// Whether a new connection may replace this one.
@@ -367,7 +380,9 @@ mod tests {
         let mut paths = ReturnPaths::new(1);
         let (syn, ack) = (segment(flag::SYN), segment(flag::ACK));
         let mut enter = |by, segment| {
-            paths.enter(ends(1), by, Some(segment), Now::ZERO, |flow_key| flow_key.outside.port() == 5001)
+            let (shown, _) =
+                paths.choose_key(ends(1), by, Some(segment), Now::ZERO, |key| key.outside.port() == 5001)?;
+            paths.record_as(ends(1), shown, by, Some(segment), Now::ZERO).then_some(shown.outside.port())
         };
         assert_eq!(enter(HOST, &syn), Some(5000));
         assert_eq!(enter(OTHER, &ack), None, "it never began");

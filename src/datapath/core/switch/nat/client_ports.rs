@@ -7,25 +7,47 @@ use std::net::SocketAddr;
 
 use super::state::{Nat, NatState};
 use crate::core::conntrack::FlowKey;
-use crate::core::edge::EdgeFlowId;
+use crate::core::edge::flows::with_next_client_ports;
+
+/// The table that has a client's flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientTable {
+    Edge,
+    HostProcesses,
+    RemoteClients,
+}
 
 impl Nat<'_> {
-    /// Creates an ingress flow, with another source port if its own is taken. `false` if no port is free.
-    pub(super) fn open_ingress_flow(&mut self, flow: EdgeFlowId, flow_key: FlowKey) -> bool {
-        let now = self.now;
-        let collides = self.collides_at_backend(&flow_key);
+    /// Whether a new flow of the table `own` needs another source port, because a reply could belong to two flows.
+    pub(super) fn is_client_port_taken(&self, own: ClientTable, flow_key: &FlowKey) -> bool {
+        // NAT does not translate a ping's identifier. Of two pings with the same one, the later gets the replies.
+        if !flow_key.is_connection() {
+            return false;
+        }
 
-        let NatState { flows, remote_clients, host_processes, .. } = self.outside;
-        flows.call(flow, flow_key, |candidate| {
-            (collides && *candidate == flow_key)
-                || remote_clients.has_client(candidate, now)
-                || host_processes.has_client(candidate, now)
-        })
+        // In other tables, any flow from this port counts, since it may not have its backend yet. Its own table lets a
+        // client keep one port towards several servers, on which STUN and SIP rely.
+        let NatState { flows, remote_clients, host_processes, handshakes, .. } = &*self.outside;
+        let is_in_other_table = (own != ClientTable::Edge && flows.has_client(flow_key))
+            || (own != ClientTable::HostProcesses && host_processes.has_client(flow_key, self.now))
+            || (own != ClientTable::RemoteClients && remote_clients.has_client(flow_key, self.now));
+
+        // The same ends may also be those of a container's egress, or of a connection that is older than this daemon.
+        // Return paths know for themselves whether one of theirs with these ends gives way.
+        is_in_other_table
+            || flows.is_live(flow_key)
+            || handshakes.is_taken(flow_key)
+            || self.collides_at_backend(flow_key)
+    }
+
+    /// The key for a flow of the edge process, with another source port if its own is taken.
+    pub(super) fn free_ingress_key(&self, flow_key: FlowKey) -> Option<FlowKey> {
+        with_next_client_ports(flow_key).find(|candidate| !self.is_client_port_taken(ClientTable::Edge, candidate))
     }
 
     /// Whether a new flow may reach a backend with the same addresses and ports as a live flow of this host, because
     /// one of the two goes through a virtual IP. The balancer keeps two flows to virtual IPs apart by itself.
-    pub(super) fn collides_at_backend(&self, flow_key: &FlowKey) -> bool {
+    fn collides_at_backend(&self, flow_key: &FlowKey) -> bool {
         let FlowKey { vni, protocol, inside, outside } = *flow_key;
         let Some(network) = self.plan.network(vni) else { return false };
         let Some(vip) = network.vip(inside.ip()) else {
@@ -34,7 +56,7 @@ impl Nat<'_> {
 
         // Most clients have no other flow, which saves the look at each backend.
         let NatState { flows, host_processes, .. } = &*self.outside;
-        if !flows.has_client(flow_key) && !host_processes.knows_client(flow_key) {
+        if !flows.has_client(flow_key) && !host_processes.has_client(flow_key, self.now) {
             return false;
         }
 
@@ -45,26 +67,24 @@ impl Nat<'_> {
         })
     }
 
-    /// Forgets the flows that are over, but would still capture the replies to a new ingress flow. `called` is that
-    /// flow's key, and `seen` its key at the backend.
-    pub(super) fn forget_flows_before_ingress(&mut self, called: &FlowKey, seen: &FlowKey) {
+    /// Forgets the flows that are over, but would still capture the replies to a new flow of the table `own`. `called`
+    /// is that flow's key, and `seen` its key at the backend.
+    pub(super) fn forget_earlier_flows(&mut self, own: ClientTable, called: &FlowKey, seen: &FlowKey) {
         let NatState { flows, remote_clients, host_processes, .. } = self.outside;
-        remote_clients.forget(seen);
-        host_processes.forget(called);
-
-        if called == seen {
-            self.forget_closed_balanced_flow(seen);
-        } else if let Some(direct) = flows.find(seen).filter(|_| !flows.is_live(seen)) {
-            flows.remove(direct);
+        if own != ClientTable::RemoteClients {
+            remote_clients.forget(seen);
         }
-    }
+        if own != ClientTable::HostProcesses {
+            host_processes.forget(called);
+        }
+        if let Some(ended) = flows.find(seen).filter(|_| !flows.is_live(seen)) {
+            flows.remove(ended);
+        }
 
-    /// Forgets a closed flow through a virtual IP that has ended at the socket of a new direct flow. The balancer would
-    /// give the replies the virtual IP as their source.
-    pub(super) fn forget_closed_balanced_flow(&mut self, direct: &FlowKey) {
-        let FlowKey { vni, protocol, inside, outside } = *direct;
+        // For a closed flow to this backend, the balancer would give the replies a virtual IP as their source.
+        let FlowKey { vni, protocol, inside, outside } = *seen;
         let balancer = &mut self.inside.balancer;
-        if !balancer.has_open_flow(vni, protocol, (inside, outside), self.now) {
+        if called == seen && !balancer.has_open_flow(vni, protocol, (inside, outside), self.now) {
             balancer.make_room(vni, protocol, (inside, outside));
         }
     }

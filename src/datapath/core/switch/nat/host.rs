@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::client_ports::ClientTable;
 use super::packet::{EchoKind, inbound_key, outbound_key};
 use super::state::{Nat, NatState};
 use crate::core::Now;
@@ -78,36 +79,24 @@ impl Nat<'_> {
         let program = SocketAddr::new(view.source, ports.0);
         let flow_key = FlowKey { outside: SocketAddr::new(gateway, ports.0), ..inbound_key(network.vni, view, ports) };
 
-        // Processes of other hosts appear as the gateway too. If pings share an identifier, the latest gets the
-        // replies.
-        let NatState { host_processes, remote_clients, .. } = self.outside;
-        if !flow_key.is_connection() {
-            remote_clients.forget(&flow_key);
-        }
-
         // The kernel's RST in answer to `probe_host_process` must not hide the connection of another host's process.
+        let host_processes = &self.outside.host_processes;
         if segment.is_some_and(|tcp| tcp.flags == RST) && !host_processes.is_known(&flow_key, program) {
             return Err(FrameVerdict::Consumed);
         }
 
-        let may_open = flow_key.is_connection() && segment.is_none_or(|tcp| tcp.opens());
-        let is_new = may_open && !host_processes.is_live(&flow_key, now);
-        let collides = is_new && self.collides_at_backend(&flow_key);
-
-        let NatState { host_processes, remote_clients, flows, .. } = self.outside;
-        let is_taken = |candidate: &FlowKey| {
-            let has_other_client = remote_clients.has_client(candidate, now) || flows.has_client(candidate);
-            candidate.is_connection() && (has_other_client || (collides && *candidate == flow_key))
-        };
-        let Some(port) = host_processes.enter(flow_key, program, segment.as_ref(), now, is_taken) else {
-            return Err(FrameVerdict::Drop(DropReason::FlowClash));
-        };
-
-        let source = SocketAddr::new(gateway, port);
-        if is_new {
-            self.forget_closed_balanced_flow(&FlowKey { outside: source, ..flow_key });
+        let clash = FrameVerdict::Drop(DropReason::FlowClash);
+        let is_taken = |candidate: &FlowKey| self.is_client_port_taken(ClientTable::HostProcesses, candidate);
+        let (shown, is_new) =
+            host_processes.choose_key(flow_key, program, segment.as_ref(), now, is_taken).ok_or(clash)?;
+        if !self.outside.host_processes.record_as(flow_key, shown, program, segment.as_ref(), now) {
+            return Err(clash);
         }
-        Ok(source)
+
+        if is_new {
+            self.forget_earlier_flows(ClientTable::HostProcesses, &shown, &shown);
+        }
+        Ok(shown.outside)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Ingress: NAT for packets from the edge process, and the last step of all packets that enter a network.
 
+use super::client_ports::ClientTable;
 use super::packet::{container, inbound_key, translate_reply_for_edge};
 use super::state::Nat;
 use crate::core::balance::TransportPacket;
@@ -93,7 +94,7 @@ impl Nat<'_> {
         let TransportPacket::Headed { ports, segment, .. } = TransportPacket::read(frame, &view) else { return };
         let backend = view.destination;
         let seen = FlowKey { protocol: flow_key.protocol, ..inbound_key(flow_key.vni, &view, ports) };
-        self.forget_flows_before_ingress(flow_key, &seen);
+        self.forget_earlier_flows(ClientTable::Edge, flow_key, &seen);
         if let Some(syn) = segment.filter(TcpSegment::opens) {
             self.outside.handshakes.call(seen, &syn, Some(flow), self.now);
         }

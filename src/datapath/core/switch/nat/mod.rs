@@ -14,7 +14,7 @@
 //! | another host's packet from an address that no endpoint has | `admit_remote_client` | remote_clients |
 //! | a backend's refusal of an external client | `tell_other_host`, `on_backend_retry` | reverse, ingress |
 //! | a report of the edge process | `on_edge_report` | reports |
-//! | a new client whose source port another one has | `open_ingress_flow`, `collides_at_backend` | client_ports |
+//! | a new client whose source port another one has | `is_client_port_taken` | client_ports |
 //! | an echo reply or an ICMP error, in either direction | `echoed`, `pass_error_in`, `pass_error_out` | icmp |
 //! | a container's keepalive, or a segment that gives up a connection | `withhold`, `end_abandoned` | liveness |
 //! | a SYN to port 443, or its TLS server name | `needs_server_name`, `on_server_name` | server_names |

@@ -118,7 +118,8 @@ impl Nat<'_> {
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let outside = SocketAddr::new(shown, client.port());
         let flow_key = FlowKey { vni, protocol, inside: to, outside };
-        if !self.open_ingress_flow(flow, flow_key) {
+        let free_key = self.free_ingress_key(flow_key);
+        if !self.outside.flows.open_ingress(flow, free_key) {
             self.outside.orders.push(EdgeOrder::End { flow });
         }
     }

@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 
 use super::packet::{EchoKind, OutboundPacket, copy_with_checksum, outbound_key, to_edge};
-use super::state::{Nat, NatState};
+use super::state::Nat;
 use crate::core::balance::{self, GeneratedFrame, TransportPacket};
 use crate::core::conntrack::FlowKey;
+use crate::core::edge::flows::NatFlowPhase;
 use crate::core::edge::message::EdgeOrder;
 use crate::core::edge::{EdgeFlowId, HOST_MAC};
 use crate::core::plan::ForwardTarget;
@@ -99,16 +100,13 @@ impl Nat<'_> {
         let OutboundPacket { arrival, egress, ref flow_key, .. } = *packet;
         let flow = self.outside.handshakes.give_up(flow_key);
         self.inside.balancer.make_room(flow_key.vni, flow_key.protocol, (flow_key.inside, flow_key.outside));
-        let NatState { flows, remote_clients, host_processes, .. } = self.outside;
-        remote_clients.forget(flow_key);
+        self.outside.remote_clients.forget(flow_key);
 
         let Some(flow) = flow else { return };
-        let is_taken = |candidate: &FlowKey| {
-            remote_clients.has_client(candidate, arrival.now) || host_processes.has_client(candidate, arrival.now)
-        };
-        if !flows.rename(flow, is_taken) {
+        let Some(free_key) = self.outside.flows.ends(flow).and_then(|called| self.free_ingress_key(called)) else {
             return self.outside.orders.push(EdgeOrder::End { flow });
-        }
+        };
+        self.outside.flows.insert(flow, free_key, NatFlowPhase::Called);
 
         let mut frame = copy_with_checksum(frame, arrival.view, arrival.offload);
         to_edge(FrameContext { offload: &Offload::NONE, ..arrival }, &mut frame, egress, flow);

@@ -1,11 +1,18 @@
-//! Two clients that a backend would see at one address and port: clients of the edge process that appear as the
+//! Clients that a backend would see at one address and port: clients of the edge process that appear as the
 //! gateway, processes of this host, and those of another host.
 
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng, SeedableRng};
+
 use super::*;
+use crate::core::conntrack::NAT_UDP_TIMEOUT;
 
 /// The listener of the backend's own published port. `LISTENER` is that of its service.
 const OWN_LISTENER: u32 = LISTENER + 1;
 const CLIENT_PORT: u16 = 46340;
+// ICMP types and codes.
+const ECHO_REQUEST: (u8, u8) = (8, 0);
+const ECHO_REPLY: (u8, u8) = (0, 0);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Caller {
@@ -14,13 +21,16 @@ enum Caller {
     ProcessToService,
     ProcessToBackend,
     OtherHost,
+    ThirdHost,
 }
 
+/// A flow of one caller.
+#[derive(Clone, Copy, Debug)]
 struct Call {
     caller: Caller,
     flow: EdgeFlowId,
-    /// The client, as the backend sees it.
-    shown: SocketAddr,
+    /// The caller's own source port.
+    port: u16,
 }
 
 struct PortLab {
@@ -44,13 +54,19 @@ impl PortLab {
     fn packet(&self, from: SocketAddr, to: SocketAddr, macs: (Mac, Mac), flags: u8) -> Vec<u8> {
         match self.protocol {
             protocol::TCP => segment(from, to, macs, flags),
-            _ => datagram(from, to, macs),
+            protocol::UDP => datagram(from, to, macs),
+            // The client's port is the identifier.
+            _ => {
+                let (kind, client) = if macs.0 == self.backend.mac { (ECHO_REPLY, to) } else { (ECHO_REQUEST, from) };
+                let [high, low] = client.port().to_be_bytes();
+                icmp((macs.0, from.ip()), (macs.1, to.ip()), initial_ttl(macs.0), kind, [high, low, 0, 1], b"ping")
+            }
         }
     }
 
     /// The source and destination of a caller's packets before NAT.
-    fn own_ends(&self, caller: Caller, flow: EdgeFlowId) -> (SocketAddr, SocketAddr) {
-        let process = SocketAddr::new(ip("192.0.0.10"), CLIENT_PORT);
+    fn own_ends(&self, Call { caller, flow, port }: Call) -> (SocketAddr, SocketAddr) {
+        let process = SocketAddr::new(ip("192.0.0.10"), port);
         match caller {
             Caller::EdgeToService | Caller::EdgeToBackend => {
                 let edge = flow.edge(false, self.protocol == protocol::TCP);
@@ -58,65 +74,93 @@ impl PortLab {
             }
             Caller::ProcessToService => (process, vip()),
             Caller::ProcessToBackend => (process, backend_at(self.backend)),
-            Caller::OtherHost => (SocketAddr::new(ip("10.0.1.1"), CLIENT_PORT), backend_at(self.backend)),
+            Caller::OtherHost | Caller::ThirdHost => (SocketAddr::new(ip("10.0.1.1"), port), backend_at(self.backend)),
         }
     }
 
+    /// As [`ends`]. Both ports of a ping are its identifier.
+    fn ends(&self, frame: &[u8]) -> (SocketAddr, SocketAddr) {
+        if self.protocol != protocol::ICMP {
+            return ends(frame);
+        }
+        let view = View::parse(frame).unwrap();
+        let identifier = u16::from_be_bytes([frame[view.l4 + 4], frame[view.l4 + 5]]);
+        ((view.source, identifier).into(), (view.destination, identifier).into())
+    }
+
     /// Sends a caller's packet, and returns its source as the backend sees it.
-    fn send(&mut self, caller: Caller, flow: EdgeFlowId, flags: u8) -> SocketAddr {
-        let (from, to) = self.own_ends(caller, flow);
+    fn send(&mut self, call: Call, flags: u8) -> SocketAddr {
+        let (from, to) = self.own_ends(call);
         let router = self.lab.router_mac();
-        let macs = match way_back(caller) {
+        let macs = match way_back(call.caller) {
             ForwardTarget::Port(EDGE) => (Mac([2; 6]), router),
             ForwardTarget::Port(_) => (HOST_MAC, router),
             ForwardTarget::Vtep(_) => (router, self.backend.mac),
         };
 
         let mut frame = self.packet(from, to, macs, flags);
-        match way_back(caller) {
+        let verdict = match way_back(call.caller) {
             ForwardTarget::Port(port) => self.lab.port(port, &mut frame),
             ForwardTarget::Vtep(vtep) => self.lab.vtep(vtep, &mut frame),
         };
+        assert!(matches!(verdict, FrameVerdict::To(_) | FrameVerdict::Tunnel(_)), "{call:?}: {verdict:?}");
 
-        let (shown, reached) = ends(&frame);
-        assert_eq!(reached, backend_at(self.backend));
+        let (shown, reached) = self.ends(&frame);
+        assert_eq!(reached.ip(), self.backend.v4);
         shown
     }
 
-    fn open(&mut self, caller: Caller, number: u32) -> Call {
-        let flow = EdgeFlowId(FIRST_INGRESS_FLOW + number);
-        if way_back(caller) == ForwardTarget::Port(EDGE) {
-            let listener = if caller == Caller::EdgeToService { LISTENER } else { OWN_LISTENER };
+    /// Returns the client as the backend sees it.
+    fn open(&mut self, call: Call) -> SocketAddr {
+        if way_back(call.caller) == ForwardTarget::Port(EDGE) {
+            let listener = if call.caller == Caller::EdgeToService { LISTENER } else { OWN_LISTENER };
             // The backend has no IPv6, so it sees this client as the gateway.
-            let client = SocketAddr::new(ip("2001:db8::9"), CLIENT_PORT);
-            let report = EdgeReport::Incoming { flow, listener, client, called: own_vtep() };
+            let client = SocketAddr::new(ip("2001:db8::9"), call.port);
+            let report = EdgeReport::Incoming { flow: call.flow, listener, client, called: own_vtep() };
             self.lab.switch.hear(&self.lab.plan, self.lab.now, report);
         }
-
-        let shown = self.send(caller, flow, flag::SYN);
-        Call { caller, flow, shown }
+        self.send(call, flag::SYN)
     }
 
-    fn close(&mut self, call: &Call) {
-        match self.protocol {
-            protocol::TCP => _ = self.send(call.caller, call.flow, flag::RST),
-            _ => self.lab.now += crate::core::conntrack::NAT_UDP_TIMEOUT * 2,
+    /// Ends a flow by a reset, or by a silence during which the `others` go on.
+    fn close(&mut self, call: Call, others: &[(Call, SocketAddr)]) {
+        if self.protocol == protocol::TCP {
+            self.send(call, flag::RST);
+        } else {
+            for _ in 0..16 {
+                self.lab.now += NAT_UDP_TIMEOUT / 8;
+                for (other, _) in others {
+                    self.send(*other, flag::ACK);
+                }
+            }
         }
         self.lab.switch.hear(&self.lab.plan, self.lab.now, EdgeReport::Ended { flow: call.flow });
     }
 
-    /// Whether the backend's reply reaches the caller, from the address that the caller has called.
-    fn is_answered(&mut self, call: &Call) -> bool {
+    /// Whether the backend's reply to `shown` reaches the caller, from the address that the caller has called.
+    fn is_answered(&mut self, call: Call, shown: SocketAddr) -> bool {
         let macs = (self.backend.mac, self.lab.router_mac());
-        let mut reply = self.packet(backend_at(self.backend), call.shown, macs, flag::SYN | flag::ACK);
+        let mut reply = self.packet(backend_at(self.backend), shown, macs, flag::SYN | flag::ACK);
         let verdict = match self.backend.mac == a().mac {
             true => self.lab.port(A, &mut reply),
             false => self.lab.vtep(member(), &mut reply),
         };
 
-        let (client, called) = self.own_ends(call.caller, call.flow);
-        let (source, destination) = ends(&reply);
+        let (client, called) = self.own_ends(call);
+        let (source, destination) = self.ends(&reply);
         verdict == FrameVerdict::To(way_back(call.caller)) && source.ip() == called.ip() && destination == client
+    }
+
+    /// Other hosts send only to a backend that is here, and pings pass neither the edge nor a virtual IP.
+    fn possible_callers(&self) -> Vec<Caller> {
+        let mut callers = vec![Caller::ProcessToBackend];
+        if self.protocol != protocol::ICMP {
+            callers.extend([Caller::EdgeToService, Caller::EdgeToBackend, Caller::ProcessToService]);
+        }
+        if self.backend.mac == a().mac {
+            callers.extend([Caller::OtherHost, Caller::ThirdHost]);
+        }
+        callers
     }
 }
 
@@ -125,60 +169,61 @@ fn way_back(caller: Caller) -> ForwardTarget {
         Caller::EdgeToService | Caller::EdgeToBackend => ForwardTarget::Port(EDGE),
         Caller::ProcessToService | Caller::ProcessToBackend => ForwardTarget::Port(PROGRAMS),
         Caller::OtherHost => ForwardTarget::Vtep(member2()),
+        Caller::ThirdHost => ForwardTarget::Vtep(member()),
     }
 }
 
-/// Runs `holds` for each order of two callers, with TCP and UDP, and with the backend here and on another host.
-fn for_all_pairs(holds: impl Fn(PortLab, Caller, Caller) -> bool) {
-    let here = [Caller::EdgeToService, Caller::EdgeToBackend, Caller::ProcessToService, Caller::ProcessToBackend];
-    let all = [&here[..], &[Caller::OtherHost]].concat();
+fn pick<T: Copy>(rng: &mut ChaCha8Rng, among: &[T]) -> T {
+    among[rng.next_u32() as usize % among.len()]
+}
 
-    let mut failed = Vec::new();
-    for (backend, callers) in [(a(), &all[..]), (remote(), &here[..])] {
-        for protocol in [protocol::TCP, protocol::UDP] {
-            for first in callers {
-                for second in callers.iter().filter(|second| *second != first) {
-                    if !holds(PortLab::new(backend, protocol), *first, *second) {
-                        failed.push(format!("{first:?}, then {second:?}, to {} by protocol {protocol}", backend.v4));
-                    }
-                }
+/// Three clients open and close flows in any order. Their ports are the same, or the one that a translation takes
+/// next. Returns the steps up to the first reply that misses its client.
+fn run_seed(seed: u64) -> Result<(), String> {
+    let rng = &mut ChaCha8Rng::seed_from_u64(seed);
+    let protocol = pick(rng, &[protocol::TCP, protocol::TCP, protocol::UDP, protocol::UDP, protocol::ICMP]);
+    let mut lab = PortLab::new(pick(rng, &[a(), a(), remote()]), protocol);
+    let clients = [(); 3].map(|()| (pick(rng, &lab.possible_callers()), CLIENT_PORT + pick(rng, &[0, 0, 0, 1])));
+
+    let mut steps = format!("seed {seed}, protocol {protocol}, backend {}", lab.backend.v4);
+    let mut open: Vec<(Call, SocketAddr)> = Vec::new();
+    for number in 0..10 {
+        let (caller, port) = pick(rng, &clients);
+        if let Some(index) = open.iter().position(|(call, _)| (call.caller, call.port) == (caller, port)) {
+            let (call, _) = open.remove(index);
+            lab.close(call, &open);
+            steps += &format!("; {caller:?} closes {port}");
+        } else {
+            let call = Call { caller, flow: EdgeFlowId(FIRST_INGRESS_FLOW + number), port };
+            let shown = lab.open(call);
+            open.push((call, shown));
+            steps += &format!("; {caller:?} opens {port} as {}", shown.port());
+        }
+
+        for &(call, shown) in &open {
+            // A server may speak first, but a ping's reply follows its request.
+            let hears_unasked = protocol == protocol::ICMP || lab.is_answered(call, shown);
+            if !(hears_unasked && lab.send(call, flag::ACK) == shown && lab.is_answered(call, shown)) {
+                return Err(format!("{steps}; {call:?} misses its reply"));
             }
         }
     }
-    assert!(failed.is_empty(), "{failed:#?}");
+    Ok(())
+}
+
+fn assert_seeds_hold(seeds: std::ops::Range<u64>) {
+    let failures = Vec::from_iter(seeds.filter_map(|seed| run_seed(seed).err()));
+    let shortest = failures.iter().min_by_key(|steps| steps.len());
+    assert_eq!(shortest, None, "{} seeds fail", failures.len());
 }
 
 #[test]
-fn two_clients_with_one_source_port_each_get_their_own_replies() {
-    for_all_pairs(|mut lab, first, second| {
-        let first = lab.open(first, 1);
-        let second = lab.open(second, 2);
-
-        let keeps_port = |lab: &mut PortLab, call: &Call| lab.send(call.caller, call.flow, flag::ACK) == call.shown;
-        let are_answered = lab.is_answered(&first) && lab.is_answered(&second);
-        are_answered && keeps_port(&mut lab, &first) && keeps_port(&mut lab, &second)
-    });
+fn each_reply_reaches_its_own_client_however_their_ports_collide() {
+    assert_seeds_hold(0..200);
 }
 
 #[test]
-fn a_flow_that_is_over_takes_no_replies_of_a_later_one() {
-    for_all_pairs(|mut lab, first, second| {
-        let first = lab.open(first, 1);
-        lab.close(&first);
-
-        let second = lab.open(second, 2);
-        lab.is_answered(&second)
-    });
-}
-
-#[test]
-fn a_client_that_uses_its_port_again_takes_no_replies_of_a_flow_in_between() {
-    for_all_pairs(|mut lab, first, second| {
-        let earlier = lab.open(first, 1);
-        lab.close(&earlier);
-        let between = lab.open(second, 2);
-
-        let again = lab.open(first, 3);
-        lab.is_answered(&between) && lab.is_answered(&again)
-    });
+#[ignore = "takes seconds"]
+fn each_reply_reaches_its_own_client_in_more_orders() {
+    assert_seeds_hold(200..2000);
 }
