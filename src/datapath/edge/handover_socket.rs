@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, Shutdown, recv, send, shutdown};
 
-use super::socket;
-use crate::core::edge::handover::{HANDOVER_TAKEN, HandoverItem};
+use crate::core::edge::handover::{HANDOVER_TAKEN, HandoverItem, MAX_HANDOVER_FDS};
 use crate::core::edge::message::{decode, encode};
+use crate::sys::fd_passing;
 
 /// SO_RCVTIMEO and SO_SNDTIMEO. The connections stand still while one process waits for the other.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,11 +33,12 @@ impl HandoverSocket {
     pub(super) fn send_item(&self, item: &HandoverItem, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         let mut message = Vec::new();
         encode(item, &mut message);
-        Ok(socket::send(&self.socket, &message, descriptors)?)
+        fd_passing::send(&self.socket, &message, descriptors)?;
+        Ok(())
     }
 
     pub(super) fn recv_item(&mut self) -> io::Result<(HandoverItem, Vec<OwnedFd>)> {
-        let (length, descriptors) = socket::receive(&self.socket, &mut self.buffer)?;
+        let (length, descriptors) = fd_passing::receive(&self.socket, &mut self.buffer, MAX_HANDOVER_FDS)?;
         let item = decode(&self.buffer[..length]).next();
         Ok((item.ok_or_else(invalid_handover)?, descriptors))
     }

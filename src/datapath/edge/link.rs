@@ -15,8 +15,9 @@ use rustix::net::{
 };
 
 use super::failure::report_before_0_3;
-use super::socket::{self, EDGE_SOCKET_FLAGS};
+use super::socket::EDGE_SOCKET_FLAGS;
 use crate::core::edge::message::{EdgeOrder, EdgeReport, MAX_EDGE_MESSAGE_LEN, decode, encode};
+use crate::sys::fd_passing;
 
 /// The most queued messages for a daemon that does not read. Above this, the connection is closed: the next one begins
 /// with a full report.
@@ -149,7 +150,7 @@ impl DaemonLink {
     /// The orders of the next message, with the socket that came with them. `None` when there
     /// is no message; a daemon that has closed the connection is forgotten.
     pub(super) fn read(&mut self) -> Option<(Vec<EdgeOrder>, Option<OwnedFd>)> {
-        match socket::receive(self.daemon.as_ref()?, &mut self.buffer) {
+        match fd_passing::receive(self.daemon.as_ref()?, &mut self.buffer, 1) {
             Ok((length @ 1.., sockets)) => Some((decode(&self.buffer[..length]).collect(), sockets.into_iter().next())),
             Err(Errno::AGAIN) => None,
             Ok(_) | Err(_) => {
@@ -167,5 +168,6 @@ fn greet(daemon: &OwnedFd, namespace: &File) -> io::Result<()> {
     encode(&EdgeReport::Hello, &mut message);
     let version = env!("CARGO_PKG_VERSION").to_owned();
     encode(&EdgeReport::Program { version }, &mut message);
-    Ok(socket::send(daemon, &message, &[namespace.as_fd()])?)
+    fd_passing::send(daemon, &message, &[namespace.as_fd()])?;
+    Ok(())
 }

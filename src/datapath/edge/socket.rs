@@ -1,18 +1,11 @@
-//! Socket helpers: creation, TCP options, and passing descriptors (SCM_RIGHTS).
+//! Socket helpers: creation, and TCP options.
 
-use std::io::{IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
 use std::net::SocketAddr;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use rustix::io::{Errno, Result, retry_on_intr};
-use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, SocketFlags, SocketType, connect, getsockname, recvmsg, sendmsg, socket_with, sockopt,
-};
-
-use crate::core::edge::handover::MAX_HANDOVER_FDS;
+use rustix::io::{Errno, Result};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, getsockname, socket_with, sockopt};
 
 /// The flags of new and of accepted sockets.
 pub(super) const EDGE_SOCKET_FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
@@ -25,31 +18,6 @@ pub(super) fn open(v6: bool, kind: SocketType) -> Result<OwnedFd> {
 /// getsockname(2). `None` if that is no IP address.
 pub(super) fn address(socket: &OwnedFd) -> Option<SocketAddr> {
     getsockname(socket).ok()?.try_into().ok()
-}
-
-/// Sends a message with descriptors to another process.
-pub(super) fn send(socket: &OwnedFd, message: &[u8], descriptors: &[BorrowedFd<'_>]) -> Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_HANDOVER_FDS))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !descriptors.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(descriptors));
-    }
-    let iov = [IoSlice::new(message)];
-    retry_on_intr(|| sendmsg(socket, &iov, &mut control, SendFlags::NOSIGNAL)).map(drop)
-}
-
-/// Receives a message of another process. Returns the message's length, and its descriptors.
-pub(super) fn receive(socket: &OwnedFd, buffer: &mut [u8]) -> Result<(usize, Vec<OwnedFd>)> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_HANDOVER_FDS))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut iov = [IoSliceMut::new(buffer)];
-    let flags = RecvFlags::CMSG_CLOEXEC;
-    let length = retry_on_intr(|| recvmsg(socket, &mut iov, &mut control, flags))?.bytes;
-    let descriptors = control.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
-        _ => None,
-    });
-    Ok((length, descriptors.flatten().collect()))
 }
 
 /// Sets the options of all TCP sockets. Accepted ones inherit them from their listener.

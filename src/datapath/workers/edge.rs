@@ -2,16 +2,16 @@
 //! shard.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind, IoSlice};
-use std::os::fd::{AsRawFd, RawFd};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use socket2::Socket;
 
 use super::privileged_ports::PrivilegedPortBinder;
 use crate::core::edge::message::{self, EdgeOrder, EdgePortRoom, EdgeReport};
+use crate::sys::fd_passing;
 
 released_names!(workers_edge);
 
@@ -97,12 +97,7 @@ impl EdgeLink {
     fn put_with(&mut self, order: &EdgeOrder, socket: Option<Socket>) -> bool {
         let mut message = Vec::new();
         message::encode(order, &mut message);
-        let is_sent = socket.is_some_and(|socket| {
-            let iov = [IoSlice::new(&message)];
-            let descriptors = [socket.as_raw_fd()];
-            let rights = [ControlMessage::ScmRights(&descriptors)];
-            sendmsg::<()>(self.as_raw_fd(), &iov, &rights, MsgFlags::MSG_NOSIGNAL, None).is_ok()
-        });
+        let is_sent = socket.is_some_and(|socket| fd_passing::send(&self.socket, &message, &[socket.as_fd()]).is_ok());
         is_sent || self.put(message)
     }
 

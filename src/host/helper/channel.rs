@@ -1,18 +1,13 @@
 //! A connection between the daemon and its root helper: messages, with descriptors (SCM_RIGHTS).
 
-use std::io::{self, IoSlice, IoSliceMut, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
-use rustix::io::retry_on_intr;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
-    recvmsg, sendmsg,
-};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use vxmesh_datapath::sys::fd_passing;
 
 use super::protocol::{self, HelperError};
 
@@ -51,35 +46,18 @@ impl HelperChannel {
     }
 
     fn send_bytes(&self, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_HELPER_MESSAGE))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        if !fds.is_empty() {
-            control.push(SendAncillaryMessage::ScmRights(fds));
-        }
-        let sent = retry_on_intr(|| sendmsg(&self.0, &[IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL))?;
+        let sent = fd_passing::send(&self.0, bytes, fds)?;
         (&self.0).write_all(&bytes[sent..])
     }
 
     /// Fails as [`protocol::decode`] does.
     pub(crate) fn receive<T: DeserializeOwned>(&self, max_len: usize) -> io::Result<(T, Vec<OwnedFd>)> {
-        let (first, fds) = self.receive_first_byte()?;
-        Ok((protocol::decode(&mut first.chain(&self.0), max_len)?, fds))
-    }
-
-    /// Descriptors come with a message's first byte. read(2) closes any that come later.
-    fn receive_first_byte(&self) -> io::Result<([u8; 1], Vec<OwnedFd>)> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_HELPER_MESSAGE))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
+        // Descriptors come with a message's first byte. read(2) closes any that come later.
         let mut first = [0];
-        let flags = RecvFlags::CMSG_CLOEXEC;
-        if retry_on_intr(|| recvmsg(&self.0, &mut [IoSliceMut::new(&mut first)], &mut control, flags))?.bytes == 0 {
+        let (1, fds) = fd_passing::receive(&self.0, &mut first, MAX_FDS_PER_HELPER_MESSAGE)? else {
             return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let rights = control.drain().filter_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(fds) => Some(fds),
-            _ => None,
-        });
-        Ok((first, rights.flatten().collect()))
+        };
+        Ok((protocol::decode(&mut first.chain(&self.0), max_len)?, fds))
     }
 
     /// The helper's side of [`HelperChannel::call`].

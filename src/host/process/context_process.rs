@@ -16,8 +16,8 @@
 //!
 //! To replace the process without cutting its streams, take the listener, bind `listener.sock` anew, and disconnect.
 
-use std::io::{self, ErrorKind, IoSliceMut};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -26,12 +26,12 @@ use std::thread;
 use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
-use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixCredentials, recvmsg};
-use nix::unistd::{Pid, close};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixDatagram, UnixStream};
+use vxmesh_datapath::sys::fd_passing::sender_of_next_message;
 
 use super::fd_store::channel::{accept_own, connect_socket, is_own_or_root, receive, send};
 use super::liveness::{ProcessLiveness, is_hung_up};
@@ -175,26 +175,6 @@ fn connect_to_process(data_dir: &Path) -> io::Result<Socket> {
         return Err(io::Error::other(format!("another program listens at {}", path.display())));
     }
     Ok(line)
-}
-
-/// SO_PEERCRED would name the daemon that has bound the socket, not the process that has inherited it.
-fn sender_of_next_message(line: &Socket) -> io::Result<Option<Pid>> {
-    let mut byte = [0];
-    let mut iov = [IoSliceMut::new(&mut byte)];
-    let mut space = nix::cmsg_space!(UnixCredentials, RawFd);
-    let flags = MsgFlags::MSG_PEEK | MsgFlags::MSG_CMSG_CLOEXEC;
-    let message = recvmsg::<()>(line.as_raw_fd(), &mut iov, Some(&mut space), flags)?;
-
-    let mut pid = None;
-    for control in message.cmsgs()? {
-        match control {
-            ControlMessageOwned::ScmCredentials(sender) if sender.pid() > 0 => pid = Some(Pid::from_raw(sender.pid())),
-            // MSG_PEEK makes copies of the descriptors.
-            ControlMessageOwned::ScmRights(copies) => copies.into_iter().try_for_each(close)?,
-            _ => {}
-        }
-    }
-    Ok(pid)
 }
 
 fn receive_listener(line: impl AsFd) -> io::Result<(Vec<u8>, UnixListener)> {

@@ -1,15 +1,13 @@
 //! Sends orders to the edge process.
 
-use std::io::IoSlice;
-use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use socket2::Socket;
 
 use vxmesh_datapath::core::edge::message::{self, EdgeOrder};
+use vxmesh_datapath::sys::fd_passing;
 
 /// Sends an order, with a socket if it is about one. `false` if the edge does not take it now; a change of ports is
 /// retried every second.
@@ -27,12 +25,7 @@ pub(super) fn order(control: &Socket, order: &EdgeOrder, socket: Option<&Socket>
 pub(super) fn try_order(control: &Socket, order: &EdgeOrder, descriptor: Option<BorrowedFd<'_>>) -> Result<(), Errno> {
     let mut message = Vec::new();
     message::encode(order, &mut message);
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    if descriptor.is_some() {
-        ancillary.push(SendAncillaryMessage::ScmRights(descriptor.as_slice()));
-    }
-    sendmsg(control, &[IoSlice::new(&message)], &mut ancillary, SendFlags::NOSIGNAL).map(drop)
+    fd_passing::send(control, &message, descriptor.as_slice()).map(drop)
 }
 
 /// Waits until the edge has read some orders. `false` if that takes too long.

@@ -1,7 +1,7 @@
 //! Starts the edge process, connects to one that runs already, and replaces it after an upgrade.
 
 use std::fmt;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::sys::signal::kill;
 use nix::unistd::Pid;
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use socket2::{Domain, Socket, Type};
 use vxmesh_datapath::core::edge::message::{self, EdgeOrder, EdgeReport};
 use vxmesh_datapath::core::release::Release;
+use vxmesh_datapath::sys::fd_passing;
 
 use super::orders::order;
 use super::termination::{is_running, kill_all_but, wait_for_hangup};
@@ -225,25 +225,15 @@ fn read_known(control: &Socket) -> Result<Vec<EdgeReport>, Error> {
 /// namespace, whose descriptor comes with the greeting, and which binary the edge runs. That may be another than the
 /// daemon's, since the edge outlives restarts and upgrades of the daemon.
 fn read_hello(control: &Socket) -> Result<(Namespace, EdgeBinary), Error> {
-    let mut buffer = [0; 64];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1), ScmCredentials(1))];
-    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let slices = &mut [IoSliceMut::new(&mut buffer)];
-    let received = recvmsg(control, slices, &mut ancillary, RecvFlags::CMSG_CLOEXEC);
-    let len = received.map_err(failed("the edge process does not answer"))?.bytes;
+    let sender = fd_passing::sender_of_next_message(control).map_err(failed("the edge process does not answer"))?;
+    let pid = sender.map(Pid::as_raw);
 
-    let mut namespace_fd = None;
-    let mut pid = None;
-    for message in ancillary.drain() {
-        match message {
-            RecvAncillaryMessage::ScmRights(mut fds) => namespace_fd = fds.next(),
-            RecvAncillaryMessage::ScmCredentials(sender) => pid = Some(sender.pid.as_raw_pid()),
-            _ => {}
-        }
-    }
+    let mut buffer = [0; 64];
+    let received = control.set_passcred(false).and_then(|()| Ok(fd_passing::receive(control, &mut buffer, 1)?));
+    let (len, mut descriptors) = received.map_err(failed("cannot read the edge process's greeting"))?;
 
     let mut reports = message::decode::<EdgeReport>(&buffer[..len]);
-    let (Some(EdgeReport::Hello), Some(fd)) = (reports.next(), namespace_fd) else {
+    let (Some(EdgeReport::Hello), Some(fd)) = (reports.next(), descriptors.pop()) else {
         return Err(Error::Failed("the edge process's first message is not a greeting of vxmesh".to_owned()));
     };
     // An edge of version 0.1 does not send its version.

@@ -1,20 +1,17 @@
 //! Messages with descriptors (SCM_RIGHTS), between a daemon and a process that holds descriptors for it.
 
-use std::io::{self, IoSlice, IoSliceMut};
-use std::mem::MaybeUninit;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::io::retry_on_intr;
+use rustix::net::accept;
 use rustix::net::sockopt::socket_peercred;
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, accept,
-    recvmsg, sendmsg,
-};
 use rustix::process::getuid;
 use socket2::{Domain, SockAddr, Socket, Type};
+use vxmesh_datapath::sys::fd_passing;
 
 use super::key::FD_KEY_LEN;
 
@@ -52,29 +49,14 @@ pub(in crate::host) fn connect_socket(line: &Socket, path: &Path) -> io::Result<
 }
 
 pub(in crate::host) fn send(line: impl AsFd, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(descriptors));
-    let iov = [IoSlice::new(bytes)];
-    retry_on_intr(|| sendmsg(&line, &iov, &mut control, SendFlags::NOSIGNAL))?;
+    fd_passing::send(line, bytes, descriptors)?;
     Ok(())
 }
 
 /// The next message, or `None` after the last one.
 pub(in crate::host) fn receive(line: impl AsFd) -> io::Result<Option<(Vec<u8>, Vec<OwnedFd>)>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut bytes = vec![0; MAX_FDS_PER_MESSAGE * FD_KEY_LEN];
-    let mut iov = [IoSliceMut::new(&mut bytes)];
-    let flags = RecvFlags::CMSG_CLOEXEC;
-    let length = retry_on_intr(|| recvmsg(&line, &mut iov, &mut control, flags))?.bytes;
-
-    let descriptors = control.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
-        _ => None,
-    });
-    let descriptors = descriptors.flatten().collect();
-
+    let (length, descriptors) = fd_passing::receive(line, &mut bytes, MAX_FDS_PER_MESSAGE)?;
     if length == 0 {
         return Ok(None);
     }
