@@ -89,7 +89,6 @@ const IMPURE: &[&str] = &[
 const UNSAFE: &[&str] = &[
     "src/run/init.rs",
     "src/run/seccomp.rs",
-    "src/host/privsep/confinement/landlock.rs",
     "src/host/os/malloc.rs",
     "src/host/sandbox/netns.rs",
     "src/host/os/static_glibc.rs",

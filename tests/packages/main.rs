@@ -94,7 +94,11 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
     machine.run("say inside upgraded; say outwards upgraded; vxmesh node ls | grep host-a");
     // systemd gives the directories that it manages to root again at a reload.
     machine.run("daemon-runs-as vxmesh; systemctl reload vxmesh; belongs-to /var/lib/vxmesh 'root:vxmesh 770'");
-    machine.run("vxmesh status --all | grep -E 'seccomp +on'; not grep Landlock.*permitted <(vxmesh status --all)");
+    machine.run("vxmesh status --all | grep -E 'seccomp +on'");
+    // SAFETY: with the flag LANDLOCK_CREATE_RULESET_VERSION, the call reads no memory.
+    if unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0usize, 0usize, 1usize) } > 0 {
+        machine.run("vxmesh status --all | grep -E 'Landlock +on'");
+    }
     // Only the edge process of 0.1 cannot hand its connections over.
     machine
         .run("eventually sh -c 'vxmesh status | grep -A1 ^1.problem | grep runs.vxmesh.0.1 || vxmesh status --check'");
