@@ -14,6 +14,7 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use super::bpf::opcode::*;
 use super::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
 use super::delegates::TAP_DELEGATES;
 use super::fallback::KernelFeature;
@@ -153,18 +154,18 @@ fn program(map: RawFd) -> [BpfInsn; 12] {
     const BPF_PSEUDO_MAP_VALUE: u8 = 2;
     let read = std::mem::offset_of!(QueueCounterPage, read) as i16;
     [
-        op(0x18, 2, BPF_PSEUDO_MAP_VALUE, 0, map), // r2 = the page, in two instructions
-        op(0x00, 0, 0, 0, 0),
-        op(0x61, 3, 1, 0, 0),                   // r3 = skb->len
-        op(0x07, 3, 0, 0, SKB_OVERHEAD),        // r3 += OVERHEAD
-        op(0x79, 4, 2, 0, 0),                   // r4 = queued
-        op(0x79, 5, 2, read, 0),                // r5 = read
-        op(0x1f, 4, 5, 0, 0),                   // r4 -= r5
-        op(0xb7, 0, 0, 0, 0),                   // r0 = 0
-        op(0x65, 4, 0, 2, MAX_TAP_QUEUE_BYTES), // if r4 > LIMIT, signed: skip two
-        op(0xdb, 2, 3, 0, 0),                   // queued += r3, atomically
-        op(0xb7, 0, 0, 0, i32::MAX),            // r0 = more than any length
-        op(0x95, 0, 0, 0, 0),                   // return r0
+        op(LOAD_IMM64, 2, BPF_PSEUDO_MAP_VALUE, 0, map), // r2 = the page, in two instructions
+        op(0, 0, 0, 0, 0),
+        op(LOAD_U32, 3, 1, 0, 0),                            // r3 = skb->len
+        op(ADD_IMM, 3, 0, 0, SKB_OVERHEAD),                  // r3 += OVERHEAD
+        op(LOAD_U64, 4, 2, 0, 0),                            // r4 = queued
+        op(LOAD_U64, 5, 2, read, 0),                         // r5 = read
+        op(SUB_REG, 4, 5, 0, 0),                             // r4 -= r5
+        op(MOV_IMM, 0, 0, 0, 0),                             // r0 = 0
+        op(JUMP_IF_SIGNED_GT, 4, 0, 2, MAX_TAP_QUEUE_BYTES), // if r4 > LIMIT, signed: skip two
+        op(ATOMIC_ADD_U64, 2, 3, 0, 0),                      // queued += r3, atomically
+        op(MOV_IMM, 0, 0, 0, i32::MAX),                      // r0 = more than any length
+        op(EXIT, 0, 0, 0, 0),                                // return r0
     ]
 }
 

@@ -21,6 +21,7 @@
 //! match the engine's.
 
 pub(super) mod bridge;
+mod message;
 
 use std::io::{self, Read};
 
@@ -28,6 +29,7 @@ use libc::c_int;
 use socket2::{Domain, Protocol, Socket, Type};
 use vxmesh_datapath::wire::frame::protocol;
 
+use self::message::*;
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
 use crate::host::error::{Error, failed};
 
@@ -38,8 +40,6 @@ const DNS_NFT_CHAIN: &str = "names";
 const FILTER_NFT_CHAIN: &str = "policy";
 /// Just before Docker's chain.
 const DNS_NFT_PRIORITY: c_int = libc::NF_IP_PRI_NAT_DST - 1;
-/// The size of `struct nlmsghdr`.
-const NFT_NLMSGHDR_LEN: usize = 16;
 
 /// A connection to the nftables of one namespace.
 pub(super) struct Nftables(Socket);
@@ -69,7 +69,7 @@ impl Nftables {
     /// same transaction.
     pub(super) fn dnat_to(&self, [udp, tcp]: [u16; 2], closed: bool) -> Result<(), Error> {
         let ports = [(protocol::UDP, udp), (protocol::TCP, tcp)];
-        let mut requests = vec![deletion(), table(libc::NFT_MSG_NEWTABLE, DNS_NFT_TABLE), chain()];
+        let mut requests = vec![deletion(), table(libc::NFT_MSG_NEWTABLE, DNS_NFT_TABLE), nat_chain(DNS_NFT_TABLE)];
         requests.extend(ports.map(|(protocol, port)| rule(protocol, port)));
         if closed {
             requests.push(filter_chain());
@@ -112,111 +112,33 @@ fn deletion() -> Vec<u8> {
     [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE].map(|kind| table(kind, DNS_NFT_TABLE)).concat()
 }
 
-fn table(kind: c_int, name: &str) -> Vec<u8> {
-    request(kind, 0, &[text(1, name)])
-}
-
-fn chain() -> Vec<u8> {
-    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_OUT), number(2, DNS_NFT_PRIORITY)]);
-    let attributes = [text(1, DNS_NFT_TABLE), text(3, DNS_NFT_CHAIN), hook, text(7, "nat")];
-    request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
+fn nat_chain(table: &str) -> Vec<u8> {
+    new_chain(table, DNS_NFT_CHAIN, "nat", libc::NF_INET_LOCAL_OUT, DNS_NFT_PRIORITY)
 }
 
 fn rule(protocol: u8, port: u16) -> Vec<u8> {
-    let ip = libc::NFT_PAYLOAD_NETWORK_HEADER;
-    let transport = libc::NFT_PAYLOAD_TRANSPORT_HEADER;
     let expressions = [
-        // Source address, destination address, protocol, destination port.
-        compare((ip, 12), libc::NFT_CMP_NEQ, &RESOLVER_IP.octets()),
-        compare((ip, 16), libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
-        compare((ip, 9), libc::NFT_CMP_EQ, &[protocol]),
-        compare((transport, 2), libc::NFT_CMP_EQ, &RESOLVER_PORT.to_be_bytes()),
+        compare(IPV4_SOURCE, libc::NFT_CMP_NEQ, &RESOLVER_IP.octets()),
+        compare(IPV4_DESTINATION, libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
+        compare(IPV4_PROTOCOL, libc::NFT_CMP_EQ, &[protocol]),
+        compare(DESTINATION_PORT, libc::NFT_CMP_EQ, &RESOLVER_PORT.to_be_bytes()),
         dnat(libc::NFPROTO_IPV4, &RESOLVER_IP.octets(), port),
     ];
-    let attributes = [text(1, DNS_NFT_TABLE), text(2, DNS_NFT_CHAIN), nested(4, &expressions)];
-    request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
+    new_rule(DNS_NFT_TABLE, DNS_NFT_CHAIN, &expressions)
 }
 
 /// A filter, because NAT would leave the flows open that the container has begun before.
 fn filter_chain() -> Vec<u8> {
-    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_IN), number(2, libc::NF_IP_PRI_FILTER)]);
-    let attributes = [text(1, DNS_NFT_TABLE), text(3, FILTER_NFT_CHAIN), hook, text(7, "filter")];
-    request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
+    new_chain(DNS_NFT_TABLE, FILTER_NFT_CHAIN, "filter", libc::NF_INET_LOCAL_IN, libc::NF_IP_PRI_FILTER)
 }
 
 /// Drops what goes to another port of our address.
 fn filter_rule(protocol: u8, port: u16) -> Vec<u8> {
-    let ip = libc::NFT_PAYLOAD_NETWORK_HEADER;
-    let transport = libc::NFT_PAYLOAD_TRANSPORT_HEADER;
-    let verdict = nested(2, &[nested(2, &[number(1, libc::NF_DROP)])]);
     let expressions = [
-        compare((ip, 16), libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
-        compare((ip, 9), libc::NFT_CMP_EQ, &[protocol]),
-        compare((transport, 2), libc::NFT_CMP_NEQ, &port.to_be_bytes()),
-        expression("immediate", &[number(1, libc::NFT_REG_VERDICT), verdict]),
+        compare(IPV4_DESTINATION, libc::NFT_CMP_EQ, &RESOLVER_IP.octets()),
+        compare(IPV4_PROTOCOL, libc::NFT_CMP_EQ, &[protocol]),
+        compare(DESTINATION_PORT, libc::NFT_CMP_NEQ, &port.to_be_bytes()),
+        drop_packet(),
     ];
-    let attributes = [text(1, DNS_NFT_TABLE), text(2, FILTER_NFT_CHAIN), nested(4, &expressions)];
-    request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
-}
-
-/// Compares the bytes at an offset in one of the packet's headers.
-fn compare((header, offset): (c_int, c_int), operator: c_int, bytes: &[u8]) -> Vec<u8> {
-    let load = [number(1, libc::NFT_REG_1), number(2, header), number(3, offset), number(4, bytes.len() as c_int)];
-    let test = [number(1, libc::NFT_REG_1), number(2, operator), value(3, bytes)];
-    [expression("payload", &load), expression("cmp", &test)].concat()
-}
-
-/// DNAT to `address`, which is of `family`, and `port`.
-fn dnat(family: c_int, address: &[u8], port: u16) -> Vec<u8> {
-    let address_register = libc::NFT_REG_1;
-    let port_register = libc::NFT_REG_2;
-    let load_address = expression("immediate", &[number(1, address_register), value(2, address)]);
-    let load_port = expression("immediate", &[number(1, port_register), value(2, &port.to_be_bytes())]);
-
-    let kind = number(1, libc::NFT_NAT_DNAT);
-    let nat = expression("nat", &[kind, number(2, family), number(3, address_register), number(5, port_register)]);
-    [load_address, load_port, nat].concat()
-}
-
-fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
-    nested(1, &[text(1, name), nested(2, attributes)])
-}
-
-fn request(kind: c_int, flags: c_int, attributes: &[Vec<u8>]) -> Vec<u8> {
-    message((libc::NFNL_SUBSYS_NFTABLES << 8) | kind, flags, &attributes.concat())
-}
-
-/// A `struct nlmsghdr`, a `struct nfgenmsg`, and the attributes.
-fn message(kind: c_int, flags: c_int, attributes: &[u8]) -> Vec<u8> {
-    let mut message = ((NFT_NLMSGHDR_LEN + 4 + attributes.len()) as u32).to_ne_bytes().to_vec();
-    message.extend((kind as u16).to_ne_bytes());
-    message.extend(((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes());
-    message.resize(NFT_NLMSGHDR_LEN, 0);
-    message.extend([libc::NFPROTO_IPV4 as u8, 0, 0, libc::NFNL_SUBSYS_NFTABLES as u8]);
-    message.extend(attributes);
-    message
-}
-
-/// `key` is one of the numbers `NFTA_…`, which count from 1 for each kind of object.
-fn attribute(key: u16, bytes: &[u8]) -> Vec<u8> {
-    let mut attribute = [4 + bytes.len() as u16, key].map(u16::to_ne_bytes).concat();
-    attribute.extend(bytes);
-    attribute.resize(attribute.len().next_multiple_of(4), 0);
-    attribute
-}
-
-fn nested(key: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
-    attribute(key | libc::NLA_F_NESTED as u16, &attributes.concat())
-}
-
-fn value(key: u16, bytes: &[u8]) -> Vec<u8> {
-    nested(key, &[attribute(1, bytes)])
-}
-
-fn number(key: u16, number: c_int) -> Vec<u8> {
-    attribute(key, &number.to_be_bytes())
-}
-
-fn text(key: u16, text: &str) -> Vec<u8> {
-    attribute(key, &[text.as_bytes(), &[0]].concat())
+    new_rule(DNS_NFT_TABLE, FILTER_NFT_CHAIN, &expressions)
 }

@@ -13,6 +13,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use vxmesh_datapath::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
 use vxmesh_datapath::wire::frame::{View, protocol};
 use vxmesh_datapath::wire::mac::Mac;
+use vxmesh_datapath::workers::bpf::opcode::*;
 use vxmesh_datapath::workers::bpf::{self, BpfInsn, BpfMapAttr, BpfProgType, op};
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
@@ -20,18 +21,6 @@ use crate::host::helper::{self, NamespaceRequest};
 
 /// BPF_PROG_TYPE_SK_LOOKUP, and the attach type BPF_SK_LOOKUP.
 const SK_LOOKUP: BpfProgType = BpfProgType(30, 36);
-
-// BPF opcodes, as in the kernel's Documentation/bpf/standardization/instruction-set.rst.
-const MOV_REG: u8 = 0xbf;
-const MOV_IMM: u8 = 0xb7;
-const ADD_IMM: u8 = 0x07;
-const LOAD_U32: u8 = 0x61;
-const STORE_U32: u8 = 0x63;
-const LOAD_IMM64: u8 = 0x18;
-const JUMP_IF_EQ: u8 = 0x15;
-const JUMP_IF_NE: u8 = 0x55;
-const CALL: u8 = 0x85;
-const EXIT: u8 = 0x95;
 
 // The numbers of BPF helper functions.
 const MAP_LOOKUP_ELEM: i32 = 1;

@@ -15,8 +15,8 @@ use std::net::IpAddr;
 use libc::c_int;
 use vxmesh_datapath::wire::frame::protocol;
 
-use super::{DNS_NFT_CHAIN, DNS_NFT_PRIORITY, NFT_NLMSGHDR_LEN, Nftables};
-use super::{compare, dnat, expression, nested, number, request, table, text, value};
+use super::message::*;
+use super::{DNS_NFT_CHAIN, Nftables, nat_chain};
 use crate::host::dns::address::RESOLVER_PORT;
 use crate::host::error::Error;
 
@@ -42,7 +42,7 @@ pub(in crate::host::dns) fn replace(redirects: &[DnsRedirect]) -> Result<(), Err
         let mut requests = [libc::NFT_MSG_NEWTABLE, libc::NFT_MSG_DELTABLE].map(own_table).to_vec();
         let of_family: Vec<_> = redirects.iter().filter(|redirect| family_of(redirect.resolver) == family).collect();
         if !of_family.is_empty() {
-            requests.extend([own_table(libc::NFT_MSG_NEWTABLE), chain()]);
+            requests.extend([own_table(libc::NFT_MSG_NEWTABLE), nat_chain(BRIDGE_NFT_TABLE)]);
         }
         for redirect in of_family {
             let [udp, tcp] = redirect.ports;
@@ -66,33 +66,17 @@ fn own_table(kind: c_int) -> Vec<u8> {
     table(kind, BRIDGE_NFT_TABLE)
 }
 
-fn chain() -> Vec<u8> {
-    let hook = nested(4, &[number(1, libc::NF_INET_LOCAL_OUT), number(2, DNS_NFT_PRIORITY)]);
-    let attributes = [text(1, BRIDGE_NFT_TABLE), text(3, DNS_NFT_CHAIN), hook, text(7, "nat")];
-    request(libc::NFT_MSG_NEWCHAIN, libc::NLM_F_CREATE, &attributes)
-}
-
 /// One DNAT rule, as the module's page shows it.
 fn rule(redirect: &DnsRedirect, protocol: u8, port: u16) -> Vec<u8> {
-    // Each is a header, and the field's offset in it.
-    let destination_address = (libc::NFT_PAYLOAD_NETWORK_HEADER, if redirect.resolver.is_ipv4() { 16 } else { 24 });
-    let destination_port = (libc::NFT_PAYLOAD_TRANSPORT_HEADER, 2);
+    let destination_address = if redirect.resolver.is_ipv4() { IPV4_DESTINATION } else { IPV6_DESTINATION };
     let expressions = [
         compare_meta(libc::NFT_META_MARK, libc::NFT_CMP_NEQ, &BRIDGE_QUERY_MARK.to_ne_bytes()),
         compare(destination_address, libc::NFT_CMP_EQ, &octets(redirect.resolver)),
         compare_meta(libc::NFT_META_L4PROTO, libc::NFT_CMP_EQ, &[protocol]),
-        compare(destination_port, libc::NFT_CMP_EQ, &RESOLVER_PORT.to_be_bytes()),
+        compare(DESTINATION_PORT, libc::NFT_CMP_EQ, &RESOLVER_PORT.to_be_bytes()),
         dnat(family_of(redirect.to), &octets(redirect.to), port),
     ];
-
-    let attributes = [text(1, BRIDGE_NFT_TABLE), text(2, DNS_NFT_CHAIN), nested(4, &expressions)];
-    request(libc::NFT_MSG_NEWRULE, libc::NLM_F_CREATE, &attributes)
-}
-
-fn compare_meta(key: c_int, operator: c_int, bytes: &[u8]) -> Vec<u8> {
-    let load = [number(1, libc::NFT_REG_1), number(2, key)];
-    let test = [number(1, libc::NFT_REG_1), number(2, operator), value(3, bytes)];
-    [expression("meta", &load), expression("cmp", &test)].concat()
+    new_rule(BRIDGE_NFT_TABLE, DNS_NFT_CHAIN, &expressions)
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {
