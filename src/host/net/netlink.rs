@@ -218,7 +218,7 @@ impl Netlink {
 
     /// Sets the root qdisc to a FIFO, which hides from senders that a TAP without a reader drops their frames. TCP
     /// forgets a handshake if the retransmission of its SYN-ACK fails, and a client that only listens then hangs.
-    pub(crate) fn with_fifo(&self, link: &KernelLink) {
+    pub(crate) fn set_fifo_qdisc(&self, link: &KernelLink) {
         // A kernel that refuses this has refused `noqueue` too, and its default does the same.
         let _ = self.add_qdisc(link, "pfifo", Vec::new());
     }

@@ -422,7 +422,7 @@ impl EdgeSupervisor {
         let netlink = Netlink::open()?;
         if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
             // The interface may be of version 0.4, which has set `noqueue`.
-            netlink.with_fifo(&link);
+            netlink.set_fifo_qdisc(&link);
             return open_tap(EDGE_TAP_NAME, self.shared.options.offload);
         }
 
@@ -434,7 +434,7 @@ impl EdgeSupervisor {
 
         if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
             // Nobody reads this TAP while the daemon restarts.
-            netlink.with_fifo(&link);
+            netlink.set_fifo_qdisc(&link);
             netlink.add_unpaced_route(&link, FLOWS_V4.into(), mtu_v4)?;
             if has_ipv6() {
                 netlink.add_local_route(&link, EDGE_V6);

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::backlog::StandingBacklog;
-use super::socket_queue::SocketQueue;
+use super::socket_queue::UplinkQueue;
 use crate::core::Now;
 
 pub(super) const MAX_QUEUED_HOSTS: usize = 4096;
@@ -109,7 +109,7 @@ impl QueuedHostTable {
     }
 
     /// Forgets the sockets that carry nothing, and the hosts whose packets do not wait. Frees the slots of both.
-    pub(super) fn close_idle<T>(&mut self, now: Now, queues: &BTreeMap<UplinkSocket, SocketQueue<T>>) {
+    pub(super) fn close_idle<T>(&mut self, now: Now, queues: &BTreeMap<UplinkSocket, UplinkQueue<T>>) {
         // A host has waited as recently as any of its sockets.
         for host in self.hosts.values_mut() {
             host.sockets.retain(|_, socket| {

@@ -42,7 +42,7 @@ pub use self::mode::UplinkMode;
 use self::report::UplinkTally;
 pub use self::report::{UPLINK_REPORT_INTERVAL, UplinkReport, UplinkShare};
 pub use self::shares::UplinkUser;
-use self::socket_queue::{SocketQueue, UPLINK_POLL_INTERVAL};
+use self::socket_queue::{UPLINK_POLL_INTERVAL, UplinkQueue};
 use self::window::{KernelDelay, WindowDemand};
 use crate::core::Now;
 use crate::core::limits::bandwidth::BitRate;
@@ -71,7 +71,7 @@ pub(crate) struct UplinkOutput<T> {
 #[derive(Debug)]
 pub(crate) struct UplinkScheduler<T> {
     hosts: QueuedHostTable,
-    queues: BTreeMap<UplinkSocket, SocketQueue<T>>,
+    queues: BTreeMap<UplinkSocket, UplinkQueue<T>>,
     delay: KernelDelay,
     bypass: QueueBypass,
     host_rate: HostRateMeter,
@@ -162,7 +162,7 @@ impl<T> UplinkScheduler<T> {
         let max_bytes = MAX_QUEUE_BYTES.min(MAX_TOTAL_QUEUE_BYTES / (self.queues.len() + 1));
         let queue = self.queues.entry(socket).or_insert_with(|| {
             let rate = self.hosts.rate_per_socket(packet.host);
-            SocketQueue::new(now, rate)
+            UplinkQueue::new(now, rate)
         });
         queue.packets.push(now, packet, max_bytes, &mut self.output.dropped);
     }
@@ -345,7 +345,7 @@ impl<T> UplinkScheduler<T> {
 fn dequeue<T>(
     now: Now,
     socket: UplinkSocket,
-    queue: &mut SocketQueue<T>,
+    queue: &mut UplinkQueue<T>,
     budget: usize,
     output: &mut UplinkOutput<T>,
     tally: &mut UplinkTally,

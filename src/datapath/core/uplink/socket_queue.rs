@@ -14,7 +14,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_micros(250);
 const MAX_PAUSED_POLLS: f64 = 100.0;
 
 #[derive(Debug)]
-pub(super) struct SocketQueue<T> {
+pub(super) struct UplinkQueue<T> {
     pub(super) packets: FqCodel<T>,
     pub(super) window: SocketWindow,
     pub(super) in_flight: InFlight,
@@ -31,10 +31,10 @@ pub(super) struct SocketQueue<T> {
     pub(super) waited_at: Now,
 }
 
-impl<T> SocketQueue<T> {
+impl<T> UplinkQueue<T> {
     /// `rate` is a guess, in bytes a second.
-    pub(super) fn new(now: Now, rate: f64) -> SocketQueue<T> {
-        SocketQueue {
+    pub(super) fn new(now: Now, rate: f64) -> UplinkQueue<T> {
+        UplinkQueue {
             packets: FqCodel::new(),
             window: SocketWindow::new(rate),
             in_flight: InFlight::new(now),
