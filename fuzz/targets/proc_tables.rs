@@ -1,7 +1,7 @@
 //! A container's /proc/PID/net/unix and /proc/PID/mountinfo, which `vxmesh run` reads. A zero byte divides them.
 #![no_main]
 
-#[path = "../../src/run/proc_tables.rs"]
+#[path = "../../src/host/os/proc_tables.rs"]
 mod tables;
 
 use libfuzzer_sys::fuzz_target;
@@ -12,7 +12,7 @@ fuzz_target!(|input: &[u8]| {
     let sockets = parts.next().unwrap_or_default();
     let mounts = MountTable::parse(parts.next().unwrap_or_default());
 
-    for name in socket_names(sockets).chain(mounts.bind_mounts()) {
+    for name in socket_names(sockets).chain(mounts.bind_mounts().map(|(point, _)| point)) {
         if let Some(file) = mounts.locate(name) {
             assert!(mounts.paths_of(&file).next().is_some(), "{name:?} has no path");
         }

@@ -15,7 +15,7 @@
 //! | `child` | starts an init, passes signals to it, and waits |
 //! | `init`, `process_ids` | the first process of a PID namespace; the ids of the others |
 //! | `signal_relay` | lets each signal reach the command once |
-//! | `survey` | asks `socket_search` (with `proc_tables`), `ssh_config` and `account` about the host |
+//! | `survey` | asks `socket_search`, `ssh_config` and `account` about the host |
 //! | `sandbox` | confines the command: `hidden_sockets`, `hidden_directories`, `resolv_conf`, `seccomp` |
 //! | `mounts` | the state's tmpfs, /proc, bind mounts |
 //! | `own_daemon` | the daemon for this one command |
@@ -47,7 +47,6 @@ mod mounts;
 mod network;
 mod output_file;
 mod own_daemon;
-mod proc_tables;
 mod process_ids;
 mod proxy;
 mod refusal_log;

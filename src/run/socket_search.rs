@@ -21,8 +21,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use super::proc_tables::{Location, MountTable, socket_names};
 use crate::host::inspect::sock_diag;
+use crate::host::os::proc_tables::{Location, MountTable, socket_names};
 
 /// A container can make any number of sockets, mounts and files. These bound what it adds to the search.
 const MAX_FOREIGN_TABLE_SIZE: u64 = 4 << 20;
@@ -69,7 +69,7 @@ pub(super) fn find() -> io::Result<BTreeSet<PathBuf>> {
 
     // A socket whose server is out of sight may be bind-mounted here, or named by a variable such as `SSH_AUTH_SOCK`.
     let mut possible_paths = absolute_names.clone();
-    possible_paths.extend(mounts.bind_mounts().map(Path::to_owned));
+    possible_paths.extend(mounts.bind_mounts().map(|(point, _)| point.to_owned()));
     possible_paths.extend(named_by_environment());
 
     // Resolve the names of each network namespace as its processes would, and look for sockets there.
@@ -236,7 +236,7 @@ impl NamespaceSockets {
             // Other users cannot read the working directory of a process in root's container. So try the relative names
             // below each of the container's volumes.
             let names = &self.relative_names;
-            let paths = mounts.bind_mounts().flat_map(|volume| names.iter().map(move |name| volume.join(name)));
+            let paths = mounts.bind_mounts().flat_map(|(volume, _)| names.iter().map(move |name| volume.join(name)));
             let paths = paths.take(MAX_FOREIGN_SOCKETS_PER_NAMESPACE);
             self.locations.extend(paths.filter_map(|path| mounts.locate(&path)));
         }

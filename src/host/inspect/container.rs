@@ -1,8 +1,7 @@
 //! Reads a container's interfaces, routes, sockets and counters from its kernel, for `vxmesh explain`. Use it on a
 //! thread in the container's namespace.
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::net::IpAddr;
 
 use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
@@ -12,14 +11,14 @@ use vxmesh_datapath::wire::protocol::Protocol;
 use super::probe::source_address;
 use super::sock_diag;
 use crate::api::probe::{ContainerState, InterfaceState, ListeningSocket, UdpCounters};
-use crate::host::error::{Error, failed};
+use crate::host::error::Error;
 use crate::host::net::netlink::{KernelLink, Netlink};
 use crate::host::sandbox::sockets;
 
 /// The sockets that are reported. Those at other ports are only hints.
 const MAX_REPORTED_LISTENERS: usize = 64;
-/// Of /proc/net/packet: some 200 sockets. gVisor has one for each interface and channel.
-const MAX_PACKET_TABLE_SIZE: u64 = 1 << 14;
+/// The packet sockets that are looked at. gVisor has one for each interface and channel.
+const MAX_PACKET_SOCKETS: usize = 200;
 
 /// Where a container's kernel sends packets to an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +122,7 @@ impl ContainerKernel {
 pub(crate) fn taken_by_userspace<'a>(
     endpoints: &[(&'a EndpointRecord, Option<u32>)],
 ) -> Result<Option<&'a EndpointRecord>, Error> {
-    let with_packet_socket = ifindexes_with_packet_socket()?;
+    let with_packet_socket = sockets::ifindexes_with_packet_socket(MAX_PACKET_SOCKETS)?;
     if with_packet_socket.is_empty() {
         return Ok(None);
     }
@@ -138,16 +137,6 @@ pub(crate) fn taken_by_userspace<'a>(
         }
     }
     Ok(None)
-}
-
-/// The fifth column of /proc/net/packet.
-fn ifindexes_with_packet_socket() -> Result<Vec<u32>, Error> {
-    let mut table = String::new();
-    let file = File::open("/proc/thread-self/net/packet");
-    let read = file.and_then(|file| file.take(MAX_PACKET_TABLE_SIZE).read_to_string(&mut table));
-    read.map_err(failed("cannot list packet sockets"))?;
-
-    Ok(table.lines().filter_map(|line| line.split_whitespace().nth(4)?.parse().ok()).collect())
 }
 
 /// The counters of UDP over IPv4, and over IPv6.

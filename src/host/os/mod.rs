@@ -7,12 +7,14 @@
 //! | `static_glibc` | name resolution in a static binary |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
 //! | [`text`], `redact` | decodes UTF-8 and UTF-16 files; removes tokens from text |
+//! | `proc_tables` | a process's mounts and unix sockets |
 //! | `progress`, `stderr` | a progress line on a terminal; failures and warnings |
 
 pub(crate) mod cpu_wait;
 pub mod descriptors;
 #[cfg(target_env = "gnu")]
 pub(crate) mod malloc;
+pub(crate) mod proc_tables;
 pub(crate) mod progress;
 pub(crate) mod redact;
 pub(crate) mod socket_file;

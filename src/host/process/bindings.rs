@@ -13,6 +13,7 @@ use vxmesh_controlplane::tables::{Bind, ListenSocket, Protocol, Published};
 use super::fd_store::HOLDER_NAME;
 use crate::host::helper::{self, HelperRequest};
 use crate::host::net::netlink::has_ipv6;
+use crate::host::sandbox::sockets;
 
 const PUBLISHED_PORT_BACKLOG: i32 = 4096;
 
@@ -107,11 +108,8 @@ pub(crate) fn holder(port: u16, udp: bool) -> Option<PortHolder> {
         return helper.ask(&HelperRequest::PortHolder { port, udp }).ok().flatten();
     }
 
-    let tables = if udp { ["udp", "udp6"] } else { ["tcp", "tcp6"] };
-    let inode = tables.iter().find_map(|table| {
-        let text = fs::read_to_string(format!("/proc/self/net/{table}")).ok()?;
-        text.lines().find_map(|line| inode_at(line, port, udp))
-    })?;
+    let protocol = if udp { Protocol::Udp } else { Protocol::Tcp };
+    let inode = sockets::bound_here(protocol).ok()?.find(|socket| socket.own.port() == port)?.inode;
 
     let pids = fs::read_dir("/proc").ok()?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     holder_among(pids, inode)
@@ -152,16 +150,6 @@ fn has_socket(pid: u32, socket_link: &str) -> bool {
 
 fn status_field<'a>(status: &'a str, label: &str) -> Option<&'a str> {
     status.lines().find_map(|line| line.strip_prefix(label)).map(str::trim)
-}
-
-/// The socket's inode in a line of /proc/net/tcp, if the socket listens at this port.
-fn inode_at(line: &str, wanted: u16, udp: bool) -> Option<u64> {
-    const LISTEN: &str = "0A";
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let (_, port) = fields.get(1)?.rsplit_once(':')?;
-    let listens = udp || *fields.get(3)? == LISTEN;
-    let same = u16::from_str_radix(port, 16).ok()? == wanted;
-    fields.get(9)?.parse().ok().filter(|_| same && listens)
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use crate::host::os::proc_tables::MountTable;
+
 /// Whether any process has this file mounted, as containers do.
 pub(crate) fn is_mounted(file: &Path) -> bool {
     let Some(wanted) = inode(file) else { return false };
@@ -33,16 +35,8 @@ pub(crate) fn has_deleted(pid: u32, file: &Path) -> io::Result<bool> {
 /// The paths, below the process's root, of mounts whose source ends with the file's name and `suffix`.
 fn mount_points(process: &Path, file: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     let end = format!("/{}{suffix}", file.file_name().unwrap_or_default().display());
-    let table = fs::read(process.join("mountinfo"))?;
+    let table = MountTable::parse(&fs::read(process.join("mountinfo"))?);
 
-    let mut points = Vec::new();
-    for line in String::from_utf8_lossy(&table).lines() {
-        let mut fields = line.split(' ').skip(3);
-        let Some(source) = fields.next() else { continue };
-        let Some(point) = fields.next() else { continue };
-        if source.ends_with(&end) {
-            points.push(process.join(format!("root{}", point.replace("\\040", " "))));
-        }
-    }
-    Ok(points)
+    let of_file = table.bind_mounts().filter(|(_, source)| source.to_string_lossy().ends_with(&end));
+    Ok(of_file.map(|(point, _)| process.join("root").join(point.strip_prefix("/").unwrap_or(point))).collect())
 }

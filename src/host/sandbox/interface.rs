@@ -1,6 +1,5 @@
 //! The TAP devices of containers and VMs: creates, reopens and deletes them.
 
-use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::net::IpAddr;
 use std::thread;
@@ -16,7 +15,7 @@ use vxmesh_datapath::wire::mac::Mac;
 use vxmesh_datapath::workers::fallback::KernelFeature;
 use vxmesh_datapath::workers::tap::Tap;
 
-use super::netns;
+use super::{netns, sockets};
 use crate::host::config::OffloadMode;
 use crate::host::error::{Error, failed};
 use crate::host::helper::{self, NamespaceRequest};
@@ -236,14 +235,8 @@ pub(crate) fn clear_left_behind(netlink: &Netlink, ifname: &str) -> Result<(), E
 /// Whether an AF_PACKET socket is bound to the interface, as a daemon's is to a VM's TAP. Looks in the calling thread's
 /// namespace.
 fn has_packet_socket(link: &KernelLink) -> Result<bool, Error> {
-    let index = link.index.to_string();
-    retry_while_busy(|| is_in_packet_table(&index), |is_bound| matches!(is_bound, Ok(true)))
-        .map_err(failed("cannot read /proc/thread-self/net/packet"))
-}
-
-fn is_in_packet_table(ifindex: &str) -> io::Result<bool> {
-    let table = fs::read_to_string("/proc/thread-self/net/packet")?;
-    Ok(table.lines().any(|line| line.split_whitespace().nth(4) == Some(ifindex)))
+    let is_bound = || Ok(sockets::ifindexes_with_packet_socket(usize::MAX)?.contains(&link.index));
+    retry_while_busy(is_bound, |is_bound| matches!(is_bound, Ok(true)))
 }
 
 /// Creates a TAP for a hypervisor, and opens our side of it. Adopts a TAP that an earlier daemon has left behind, since

@@ -16,6 +16,19 @@ use crate::host::error::{Error, failed};
 /// The limit of rows per address family. A container can open any number of sockets.
 const MAX_PROC_NET_ROWS: usize = 10_000;
 
+// From net/tcp_states.h.
+const TCP_ESTABLISHED: u8 = 1;
+const TCP_CLOSE: u8 = 7;
+const TCP_LISTEN: u8 = 10;
+
+/// A row of /proc/net/tcp or udp.
+pub(crate) struct ProcSocket {
+    pub(crate) own: SocketAddr,
+    peer: SocketAddr,
+    state: u8,
+    pub(crate) inode: u64,
+}
+
 /// An unconnected TCP socket in a container's namespace, for the family of `ip`. Blocks.
 pub(crate) fn tcp_in(place: &Attachment, ip: IpAddr) -> Result<TcpSocket, Error> {
     let open = if ip.is_ipv6() { TcpSocket::new_v6 } else { TcpSocket::new_v4 };
@@ -29,10 +42,26 @@ pub(crate) fn listening_in(place: &Attachment, protocol: Protocol) -> Result<Vec
 
 /// The addresses at which processes listen in the calling thread's namespace, sorted.
 pub(crate) fn listening_here(protocol: Protocol) -> Result<Vec<SocketAddr>, Error> {
-    let mut found: Vec<_> = tables(protocol)?.into_iter().flat_map(|table| listening(table, protocol)).collect();
+    // An unconnected UDP socket has the state TCP_CLOSE.
+    let servers = bound_here(protocol)?.filter(|row| matches!(row.state, TCP_LISTEN | TCP_CLOSE));
+    let mut found: Vec<SocketAddr> = servers.map(|row| row.own).collect();
     found.sort_unstable();
     found.dedup();
     Ok(found)
+}
+
+/// The sockets that keep others from their ports in the calling thread's namespace: TCP listeners, or all of UDP.
+pub(crate) fn bound_here(protocol: Protocol) -> Result<impl Iterator<Item = ProcSocket>, Error> {
+    // The listeners come first, and a busy host has thousands of connections behind them.
+    let is_bound = move |row: &ProcSocket| protocol != Protocol::Tcp || row.state == TCP_LISTEN;
+    Ok(tables(protocol)?.into_iter().flat_map(move |table| rows(table).take(MAX_PROC_NET_ROWS).take_while(is_bound)))
+}
+
+/// The interfaces to which the first `max` AF_PACKET sockets of the calling thread's namespace are bound.
+pub(crate) fn ifindexes_with_packet_socket(max: usize) -> Result<Vec<u32>, Error> {
+    let table = File::open("/proc/thread-self/net/packet").map_err(failed("cannot list packet sockets"))?;
+    let lines = BufReader::new(table).lines().skip(1).take(max).map_while(Result::ok);
+    Ok(lines.filter_map(|line| line.split_whitespace().nth(4)?.parse().ok()).collect())
 }
 
 /// A container's TCP connections at these addresses. Blocks: the kernel walks its whole hash table.
@@ -61,36 +90,28 @@ fn namespace(place: &Attachment) -> Result<Namespace, Error> {
     found.ok_or_else(|| Error::Failed("its sandbox is gone".to_owned()))
 }
 
-/// Parses /proc/net/tcp or udp. TCP listeners (state 0A) come first there, and unconnected UDP sockets have the state
-/// TCP_CLOSE (07).
-fn listening(table: impl BufRead, protocol: Protocol) -> impl Iterator<Item = SocketAddr> {
-    let wanted = if protocol == Protocol::Tcp { "0A" } else { "07" };
-    let rows = table.lines().skip(1).take(MAX_PROC_NET_ROWS).map_while(Result::ok).map(move |line| {
-        let mut columns = line.split_whitespace().skip(1);
-        let local = columns.next()?;
-        let state = columns.nth(1)?;
-        address(local).filter(|_| state == wanted)
-    });
-    rows.take_while(move |row| row.is_some() || protocol != Protocol::Tcp).flatten()
+fn rows(table: impl BufRead) -> impl Iterator<Item = ProcSocket> {
+    table.lines().skip(1).map_while(Result::ok).filter_map(|line| {
+        let [_, own, peer, state, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+            return None;
+        };
+        let state = u8::from_str_radix(state, 16).ok()?;
+        Some(ProcSocket { own: address(own)?, peer: address(peer)?, state, inode: inode.parse().ok()? })
+    })
 }
 
-/// Parses /proc/net/tcp for connections (state 01). An accepted socket is in the same table as its listener, and
-/// comes later.
+/// The connections in /proc/net/tcp. An accepted socket is in the same table as its listener, and comes later.
 fn established(table: impl BufRead, addresses: &[IpAddr]) -> Vec<EstablishedSocket> {
     let mut listeners = BTreeSet::new();
     let mut connections = Vec::new();
-    for line in table.lines().skip(1).take(MAX_RECORDS_PER_CONTAINER).map_while(Result::ok) {
-        let mut columns = line.split_whitespace().skip(1);
-        let Some(own) = columns.next().and_then(address) else { continue };
-        let Some(peer) = columns.next().and_then(address) else { continue };
-        let Some(state) = columns.next() else { continue };
-        if state == "0A" {
+    for ProcSocket { own, peer, state, .. } in rows(table).take(MAX_RECORDS_PER_CONTAINER) {
+        if state == TCP_LISTEN {
             listeners.insert(own);
         }
 
         // Connections to the container itself take its loopback interface.
         let crosses_tap = addresses.contains(&own.ip()) && !addresses.contains(&peer.ip());
-        if state == "01" && crosses_tap {
+        if state == TCP_ESTABLISHED && crosses_tap {
             let listen_ips = [own.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
             let is_accepted = listen_ips.into_iter().any(|ip| listeners.contains(&SocketAddr::new(ip, own.port())));
             connections.push(EstablishedSocket { own, peer, is_accepted });
@@ -121,10 +142,7 @@ mod tests {
 
     #[test]
     fn the_kernels_tables_name_who_listens() {
-        let table = |protocol| {
-            let file = File::open(format!("/proc/thread-self/net/{protocol}")).unwrap();
-            listening(BufReader::new(file), protocol).collect::<Vec<_>>()
-        };
+        let table = |protocol| listening_here(protocol).unwrap();
         let server = TcpListener::bind("127.0.0.7:0").unwrap();
         let client = std::net::TcpStream::connect(server.local_addr().unwrap()).unwrap();
         assert!(table(Protocol::Tcp).contains(&server.local_addr().unwrap()));

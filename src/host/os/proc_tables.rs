@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 const FIELDS_BEFORE_SOCKET_NAME: usize = 7;
 
 /// The names that sockets were given by bind(2), without the abstract ones. A name repeats for each connection.
-pub(super) fn socket_names(table: &[u8]) -> impl Iterator<Item = &Path> {
+pub(crate) fn socket_names(table: &[u8]) -> impl Iterator<Item = &Path> {
     let rows = table.split(|byte| *byte == b'\n').skip(1);
     rows.filter_map(socket_name)
 }
@@ -29,22 +29,22 @@ fn socket_name(row: &[u8]) -> Option<&Path> {
 
 /// A file as its file system knows it, wherever that is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Location {
+pub(crate) struct Location {
     /// `major:minor`.
-    pub(super) device: Vec<u8>,
+    pub(crate) device: Vec<u8>,
     path: PathBuf,
 }
 
 /// The mounts that one process sees.
 #[derive(Debug)]
-pub(super) struct MountTable {
+pub(crate) struct MountTable {
     /// What is mounted, by mount point.
     roots: HashMap<OsString, Location>,
 }
 
 impl MountTable {
     /// See proc_pid_mountinfo(5). Of several mounts at one point, the last is on top.
-    pub(super) fn parse(mountinfo: &[u8]) -> MountTable {
+    pub(crate) fn parse(mountinfo: &[u8]) -> MountTable {
         let mut roots = HashMap::new();
         for row in mountinfo.split(|byte| *byte == b'\n') {
             let mut fields = row.split(|byte| *byte == b' ').skip(2);
@@ -56,7 +56,7 @@ impl MountTable {
     }
 
     /// Follows no symbolic links.
-    pub(super) fn locate(&self, path: &Path) -> Option<Location> {
+    pub(crate) fn locate(&self, path: &Path) -> Option<Location> {
         path.ancestors().find_map(|point| {
             let root = self.roots.get(point.as_os_str())?;
             Some(Location { device: root.device.clone(), path: rebase(path, point, &root.path)? })
@@ -64,15 +64,15 @@ impl MountTable {
     }
 
     /// Each bind mount gives a file one more path.
-    pub(super) fn paths_of(&self, file: &Location) -> impl Iterator<Item = PathBuf> {
+    pub(crate) fn paths_of(&self, file: &Location) -> impl Iterator<Item = PathBuf> {
         let same_device = self.roots.iter().filter(|(_, root)| root.device == file.device);
         same_device.filter_map(|(point, root)| rebase(&file.path, &root.path, point.as_ref()))
     }
 
-    /// The points at which a part of a file system is mounted, which may be a single file.
-    pub(super) fn bind_mounts(&self) -> impl Iterator<Item = &Path> {
+    /// The points at which a part of a file system is mounted, which may be a single file, each with that part.
+    pub(crate) fn bind_mounts(&self) -> impl Iterator<Item = (&Path, &Path)> {
         let parts = self.roots.iter().filter(|(_, root)| root.path != Path::new("/"));
-        parts.map(|(point, _)| point.as_ref())
+        parts.map(|(point, root)| (Path::new(point), root.path.as_path()))
     }
 }
 
