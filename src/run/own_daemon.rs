@@ -97,7 +97,7 @@ fn daemon_command_line(directory: &Path, socket: &Path) -> anyhow::Result<Vec<Os
 
     // Without `--cipher`, the daemon would benchmark three ciphers at its start. A single host uses none of them.
     let line = format!(
-        "/proc/self/exe daemon --name run --advertise 127.0.0.1 --data-port {data_port} --gossip-port \
+        "/proc/self/exe daemon --for-run --name run --advertise 127.0.0.1 --data-port {data_port} --gossip-port \
          {gossip_port} --workers 1 --cipher chacha20-poly1305 --log-level warn --data-dir {} --socket {}",
         directory.join("data").display(),
         socket.display()

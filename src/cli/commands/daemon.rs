@@ -47,6 +47,9 @@ pub(in crate::cli) struct DaemonArgs {
     /// Become this user unless --user or the configuration names one; the unit of the deb and the rpm gives it
     #[arg(long, value_name = "NAME")]
     default_user: Option<String>,
+    /// Serve one command of `vxmesh run`
+    #[arg(long, hide = true)]
+    for_run: bool,
     #[command(flatten)]
     flags: DaemonSettings,
 }
@@ -57,8 +60,13 @@ impl DaemonArgs {
     pub(in crate::cli) fn run(self, socket: Option<PathBuf>, verbose: u8) -> anyhow::Result<()> {
         let started = Instant::now();
         let flags = DaemonSettings { socket, docker: self.flags.docker.map(docker_host), ..self.flags };
-        let sources =
-            ConfigSources { flags, config: self.config, default_user: self.default_user, user: UserDirs::find() };
+        let sources = ConfigSources {
+            flags,
+            config: self.config,
+            default_user: self.default_user,
+            is_for_run: self.for_run,
+            user: UserDirs::find(),
+        };
 
         // Without root, `enter_podman` executes this program anew in Podman's user namespace. It comes before `load`,
         // since a configuration that comes from a pipe can be read only once.
@@ -79,6 +87,7 @@ fn run_until_stopped(settings: DaemonSettings, sources: ConfigSources, level: Lo
     let mut options = resolve(settings.clone()).map_err(Error::of_setup)?;
     sources.log_config_source();
     options.config_file = sources.config.clone().unwrap_or_else(default_config);
+    options.is_for_run = sources.is_for_run;
 
     // `status` tells when this file differs from the settings in force. SIGHUP reloads the settings.
     let watched_file = sources.watched_file(settings, &options);
@@ -103,6 +112,7 @@ struct ConfigSources {
     flags: DaemonSettings,
     config: Option<PathBuf>,
     default_user: Option<String>,
+    is_for_run: bool,
     user: Option<UserDirs>,
 }
 

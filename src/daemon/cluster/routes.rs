@@ -81,7 +81,7 @@ impl Control {
     pub(in crate::daemon) fn host_routes(&self) -> Result<Vec<IpNet>, Error> {
         // The daemon of `vxmesh run` has no peers and adds no route. Its user cannot choose another subnet, and a VPN's
         // fc00::/7 or a modem's 192.0.0.2/27 overlaps its own.
-        if self.is_rootless() && self.lock().vtep().is_loopback() {
+        if self.options.is_for_run {
             return Ok(Vec::new());
         }
         self.own.run(|| underlay::host_routes(&Netlink::open()?))

@@ -34,6 +34,7 @@ impl DaemonOptions {
         // Name each field, so that a new one cannot be forgotten here.
         let DaemonOptions {
             config_file: _,
+            is_for_run: _,
             data_dir,
             socket,
             socket_group,

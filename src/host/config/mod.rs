@@ -69,6 +69,8 @@ pub struct AutoJoinConfig {
 pub struct DaemonOptions {
     /// The configuration file, for advice. It need not exist.
     pub config_file: PathBuf,
+    /// Whether `vxmesh run` has started this daemon for one command.
+    pub is_for_run: bool,
     pub data_dir: PathBuf,
     /// The socket of the API.
     pub socket: PathBuf,
@@ -193,6 +195,7 @@ impl DaemonSettings {
         Ok(DaemonOptions {
             // The daemon's process.
             config_file: DEFAULT_CONFIG.into(),
+            is_for_run: false,
             data_dir: self.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
             socket: self.socket.unwrap_or_else(|| DEFAULT_SOCKET.into()),
             socket_group: self.socket_group,
