@@ -111,7 +111,7 @@ impl PublishedListeners {
                     tcp.take(client, inside, shared);
                 }
             }
-            // epoll does not report the clients that are left again.
+            // epoll does not report the waiting clients again, so remember the listener for the next turn.
             if listener.ready {
                 self.ready.insert(number);
             }

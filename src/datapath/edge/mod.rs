@@ -136,9 +136,9 @@ pub struct EdgeSettings<'a> {
     pub old: Option<OwnedFd>,
 }
 
-/// The main function of the edge process, which proxies containers' egress and published ports through ordinary sockets
-/// of the host. Opens what needs privileges, drops them, sizes the quotas and runs the event loop. In an upgrade,
-/// `settings.old` is a socket to the previous edge process, whose sockets and flows this one inherits.
+/// The main function of the edge process. Opens what needs privileges, drops them, sizes the quotas and runs the event
+/// loop. In an upgrade, `settings.old` is a socket to the previous edge process, whose sockets and flows this one
+/// inherits.
 ///
 /// Returns when the daemon stops the process, when a successor has taken over, or after a while without a daemon and
 /// without flows.

@@ -46,8 +46,8 @@ impl EdgeState {
         }
     }
 
-    /// Carries out one order of the daemon in the edge process, which proxies containers' egress and published ports
-    /// through the host's sockets. `socket` is the descriptor that came with the order's message, if any.
+    /// Carries out one order of the daemon in the edge process. `socket` is the descriptor that came with the order's
+    /// message, if any.
     ///
     /// The edge process outlives the daemon, so it also accepts the orders of older versions.
     fn execute(&mut self, order: EdgeOrder, socket: &mut Option<OwnedFd>) {

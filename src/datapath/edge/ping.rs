@@ -158,7 +158,8 @@ impl PingProxy {
         Some(identifier)
     }
 
-    /// Reports what has arrived over IPv4 (0) or IPv6 (1).
+    /// Reads the replies and ICMP errors for proxied pings, and reports them to the daemon. `family` chooses the
+    /// socket: 0 for IPv4, 1 for IPv6.
     pub(super) fn receive(&self, family: usize, shared: &mut EdgeContext) {
         let Some(socket) = self.sockets.get(family) else { return };
 

@@ -184,7 +184,7 @@ impl RelayDirection {
             return self.splice(from, pipe, &mut tools.pipes);
         }
 
-        // During a long read, an urgent byte can come before its event.
+        // During a long read, an urgent byte can come before its event, so a bulk transfer always looks for one.
         from.urgent |= self.is_bulk;
         if from.urgent && !pass_urgent(from, to)? {
             return Ok(());

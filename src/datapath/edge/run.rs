@@ -24,9 +24,8 @@ const EDGE_IDLE_TIMEOUT_WITH_PORTS: Duration = Duration::from_secs(60);
 const UDP_BATCHES_PER_TURN: usize = 4;
 
 impl EdgeState {
-    /// The event loop of the edge process, which proxies containers' traffic with the outside. Runs until the daemon
-    /// orders it to stop, until a new edge process has taken over its sockets, or until it has had neither a daemon nor
-    /// flows for the idle timeout.
+    /// The event loop of the edge process. Runs until the daemon orders it to stop, until a new edge process has taken
+    /// over its sockets, or until it has had neither a daemon nor flows for the idle timeout.
     pub(super) fn run(mut self) -> io::Result<()> {
         // Register the process's sockets with epoll.
         self.watch()?;

@@ -112,6 +112,8 @@ impl UdpProxy {
         self.ports.get(port).is_some_and(|port| port.is_at(source)) && rival.is_none_or(|rival| rival.yields_to(from))
     }
 
+    /// Begins to proxy a UDP flow through the socket `port`. If a quota is full, it tries to evict another flow. If
+    /// that makes no room, the daemon is told that the new flow has ended.
     fn add(
         &mut self,
         flow: EdgeFlowId,
@@ -121,7 +123,7 @@ impl UdpProxy {
         shared: &mut EdgeContext,
     ) {
         let user = FlowInitiator::of(&origin);
-        // Held first: an eviction must not close the socket.
+        // Hold the socket first. Otherwise, evicting its only other flow would close it.
         self.ports.hold(port);
         if let Err(who) = self.quotas.add(user) {
             self.evict(user.side(), who, shared);
@@ -245,7 +247,8 @@ impl UdpProxy {
         }
     }
 
-    /// The flow of a datagram from outside. A client of a published port gets a new one.
+    /// Finds the flow of a datagram from outside. A new client of a published port gets a flow, which is reported to
+    /// the daemon. `None` if the datagram has no flow and gets none.
     fn flow_from(
         &mut self,
         port: u32,
@@ -264,7 +267,7 @@ impl UdpProxy {
         let flow = shared.flow_ids.allocate(shared.now)?;
         let client = SocketAddr::new(arrival.from.ip().to_canonical(), arrival.from.port());
         shared.link.report(&EdgeReport::Incoming { flow, listener, client, called });
-        // The daemon must have the report before the datagram arrives.
+        // The daemon must have the report before the datagram arrives, or it would find no flow for it.
         shared.link.flush(true);
         let way = UdpSendOptions { to: arrival.from, source: arrival.local_ip, hop_limit: None };
         let origin = EdgeFlowOrigin::Client { client, listener, placed: None, udp: true };

@@ -103,7 +103,7 @@ pub(super) fn groups<'a>(
     })
 }
 
-/// How many of the first arrivals form a group.
+/// Counts how many of the first arrivals can leave together in one UDP_SEGMENT send: at least one, if there is any.
 fn group_length(arrivals: &[ReceivedDatagrams<'_>]) -> usize {
     let Some(first) = arrivals.first() else { return 0 };
     let max_bytes = MAX_UDP_PAYLOAD_V4.min(UDP_PROXY_MAX_SEGMENTS * first.segment_size);

@@ -54,6 +54,8 @@ impl Quote {
         Quote::transport(packet, l3, header, ip[9], (source, destination))
     }
 
+    /// Reads the quoted IPv6 `packet`, which begins at the offset `l3` of the frame, past up to eight extension
+    /// headers. `None` if it has more, is a later fragment, or ends before its ports.
     fn v6(packet: &[u8], l3: usize) -> Option<Quote> {
         let ip = packet.first_chunk::<40>()?;
         if ip[0] >> 4 != 6 {

@@ -84,6 +84,8 @@ pub fn put_socket(map: &OwnedFd, key: u32, socket: BorrowedFd<'_>) -> io::Result
 #[derive(Clone, Copy)]
 pub struct BpfProgType(pub u32, pub u32);
 
+/// Loads an eBPF program into the kernel, and returns the descriptor by which the caller attaches it. Fails if the
+/// verifier rejects the program, or if the process may not call bpf(2).
 pub fn load(BpfProgType(kind, place): BpfProgType, program: &[BpfInsn]) -> io::Result<OwnedFd> {
     const BPF_PROG_LOAD: libc::c_int = 5;
     /// The part of `union bpf_attr` for BPF_PROG_LOAD.

@@ -86,8 +86,9 @@ impl Gro {
         true
     }
 
-    /// As [`Gro::push_unparsed`], for the plain datagrams of `size` bytes in `rest` that have the VXLAN header of the
-    /// datagram before `rest`. Returns how many it has taken from the start.
+    /// The fast path for the rest of a UDP_GRO message: appends its plain datagrams of `size` bytes to the last flow,
+    /// as [`Gro::push_unparsed`] does, while they have the VXLAN header of the datagram before `rest`. Returns how many
+    /// it has taken from the start of `rest`.
     pub(super) fn push_run(
         &mut self,
         now: Now,
@@ -123,7 +124,7 @@ impl Gro {
     }
 
     /// Software GRO for a frame to the TAP `port`: collects consecutive frames of a flow, so that one write delivers
-    /// them as a super-frame (a GSO frame). A frame that cannot be coalesced is written at once.
+    /// them as a super-frame. A frame that cannot be coalesced is written at once.
     ///
     /// Nothing is copied, so the frame must stay at `range` in `memory` until [`Gro::flush`]. A flow is open while it
     /// collects frames, and `close` writes it to the TAP.

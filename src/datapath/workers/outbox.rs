@@ -330,6 +330,8 @@ impl Outbox {
         self.queue.push(QueuedFrame { hash, sender, tunnel, ecn, step: 0, frame, port, fragments });
     }
 
+    /// Sends the frame in the slot to each VTEP of `to`, bypassing the uplink's queues. An ordinary frame still waits
+    /// for the flush, so that it can share a system call with others.
     fn send_now(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {
         let OutFrame { len, view, offload, port, .. } = *out;
         if let Some(gso) = offload.gso {

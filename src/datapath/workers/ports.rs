@@ -240,9 +240,9 @@ impl TapPorts {
         self.write_timer.record(id, &mut port.stalls, start, frame.len());
     }
 
-    /// Writes the frames that GRO has coalesced to the TAP `id` as one super-frame (a GSO frame), unless the
-    /// container's policy or bandwidth limit stops them. `pieces` are the places in `memory` of the first frame, and of
-    /// the payloads of the others.
+    /// Writes the frames that GRO has coalesced to the TAP `id` as one super-frame, unless the container's policy or
+    /// bandwidth limit stops them. `pieces` are the places in `memory` of the first frame, and of the payloads of the
+    /// others.
     pub(super) fn deliver_coalesced(
         &mut self,
         now: Now,
@@ -345,8 +345,8 @@ impl TapPort {
         }
     }
 
-    /// Tries to write a super-frame (a GSO frame) to the TAP without segmenting it. Returns `false` if the caller must
-    /// segment it, and `true` if it is dealt with: written, or counted as dropped.
+    /// Tries to write a super-frame to the TAP without segmenting it. Returns `false` if the caller must segment it,
+    /// and `true` if it is dealt with: written, or counted as dropped.
     ///
     /// After a refusal by the kernel, frames of that kind are not tried again for `OFFLOAD_RETRY_BACKOFF`.
     fn write_super(

@@ -138,6 +138,8 @@ impl UnderlaySender {
         }
     }
 
+    /// Hands messages to the kernel in order, in batches by socket. A message that the kernel refuses does not hold up
+    /// the rest. Returns how many were taken, and which datagrams exceed the path MTU.
     fn transmit(&mut self, now: Now, messages: &[UdpSendMessage<'_>]) -> TransmitOutcome {
         let mut outcome = TransmitOutcome::default();
         let mut rest = messages;

@@ -63,7 +63,8 @@ pub(super) struct Shard {
 }
 
 impl Shard {
-    /// Fails if the socket cannot be registered with epoll.
+    /// Creates a shard that reads the underlay from `receiver`, and the daemon's commands from `commands`. Fails if the
+    /// socket cannot be registered with epoll.
     pub(super) fn new(
         forwarder: ShardForwarder,
         poll: Poll,
@@ -109,12 +110,11 @@ impl Shard {
         if can_read || self.forwarder.has_mail() { Some(Now::ZERO) } else { self.forwarder.due() }
     }
 
-    /// Runs one iteration of the event loop of this shard, a partition of the data plane: executes the daemon's
-    /// commands, runs timers, and forwards a batch of frames from each source. Returns `Break` when a command has ended
-    /// the shard.
+    /// Runs one iteration of the event loop of this shard: executes the daemon's commands, runs timers, and forwards a
+    /// batch of frames from each source. Returns `Break` when a command has ended the shard.
     pub(super) fn turn(&mut self) -> ControlFlow<()> {
-        // Fetch the frames that other shards have handed over, and only then the plan (the snapshot of the forwarding
-        // tables), so that it is at least as new as the one that their senders used.
+        // Fetch the frames that other shards have handed over, and only then the plan, so that it is at least as new as
+        // the one that their senders used.
         self.forwarder.collect();
         let mut plan = self.forwarder.refresh();
 
@@ -296,8 +296,8 @@ impl Shard {
         }
     }
 
-    /// Carries out one command of the daemon in this shard, a partition of the data plane. A command that has a result
-    /// brings a `reply` channel for it. Returns `Break` if the command ends the shard.
+    /// Carries out one command of the daemon in this shard. A command that has a result brings a `reply` channel for
+    /// it. Returns `Break` if the command ends the shard.
     fn execute(&mut self, plan: &Plan, command: ShardCommand) -> ControlFlow<()> {
         let now = self.now();
         let forwarder = &mut self.forwarder;
@@ -360,7 +360,7 @@ impl Shard {
                 forwarder.ports.adopt_saved_connections(now);
             }
 
-            // The socket to the edge process, which proxies egress and published ports.
+            // The socket to the edge process.
             ShardCommand::SetEdge(link) => self.replace_edge(plan, link),
 
             // The shard itself. While it is halted, it reads neither TAPs nor the underlay.

@@ -61,8 +61,8 @@ impl UnderlaySockets {
     ///
     /// `inherited` are the previous daemon's receiving sockets. They are reused, so that a restart loses no queued
     /// datagram, unless their address, port or number is wrong. `grouped` means that the host has several workers: each
-    /// shard (partition of the data plane) then has its own receiving socket in one SO_REUSEPORT group. `seed` is the
-    /// randomness for choosing source ports.
+    /// shard then has its own receiving socket in one SO_REUSEPORT group. `seed` is the randomness for choosing source
+    /// ports.
     pub(super) fn reuse_or_bind(
         at: SocketAddr,
         seed: u64,

@@ -65,8 +65,7 @@ pub(super) struct WorkerPool {
 }
 
 impl WorkerPool {
-    /// Creates the pool, and assigns each of `shards` (the partitions of the data plane that have the containers) to
-    /// its first worker thread. Starts no threads.
+    /// Creates the pool, and assigns each of `shards` to its first worker thread. Starts no threads.
     ///
     /// `polls` has the epoll of each worker. `rebalancer` is what the thread that moves shards later sleeps on.
     pub(super) fn new(

@@ -169,8 +169,8 @@ impl Balancer {
         if has_port { Some((flow, neighbor)) } else { None }
     }
 
-    /// The start of the search: a preferred backend, if there is one, and the position in the
-    /// scheduler's table for the others.
+    /// Applies the service's affinity or scheduler to a new flow. Returns the backend to try first, if one is
+    /// preferred, and the position in the scheduler's table at which the search for another begins.
     fn run_scheduler(&mut self, vip: &Vip, opening: &FlowOrigin, now: Now) -> (Option<IpAddr>, u64) {
         let FlowOrigin { vni, client, ports, protocol, .. } = *opening;
         let service = self.scheduler_state((vni, vip.ip), vip.version);

@@ -24,7 +24,8 @@ pub enum TransportPacket {
 }
 
 impl TransportPacket {
-    /// `view` must be of this `frame`.
+    /// Reads what flow tracking needs of a TCP, UDP or SCTP packet, above all its ports. For a packet without them, the
+    /// variant says why. `view` must be of this `frame`.
     pub fn read(frame: &[u8], view: &View) -> TransportPacket {
         let header = match view.protocol {
             _ if !matches!(view.net, Net::V4 | Net::V6) => return TransportPacket::Other,

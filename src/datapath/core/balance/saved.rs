@@ -57,6 +57,8 @@ fn read(bytes: &[u8]) -> SavedSections<'_> {
     }
 }
 
+/// Decodes the sections that follow the format number. At an unreadable flow, it returns the flows before that one and
+/// sets `is_damaged`, so that their connections survive the restart.
 fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
     let mut flows = Vec::new();
     let mut later = false;
@@ -101,6 +103,8 @@ fn split_affinities(bytes: &[u8]) -> Option<(&[u8], Vec<SavedAffinity>)> {
     Some((return_paths, postcard::from_bytes(records).ok()?))
 }
 
+/// Encodes flows, return paths and affinities for the next daemon, in the sections that the module page describes. The
+/// result is empty if there is nothing to save.
 fn write(
     flows: &mut dyn Iterator<Item = SavedFlowWithPorts>,
     return_paths: &[u8],
@@ -130,7 +134,7 @@ fn write(
     if later.len() > SECTION_SEPARATOR.len() {
         out.append(&mut later);
     }
-    // Without flows, there is nothing to write.
+    // The format number alone is not worth saving.
     if out.len() > 1 { out } else { Vec::new() }
 }
 

@@ -396,8 +396,9 @@ impl FrameFirewall<'_> {
         Ok(())
     }
 
-    /// An ICMP error passes if it is about a connection that does, and stays between that connection's ends. Any
-    /// other is judged as a packet without a connection. `quoted` is the key of the packet inside the error.
+    /// Filters an ICMP error, and fails with the reason to drop it. The error passes if it is about a connection that
+    /// does, and stays between that connection's ends. Any other is judged as a packet without a connection. `quoted`
+    /// is the key of the packet inside the error.
     fn filter_error(&mut self, account: &mut ContainerAccount, quoted: ConnectionKey) -> Result<(), DropReason> {
         let FrameFirewall { direction, frame, view, volume, .. } = *self;
         let rules = self.check.rules;

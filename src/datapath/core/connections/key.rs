@@ -111,7 +111,9 @@ impl ConnectionKey {
         ConnectionKey::new(direction, view.protocol, view.addresses(frame), [0; 4])
     }
 
-    /// An ICMP echo counts as a connection. An error belongs to the connection of the packet that it quotes.
+    /// Finds the connection that an ICMP message belongs to, and what the message means for it. An echo counts as a
+    /// connection, and a "destination unreachable" belongs to that of the packet that it quotes. `None` for other
+    /// messages, and for "fragmentation needed".
     fn of_icmp(
         direction: TapDirection,
         frame: &[u8],

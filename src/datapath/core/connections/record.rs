@@ -114,7 +114,8 @@ impl ConnectionRecord {
         self.last = PackedTime::of(now);
     }
 
-    /// Counts any packet, and updates the state.
+    /// Counts a packet of this connection, and follows its state: established, closed, refused or unreachable. An ICMP
+    /// error can record a fault, but does not count as traffic.
     pub(super) fn see(&mut self, direction: TapDirection, event: ConnectionEvent, volume: TrafficVolume, now: Now) {
         let of_server = direction != self.way_of_client();
         // An ICMP error does not end an open TCP connection.

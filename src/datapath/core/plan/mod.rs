@@ -480,7 +480,8 @@ impl NetworkPlan {
         network
     }
 
-    /// Updates `servers`, which are still those of `before`.
+    /// Brings `servers` up to date: in how many ways, by virtual IPs and published ports, clients reach each endpoint.
+    /// The counts are still those of `before`, so only the differences between the two plans are applied.
     fn update_servers(&mut self, before: Option<&NetworkPlan>) {
         // The changes are summed first: most backends of a changed virtual IP stay, and each write to `servers` would
         // copy a leaf.

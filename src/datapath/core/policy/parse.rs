@@ -49,7 +49,8 @@ pub fn parse_targets(list: &str) -> Result<Vec<Target>, String> {
     Ok(parse_rule_targets(Action::Deny, list)?.into_iter().map(|written| written.target).collect())
 }
 
-/// Targets and presets between commas or blanks. Ports alone continue the target before them: `db:80,443`.
+/// Parses the list of an `allow` or a `deny` into its targets, with presets expanded. The error is a sentence for the
+/// user. Commas or blanks separate the targets, and ports alone continue the target before them: `db:80,443`.
 pub fn parse_rule_targets(action: Action, list: &str) -> Result<Vec<WrittenTarget>, String> {
     if action == Action::Allow {
         check_allowlist(list)?;
@@ -58,7 +59,7 @@ pub fn parse_rule_targets(action: Action, list: &str) -> Result<Vec<WrittenTarge
     let mut targets: Vec<WrittenTarget> = Vec::new();
     let mut follows_preset = false;
     for word in words(list) {
-        // The key of a label may begin with anything.
+        // The key of a label may begin with anything, so `@team=a` is a label and no preset.
         let is_preset = word.starts_with('@') && !word.contains('=');
         if is_preset {
             for target in preset_targets(word)? {

@@ -156,7 +156,7 @@ impl RuleIndex {
             }
         }
 
-        // Lookups are binary searches.
+        // Sort the lists, because lookups are binary searches.
         index.scopes.sort_by_key(|(scope, _)| *scope);
         index.prefixes.sort_by_key(|(net, _)| *net);
         index.tags.sort_by_key(|(tag, _)| *tag);

@@ -148,7 +148,8 @@ impl ShardSeal {
         Ok(route)
     }
 
-    /// As [`Seal::open`](super::Seal::open). `header` must be the datagram's.
+    /// Opens a datagram in place with this shard's lanes, and notes it for the next usage report to the common shard.
+    /// The result is that of [`Seal::open`](super::Seal::open). `header` must be the datagram's.
     pub fn open(
         &mut self,
         now: Now,

@@ -175,11 +175,11 @@ struct StaticKeys {
 }
 
 impl Seal {
-    /// Starts without peers. `grouped`: the host has several workers. `generation`
-    /// rises with each start of the daemon. `seed` is random and never used again.
+    /// Creates the state of this host's handshakes and sessions, without peers yet. `grouped` says that the host has
+    /// several workers. `generation` rises with each start of the daemon. `seed` is random and never used again.
     pub fn new(now: Now, grouped: bool, mut offer: CipherOffer, generation: u64, seed: [u8; 32]) -> Seal {
         let mut seeds = SeedRatchet::new(seed);
-        // Not from the ratchet: the handshakes of a seed are test vectors.
+        // A seed of its own: a draw from `seeds` would change all later handshakes, and break the test vectors.
         let traversal = NatTraversal::new(SeedRatchet::new(*derive(&seed, "vxmesh data echo tokens")));
         offer.suites.retain(|suite| offer.backend.aead_constructor(*suite).is_some());
         Seal {

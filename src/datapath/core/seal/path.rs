@@ -145,7 +145,8 @@ pub(super) struct NatPath {
 }
 
 impl NatPath {
-    /// `direct` is the address of an existing session.
+    /// Creates the unchecked path of a link with a hidden end. A public peer is reached directly at `home`, its VTEP
+    /// and port. For a hidden peer, `direct` is the address of an existing session.
     pub(super) fn new(kind: LinkKind, home: SocketAddr, direct: Option<SocketAddr>) -> NatPath {
         NatPath {
             kind,

@@ -147,7 +147,8 @@ pub(super) struct PeerSessions {
 }
 
 impl PeerSessions {
-    /// `own` is this host's public key.
+    /// Creates the state for a peer without a session. No handshake is scheduled until `apply_peer`. `own` is this
+    /// host's public key, which decides who initiates first.
     pub(super) fn new(peer: SealPeer, home: SocketAddr, own: &[u8; 32]) -> PeerSessions {
         PeerSessions {
             home,
@@ -190,8 +191,9 @@ impl PeerSessions {
         }
     }
 
-    /// Applies the cluster's tables. If this host has the higher public key, it waits for `delay`, so that the peer
-    /// initiates first.
+    /// Takes over what the cluster's tables say of the peer, and schedules the next handshake, or cancels it if no
+    /// session is wanted. If this host has the higher public key, it waits for `delay`, so that the peer initiates
+    /// first. A hidden host does not wait for a public peer.
     pub(super) fn apply_peer(&mut self, now: Now, peer: SealPeer, home: SocketAddr, delay: Now) {
         let moved = home != self.home;
         if moved {

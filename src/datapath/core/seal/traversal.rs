@@ -348,7 +348,7 @@ impl NatTraversal {
             return;
         }
 
-        // Hosts in two homes often have the same private address.
+        // Hosts in two homes often have the same private address, and an echo to it would reach this host itself.
         addresses.retain(|address| is_candidate(*address) && !self.local.contains(&address.ip()));
         path.punch.is_peer_symmetric = is_symmetric;
         if let Some(ttl) = path.punch.begin(now, addresses.clone()) {

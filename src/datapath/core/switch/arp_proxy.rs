@@ -15,7 +15,8 @@ use crate::core::stats::drops::DropReason;
 use crate::wire::mac::Mac;
 
 impl OverlayState {
-    /// Handles a container's ARP or ND message, which the guard has passed.
+    /// Proxy ARP and ND: answers a container's request from the plan where it can, so that it need not be flooded. Also
+    /// decides what becomes of replies, announcements and router solicitations. The guard has passed `message`.
     pub(super) fn neighbor_from_port(
         &mut self,
         arrival: FrameContext,

@@ -272,9 +272,9 @@ impl Switch {
     /// Decides what becomes of a decapsulated frame from another VTEP: checks its source addresses, then answers,
     /// routes or delivers it. `admission` is the result of `Switch::admit` for the same `plan` (the forwarding tables).
     ///
-    /// The VTEP is either a cluster member, or `foreign`: added by hand, such as a Linux vxlan device. Each shard (a
-    /// partition of the data plane) has its own switch, and leaves NAT, the gateways and flooding to the common shard.
-    /// The verdict `Common` hands the frame to that one.
+    /// The VTEP is either a cluster member, or `foreign`: added by hand, such as a Linux vxlan device. Each shard has
+    /// its own switch, and leaves NAT, the gateways and flooding to the common shard. The verdict `Common` hands the
+    /// frame to that one.
     pub fn from_vtep(
         &mut self,
         plan: &Plan,

@@ -12,7 +12,8 @@ use crate::core::plan::{ForwardTarget, LocalPort, Neighbor};
 use crate::wire::frame::View;
 
 impl OverlayState {
-    /// Handles a container's ARP or ND message about a shared address. `None` if it is about others.
+    /// Handles a container's ARP or ND message about a shared address: notes who holds the address, floods
+    /// announcements, and passes requests to those that may hold it. `None` leaves the message to the ARP proxy.
     pub(super) fn share_from_port(
         &mut self,
         arrival: FrameContext,

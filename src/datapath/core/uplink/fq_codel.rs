@@ -227,7 +227,7 @@ impl<T> FlowQueue<T> {
 
     /// The next packet to send. One that has waited too long gets an ECN mark, or else goes to `dropped`.
     fn pop(&mut self, now: Now, limits: DelayLimits, dropped: &mut Vec<UplinkPacket<T>>) -> Option<UplinkPacket<T>> {
-        // The places of a long queue count as memory only while they are used.
+        // Shrink a queue that was long once: its unused places take memory that no limit counts.
         if self.packets.capacity() > 4 * self.packets.len().max(MIN_FLOW_PACKETS) {
             self.packets.shrink_to(2 * self.packets.len());
         }
@@ -242,7 +242,7 @@ impl<T> FlowQueue<T> {
                 continue;
             }
 
-            // On a slow line, two packets take longer than the target.
+            // On a slow line, two packets take longer than the target, so a queue that short is no sign of congestion.
             let is_late = waited >= limits.target && packets_behind >= 2;
             if !self.codel.signals(now, is_late, limits.interval) {
                 return Some(packet);

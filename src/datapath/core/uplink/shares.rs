@@ -25,7 +25,8 @@ pub(super) struct QueueUsage {
 /// The users of one queue who want more than their share, each with its part of all bytes.
 pub(super) type QueueShares = BTreeMap<UplinkUser, f64>;
 
-/// The shares of each of these queues, in their order.
+/// Works out from an epoch's usage whom to hold back on a full uplink. Returns for each queue, in the order of
+/// `queues`, the users that want more than their fair share, each with its fraction of all bytes.
 pub(super) fn fair_shares(queues: &[BTreeMap<UplinkUser, QueueUsage>]) -> Vec<QueueShares> {
     // What each user wants of each queue that it has used.
     let mut demands: BTreeMap<UplinkUser, Vec<f64>> = BTreeMap::new();

@@ -40,8 +40,7 @@ impl ShardForwarder {
         !self.handed_batches.is_empty()
     }
 
-    /// Forwards frames that other shards (partitions of the data plane, each with its own containers) have handed to
-    /// this one, and that `collect` has queued in `handed_batches`.
+    /// Forwards frames that other shards have handed to this one, and that `collect` has queued in `handed_batches`.
     ///
     /// So that other work is not starved, one call is limited in frames, in bytes and in the time spent writing to
     /// TAPs. It also ends when the outbox, the buffer for outgoing frames, is full.
@@ -88,8 +87,8 @@ impl ShardForwarder {
         self.flush(plan, now);
     }
 
-    /// Processes one frame that another shard (a partition of the data plane, with its own containers) has handed to
-    /// this one. `action` says what remains to be done. The error is the reason for dropping the frame.
+    /// Processes one frame that another shard has handed to this one. `action` says what remains to be done. The error
+    /// is the reason for dropping the frame.
     ///
     /// Only frames from other hosts use the last two arguments: `inbox_offset` is a free place in this shard's receive
     /// buffer, and `last_admission` caches the check that a VTEP may send to a VNI.

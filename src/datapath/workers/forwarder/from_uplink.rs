@@ -69,6 +69,8 @@ impl ShardForwarder {
         }
     }
 
+    /// Sends the packets that the uplink's scheduler has released: this host's own through the outbox, and relayed ones
+    /// through the relay's queue. Meanwhile, the scheduler limits the size of a UDP_SEGMENT message.
     fn send_dequeued(&mut self, plan: &Plan, now: Now) {
         self.outbox.sender.message_bytes = self.uplink.message_bytes().min(MAX_UDP_GSO_BYTES);
         let mut sent = mem::take(&mut self.uplink.output.sent);
@@ -81,7 +83,8 @@ impl ShardForwarder {
                 continue;
             };
 
-            // The relay sends from the inbox's memory.
+            // The relay sends from the inbox's memory, so copy the packet there. If that is full, flush before reusing
+            // it.
             if relayed_end + packet.bytes.len() > self.inbox.memory.len() {
                 self.relay.flush(now, &self.inbox.memory, &mut self.outbox.sender);
                 relayed_end = 0;

@@ -118,6 +118,7 @@ pub(super) struct ShardForwarder {
 }
 
 impl ShardForwarder {
+    /// Assembles a shard's forwarding state around its switch and outbox, without TAPs or a socket to the edge yet.
     pub(super) fn new(
         shard: ShardId,
         shared: Arc<SharedByShards>,
@@ -197,7 +198,7 @@ impl ShardForwarder {
                 }
                 if let Some(keyring) = seal.take_keyring() {
                     shared.keyring.store(Arc::new(keyring));
-                    // Idle shards must wipe old keys too.
+                    // Wake idle shards too, or they would keep the old keys in memory until their next turn.
                     shared.wake_all();
                 }
 

@@ -120,9 +120,9 @@ impl Dataplane {
         Ok((plane, events))
     }
 
-    /// Starts the data plane without forwarding yet: binds the underlay sockets, builds the shards (the partitions of
-    /// its state) and spawns their threads. Frames wait in the TAPs and sockets until [`Dataplane::resume`]. Returns
-    /// the handle, and the channel of its events.
+    /// Starts the data plane without forwarding yet: binds the underlay sockets, builds the shards and spawns their
+    /// threads. Frames wait in the TAPs and sockets until [`Dataplane::resume`]. Returns the handle, and the channel of
+    /// its events.
     ///
     /// `plan` is the snapshot of the tables to forward by. `inherited` are the previous daemon's receiving sockets,
     /// which are reused so that a restart loses no queued datagram.
@@ -197,8 +197,8 @@ impl Dataplane {
         self.shards.iter().map(|shard| shard.receiver.load_full()).collect()
     }
 
-    /// Builds the next shard, a partition of the data plane with its own socket, switch and transmit queue. Returns it
-    /// for a worker thread to run, and adds the daemon's handle for commanding it to `self.shards`.
+    /// Builds the next shard. Returns it for a worker thread to run, and adds the daemon's handle for commanding it to
+    /// `self.shards`.
     ///
     /// `flows` is the load balancer's state that all shards share, and `events` their channel to the daemon.
     fn add_shard(

@@ -322,8 +322,8 @@ impl Nat<'_> {
     }
 
     /// Handles a container's ICMP `message` to the outside, which is unfragmented or reassembled. Only echo requests
-    /// may leave: the edge process, the proxy for outside traffic, is ordered to send an equal request from the host.
-    /// Other types get an "administratively prohibited".
+    /// may leave: the edge process is ordered to send an equal request from the host. Other types get an
+    /// "administratively prohibited".
     fn ping(&mut self, arrival: FrameContext, frame: &[u8], egress: &Egress, message: &[u8]) -> FrameVerdict {
         let view = arrival.view;
         let Some((header, payload)) = message.split_first_chunk::<8>() else {

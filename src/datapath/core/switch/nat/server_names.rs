@@ -16,8 +16,8 @@ use crate::core::switch::arrival::FrameVerdict;
 use crate::wire::frame::protocol;
 
 impl Nat<'_> {
-    /// Decides whether the edge process, which proxies egress, must read the TLS server name or HTTP host of a new
-    /// connection, and hold the connection until the container's policy has judged that name.
+    /// Decides whether the edge process must read the TLS server name or HTTP host of a new connection, and hold the
+    /// connection until the container's policy has judged that name.
     ///
     /// The SYN has passed the policy already, but perhaps only because its address came from the DNS answer for an
     /// allowed name. Other sites may share that address, so the name must be checked again. The error is the verdict

@@ -117,7 +117,7 @@ impl NatState {
             self.end_flows(self.flows.egress_flows(|flow_key| is_closed_host_port(plan, flow_key)), now);
         }
 
-        // Just after a start, some containers may not be attached again yet.
+        // Just after a start, some containers may not be attached again yet, and would lose their flows.
         if now <= NAT_STARTUP_GRACE {
             return;
         }
