@@ -72,6 +72,8 @@ impl DnsRequest {
         Some(request)
     }
 
+    /// Reads the question and the EDNS record that follow the header into `self`. The error is the response code for a
+    /// request that is malformed or not served. What was read until then stays, for that response.
     fn read_on(&mut self, decoder: &mut BinDecoder<'_>, counts: &HeaderCounts) -> Result<(), ResponseCode> {
         if self.metadata.op_code != OpCode::Query {
             return Err(ResponseCode::NotImp);

@@ -64,7 +64,8 @@ impl ManifestPlan {
         }
     }
 
-    /// One rehearsal of the whole request: networks, services, rules, and what is pruned.
+    /// Builds the plan for one order of pruning, by rehearsing the whole request on a copy of the records: networks,
+    /// services, rules, and what is pruned. The plan also lists what was refused.
     fn in_order(
         now: Now,
         records: RecordsCopy,
@@ -90,7 +91,7 @@ impl ManifestPlan {
         let rules = planner.rules(&before);
         planner.steps.extend(removals);
 
-        // A service that could not leave a network would be blamed twice.
+        // After a refusal, prune no network: a service that could not leave one would be blamed twice.
         let is_sound = planner.refusals.is_empty();
         planner.prune_networks(|_, _| is_sound);
 

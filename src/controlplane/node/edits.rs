@@ -53,7 +53,8 @@ pub(super) fn read<E: RecordEdit>(machine: &ClusterState, record: Id) -> Vec<E> 
     latest.filter_map(|(_, key)| extensions::read(machine.replica().content::<Vec<u8>>(key)?)).collect()
 }
 
-/// Writes the edits of an update. The caller then writes the whole record.
+/// Writes the edits of an update, so that it merges with concurrent updates of `record`. If merging is needless or
+/// impossible, it deletes the record's edits instead. The caller then writes the whole record.
 pub(super) fn write<E: RecordEdit>(machine: &mut ClusterState, now: Now, record: Id, edits: &[E]) {
     // Without other members nothing is concurrent, and a first extension would end the way back to version 0.1.
     let is_merged = machine.level() >= Release::WITH_EDITS && machine.replica().others().next().is_some();

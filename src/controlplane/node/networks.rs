@@ -74,7 +74,7 @@ impl NodeState {
         Ok(network)
     }
 
-    /// Changes a network while containers use it.
+    /// Adds subnets to a network and changes its labels, also while containers use it. Returns the new record.
     pub fn update_network(
         &mut self,
         now: Now,

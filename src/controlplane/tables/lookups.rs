@@ -29,7 +29,8 @@ pub(super) struct NetworkLookups {
 }
 
 impl NetworkLookups {
-    /// `port` is the TAP of a local endpoint. Without one, it is still being attached, and in neither table.
+    /// Adds an endpoint to the network's forwarding table and DNS names, or removes it. It has no names if its `host`
+    /// is gone. `port` is the TAP of a local endpoint. Without one, it is still being attached, and in neither table.
     pub(super) fn change(
         &mut self,
         change: LookupChange,

@@ -303,7 +303,7 @@ impl Tables {
         let old = cache.by_owner.remove(&owner);
         let mut new = self.published_targets(&owner);
 
-        // Most backends of a service stay, and each write would copy a leaf.
+        // Skip the addresses that stay, as most backends of a service do: each write would copy a leaf of the map.
         let mut unchanged = BTreeSet::new();
         if let (Some(old), Some(new)) = (&old, &mut new)
             && (old.network, &old.ports) == (new.network, &new.ports)

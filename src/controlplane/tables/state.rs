@@ -60,7 +60,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// `seed` keys the hash tables of the plans.
+    /// Creates tables without any records, for a host with this underlay. `seed` keys the hash tables of the plans.
     pub fn new(seed: u64, underlay: LocalUnderlay) -> Tables {
         Tables {
             seed,

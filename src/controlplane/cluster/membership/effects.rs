@@ -21,12 +21,14 @@ impl Membership {
         }
     }
 
+    /// Applies a notification of foca: keeps the set of live members current, tells the cluster who has come up or gone
+    /// down, and follows the progress of probes.
     fn notified(&mut self, now: Now, notification: OwnedNotification<SwimPeer>) {
         use OwnedNotification as N;
         match notification {
             N::MemberUp(peer) => {
                 self.seeds.remove(&peer.id);
-                // After one member has come back, others may follow.
+                // After one member has come back, others may follow, so contact lost ones in the next two periods.
                 self.eager = self.eager.max(2);
                 self.up.insert(peer.id, peer);
                 self.outputs.push_back(SwimOutput::Up(peer));

@@ -151,7 +151,8 @@ impl Membership {
         self.apply_effects(now);
     }
 
-    /// May contact a lost member. If this node has never heard of some members, asks live members for them.
+    /// Heals partitions, since SWIM does not probe a member that is down: now and then contacts a random lost member.
+    /// If this node has never heard of some members, it also asks live members for them.
     fn contact_lost_members(&mut self, now: Now) {
         let mut lost = self.seeds.clone();
         for member in self.foca.iter_membership_state() {

@@ -49,6 +49,8 @@ impl Suspicion {
 }
 
 impl SwimTimers {
+    /// Schedules a timer that foca has asked for, in place of the last one of its kind; suspicions have one for each
+    /// member. Poor local health stretches the timers of probes, so that a slow node does not blame its peers.
     pub(super) fn add(&mut self, now: Now, health: LocalHealth, timer: Timer<SwimPeer>, after: Duration) {
         let (kind, after) = match &timer {
             Timer::SendIndirectProbe { probed_id, .. } => {

@@ -196,7 +196,7 @@ impl RangeRequest {
         }
     }
 
-    /// Returns a part of `free` that meets the request.
+    /// Chooses the part of `free` to hand over to the node that has made this request. `None` if no part meets it.
     fn choose(&self, free: &RangeSet) -> Option<NumberRange> {
         let (range, align) = match *self {
             RangeRequest::Exactly(range) if free.covers(range) => return Some(range),

@@ -132,7 +132,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether to take an entry. `false` if the entry is known or superseded.
+    /// Decides whether to take an entry from another node, by its shape, version, author and signature. `false` means
+    /// that it is known, superseded, or void since its author's removal. An error says why it is refused.
     fn validate(&self, entry: &SignedEntry) -> Result<bool, EntryRefusal> {
         rules::shape(entry)?;
         if self.is_superseded(entry) {

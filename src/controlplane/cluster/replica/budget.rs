@@ -168,7 +168,7 @@ impl ReplicaBudget {
         if *usage == AuthorUsage::default() {
             self.authors.remove(&entry.author);
         }
-        // The cached admitters are indices into `authors`.
+        // The cached admitters are indices into `authors`, which shift when an author comes or goes.
         if self.authors.len() != author_count {
             self.admitters = None;
         }

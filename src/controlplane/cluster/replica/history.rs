@@ -84,7 +84,8 @@ impl Replica {
         HistoryFloor { decision, pinned }
     }
 
-    /// Drops what is below the floor, if one of these changes can have moved it.
+    /// Keeps the cluster's history bounded: drops the decisions below the history floor, and forgets the nodes that
+    /// they have removed. Does nothing unless one of the `changed` keys can have moved the floor.
     pub(crate) fn forget_history(&mut self, changed: &BTreeSet<EntryKey>) {
         if self.get(&HistoryFloor::KEY).is_none() || !changed.iter().any(|key| self.may_move_floor(key)) {
             return;

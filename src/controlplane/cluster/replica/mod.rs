@@ -88,6 +88,7 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Creates a replica without entries, which signs its own writes as `identity`. `restore` adds the stored ones.
     pub fn new(identity: NodeIdentity) -> Replica {
         Replica {
             identity: Arc::new(identity),

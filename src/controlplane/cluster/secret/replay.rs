@@ -71,6 +71,8 @@ struct SenderWindows {
 }
 
 impl SenderWindows {
+    /// The replay check for one sender: returns whether `counter` is new in the session `start`, and marks it as seen.
+    /// A retired session has no window left, so all counters up to its highest count as seen.
     fn is_fresh(&mut self, start: NoncePrefix, counter: u64) -> bool {
         let live = self.live.iter().position(|(s, _)| *s == start);
         let retired = self.retired.iter().position(|(s, _)| *s == start);

@@ -229,7 +229,8 @@ impl CloneDetector {
         local.describe(local.own.clone());
     }
 
-    /// Takes a member's answer to [`CallPurpose::Starts`].
+    /// Takes a member's answer to [`CallPurpose::Starts`]: looks for each other start that it names, since that may be
+    /// a clone, and extends the clone check so that they have time to answer.
     fn starts_answered(&mut self, local: &mut ClusterContext, now: Now, member: NodeId, response: Option<RpcResponse>) {
         let others = match response {
             Some(RpcResponse::Starts(others)) => others,
@@ -287,7 +288,8 @@ impl CloneDetector {
         others
     }
 
-    /// Handles the discovery of another start that is up.
+    /// Decides what this start does about another start of its node that is up. One that is still asking yields to a
+    /// settled start or a lower number, and asks to join as a new node. Of two settled starts, neither yields.
     fn meet_other(&mut self, local: &mut ClusterContext, now: Now, other: DaemonStart) {
         let own = own_start(local);
         match &mut self.clone_status {

@@ -36,6 +36,8 @@ impl DemandSync {
         machine.replica().begin_sync(&self.node, self.behind)
     }
 
+    /// Advances the pass by the member's response, and merges the entries that it brings. Returns the next request, or
+    /// at the end whether the member is known to have been given all entries.
     pub fn on_response(&mut self, machine: &mut ClusterState, now: Now, response: RpcResponse) -> DemandSyncStep {
         match machine.replica().continue_sync(self.behind, &response) {
             Some(SyncStep::Narrow(request)) => return DemandSyncStep::Ask(request),

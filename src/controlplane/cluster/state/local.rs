@@ -53,6 +53,8 @@ pub(super) struct ClusterContext {
 }
 
 impl ClusterContext {
+    /// Restores the replica from the stored entries, and sets up a failure detector that knows no peer yet. `seed`
+    /// feeds all random choices, and `session` must never have been used before.
     pub(super) fn new(now: Now, start: ClusterStart, seed: [u8; 32], session: [u8; 16]) -> ClusterContext {
         let mut rng = ChaCha8Rng::from_seed(seed);
         let me = start.identity.id();

@@ -301,7 +301,7 @@ impl PaxosProposer {
 
         let me = local.me();
         if change.removed.contains(&me) {
-            // A removed node could tell nobody of the decision.
+            // This node must not propose its own removal: once removed, it could tell nobody of the decision.
             let why = "this host may have been removed already: run the command on another host";
             attempt.answers.insert(me, Some(RpcResponse::Refused(why.to_owned())));
             self.end_attempt(local, now, &attempt);

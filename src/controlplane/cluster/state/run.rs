@@ -18,8 +18,8 @@ use crate::cluster::rpc::RpcResponse;
 use crate::cluster::secret::envelope::EnvelopeOpener;
 
 impl ClusterState {
-    /// Without stored entries, the node founds a cluster of its own and owns all resources. `seed` feeds all random
-    /// choices. `session` must never have been used before.
+    /// Starts a node from its stored entries. Without any, it founds a cluster of its own and owns all resources.
+    /// `seed` feeds all random choices. `session` must never have been used before.
     pub fn new(now: Now, start: ClusterStart, seed: [u8; 32], session: [u8; 16]) -> ClusterState {
         let is_founder = start.entries.is_empty();
         let origin = start.origin;

@@ -21,8 +21,9 @@ pub(super) struct TombstoneCollector {
 }
 
 impl TombstoneCollector {
-    /// Writes the lists that are due. `has_synced`: whether this node has compared its tables with a member's since
-    /// its start. A node that was restored from a backup does not know all its own live keys before that.
+    /// Frees the memory of tombstones by replacing them with lists of keys, once they are many or old. `has_synced`
+    /// says whether this node has compared its tables with a member's since its start. A node that was restored from a
+    /// backup does not know all its own live keys before that.
     pub(super) fn tick(&mut self, local: &mut ClusterContext, now: Now, has_synced: bool) {
         if now < self.next_review || local.store_failed || local.removed_by().is_some() {
             return;

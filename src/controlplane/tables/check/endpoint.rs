@@ -151,6 +151,8 @@ impl Tables {
         Ok(())
     }
 
+    /// Checks that a new endpoint may have the address `ip`: it lies in a subnet of `net`, and is neither reserved nor
+    /// taken. `before` are the endpoint's earlier addresses, none of which may be in the same subnet.
     fn check_address(&self, net: &NetworkRecord, before: &[IpAddr], ip: IpAddr) -> Result<(), Refusal> {
         let Some(pool) = net.pool_of(ip) else {
             return Err(Refusal::Invalid(format!(
@@ -172,7 +174,7 @@ impl Tables {
             )));
         }
 
-        // The entry of a virtual IP may come before that of its service.
+        // The entry of a virtual IP may come before that of its service, and the address is taken even then.
         let is_vip = self.vips.iter().any(|((network, _), vips)| *network == net.id && vips.contains(&ip));
         let holder = match self.address_holder(net, ip) {
             None if is_vip => Some("a service".to_owned()),

@@ -21,7 +21,8 @@ const MAX_HEALTH_PATH_LEN: usize = 256;
 const TASKS_PREFIX: &str = "tasks.";
 
 impl ServiceBody {
-    /// Checks the service by itself. Services from other hosts must pass too.
+    /// Checks a service's names, ports and limits, as far as that needs no other record. Services from other hosts must
+    /// pass too.
     pub fn check(&self) -> Result<(), Refusal> {
         check_service_name(&self.name)?;
         self.aliases.iter().try_for_each(|alias| check_alias(alias))?;

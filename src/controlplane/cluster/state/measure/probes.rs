@@ -276,7 +276,8 @@ impl PathProbes {
         }
     }
 
-    /// Answers a probe.
+    /// Tells `sender` that its probe of the data path has arrived, and whether this host's own probes go unanswered.
+    /// The answer takes the data port if `back` is set, and otherwise the control port.
     pub(in crate::cluster::state) fn answer(
         &mut self,
         local: &mut ClusterContext,
