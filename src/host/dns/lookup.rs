@@ -22,8 +22,8 @@ pub(crate) enum DnsLookupError {
     Blocked,
 }
 
-/// The IPv4 addresses of a name, or else its IPv6 addresses. An engine's own resolver asks upstream if ours answers
-/// REFUSED.
+/// Resolves a name as the container `client` would. Returns its IPv4 addresses, or else its IPv6 addresses.
+/// `is_of_engine` imitates an engine's own resolver, which asks upstream if ours answers REFUSED.
 pub(crate) async fn look_up(
     service: &DnsResponder,
     (client, is_of_engine): (&DnsClient, bool),

@@ -261,7 +261,8 @@ impl DnsServer {
         unserved
     }
 
-    /// Closes the sockets of old sandboxes, and opens those of new ones. Returns the failures.
+    /// Serves DNS in exactly the `wanted` sandboxes: closes the sockets of others, and opens those of new ones. Returns
+    /// the sandboxes that are not served, each with the reason.
     fn sync_sandboxes(
         &self,
         runtime: &Handle,
@@ -326,7 +327,8 @@ impl DnsServer {
         redirect.failure().or(bridge_failure)
     }
 
-    /// Writes the files of sandboxes that are served, and restores those of others.
+    /// Points the resolv.conf files of served sandboxes to our resolver, and restores those of others. Returns the
+    /// sandboxes whose file could not be written, each with the reason.
     fn sync_files(
         &self,
         store: &Store,

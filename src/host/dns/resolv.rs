@@ -113,7 +113,8 @@ fn words<'a>(line: &'a str, keyword: &str) -> Option<impl Iterator<Item = &'a st
     if words.next()? == keyword { Some(words) } else { None }
 }
 
-/// The file that an attach asks for, or that belongs to a namespace under /run/netns.
+/// Chooses the resolv.conf to write for an attach: the file that it asks for, or that of a namespace under /run/netns.
+/// `None` if there is neither. Fails if the requested file cannot be used.
 pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>, Error> {
     let Some(path) = &request.resolv_conf else { return Ok(of_namespace(&request.sandbox)) };
     if matches!(request.sandbox, Sandbox::Tap(_)) {
@@ -128,7 +129,7 @@ pub(crate) fn resolv_conf_path(request: &api::Attach) -> Result<Option<PathBuf>,
         return Err(invalid_path(&path, "is not an absolute path"));
     }
     match nofollow::read(&path) {
-        // First, since that daemon may be unable to see the directory.
+        // This case comes first: a daemon with `--user` may be unable to see the directory, and would call it missing.
         Ok(None) if helper::client().is_some() && etc_netns::of(&path).is_none() => Err(Error::invalid(format!(
             "{} is missing, and a daemon with --user makes none outside /etc/netns: make an empty one with touch",
             path.display()
@@ -216,7 +217,7 @@ pub(crate) fn restore(
     let Some(written) = files.get(path) else { return Ok(()) };
 
     let is_ours = match nofollow::read(path) {
-        // A write in place leaves an empty file if it is interrupted.
+        // An empty file counts as ours, because an interrupted write in place leaves one.
         Ok(text) => text.is_some_and(|text| text == written.text || text.is_empty()),
         Err(e) if is_replaced(&e) => false,
         Err(e) => return Err(restore_error(path, e)),

@@ -35,6 +35,8 @@ pub(crate) async fn read(
     })
 }
 
+/// Buffers a body of at most `limit` bytes. A large one waits for its share of the memory budget, so the caller must
+/// set a timeout. An error has the status and the sentence for the client.
 async fn collect(
     mut body: impl Body<Data = Bytes, Error = hyper::Error> + Unpin,
     limit: usize,

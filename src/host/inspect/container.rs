@@ -88,7 +88,8 @@ impl ContainerKernel {
         link.map_or(RouteExit::Unknown, |link| RouteExit::Interface(link.name.clone()))
     }
 
-    /// The container as the server at `port` for `clients`.
+    /// Collects for `explain` what could keep the container from serving `clients` at `port`: its listening sockets,
+    /// those at `port` first, and the clients to which its routes do not lead through `interface`.
     pub(crate) fn state(
         &self,
         interface: InterfaceState,

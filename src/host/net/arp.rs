@@ -46,7 +46,7 @@ pub(crate) fn find_address_conflict(interface: &str, ip: Ipv4Addr) -> io::Result
         };
 
         let Some(mac) = mac_claiming(&frame[..len], ip) else { continue };
-        // This host's other interfaces on the link answer too.
+        // This host's other interfaces on the link answer too, which is no conflict.
         let is_own_mac = links.iter().any(|(_, link)| link.addr() == Some(mac.0));
         if !is_own_mac {
             return Ok(Some(mac));

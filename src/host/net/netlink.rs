@@ -393,6 +393,7 @@ fn parse_address(message: RouteNetlinkMessage) -> Option<KernelAddress> {
     })
 }
 
+/// Reduces the kernel's RTM_NEWLINK message to what vxmesh needs to know of an interface.
 fn link(message: LinkMessage) -> KernelLink {
     let flags = message.header.flags;
     let mut link = KernelLink {

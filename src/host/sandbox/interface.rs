@@ -157,7 +157,7 @@ pub(crate) fn retry_while_busy<T>(mut attempt: impl FnMut() -> T, is_held: impl 
 pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &EndpointRecord, tap: Option<Tap>) {
     // Without IFF_PERSIST, the kernel deletes the interface when the TAP closes, whatever the container has made of it.
     let closes = tap.as_ref().is_some_and(|tap| tap.persist(false).is_ok());
-    // An engine may be moving the interface to another namespace just now.
+    // An engine may be moving the interface to another namespace just now, so let the TAP's closing delete it.
     if attachment.engine && closes {
         return;
     }
@@ -261,7 +261,7 @@ pub(crate) fn create_vm_tap(
         && left_behind.is_none()
         && let Ok(Some(link)) = netlink.link(&setup.ifname)
     {
-        // The first error says more than one about the rest.
+        // Ignore a failed cleanup: the error of the setup tells the user more.
         let _ = netlink.delete(&link);
     }
     opened

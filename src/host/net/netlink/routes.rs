@@ -256,6 +256,8 @@ pub(super) fn gateways_in(attributes: &[RouteAttribute]) -> Vec<IpAddr> {
     gateways
 }
 
+/// Reads a route from the kernel's RTM_NEWROUTE message. `None` unless it is a unicast route to an IP prefix. A message
+/// without a destination is a default route.
 pub(super) fn route(message: &RouteMessage) -> Option<KernelRoute> {
     if message.header.kind != RouteType::Unicast {
         return None;

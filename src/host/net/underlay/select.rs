@@ -180,6 +180,8 @@ impl InterfaceSnapshot {
         })
     }
 
+    /// Finds the address that the user has named among those of this host. Fails with advice if the host lacks it, or
+    /// if duplicate address detection has failed or not ended.
     fn by_address(&self, ip: IpAddr, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
         let AddressOption { flag, purpose } = selection.option();
         let why = match self.address(ip) {

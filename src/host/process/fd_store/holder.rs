@@ -108,7 +108,8 @@ fn serve_daemon(daemon: &OwnedFd) -> HeldDescriptors {
     held
 }
 
-/// Closes descriptors as their time runs out. `None` if no daemon comes for the last of them.
+/// Holds the descriptors after a daemon has ended, and returns the connection of the next daemon. Closes descriptors as
+/// their time runs out. `None` if no daemon comes for the last of them.
 fn await_next_daemon(
     listener: BorrowedFd<'_>,
     file: &SocketFile,
@@ -127,7 +128,7 @@ fn await_next_daemon(
             continue;
         }
 
-        // In this order: whoever gets the lock finds the port free.
+        // Close the VXLAN sockets before the lock, so that a daemon that gets the lock can bind the port.
         held.retain(|key, _| !key.is_underlay());
         held.remove(&FdKey::LOCK);
         if is_locked(lock) {
@@ -135,7 +136,7 @@ fn await_next_daemon(
         }
     }
 
-    // The lock is closed last here too.
+    // Close all but the lock, so that here too no daemon gets it while a port is still bound.
     held.retain(|key, _| *key == FdKey::LOCK);
     None
 }
