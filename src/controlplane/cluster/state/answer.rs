@@ -38,7 +38,12 @@ impl ClusterState {
             RpcRequest::BucketKeys { buckets, behind: resume_after } => {
                 Ok(self.local.replica.answer_bucket_keys(buckets, resume_after.map(|key| *key)))
             }
-            RpcRequest::Exchange { entries, want } => Ok(self.accept_and_send_wanted(now, peer, entries, &want)),
+            RpcRequest::Exchange { entries, want } => {
+                // `answer_exchange` could merge the entries too, but does not tell how many are new.
+                let new_count = self.local.replica.accept(peer, entries);
+                self.record_sync_progress(now, peer, new_count);
+                Ok(self.local.replica.answer_exchange(peer, Vec::new(), &want))
+            }
             // This is how nodes before version 0.3 compare digests and keys.
             RpcRequest::Digests { realms: digests, behind: resume_after } => {
                 let part = self.local.replica.answer_digests(&digests, resume_after.map(|key| *key));
@@ -99,20 +104,6 @@ impl ClusterState {
             return Err("this host is getting the tables from another one".into());
         }
         Ok(self.local.replica.answer_group_digests(digests, resume_after))
-    }
-
-    /// Answers the last round of anti-entropy: merges the peer's `entries`, and returns those with the keys `want`.
-    fn accept_and_send_wanted(
-        &mut self,
-        now: Now,
-        peer: NodeId,
-        entries: Vec<SignedEntry>,
-        want: &[EntryKey],
-    ) -> RpcResponse {
-        // `answer_exchange` could merge the entries too, but does not tell how many are new.
-        let new_count = self.local.replica.accept(peer, entries);
-        self.record_sync_progress(now, peer, new_count);
-        self.local.replica.answer_exchange(peer, Vec::new(), want)
     }
 
     /// Answers with a digest of the ranges that this node knows, once it has settled the removal with this number.

@@ -8,7 +8,6 @@ use super::from_underlay::InnerFrame;
 use super::{MAX_TURN_FRAMES, ShardForwarder};
 use crate::core::Now;
 use crate::core::plan::Plan;
-use crate::core::seal::LinkPath;
 use crate::core::stats::drops::DropReason;
 use crate::core::stats::traffic::TrafficVolume;
 use crate::core::switch::VtepAdmission;
@@ -120,7 +119,10 @@ impl ShardForwarder {
             // A datagram from another host that is still encrypted.
             HandoffAction::Sealed(source, ecn) => {
                 let datagram = self.copy_to_inbox(frame, inbox_offset);
-                self.decrypt_and_forward(plan, now, source, ecn, datagram, last_admission)?;
+                if let Some((tunnel, range)) = self.open_sealed(now, (source, ecn), datagram)? {
+                    self.take_frame(plan, now, InnerFrame { tunnel, range, ecn, hint: None }, last_admission)?;
+                    self.outbox.peers.count_received(tunnel.vtep, TrafficVolume::new(1, frame.len()));
+                }
             }
 
             // The rest are messages between shards. The first two ask whether a container's policy allows a TLS server
@@ -190,24 +192,5 @@ impl ShardForwarder {
         let range = offset..offset + frame.len();
         self.inbox.memory[range.clone()].copy_from_slice(frame);
         range
-    }
-
-    /// Decrypts the `datagram` in the receive buffer. If it carries a frame, forwards that and counts it for its peer.
-    #[inline]
-    fn decrypt_and_forward<'a>(
-        &mut self,
-        plan: &'a Plan,
-        now: Now,
-        source: LinkPath,
-        ecn: Ecn,
-        datagram: Range<usize>,
-        last_admission: &mut Option<VtepAdmission<'a>>,
-    ) -> Result<(), DropReason> {
-        let datagram_len = datagram.len();
-        if let Some((tunnel, range)) = self.open_sealed(now, (source, ecn), datagram)? {
-            self.take_frame(plan, now, InnerFrame { tunnel, range, ecn, hint: None }, last_admission)?;
-            self.outbox.peers.count_received(tunnel.vtep, TrafficVolume::new(1, datagram_len));
-        }
-        Ok(())
     }
 }

@@ -225,7 +225,23 @@ impl ShardForwarder {
     /// lies in the current slot of the outbox, the buffer for outgoing frames.
     #[inline]
     pub(super) fn forward(&mut self, plan: &Plan, now: Now, id: PortId, len: usize, view: &View, offload: Offload) {
-        match self.switch_and_capture(plan, now, id, len, view, &offload) {
+        // A packet capture shows the frame as it was before the switch rewrote it, together with the verdict: `hold`
+        // saves a copy, and `sent` records it.
+        let (_, frame) = self.outbox.read(len);
+        let is_captured = self.ports.captures.are_on();
+        if is_captured {
+            self.ports.captures.hold(plan, id, frame);
+        }
+
+        let verdict = self.switch.from_port(plan, now, id, frame, view, &offload);
+        trace::verdict(self.shard, id, view, verdict);
+
+        // A frame for the common shard gets its final verdict there, and is recorded there.
+        if is_captured && verdict != FrameVerdict::Common {
+            self.ports.captures.sent(plan, id, verdict.reason());
+        }
+
+        match verdict {
             FrameVerdict::To(ForwardTarget::Port(to)) => self.send_to_local_port(plan, now, to, len, view, offload),
             FrameVerdict::To(ForwardTarget::Vtep(vtep)) => {
                 let Some((network, _)) = plan.port(id) else { return };
@@ -263,34 +279,6 @@ impl ShardForwarder {
             // The switch has handled a `Consumed` frame itself. `Verified` is only for frames from other hosts.
             FrameVerdict::Consumed | FrameVerdict::Verified => {}
         }
-    }
-
-    /// Returns the switch's verdict on the frame in the outbox's slot. A packet capture shows the frame as it was
-    /// before the switch rewrote it, together with that verdict: `hold` saves a copy, and `sent` records it.
-    #[inline(always)]
-    fn switch_and_capture(
-        &mut self,
-        plan: &Plan,
-        now: Now,
-        id: PortId,
-        len: usize,
-        view: &View,
-        offload: &Offload,
-    ) -> FrameVerdict {
-        let (_, frame) = self.outbox.read(len);
-        let is_captured = self.ports.captures.are_on();
-        if is_captured {
-            self.ports.captures.hold(plan, id, frame);
-        }
-
-        let verdict = self.switch.from_port(plan, now, id, frame, view, offload);
-        trace::verdict(self.shard, id, view, verdict);
-
-        // A frame for the common shard gets its final verdict there, and is recorded there.
-        if is_captured && verdict != FrameVerdict::Common {
-            self.ports.captures.sent(plan, id, verdict.reason());
-        }
-        verdict
     }
 
     /// Delivers the frame in the outbox's slot to the TAP `to` of this host, through GRO.
