@@ -203,6 +203,7 @@ fn add_released_schemas(schemas: &mut SchemaGenerator) {
     schemas.subschema_for::<ServiceUpdate>();
 }
 
+/// Generates the OpenAPI description of the daemon's HTTP API, which a test compares with the file in the reference.
 fn document() -> Value {
     let settings =
         SchemaSettings::draft2020_12().with(|settings| settings.definitions_path = "/components/schemas".into());
@@ -211,7 +212,7 @@ fn document() -> Value {
     add_released_schemas(&mut api.schemas);
     let error = json!({ "application/json": { "schema": api.schemas.subschema_for::<ErrorDetails>() } });
 
-    // As `StatusWithCodes` does.
+    // `StatusWithCodes` replaces this list in the JSON, so the derived schema would lack the problems' codes.
     let problem = api.schemas.subschema_for::<ProblemDetails>();
     let mut schemas = api.schemas.take_definitions(true);
     schemas["StatusDetails"]["properties"]["problems"]["items"] = problem.to_value();

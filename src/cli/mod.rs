@@ -128,7 +128,7 @@ pub fn main() -> ExitCode {
     }
 
     args::completers::answer_shell(Cli::command);
-    // Wireshark runs a link too.
+    // Wireshark also runs this binary through a link, with the arguments of extcap instead of a verb.
     let is_extcap = commands::capture::extcap::is_called(&program);
     let result = if is_extcap { commands::capture::extcap::run() } else { parse().run() };
     match result {

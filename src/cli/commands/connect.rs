@@ -67,6 +67,8 @@ struct NetworkAndNetns {
 }
 
 impl NetworkConnectArgs {
+    /// Gives a network namespace an interface on a network, as `attach` does. Unless the user has named the interface,
+    /// it gets a free `ethN`.
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let NetworkAndNetns { network, netns } = self.target;
         let is_ifname_guessed = self.ifname.is_none();

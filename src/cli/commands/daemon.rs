@@ -144,8 +144,9 @@ impl ConfigSources {
         self.flags.data_dir.is_none() && self.flags.socket.is_none()
     }
 
-    /// The file that the daemon compares with its settings, also a default one that does not exist yet. The arguments
-    /// are those of the start.
+    /// Chooses the configuration file that the daemon watches, so that `status` can tell when it differs from the
+    /// settings in force. That may be a default one that does not exist yet. `None` if there is no file that could be
+    /// read again. The arguments are those of the start.
     fn watched_file(&self, settings: DaemonSettings, options: &DaemonOptions) -> Option<ConfigFile> {
         let path = match &self.config {
             Some(path) => path.clone(),

@@ -200,7 +200,8 @@ fn output_of(name: &'static str, mut command: Command) -> ReportPart {
     ReportPart { name, text: String::from_utf8_lossy(&output.stdout).into_owned(), failure }
 }
 
-/// The daemon's options, or else those that the file gives. The file itself stays out, with its comments.
+/// Builds the report's `config.toml` from the running daemon's options, or else from those that `file` gives. The file
+/// itself is not copied, so its comments stay out of the report.
 fn configuration(client: &Client, file: &Path) -> ReportPart {
     let name = "config.toml";
     let (source, settings) = match client.get::<BTreeMap<String, Value>>(&path(&["config"])) {

@@ -155,7 +155,8 @@ fn since(problem: &api::Problem) -> String {
     }
 }
 
-/// Which host this is and what it carries. The other rows appear only if a person can act on them.
+/// Builds the rows of the short form of `status`: which host this is and what it carries. The other rows appear only if
+/// a person can act on them.
 fn summary(status: &api::Status) -> TableRows {
     let cluster = &status.cluster;
     let mut rows = vec![

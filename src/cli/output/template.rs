@@ -39,7 +39,8 @@ impl Template {
         Template::parse_block(&mut text.as_str(), 0)
     }
 
-    /// Consumes `rest`: all of it at depth 0, and otherwise up to the block's `{{end}}`.
+    /// Parses a whole template at depth 0, and otherwise the body of a `{{range}}`, after whose `{{end}}` it leaves
+    /// `rest`. The error is a message for the user.
     fn parse_block(rest: &mut &str, depth: usize) -> Result<Template, String> {
         let mut nodes = Vec::new();
         while let Some((text, after)) = rest.split_once("{{") {

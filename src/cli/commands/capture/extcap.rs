@@ -44,7 +44,8 @@ pub(in crate::cli) fn is_called(program: &Path) -> bool {
     program.file_name().is_some_and(|name| name == EXTCAP_LINK_NAME)
 }
 
-/// Handles one invocation by Wireshark.
+/// Handles one call of Wireshark's extcap protocol: lists the containers as interfaces, tells their link type, or
+/// captures one's frames into Wireshark's pipe.
 pub(in crate::cli) fn run() -> anyhow::Result<()> {
     let call = ExtcapArgs::parse();
     let client = Client::new(call.socket.unwrap_or_else(default_socket))?;
@@ -55,7 +56,7 @@ pub(in crate::cli) fn run() -> anyhow::Result<()> {
         return output::print("dlt {number=1}{name=EN10MB}{display=Ethernet}\n");
     }
 
-    // There is nothing to configure.
+    // Other calls than a capture get an empty answer, since there is nothing to configure.
     let (true, Some(fifo)) = (call.capture, call.fifo) else { return Ok(()) };
     // Wireshark shows an error only after the pipe was opened.
     let file = open(&fifo)?;

@@ -56,7 +56,8 @@ fn endpoint_ids_of_container(client: &Client, name: &str) -> Option<Vec<String>>
     Some(matching.iter().filter_map(|report| report.traffic.container.id.clone()).collect())
 }
 
-/// The addresses that the values of `--host` have for a container with these endpoints.
+/// Resolves the values of `--host` to the subnets that the capture filters by. A name means what it does to the
+/// container with these `endpoints`: something on its networks, or else what it has lately looked up in DNS.
 pub(super) fn hosts(client: &Client, endpoints: &[api::Endpoint], given: &[String]) -> anyhow::Result<Vec<IpNet>> {
     let mut all = Vec::new();
     for text in given.iter().flat_map(|list| list.split(',')).map(|text| text.trim().to_ascii_lowercase()) {

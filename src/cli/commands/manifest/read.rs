@@ -180,7 +180,8 @@ impl FileReader<'_> {
         }
     }
 
-    /// The tables `[KINDs.NAME]`.
+    /// Reads a manifest's networks or services from the tables `[KINDs.NAME]`, and returns each with its name. Mistakes
+    /// are recorded and reading goes on, so that the user sees them all at once.
     fn objects<T: Default>(
         &mut self,
         kind: &str,

@@ -96,7 +96,8 @@ pub(super) fn unknown_key(key: &str, known: &[&'static str]) -> String {
     }
 }
 
-/// A sentence about a line that is not TOML. `message` is the parser's.
+/// Tells the user why a manifest's line is not TOML, with a remedy for common mistakes such as YAML or typographic
+/// quotes. For others, it passes on the parser's `message`.
 pub(super) fn syntax_error(line: &str, message: &str) -> String {
     if line.contains('\0') {
         return "it has NUL bytes, as UTF-16 without a byte order mark: save the file with the encoding UTF-8"

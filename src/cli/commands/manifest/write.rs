@@ -65,7 +65,8 @@ fn affinity_value(seconds: Option<u32>) -> String {
     }
 }
 
-/// A table for each direction, and apart from those the rules in a dry run.
+/// Turns a subject's rules into a manifest's `[[rules]]` tables. Direction and dry run hold for a whole table, so each
+/// combination of them gets its own.
 fn rules(subject: &str, specs: &[RuleSpec]) -> Vec<TomlFields> {
     let mut groups: BTreeMap<(Direction, bool), Vec<&RuleSpec>> = BTreeMap::new();
     for spec in specs {
