@@ -82,7 +82,7 @@ pub(super) async fn resume(control: &Arc<Control>) -> Result<(), Error> {
 
     let unfounded_tag = random()?;
     let is_resumed = control.change_nowait(|state| {
-        // The lock was not held while the file was read.
+        // Check again, since the lock was not held while the file was read.
         if !state.node.machine.should_join_other_cluster(control.now()) {
             return false;
         }

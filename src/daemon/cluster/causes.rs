@@ -13,7 +13,7 @@ use crate::host::config::DaemonOptions;
 
 /// What is known to be wrong with a member. [`UnreachableCause::None`] also while the tests have not ended.
 pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
-    // The others may be well, and this host cut off.
+    // Blame no member while this host's own address is at fault: the others may be well.
     if state.address_problem().is_some() {
         return UnreachableCause::None;
     }
@@ -24,7 +24,7 @@ pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
         machine.down_since(id).is_some_and(|down| latest.is_none_or(|diagnosis| diagnosis.at < down));
 
     match latest.map_or(UnreachableCause::None, |diagnosis| diagnosis.cause.clone()) {
-        // These are about members that are down.
+        // These say why a member is down, so they are out of date once it is up.
         UnreachableCause::OtherInterface(_)
         | UnreachableCause::CallsFrom(_)
         | UnreachableCause::NotParked

@@ -84,7 +84,7 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
     diagnoses.latest.retain(|id, _| replica.is_member(id));
     diagnoses.last_requests.retain(|id, _| replica.is_member(id));
 
-    // Such a host sends no datagrams.
+    // Such a host sends no datagrams, so its tests would fail for healthy members too.
     if !machine.takes_part() || machine.removed_by().is_some() {
         return Vec::new();
     }

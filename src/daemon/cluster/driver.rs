@@ -278,7 +278,8 @@ async fn serve(control: Arc<Control>, mut caller: RpcServerConnection, source: I
     }
 }
 
-/// Answers requests. Ends early with a member's request for a relay, which takes the whole connection.
+/// Answers the RPCs of one connection, from a member or from a host that joins with the token. Returns `None` when the
+/// caller has no more. Ends early with a member and its granted request for a relay, which takes the whole connection.
 async fn serve_requests(
     control: &Arc<Control>,
     caller: &mut RpcServerConnection,

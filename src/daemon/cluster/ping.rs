@@ -24,7 +24,8 @@ const NODE_PING_ATTEMPTS: usize = 3;
 const TCP_PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Control {
-    /// Probes TCP, gossip and both directions of the data port in parallel.
+    /// Tests the paths to another member for `ping`: probes TCP, gossip and both directions of the data port in
+    /// parallel, and then the path MTU. A probe without an answer is a `None` in the result, not an error.
     pub(in crate::daemon) async fn ping(&self, reference: &str) -> Result<api::Ping, Error> {
         let (id, name, node) = self.find_other(reference)?;
         let limit = node.mtu.min(self.lock().underlay.mtu);
@@ -35,7 +36,7 @@ impl Control {
             self.probe(&id, ProbeDirection::Back, 0),
         );
 
-        // Many probes at once would delay the answers that are timed.
+        // The path MTU comes afterwards, since its many probes would delay the answers that are timed.
         let packet = match data_there {
             Some(_) => self.probe_path_mtu(&id, limit).await,
             None => None,

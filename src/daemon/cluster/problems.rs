@@ -286,7 +286,8 @@ fn starved(machine: &ClusterState, now: Now) -> Vec<ActiveProblem> {
     resources.map(|resource| codes::ranges_exhausted(resource, names.join(", "), &command)).collect()
 }
 
-/// The directions in which frames do not arrive. Both hosts report the same.
+/// Finds the peers whose VXLAN path is closed for no other known cause, and returns a problem for each direction in
+/// which frames do not arrive. Both hosts report the same.
 fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActiveProblem> {
     let machine = &state.node.machine;
     let me = machine.name_of(&machine.me());

@@ -28,7 +28,8 @@ pub(super) fn keep_alive(stream: &TcpStream, idle: Duration) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// Carries out a member's [`RpcRequest::Park`] or [`RpcRequest::Through`].
+/// Acts as a relay for requests to hidden hosts: keeps the caller's connection for later ([`RpcRequest::Park`]), or
+/// joins it to one that a hidden host has parked ([`RpcRequest::Through`]). A refused caller is told why.
 pub(super) async fn serve(
     shared: &DaemonShared,
     mut caller: RpcServerConnection,
@@ -56,7 +57,7 @@ pub(super) async fn serve(
         _ => return,
     };
 
-    // The caller may have gone.
+    // If the caller has gone, nobody is left to tell.
     let _ = caller.respond(&RpcResponse::Refused(refusal)).await;
 }
 

@@ -7,6 +7,8 @@ use vxmesh_datapath::core::Now;
 
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 
+/// The problems for `status` that show in the exchange with other members: entries that do not sync, a member that
+/// cannot write to its disk, a missing session, and lasting packet loss.
 pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
     let machine = &node.machine;
     let mut problems = Vec::new();

@@ -218,6 +218,8 @@ fn check_not_the_last_relay(state: &DaemonState) -> Result<(), Error> {
     }
 }
 
+/// Refuses default address pools from which no usable subnets could be cut, or too many of them, before they are
+/// replicated. The error tells the user what to change.
 fn check_pools(pools: &DefaultPools) -> Result<(), Error> {
     for pool in &pools.pools {
         if *pool != pool.trunc() {

@@ -38,6 +38,8 @@ impl HealthChecker {
         HealthChecker { shared, tests: HealthScheduler::default() }
     }
 
+    /// Runs the health checks of this host's backends as they fall due, side by side, and publishes each change of a
+    /// backend's health. Never returns.
     pub(in crate::daemon) async fn run(mut self) {
         let mut running = FuturesUnordered::new();
         self.forget_drains();

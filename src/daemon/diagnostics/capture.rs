@@ -36,7 +36,7 @@ impl Control {
 
         let mut batch: api::CaptureBatch =
             self.query_peer(&peer, &PeerQuery::Capture { endpoint, request, options }).await?;
-        // An older peer ignores the filter and the snap length.
+        // An older peer ignores the filter and the snap length, so they are applied here.
         if self.lock().node.machine.release_of(&peer) < Release::WITH_FLOW_CONDITIONS {
             batch.frames.retain(|packet| filter.passes(&packet.frame.bytes));
             for packet in &mut batch.frames {

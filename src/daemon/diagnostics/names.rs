@@ -35,7 +35,8 @@ impl Control {
     }
 }
 
-/// Takes `reference` for a container's name, then for a service's, and last for an id: `db` also begins some ids.
+/// Finds the endpoint that the user means in a diagnostic command. For a service, that is one of its backends. Takes
+/// `reference` for a container's name, then for a service's, and last for an id: `db` also begins some ids.
 pub(super) fn resolve<'a>(
     control: &Control,
     state: &'a DaemonState,

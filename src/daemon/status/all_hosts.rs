@@ -54,7 +54,8 @@ impl Control {
         answer.and_then(|json| HostProblems::read(&json)).map_err(|why| Error::Failed(abridge(&why)))
     }
 
-    /// Adds a problem for each host that should have answered, and notes for those that cannot.
+    /// Completes `status --cluster` with the hosts that have not told their problems. Adds a problem for each host that
+    /// should have answered, and notes for those that cannot.
     fn with_unchecked(&self, mut status: ClusterStatus, failures: Vec<UncheckedNode>) -> ClusterStatus {
         let mut away = Vec::new();
         let mut older = Vec::new();

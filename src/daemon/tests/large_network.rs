@@ -33,6 +33,8 @@ struct Watcher {
 }
 
 impl Watcher {
+    /// Builds the daemon's state with the second member, the network `red`, the service `shop` and the local container.
+    /// The member has no endpoints yet.
     fn start() -> Watcher {
         let dir = tempfile::tempdir().unwrap();
         let options = options(dir.path());

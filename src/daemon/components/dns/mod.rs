@@ -85,7 +85,7 @@ impl ContainerDns {
                 true => attachment.namespace == self.shared.own.id(),
                 false => matches!(attachment.sandbox, Sandbox::Tap(_)),
             };
-            // The interface may be opened later.
+            // An interface that is not open yet counts too, since it may be opened later.
             let is_attached = state.node.tables.port(id).is_some() || state.unopened.contains_key(id);
             if !is_attached || elsewhere {
                 continue;

@@ -33,7 +33,8 @@ pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) ->
     InterfaceSetup { ifname: ifname.to_owned(), mac, mtu, gso_max_size, addresses, gateways: Vec::new() }
 }
 
-/// Enables egress and ingress. `host` is the port of `vxmesh0`, `entrances` are by listener.
+/// Enables egress and ingress in the data plane, by publishing a plan with the deny list and the targets of the
+/// published ports. `host` is the port of `vxmesh0`, and `entrances` has the target for each listener of the edge.
 pub(super) fn open(
     shared: &DaemonShared,
     host: Option<PortId>,

@@ -433,7 +433,8 @@ impl EdgeSupervisor {
         netlink.without_neighbours(EDGE_TAP_NAME)?;
 
         if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
-            // Nobody reads this TAP while the daemon restarts.
+            // Nobody reads this TAP while the daemon restarts. With `noqueue`, the edge's kernel would see the drops,
+            // and forget unfinished handshakes.
             netlink.set_fifo_qdisc(&link);
             netlink.add_unpaced_route(&link, FLOWS_V4.into(), mtu_v4)?;
             if has_ipv6() {

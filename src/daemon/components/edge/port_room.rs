@@ -7,7 +7,8 @@ use vxmesh_controlplane::tables::ListenSocket;
 use vxmesh_datapath::core::edge::message::EdgePortRoom;
 use vxmesh_datapath::core::plan::IngressTarget;
 
-/// Moves the ports that do not fit from `wanted` to `failed`. Those that are `open` come first, then those of IPv4.
+/// Keeps the published ports within the edge's limit of open files, by moving those that do not fit from `wanted` to
+/// `failed`. Those that are `open` get room first, then those of IPv4.
 pub(super) fn fit(
     room: EdgePortRoom,
     open: &BTreeMap<ListenSocket, u32>,

@@ -241,7 +241,9 @@ impl RunningEdge {
         }
     }
 
-    /// Binds new ports. The edge does not have them yet. Until `vacated`, containers' egress may still have a UDP port.
+    /// Binds the sockets of newly published ports, and returns them for the caller to hand to the edge. A port that
+    /// cannot be bound goes into `failed`, with the reason. Until `vacated`, containers' egress may still have a UDP
+    /// port.
     fn open(
         &mut self,
         shared: &DaemonShared,

@@ -255,6 +255,8 @@ impl ContainerHistory {
         self.links.iter().chain(&self.folded).map(|((parties, link), minute)| (parties, link, minute.sum()))
     }
 
+    /// Sums this history up as the container's row in the traffic report: its present rates, its totals, and the bytes
+    /// and refused connections of the last minute.
     fn show(&self, container: &NamedParty, now: Now) -> api::ContainerReport {
         let mut last_minute_bytes = self.served.sum().traffic.bytes();
         let mut refused = 0;

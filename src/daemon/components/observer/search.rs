@@ -78,7 +78,8 @@ pub(super) fn record_view(conditions: &FlowConditions, seen: &mut [bool], view: 
     view.meets(conditions)
 }
 
-/// Adds a sentence for each selector that neither the cluster has, nor any host has `seen`.
+/// Tells the user of a filter that cannot match, such as a mistyped name: adds a sentence to `coverage` for each
+/// selector that neither the cluster has, nor any host has `seen`.
 pub(in crate::daemon) fn explain_unknown(
     directory: &NameDirectory,
     conditions: &FlowConditions,

@@ -139,7 +139,8 @@ impl CallJudge<'_> {
         }
     }
 
-    /// The cause, if it lies in the client or at its TAP.
+    /// Looks for the cause of a failed call in the client: in its routes, its firewall, or at its TAP. `None` if
+    /// nothing shows there, so that the search goes on along the path.
     fn at_client(&self, call: &ObservedCall) -> Option<CallFinding> {
         let client = self.client;
         let to = call.plan.to;
@@ -166,7 +167,8 @@ impl CallJudge<'_> {
         Some(self.failed_unless_silent_udp(call, self.symptom(call), remedy))
     }
 
-    /// The cause, if what the client's TAP has seen shows it.
+    /// Explains a failed call by what the client's TAP has `seen`: the request never left, this host dropped it, or the
+    /// answer arrived but missed the socket. `None` if it was none of these.
     fn at_client_tap(&self, call: &ObservedCall, seen: &ProbeSighting) -> Option<CallFinding> {
         let client = self.client;
         let packet = self.packet();
@@ -197,7 +199,8 @@ impl CallJudge<'_> {
         None
     }
 
-    /// The cause for a call that has arrived at a container.
+    /// Explains why a call has failed although it has arrived at a container, by what that one's TAP has `seen`: the
+    /// answer was lost on its way back, was a refusal, or never came.
     fn at_server(&self, call: &ObservedCall, server: &ObservedTarget, seen: &ProbeSighting) -> CallFinding {
         let name = &server.target.name;
         let host = &server.target.host;

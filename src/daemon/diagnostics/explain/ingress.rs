@@ -152,8 +152,8 @@ impl IngressTrace<'_> {
         Ok(hosts)
     }
 
-    /// The `port` step. Returns the hosts that can be called. `is_named` says that the user has named one host, and
-    /// `address` is given if that was by its address.
+    /// The `port` step of `explain`: asks the hosts whether the published port is open, and returns those that can be
+    /// called. `is_named` says that the user has named one host, and `address` is given if that was by its address.
     async fn find_hosts_with_open_port(
         self,
         steps: &mut StepLog,
@@ -319,7 +319,8 @@ impl IngressTrace<'_> {
         }
     }
 
-    /// Calls each address of the hosts so many times. Also returns the ready backends that have got no call.
+    /// Makes one round of test connections to the published port, `repeats` to each address of the hosts. Returns the
+    /// rows that judge them, and the ready backends that have got no call.
     async fn call_each(
         self,
         backends: &PortBackends,

@@ -77,12 +77,13 @@ impl Control {
         Ok(explanation)
     }
 
-    /// Only the container's own node can trace its path, so the request is forwarded if that is another one.
+    /// Answers an `explain` whose source is a container on any host. Only the container's own node can trace its path,
+    /// so the request is forwarded if that is another one.
     async fn explain_from_container(self: &Arc<Self>, request: api::Explain) -> Result<Explanation, Error> {
         let (container, source_node) = match self.locate_source(&request.from)? {
             SourceLocation::Here => return self.explain_here(&request).await,
             SourceLocation::OtherNode { container, node } => (container, node),
-            // That is an explanation, not an error.
+            // A silent host is an answer to the user's question, so it gives an explanation, not an error.
             SourceLocation::SilentNode { container, problem } => return Ok(self.without_source(&container, problem)),
         };
 

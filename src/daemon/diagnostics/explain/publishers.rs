@@ -124,8 +124,9 @@ impl PortBackends {
         of_services.count() + self.endpoints.len()
     }
 
-    /// Appends the containers as targets for clients of the family of `like`, and returns their range. Each family has
-    /// half of the room.
+    /// Appends the containers behind the published port to the `targets` that `explain` watches, for clients of the
+    /// family of `like`, and returns their range. Each family may add half of `MAX_PROBE_TARGETS`, which leaves room
+    /// for the other.
     pub(super) fn add_targets(
         &self,
         control: &Control,

@@ -161,7 +161,8 @@ impl PathTrace<'_> {
         routes
     }
 
-    /// One attempt for each address, and the survey that serves them all.
+    /// Plans how to test the destination, but sends nothing yet. Returns an attempt for each address in `routes`, and
+    /// one plan with the calls and targets of them all.
     fn plan_attempts(
         &self,
         routes: Vec<(IpAddr, RouteExit)>,

@@ -70,7 +70,8 @@ impl Control {
 }
 
 impl HostPortRequest {
-    /// Takes the first free port of the range, and adds it to `here`.
+    /// Chooses the host port for a container's published port: the first free one of the range. Adds it to `here`, so
+    /// that the container's next port does not get the same. The error says why the last one is not free.
     fn take_from(&self, here: &mut LocalPorts) -> Result<Published, Error> {
         let first = *self.numbers.start();
         let last = *self.numbers.end();

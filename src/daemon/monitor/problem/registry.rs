@@ -93,12 +93,13 @@ impl ProblemRegistry {
         is_new
     }
 
-    /// Takes the result of a scan of the state. Returns what the log should say about it.
+    /// Updates the known problems with those that a scan has `found`, so that each has an age and is logged only once.
+    /// Returns those that the log should now report as begun or as ended.
     pub(in crate::daemon) fn on_scan(&mut self, found: Vec<ActiveProblem>, now: Instant) -> ProblemChanges {
         self.incidents.retain(|_, (_, at)| now < *at + INCIDENT_LIFETIME);
         let all = self.with_reported(found);
 
-        // A problem that its cause hides is not over, so all of them stay known.
+        // Keep a problem that `status` hides behind its cause. Otherwise the log would say that it has ended.
         let mut gone = std::mem::take(&mut self.known);
         for (key, _) in &all {
             let known = gone.remove(key).unwrap_or(KnownProblem { since: now, logged: None });

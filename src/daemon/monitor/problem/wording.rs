@@ -40,7 +40,7 @@ impl Display for ArgumentText {
     }
 }
 
-/// Returns the problem in one line, and in parts.
+/// Words a problem from its summary and clauses. Returns it as one line, and split into cause, effect and remedies.
 pub(super) fn compose(summary: Arguments<'_>, clauses: &[(Clause, Arguments<'_>)]) -> (String, Box<ProblemParts>) {
     let mut line = summary.to_string();
     let mut parts = ProblemParts { summary: line.clone(), ..Default::default() };

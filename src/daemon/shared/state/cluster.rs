@@ -53,7 +53,8 @@ pub(in crate::daemon) struct ClusterRuntime {
 }
 
 impl ClusterRuntime {
-    /// Starts a state machine with these entries. It does not gossip its own entries before they are stored.
+    /// Starts the cluster's state machine with these entries, as the next generation of this identity. Returns what the
+    /// daemon keeps beside the machine, and the machine. It does not gossip its own entries before they are stored.
     pub(in crate::daemon) fn start(
         mut stored_identity: StoredIdentity,
         origin: IdentityOrigin,

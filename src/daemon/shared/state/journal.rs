@@ -200,6 +200,7 @@ impl JournalBatch {
         self.rewrite_all.is_none() && self.entries.is_empty() && records == 0
     }
 
+    /// Adds this batch to a transaction of the store, which the caller commits. A key without a value is deleted.
     pub(in crate::daemon) fn write(&self, changes: &StoreTransaction<'_>) -> Result<(), Error> {
         if let Some(stored_identity) = &self.rewrite_all {
             changes.put(store::NODE, "self", stored_identity)?;

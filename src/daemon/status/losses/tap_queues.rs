@@ -54,7 +54,8 @@ impl QueueReadings {
     }
 }
 
-/// Samples the backlogged TAPs until the runtime ends.
+/// Reports the frames that are lost in TAPs' queues as problems, from samples of the backlogged TAPs' counters. Runs
+/// until the runtime ends.
 pub(super) async fn run(control: Arc<Control>) {
     let mut job = control.supervisor.runner(Job::TAP_QUEUES);
     let mut readings = QueueReadings::default();
