@@ -72,7 +72,8 @@ pub(super) fn attach(
     post_attach(daemon, request)
 }
 
-/// Sends the request. While an older daemon does not know it, repeats it without what the container can do without.
+/// Asks the daemon to attach a container, and returns the new endpoint. While an older daemon does not know the
+/// request, repeats it without what the container can do without.
 fn post_attach(daemon: &Client, mut whole: api::AttachWithPolicy) -> anyhow::Result<api::Endpoint> {
     if whole.host_gateway || !whole.resolvers.is_empty() {
         match daemon.post(&path(&["policy", "endpoints"]), &whole) {

@@ -75,6 +75,8 @@ fn install_netavark(daemon: &Client, network: Option<&str>, steps: &InstallSteps
     network.map_or(Ok(()), |network| provide_network(daemon, network, steps))
 }
 
+/// Sets vxmesh up for rootless Podman: installs the netavark plug-in, Podman's drop-in and the unit of the user's own
+/// daemon, and provides `network` if one is given. `named` is the client for the socket of the command line.
 fn install_for_user(
     user: &UserDirs,
     named: &Client,

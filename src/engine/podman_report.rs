@@ -188,7 +188,8 @@ fn ask<T: DeserializeOwned>(verb: &str, ids: &[String]) -> io::Result<T> {
     answer.map_err(|e| io::Error::other(format!("{e:#}")))
 }
 
-/// The Podman of the daemon's user.
+/// Prepares a `podman` command that sees the local containers of the daemon's user. Fails if the daemon can reach
+/// neither Podman's run directory nor, from a read-only sandbox, its socket.
 fn podman() -> io::Result<Command> {
     let mut command = Command::new("podman");
     for variable in ["NOTIFY_SOCKET", "CONTAINER_HOST", "CONTAINER_CONNECTION"] {

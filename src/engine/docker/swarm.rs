@@ -164,6 +164,8 @@ impl DockerDriver {
         })
     }
 
+    /// Mirrors a network that Swarm has listed into the cluster: creates its record if it is missing, notes that it
+    /// belongs to `swarm`, and updates it. A network that Swarm has freed meanwhile is dropped instead.
     fn provide_listed_network(&self, network: &SwarmNetwork, swarm: Option<&str>) -> Result<(), Error> {
         let id = match self.find_network(&network.id) {
             Some(id) => id,
@@ -184,7 +186,7 @@ impl DockerDriver {
             return self.control.drop_network(&id);
         }
 
-        // Before the name, which another swarm's network may have.
+        // Record the swarm first: the revision fails if another swarm's network has the name.
         if let Some(swarm) = swarm {
             self.control.set_swarm_of_network(&id, swarm)?;
         }

@@ -39,6 +39,8 @@ pub(crate) fn run() -> io::Result<()> {
     runtime.block_on(serve(daemons))
 }
 
+/// The main loop of the context process: serves Docker's clients with one daemon after another, and in the gaps between
+/// them. Once a listener's file is gone, it stops listening, and returns when the last client has gone.
 async fn serve(daemons: Socket) -> io::Result<()> {
     let (first, clients) = ContextLine::accept_first(&daemons)?;
     let listeners = ContextListeners::new(daemons, clients)?;

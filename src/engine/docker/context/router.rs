@@ -77,12 +77,14 @@ impl ContextClient {
         self.connection.close().await;
     }
 
+    /// Reads the client's next request, and passes it to the daemon if it matches one of the setup's routes, else to
+    /// dockerd. The result says whether the connection may carry another request.
     async fn serve_request(&mut self) -> ExchangeOutcome {
         let head = self.connection.read_request_head().await;
         if head.is_empty() {
             return ExchangeOutcome::Close;
         }
-        // Docker 29 would take it, and the calls in it would bypass vxmesh.
+        // Refuse HTTP/2: Docker 29 would accept it, and the calls in it would bypass vxmesh.
         if head.starts_with(HTTP2_PREFACE) {
             return self.refuse(&http2_refusal()).await;
         }

@@ -10,7 +10,8 @@ use crate::engine::docker::paths::is_same_socket;
 
 const SERVICE_NAME_LABEL: &str = "com.docker.swarm.service.name";
 
-/// A sentence with the remedy for each container of this host, and for each service that it runs or manages.
+/// Warns of the containers and Swarm services that mount `socket`, which ends with vxmesh. Returns a sentence with the
+/// remedy for each such container of this host, and for each such service that it runs or manages.
 pub(super) fn notes(dockerd: &BlockingDockerApi, socket: &Path) -> Result<Vec<String>, DockerApiError> {
     let containers: Vec<Value> = dockerd.find("/containers/json?all=1")?.unwrap_or_default();
     let services: Vec<Value> = match dockerd.find("/services") {

@@ -48,7 +48,8 @@ fn check_ports_lead_to_listeners(world: &World) {
     }
 }
 
-/// What must hold once dockerd has been healthy for a while.
+/// Asserts that each node's tables mirror the swarms' networks, services and tasks, with nothing left over. That must
+/// hold once dockerd has been healthy for a while.
 fn check_tables_match(world: &World) {
     let mut networks = BTreeSet::from_iter(world.containers.iter().map(|c| ids::networks(&c.network)[0]));
     let mut services =

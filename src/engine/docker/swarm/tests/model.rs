@@ -119,7 +119,8 @@ fn listed_service((id, service): (&String, &ModelService)) -> ListedService {
 }
 
 impl World {
-    /// One swarm, with two managers and a worker.
+    /// Builds the world in which a run begins: one swarm with two managers and a worker, beside a network and a service
+    /// that the user has created without Swarm.
     pub(super) fn new(seed: u64) -> World {
         let mut cluster = Cluster::new(HOSTS as u8);
         let new =
@@ -267,7 +268,8 @@ impl World {
         format!("enter {}", self.swarms[self.swarm_of(host).unwrap()].id)
     }
 
-    /// Returns what was done, if it was possible.
+    /// Makes one random thing happen to `host` or its swarm: a user's command, or a fault. Returns its description for
+    /// the history, or `None` if it was not possible.
     fn operate(&mut self, host: usize, swarm: usize) -> Option<String> {
         let (has_ended, is_led) = (self.swarms[swarm].managers.is_empty(), !self.swarms[swarm].lacks_quorum);
         let what = match self.below(24) {
