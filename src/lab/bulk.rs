@@ -126,6 +126,8 @@ fn send(mut to: TcpStream, noise: &[u8], limit: TransferLimit, stop: &AtomicBool
     Ok(sent)
 }
 
+/// Reads a transfer to its end, and checks each block against the part of `noise` that was sent. Fails if the stream
+/// stalls, is corrupted, or ends within a block. `received` shows other threads the bytes verified so far.
 fn receive(mut from: TcpStream, noise: &[u8], received: &AtomicU64) -> io::Result<TransferResult> {
     let mut block = vec![0; VERIFIED_BLOCK_BYTES];
     let mut transfer = TransferResult { bytes: 0, elapsed: Duration::ZERO, longest_pause: Duration::ZERO };

@@ -97,6 +97,8 @@ fn detach_queue_limit(tap: &Tap) {
     unsafe { libc::ioctl(tap.as_fd().as_raw_fd(), libc::TUNSETFILTEREBPF, &raw mut no_program) };
 }
 
+/// Forwards the frames of one direction until the cable is unplugged, and damages, reorders, drops or delays them as
+/// `state.faults` says at that moment.
 fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
     let mut xorshift = 0x9e37_79b9_7f4a_7c15_u64;
     let mut below = |limit: u64| {
@@ -123,7 +125,7 @@ fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
         };
         let (frame, faults) = (&mut buffer[..len], *state.faults.lock().unwrap());
         state.partial_checksums.fetch_add(has_partial_checksum(frame).into(), Relaxed);
-        // A damaged ARP message could redirect all that follows, and has no checksum.
+        // Spare short frames: ARP has no checksum, and a damaged message could redirect all that follows.
         if len > 100 && below(100) < faults.damaged {
             frame[View::L3 + below((len - View::L3) as u64) as usize] ^= 1 << below(8);
         }

@@ -126,6 +126,7 @@ impl Router {
         }
     }
 
+    /// Makes the router behave as a NAT of this kind, by replacing all its nftables rules.
     fn translate(&self, kind: NatKind) {
         let (family, address) = if self.family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
         let (mut inbound, mut outbound, mut input, mut forward) = (String::new(), "", "ct state new drop", "");

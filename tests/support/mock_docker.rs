@@ -28,6 +28,8 @@ pub struct MockDocker {
 }
 
 impl MockDocker {
+    /// Starts answering Docker's API on a socket in a temporary directory. A child with a private /run calls listen(2)
+    /// on it, so that the daemon takes that child for dockerd, and leaves the machine's /run alone.
     pub fn new() -> MockDocker {
         let dir = tempfile::Builder::new().prefix("vxmesh-docker-").tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("docker.sock")).unwrap();

@@ -89,6 +89,7 @@ pub enum BenchLaneKind {
 }
 
 impl fmt::Display for BenchLaneKind {
+    /// Writes the label that the lane has in the benchmark's output.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             BenchLaneKind::Veth => "bare veth",

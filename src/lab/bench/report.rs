@@ -155,6 +155,8 @@ fn cpu_model(info: &str) -> Option<&str> {
 }
 
 impl BenchRowResult {
+    /// Evaluates a row's measured `lanes`: judges its subject by the row's target, and compares it with the baseline if
+    /// one was measured. A subject that exceeds one of the row's limits is `Below`, however good its main value is.
     pub(super) fn new(row: &BenchRow, lanes: Vec<BenchLaneResult>) -> BenchRowResult {
         let subject = find_lane(&lanes, row.subject());
         let reference = find_lane(&lanes, row.reference());
@@ -201,6 +203,8 @@ fn exceeds(limits: &[(&str, f64)], subject: &BenchLaneResult) -> bool {
     limits.iter().any(|(name, limit)| subject.details.get(name).is_some_and(|v| v > limit))
 }
 
+/// Judges whether the median of `subject` reaches the target's goal, only its floor, or neither. A ratio is `Noisy` if
+/// the rounds differ too much to tell. `None` if there is no target, or if it needs a reference that is missing.
 fn verdict(
     target: BenchTarget,
     subject: &BenchLaneResult,

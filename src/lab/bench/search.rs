@@ -58,7 +58,8 @@ impl RateSearch {
         if self.left > 0 { Some(self.next) } else { None }
     }
 
-    /// Takes note of the result for the last rate.
+    /// Advances the search for the highest rate with acceptable loss by the result of the last probe. The rate rises
+    /// until one fails, and is then bisected until the bounds are close.
     pub(super) fn observe(&mut self, probe: RateProbe) {
         self.left = self.left.saturating_sub(1);
         let passed = probe.loss() <= RATE_SEARCH_MAX_LOSS;

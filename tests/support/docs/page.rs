@@ -42,7 +42,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// Reads a page. Panics if a block has an unknown fence, or is indented instead of fenced.
+    /// Collects the code blocks of a Markdown page, for the tests of its examples. Panics if a block has an unknown
+    /// fence, or is indented instead of fenced.
     pub fn read(root: &Path, name: &str) -> Page {
         let text = fs::read_to_string(root.join(name)).unwrap();
         let mut page = Page { name: name.to_owned(), blocks: Vec::new() };

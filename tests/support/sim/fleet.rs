@@ -58,7 +58,8 @@ impl World {
         }
     }
 
-    /// Does what the daemon's bootstrap and its survey have to do now.
+    /// Plays one tick of the daemon's bootstrap, and plans the next: a waiting host polls its list, and a member
+    /// surveys it for another cluster, which it then reports or joins.
     pub fn look_for_cluster(&mut self, host: usize) {
         self.after(host, LOOK_INTERVAL, What::Look);
         let now = self.now;
@@ -136,6 +137,8 @@ impl World {
         }
     }
 
+    /// Concludes a host's round of calls once none is open. After a poll of its list, the host acts on the answers as
+    /// the daemon's bootstrap does: it waits, asks a member to admit it, or founds the cluster.
     fn end_round(&mut self, host: usize) {
         let chance = self.dice.below(256) as u8;
         let round = &mut self.hosts[host].round;

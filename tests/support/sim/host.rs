@@ -97,6 +97,7 @@ pub struct Host {
 }
 
 impl Host {
+    /// A host with a random identity and an empty disk, which does not run yet. `index` gives its name and address.
     pub fn new(index: usize, dice: &mut Dice) -> Host {
         let ip = IpAddr::from([10, 0, (index >> 8) as u8, index as u8]);
         Host {
@@ -165,7 +166,7 @@ impl Host {
         self.begin(now, dice, IdentityOrigin::Disk { same_machine: true });
     }
 
-    /// Replaces the machine by a new one with the entries on the disk.
+    /// Plays a start of the daemon: forgets what was only in memory, and builds the node anew from the disk.
     fn begin(&mut self, now: Now, dice: &mut Dice, origin: IdentityOrigin) {
         self.stored_identity.generation += 1;
         self.life += 1;

@@ -21,7 +21,8 @@ const EVENTS_PER_RUN: usize = 4;
 const USER_PATIENCE: Duration = Duration::from_secs(12);
 const MAX_LOOKS: usize = 12;
 
-/// Runs a seed. The error tells what went wrong.
+/// Checks for one seed that a small cluster heals each time that a host is lost or a server changes its address, also
+/// while the laptop sleeps. The error tells what went wrong.
 pub fn run(seed: u64) -> Result<(), String> {
     let (servers, is_intermittent, has_direct_paths) = (1 + seed as usize % 2, seed & 2 != 0, seed & 4 != 0);
     let mut world = start(seed, servers, is_intermittent, has_direct_paths)?;

@@ -92,6 +92,8 @@ fn idle(world: &mut World) -> [f64; 4] {
     [each(|l| l.datagrams), each(|l| l.datagram_bytes), each(|l| l.messages), each(|l| l.message_bytes)]
 }
 
+/// Measures how fast gossip spreads a new endpoint, `times` times from a random host. Returns one delay for each
+/// endpoint and each other host, until that host had the entry.
 fn endpoints(world: &mut World, times: usize) -> Result<Vec<Duration>, String> {
     world.command(0, Command::Create(None, None));
     world.run(Duration::from_secs(10));

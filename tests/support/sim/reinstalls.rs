@@ -17,6 +17,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// Longer than a host remembers another cluster without a contact.
 const LASTING: Duration = Duration::from_secs(35);
 
+/// Checks for one seed that a fleet ends as one cluster, with its network, after its first hosts were installed anew.
 /// Returns whether the hosts were in several clusters, until their user followed the advice.
 pub fn run(seed: u64) -> Result<bool, String> {
     let hosts = 4 + seed as usize % 3;

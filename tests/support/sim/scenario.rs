@@ -113,7 +113,8 @@ fn check(world: &World) -> Result<(), String> {
     }
 }
 
-/// Ends all faults. Soon, all tables must be equal, and all hosts must see each other.
+/// Ends all faults, checks that the tables become equal and all hosts see each other, and removes the dead nodes.
+/// Returns how long the tables took to agree after the last command had ended.
 pub(super) fn recover(world: &mut World, size: Size) -> Result<Duration, String> {
     world.heal();
     let step = Duration::from_millis(100);
@@ -160,7 +161,8 @@ pub(super) fn recover(world: &mut World, size: Size) -> Result<Duration, String>
     Ok(equal)
 }
 
-/// Checks that nothing is left over after a rest.
+/// Lets the cluster idle, and then checks that the faults have left nothing behind: no tables that differ, no bad path,
+/// no addresses without an owner, and no hanging calls.
 pub(super) fn rest(world: &mut World) -> Result<(), String> {
     world.run(Duration::from_secs(20));
     if !world.agree() {

@@ -177,6 +177,8 @@ impl World {
         self.retry(number);
     }
 
+    /// Turns a command into the call of `NodeState` that carries it out. Its id is drawn here, so that it stays the
+    /// same when the call is repeated after the host has asked for a range.
     fn decision(&mut self, command: &Command) -> Decide {
         let random: [u8; 32] = self.dice.bytes();
         match command {

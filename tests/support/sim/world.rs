@@ -151,6 +151,8 @@ impl World {
         Some(self.now - start)
     }
 
+    /// Delivers an event to its host. If the host sleeps, the event waits until it wakes, except that datagrams beyond
+    /// `SOCKET_BUFFER` are lost, as at a full socket.
     fn happen(&mut self, event: Event) {
         let host = event.host;
         let datagram = matches!(event.what, What::Datagram(_));

@@ -56,6 +56,8 @@ pub(in crate::lab::bench) fn dnat() -> io::Result<BenchLane> {
     nat()?.ingress()
 }
 
+/// Builds the reference for the edge's benchmarks: a host whose kernel masquerades the container's egress, and forwards
+/// the published port to it by DNAT.
 fn nat() -> io::Result<ReferenceHost> {
     let host = ReferenceHost::new()?;
     link::add_gateway(&host.container.namespace, REFERENCE_GATEWAY_IP)?;

@@ -25,7 +25,8 @@ pub(in crate::lab::bench) struct LatencyStats {
     pub(in crate::lab::bench) p99_us: f64,
 }
 
-/// Over one TCP connection with TCP_NODELAY. An answer has `size` bytes.
+/// Measures the round-trip times of one-byte requests for `time`, over one TCP connection with TCP_NODELAY. An answer
+/// has `size` bytes.
 pub(in crate::lab::bench) fn tcp(
     from: &Namespace,
     to: &LoadEndpoint,
