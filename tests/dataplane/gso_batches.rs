@@ -8,7 +8,7 @@ use super::*;
 const PORT: u16 = 9000;
 
 /// Returns a VXLAN datagram with UDP from the first container to the second.
-fn datagram(lab: &Lab, vni: u32, change: impl FnOnce(&mut Vec<u8>), payload: u8) -> Vec<u8> {
+fn datagram(lab: &DataplanePair, vni: u32, change: impl FnOnce(&mut Vec<u8>), payload: u8) -> Vec<u8> {
     let [from, to] = &lab.containers;
     let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.v4, to.v4) else { unreachable!() };
     let mut frame = [&to.mac.0[..], &from.mac.0, &[8, 0]].concat();
@@ -26,7 +26,7 @@ fn datagram(lab: &Lab, vni: u32, change: impl FnOnce(&mut Vec<u8>), payload: u8)
 }
 
 /// Sends the datagrams in a single message. The other host receives a single message, too.
-fn send(lab: &Lab, datagrams: &[Vec<u8>]) {
+fn send(lab: &DataplanePair, datagrams: &[Vec<u8>]) {
     let size = datagrams[0].len() as u16;
     let socket = lab.hosts[0].run(|| UdpSocket::bind("192.0.2.1:0").unwrap());
     let to = SocketAddrV4::new([192, 0, 2, 2].into(), 4789);
@@ -36,7 +36,7 @@ fn send(lab: &Lab, datagrams: &[Vec<u8>]) {
 #[test]
 fn what_follows_a_good_frame_is_no_better_for_it() {
     need!(support::root());
-    let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
+    let lab = DataplanePair::fast(["192.0.2.1", "192.0.2.2"]);
     // Two networks with the same addresses. In the second, the container's TAP is missing.
     let [vtep, from] = ["192.0.2.2", "192.0.2.1"].map(|ip| ip.parse().unwrap());
     let twin = |vni, port| {

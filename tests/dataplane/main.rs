@@ -191,7 +191,7 @@ fn start(
 }
 
 /// Two hosts with a container each.
-struct Lab {
+struct DataplanePair {
     // The first field, because the data planes must be dropped before their namespaces.
     planes: [Dataplane; 2],
     plans: [Arc<ArcSwap<Plan>>; 2],
@@ -200,9 +200,9 @@ struct Lab {
     hosts: [Netns; 2],
 }
 
-impl Lab {
-    fn new(vteps: [&str; 2], kinds: [TapKind; 2], gso: bool, mtu: u16) -> Lab {
-        Lab::of(vteps, kinds, gso, mtu, None)
+impl DataplanePair {
+    fn new(vteps: [&str; 2], kinds: [TapKind; 2], gso: bool, mtu: u16) -> DataplanePair {
+        DataplanePair::of(vteps, kinds, gso, mtu, None)
     }
 
     /// Creates the lab. With `sealed`, the network is encrypted, and both hosts share the ledger.
@@ -212,7 +212,7 @@ impl Lab {
         gso: bool,
         mtu: u16,
         sealed: Option<(CipherSuite, Arc<EncryptionCounters>)>,
-    ) -> Lab {
+    ) -> DataplanePair {
         let hosts = [Netns::new("host"), Netns::new("host")];
         ip(&format!("link add veth0 netns {} type veth peer veth0 netns {}", hosts[0].0, hosts[1].0));
         let vteps: [IpAddr; 2] = vteps.map(|vtep| vtep.parse().unwrap());
@@ -235,16 +235,16 @@ impl Lab {
         };
         let ((a, plan_a, heard_a), (b, plan_b, heard_b)) = (side(0), side(1));
         let (plans, events) = ([plan_a, plan_b], [heard_a, heard_b]);
-        Lab { planes: [a, b], plans, events, containers, hosts }
+        DataplanePair { planes: [a, b], plans, events, containers, hosts }
     }
 
-    fn fast(vteps: [&str; 2]) -> Lab {
-        Lab::new(vteps, [TapKind::Fast, TapKind::Fast], true, 1430)
+    fn fast(vteps: [&str; 2]) -> DataplanePair {
+        DataplanePair::new(vteps, [TapKind::Fast, TapKind::Fast], true, 1430)
     }
 
     /// Creates an underlay whose MTU is 100 bytes too small for the containers' MTU.
-    fn narrow() -> Lab {
-        let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Fast, TapKind::Fast], true, 1450);
+    fn narrow() -> DataplanePair {
+        let lab = DataplanePair::new(["192.0.2.1", "192.0.2.2"], [TapKind::Fast, TapKind::Fast], true, 1450);
         lab.hosts.iter().for_each(|host| host.ip("link set veth0 mtu 1400"));
         lab
     }
@@ -319,7 +319,7 @@ fn send_segmented(socket: &UdpSocket, bytes: &[u8], size: u16, to: SocketAddrV4)
 #[test]
 fn super_frames_pass_between_fast_taps() {
     need!(support::root());
-    let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
+    let lab = DataplanePair::fast(["192.0.2.1", "192.0.2.2"]);
     lab.exercise();
     for side in [0, 1] {
         let read = lab.mean(side, "tap_super_read_bytes", "tap_super_reads");
@@ -336,7 +336,7 @@ fn super_frames_pass_between_fast_taps() {
 #[test]
 fn an_ipv6_underlay_carries_the_same() {
     need!(support::root());
-    let lab = Lab::fast(["fd99::1", "fd99::2"]);
+    let lab = DataplanePair::fast(["fd99::1", "fd99::2"]);
     lab.exercise();
     assert!(lab.count(0, "udp_gso_sends") > 100);
 }
@@ -344,7 +344,7 @@ fn an_ipv6_underlay_carries_the_same() {
 #[test]
 fn plain_and_fast_taps_understand_each_other() {
     need!(support::root());
-    let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Plain, TapKind::Fast], true, 1450);
+    let lab = DataplanePair::new(["192.0.2.1", "192.0.2.2"], [TapKind::Plain, TapKind::Fast], true, 1450);
     lab.exercise();
     assert_eq!(lab.count(0, "tap_super_reads"), 0);
     assert!(lab.count(1, "tap_super_writes") > 100, "frames of the plain side are joined");
@@ -353,7 +353,7 @@ fn plain_and_fast_taps_understand_each_other() {
 #[test]
 fn plain_taps_do_without_offloads() {
     need!(support::root());
-    let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Plain, TapKind::Plain], true, 1450);
+    let lab = DataplanePair::new(["192.0.2.1", "192.0.2.2"], [TapKind::Plain, TapKind::Plain], true, 1450);
     lab.exercise();
     assert_eq!(lab.count(0, "tap_super_reads") + lab.count(0, "tap_super_writes"), 0);
 }
@@ -361,7 +361,7 @@ fn plain_taps_do_without_offloads() {
 #[test]
 fn datagrams_leave_one_by_one_where_segmentation_is_off() {
     need!(support::root());
-    let lab = Lab::new(["192.0.2.1", "192.0.2.2"], [TapKind::Fast, TapKind::Fast], false, 1450);
+    let lab = DataplanePair::new(["192.0.2.1", "192.0.2.2"], [TapKind::Fast, TapKind::Fast], false, 1450);
     lab.exercise();
     for side in [0, 1] {
         assert_eq!(lab.count(side, "udp_gso_sends"), 0);
@@ -380,7 +380,7 @@ fn datagrams_leave_one_by_one_where_segmentation_is_off() {
 #[test]
 fn a_path_narrower_than_the_container_believes_is_reported_to_it() {
     need!(support::root());
-    let lab = Lab::narrow();
+    let lab = DataplanePair::narrow();
     let [a, b] = &lab.containers;
     transfer(&a.netns, &b.netns, b.v4, 4 << 20);
     transfer(&b.netns, &a.netns, a.v6, 4 << 20);
@@ -396,7 +396,7 @@ fn a_path_narrower_than_the_container_believes_is_reported_to_it() {
 #[test]
 fn a_super_frame_too_big_for_the_path_is_reported_to_its_container() {
     need!(support::root());
-    let lab = Lab::narrow();
+    let lab = DataplanePair::narrow();
     let [a, b] = &lab.containers;
     let IpAddr::V4(to) = b.v4 else { unreachable!() };
     let socket = a.netns.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
@@ -414,7 +414,7 @@ fn a_super_frame_too_big_for_the_path_is_reported_to_its_container() {
 #[test]
 fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
     need!(support::root());
-    let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
+    let lab = DataplanePair::fast(["192.0.2.1", "192.0.2.2"]);
     let [a, b] = &lab.containers;
     let (knowing, to) = (lab.plans[0].load_full(), SocketAddr::new(b.v4, 9000));
     let spec = NetworkPlanSpec { mtu: 1430, ports: vec![a.port(7)], ..NetworkPlanSpec::default() };
@@ -444,7 +444,7 @@ fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
 #[test]
 fn a_deleted_interface_is_reported_once() {
     need!(support::root());
-    let mut lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
+    let mut lab = DataplanePair::fast(["192.0.2.1", "192.0.2.2"]);
     lab.containers[0].netns.ip("link del eth0");
     assert_eq!(lab.events[0].blocking_recv(), Some(DataplaneEvent::PortGone(PortId(7))));
     assert!(lab.planes[0].remove_port(PortId(7)).is_none());
@@ -454,7 +454,7 @@ fn a_deleted_interface_is_reported_once() {
 #[test]
 fn a_removed_port_is_closed_and_its_number_free() {
     need!(support::root());
-    let lab = Lab::fast(["192.0.2.1", "192.0.2.2"]);
+    let lab = DataplanePair::fast(["192.0.2.1", "192.0.2.2"]);
     let [a, b] = &lab.containers;
     // Closing the last descriptor removes the device.
     drop(lab.planes[0].remove_port(PortId(7)));

@@ -13,7 +13,7 @@ pub(super) const VTEPS: [&str; 2] = ["192.0.2.1", "192.0.2.2"];
 const MTU: u16 = 1424;
 
 struct Sealed {
-    lab: Lab,
+    lab: DataplanePair,
     ledger: Arc<EncryptionCounters>,
 }
 
@@ -41,7 +41,7 @@ pub(super) fn config(me: usize, primary: u32) -> seal::SealConfig {
 impl Sealed {
     fn new(suite: CipherSuite, kinds: [TapKind; 2], gso: bool) -> Sealed {
         let ledger = Arc::new(EncryptionCounters::default());
-        let lab = Lab::of(VTEPS, kinds, gso, MTU, Some((suite, ledger.clone())));
+        let lab = DataplanePair::of(VTEPS, kinds, gso, MTU, Some((suite, ledger.clone())));
         let sealed = Sealed { lab, ledger };
         sealed.use_key(1);
         sealed.wait("a session", |report| report.session.is_some());

@@ -11,7 +11,7 @@ const STREAM: usize = 200 << 20;
 
 /// Two hosts with three workers each. The lab's first container sends to a local container and to three remote ones.
 struct Busy {
-    lab: Lab,
+    lab: DataplanePair,
     more: [Container; 3],
 }
 
@@ -19,7 +19,7 @@ impl Busy {
     fn new(encrypted: Option<Arc<EncryptionCounters>>) -> Busy {
         WORKERS.set(3);
         let suite = encrypted.clone().map(|ledger| (CipherSuite::Aes256Gcm, ledger));
-        let lab = Lab::of(VTEPS, [TapKind::Fast; 2], true, MTU, suite);
+        let lab = DataplanePair::of(VTEPS, [TapKind::Fast; 2], true, MTU, suite);
         let more = [4, 5, 6].map(Container::new);
         let [a, b] = &lab.containers;
         let hosts = [vec![a, &more[0]], vec![b, &more[1], &more[2]]];

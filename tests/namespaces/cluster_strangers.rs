@@ -20,22 +20,22 @@ const GROWTH: u64 = 32 << 10;
 const CONNECTIONS: usize = 2000;
 
 /// Two members, and a namespace on the same underlay.
-struct Lab {
+struct ClusterWithStranger {
     hosts: [Host; 2],
     far: Netns,
     fabric: Fabric,
 }
 
-fn lab() -> Lab {
+fn lab() -> ClusterWithStranger {
     let fabric = Fabric::new();
     let hosts: [Host; 2] = fabric.cluster();
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &hosts.each_ref());
     let far = fabric.plug(99);
-    Lab { hosts, far, fabric }
+    ClusterWithStranger { hosts, far, fabric }
 }
 
-impl Lab {
+impl ClusterWithStranger {
     fn target(&self) -> SocketAddr {
         SocketAddr::new(self.hosts[0].vtep, 7946)
     }

@@ -34,23 +34,23 @@ fn wait_sealed(host: &Host) {
 }
 
 /// Two hosts with a container each on an encrypted network.
-struct Lab {
+struct EncryptedPair {
     pair: Pair,
     from: Netns,
     to: Netns,
     to_ip: IpAddr,
 }
 
-fn lab(family: Family, a: &[&str], b: &[&str]) -> Lab {
+fn lab(family: Family, a: &[&str], b: &[&str]) -> EncryptedPair {
     let pair = Pair::start(family, a, b);
     pair.create("gold", VNI, GOLD);
     let (from, to) = (Netns::new("from"), Netns::new("to"));
     pair.on_a("gold", &from, "");
     let to_ip = pair.on_b("gold", &to, "").addresses[0].addr();
-    Lab { pair, from, to, to_ip }
+    EncryptedPair { pair, from, to, to_ip }
 }
 
-impl Lab {
+impl EncryptedPair {
     fn wait(&self) {
         wait_sealed(&self.pair.a);
         wait_sealed(&self.pair.b);
@@ -102,8 +102,8 @@ fn containers_talk_and_the_underlay_shows_nothing() {
         let (from, to) = (Netns::new("from"), Netns::new("to"));
         lab.pair.on_a("tin", &from, "");
         let to_ip = lab.pair.on_b("tin", &to, "").addresses[0].addr();
-        let Lab { pair, .. } = lab;
-        let plain = Lab { pair, from, to, to_ip };
+        let EncryptedPair { pair, .. } = lab;
+        let plain = EncryptedPair { pair, from, to, to_ip };
         plain.pass_mark();
         assert!(ear.has_heard(MARK), "the ear hears nothing at all");
     }
@@ -387,7 +387,7 @@ fn sessions_pass_a_translator_of_addresses() {
     let (from, to) = (Netns::new("from"), Netns::new("to"));
     pair.on_a("gold", &from, "");
     let to_ip = pair.on_b("gold", &to, "").addresses[0].addr();
-    let lab = Lab { pair, from, to, to_ip };
+    let lab = EncryptedPair { pair, from, to, to_ip };
     lab.wait();
     lab.pass_mark();
     lab.from.ping(lab.to_ip);

@@ -26,7 +26,7 @@ const ALL_NODES_MAC: Mac = [0x33, 0x33, 0, 0, 0, 1];
 const MARK: &[u8] = b"must not arrive";
 
 /// Two containers on `red` and a third on `blue`.
-struct Lab {
+struct HostWithHostileContainer {
     host: Host,
     evil: Netns,
     socket: PacketSocket,
@@ -34,7 +34,7 @@ struct Lab {
     _others: [Netns; 2],
 }
 
-fn lab() -> Lab {
+fn lab() -> HostWithHostileContainer {
     let host = one_host();
     host.ok("network create red --subnet 10.1.0.0/24 --subnet fd01::/64 --opt multicast");
     host.ok("network create blue --subnet 10.2.0.0/24 --subnet fd02::/64 --opt multicast");
@@ -47,7 +47,7 @@ fn lab() -> Lab {
     evil.ping(VICTIM_V6);
     let ears = [PacketSocket::open(&victim, "eth0"), PacketSocket::open(&blue, "eth0")];
     let socket = PacketSocket::open(&evil, "eth0");
-    Lab { host, evil, socket, ears, _others: [victim, blue] }
+    HostWithHostileContainer { host, evil, socket, ears, _others: [victim, blue] }
 }
 
 fn mac(endpoint: &Endpoint) -> Mac {
@@ -56,7 +56,7 @@ fn mac(endpoint: &Endpoint) -> Mac {
     bytes.try_into().unwrap()
 }
 
-impl Lab {
+impl HostWithHostileContainer {
     /// Does something bad, and waits until it is counted for this reason.
     fn counts(&self, reason: &str, what: &str, act: impl FnOnce()) {
         let before = self.host.drops(reason);

@@ -34,7 +34,7 @@ fn mac(ip: Ipv4Addr) -> Mac {
 
 /// A host with a container, two other members with one each, and a foreign VTEP. The test itself
 /// sends for the second member and for the foreign VTEP.
-struct Lab {
+struct ClusterWithHostileMember {
     host: Host,
     member: UdpSocket,
     foreign: UdpSocket,
@@ -43,7 +43,7 @@ struct Lab {
     _rest: (Vec<Netns>, Fabric),
 }
 
-fn lab() -> Lab {
+fn lab() -> ClusterWithHostileMember {
     let fabric = Fabric::new();
     let [host, second, third] = fabric.cluster();
     host.ok(&format!("network create red --vni {VNI} --subnet 10.1.0.0/24"));
@@ -58,10 +58,10 @@ fn lab() -> Lab {
     let foreign = far.enter(|| UdpSocket::bind((Fabric::vtep(FOREIGN), 0)).unwrap());
     let ear = PacketSocket::open(&ours, "eth0");
     let rest = (vec![ours, own, another, far], fabric);
-    Lab { host, member, foreign, ear, others: [second, third], _rest: rest }
+    ClusterWithHostileMember { host, member, foreign, ear, others: [second, third], _rest: rest }
 }
 
-impl Lab {
+impl ClusterWithHostileMember {
     /// Sends a packet to our container, from this MAC and address.
     fn send(&self, from: &UdpSocket, src: Mac, source: Ipv4Addr, payload: &[u8]) {
         let packet = ipv4(source, OURS, UDP, &udp(7777, 5555, payload));

@@ -25,7 +25,7 @@ const MARK: &[u8] = b"must not arrive";
 
 /// A host with a container on network `red` and another on `blue`. The test plays a foreign VTEP of
 /// `red`.
-struct Lab {
+struct HostWithHostileVtep {
     host: Host,
     ours: Netns,
     far: Netns,
@@ -34,7 +34,7 @@ struct Lab {
     _blue: Netns,
 }
 
-fn lab() -> Lab {
+fn lab() -> HostWithHostileVtep {
     let (a, far) = underlay(Family::V4);
     far.address(&format!("{STRANGER}/24"), UNDERLAY);
     let host = Host::start(a, HOST, &[]);
@@ -46,7 +46,7 @@ fn lab() -> Lab {
     host.attach("blue", &blue, "");
     let ears = [PacketSocket::open(&ours, "eth0"), PacketSocket::open(&blue, "eth0")];
     let peer = far.enter(|| UdpSocket::bind((PEER, 0)).unwrap());
-    Lab { host, ours, far, peer, ears, _blue: blue }
+    HostWithHostileVtep { host, ours, far, peer, ears, _blue: blue }
 }
 
 /// Returns a frame from the foreign side to our container's UDP port.
@@ -55,7 +55,7 @@ fn good_frame(payload: &[u8]) -> Vec<u8> {
     ethernet(OUR_MAC, THEIR_MAC, IPV4, &packet)
 }
 
-impl Lab {
+impl HostWithHostileVtep {
     fn send(&self, datagram: &[u8]) {
         self.peer.send_to(datagram, (HOST, 4789)).unwrap();
     }

@@ -18,7 +18,7 @@ const BYTES: u64 = 512 << 20;
 fn a_machine_opens_its_tap_by_name() {
     need!(root());
     need!(machines());
-    let mut lab = Lab::new();
+    let mut lab = PairWithContainer::new();
     let endpoint = lab.attach("");
     lab.exercise(&endpoint, &backend("tap"));
     lab.pair.a.ok("detach machine");
@@ -29,7 +29,7 @@ fn a_machine_opens_its_tap_by_name() {
 fn a_machine_connects_to_a_socket() {
     need!(root());
     need!(machines());
-    let mut lab = Lab::new();
+    let mut lab = PairWithContainer::new();
     let endpoint = lab.attach("");
     let path = lab.pair.a.socket().with_file_name("machine");
     let mut command = lab.pair.a.command(&["tap-socket", "vm0"]);
@@ -47,7 +47,7 @@ fn a_machine_connects_to_a_socket() {
 fn a_machine_has_four_queues() {
     need!(root());
     need!(machines());
-    let mut lab = Lab::new();
+    let mut lab = PairWithContainer::new();
     let mac = lab.attach("--multi-queue").mac;
     let path = lab.pair.a.socket().with_file_name("machine");
     let mut server = lab.pair.a.command(&["tap-socket", "vm0"]);
@@ -99,7 +99,7 @@ fn only_the_owners_monitor_opens_a_tap() {
 fn copies_of_one_machine_are_told_apart() {
     need!(root());
     need!(machines());
-    let lab = Lab::new();
+    let lab = PairWithContainer::new();
     let host = &lab.pair.a;
     let mut copies = [6, 7].map(|n| {
         let inside = "--guest-ip 10.1.0.5 --guest-mac 52:54:00:00:00:01";
@@ -151,20 +151,20 @@ impl Drop for Server {
 }
 
 /// Two hosts, and a container on the second one.
-struct Lab {
+struct PairWithContainer {
     pair: Pair,
     container: Netns,
 }
 
-impl Lab {
+impl PairWithContainer {
     const CONTAINER: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 9);
 
-    fn new() -> Lab {
+    fn new() -> PairWithContainer {
         let pair = Pair::start(Family::V4, &[], &[]);
         pair.create("red", 7, "--subnet 10.1.0.0/24 --subnet fd01::/64");
         let container = Netns::new("box");
         pair.on_b("red", &container, "--alias web --ip 10.1.0.9");
-        Lab { pair, container }
+        PairWithContainer { pair, container }
     }
 
     /// Attaches a machine to the first host.
@@ -190,7 +190,7 @@ impl Lab {
         self.pair.a.kill_9();
         self.pair.a.restart();
         machine.run("ping -c 3 10.1.0.9");
-        let listener = self.container.bind(|| TcpListener::bind((Lab::CONTAINER, 80)));
+        let listener = self.container.bind(|| TcpListener::bind((PairWithContainer::CONTAINER, 80)));
         let moved = std::thread::scope(|scope| {
             let other = scope.spawn(|| {
                 let received = copy(&mut listener.accept().unwrap().0, &mut sink()).unwrap();

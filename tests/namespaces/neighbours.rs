@@ -26,7 +26,7 @@ const MAX_DELAY_AND_LOSS: (Duration, f64) = (Duration::from_millis(250), 0.8);
 /// Prevents two attacks at once, which would leave no core for the victim. Under nextest, the group `attacks` does.
 static ALONE: Mutex<()> = Mutex::new(());
 
-struct Lab {
+struct PairWithNoisyTenant {
     pair: Pair,
     _containers: [Netns; 5],
     victim: Victim,
@@ -34,7 +34,7 @@ struct Lab {
 }
 
 /// Creates a container with an echo server on the other host, and another tenant's containers.
-fn lab(arguments: &[&str], client_options: &str) -> Lab {
+fn lab(arguments: &[&str], client_options: &str) -> PairWithNoisyTenant {
     let pair = Pair::start(Family::V4, arguments, &[]);
     pair.create("quiet", 21, "--subnet 10.1.0.0/24");
     pair.create("loud", 22, "--subnet 10.2.0.0/24 --opt multicast");
@@ -53,7 +53,7 @@ fn lab(arguments: &[&str], client_options: &str) -> Lab {
         vip,
     };
     let victim = Victim::new(&open(client), &open(server), ip).unwrap();
-    Lab { pair, _containers: containers, victim, tenant }
+    PairWithNoisyTenant { pair, _containers: containers, victim, tenant }
 }
 
 fn open(netns: &Netns) -> Namespace {
@@ -133,7 +133,7 @@ mod long {
             ("the other worker", "2", 34, Attack::FilteredMulticast),
             ("the same worker", "2", 35, Attack::FilteredMulticast),
         ] {
-            let Lab { pair, mut victim, tenant, _containers } =
+            let PairWithNoisyTenant { pair, mut victim, tenant, _containers } =
                 lab(&["--workers", workers], &format!("--ip 10.1.0.{ip}"));
             let moved = || pair.a.status().counters["groups_moved"];
             let (before, mut silence) = (moved(), Duration::ZERO);

@@ -17,7 +17,7 @@ use support::pages::{Call, Page, calls};
 use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
 
 /// Three hosts with a page of the service `shop` on each. The third host pauses.
-struct Lab {
+struct ShopCluster {
     hosts: [Host; 3],
     pages: [Page; 3],
     vip: IpAddr,
@@ -39,8 +39,8 @@ fn call_through(vip: IpAddr, from: &Netns, to: &Page) -> Call {
     tries.find(|call| call.name == to.name()).expect("each page has its turn")
 }
 
-impl Lab {
-    fn new(options: &str) -> Lab {
+impl ShopCluster {
+    fn new(options: &str) -> ShopCluster {
         let fabric = Fabric::new();
         let hosts = fabric.cluster::<3>();
         hosts[0].ok(&format!("network create red --subnet 10.1.0.0/24 {options}"));
@@ -52,7 +52,7 @@ impl Lab {
         let pages = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
         hosts.iter().for_each(|host| wait_ready(host, 3));
         let vip = shop(&hosts[0]).networks[0].vips[0];
-        Lab { hosts, pages, vip, fabric }
+        ShopCluster { hosts, pages, vip, fabric }
     }
 
     /// Opens connections to the third host's page and from there, both through the virtual IP and
@@ -98,7 +98,7 @@ impl Lab {
 #[test]
 fn connections_outlive_a_frozen_host() {
     need!(root());
-    let lab = Lab::new("");
+    let lab = ShopCluster::new("");
     let mut held = lab.connect();
     let [one, two, three] = &lab.hosts;
     kill(three.pid(), Signal::SIGSTOP).unwrap();
@@ -114,7 +114,7 @@ fn connections_outlive_a_frozen_host() {
 #[test]
 fn connections_to_a_frozen_host_outlive_a_restart_of_the_clients_daemon() {
     need!(root());
-    let mut lab = Lab::new("");
+    let mut lab = ShopCluster::new("");
     let mut held = lab.connect();
     kill(lab.hosts[2].pid(), Signal::SIGSTOP).unwrap();
     wait_down(&lab.hosts[0], &lab.hosts[2]);
@@ -128,7 +128,7 @@ fn connections_to_a_frozen_host_outlive_a_restart_of_the_clients_daemon() {
 
 /// Cuts the third host off until both sides see each other as down.
 fn outlive_a_cut(options: &str) {
-    let lab = Lab::new(options);
+    let lab = ShopCluster::new(options);
     let mut held = lab.connect();
     let [one, two, three] = &lab.hosts;
     lab.fabric.cut(&[3]);
@@ -156,7 +156,7 @@ fn connections_of_an_encrypted_network_outlive_a_cut() {
 #[test]
 fn a_connection_is_reset_when_its_host_is_back_without_the_endpoint() {
     need!(root());
-    let mut lab = Lab::new("");
+    let mut lab = ShopCluster::new("");
     let [one, _, three] = lab.pages;
     let mut held = call_through(lab.vip, &one.ns, &three);
     // The holder would keep the server's FIN for the next daemon.

@@ -17,7 +17,7 @@ const KERNELS: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 200);
 const KERNELS_V6: Ipv6Addr = Ipv6Addr::new(0xfd01, 0, 0, 0, 0, 0, 0, 200);
 
 /// A vxmesh host with one container, and a kernel VTEP with another.
-struct Lab {
+struct HostWithKernelVtep {
     host: Host,
     ours: Netns,
     /// The kernel's underlay namespace.
@@ -25,7 +25,7 @@ struct Lab {
     kernels: Netns,
 }
 
-fn lab(family: Family) -> Lab {
+fn lab(family: Family) -> HostWithKernelVtep {
     let (a, far) = underlay(family);
     let host = Host::start(a, family.vtep(1), &[]);
     host.ok(&format!("network create red --vni {VNI} --subnet 10.1.0.0/24 --subnet fd01::/64"));
@@ -36,10 +36,10 @@ fn lab(family: Family) -> Lab {
     let kernels = kernel_vtep(&far, VNI, family.vtep(2), family.vtep(1), mtu);
     kernels.address(&format!("{KERNELS}/24"), "eth0");
     kernels.address(&format!("{KERNELS_V6}/64"), "eth0");
-    Lab { host, ours, far, kernels }
+    HostWithKernelVtep { host, ours, far, kernels }
 }
 
-impl Lab {
+impl HostWithKernelVtep {
     fn pings_both_ways(&self) {
         self.ours.ping(KERNELS);
         self.kernels.ping(OURS);

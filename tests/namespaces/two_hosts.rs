@@ -20,22 +20,22 @@ const SUBNETS: &str = "--subnet 10.1.0.0/24 --subnet fd01::/64";
 const SUPER: u64 = 16 << 10;
 
 /// Two hosts with a container each on one network.
-struct Lab {
+struct ContainerOnEachHost {
     hosts: Pair,
     on_a: Netns,
     on_b: Netns,
 }
 
-fn lab(family: Family, a_arguments: &[&str], b_arguments: &[&str]) -> Lab {
+fn lab(family: Family, a_arguments: &[&str], b_arguments: &[&str]) -> ContainerOnEachHost {
     let hosts = Pair::start(family, a_arguments, b_arguments);
     hosts.create("red", 4300, SUBNETS);
     let (on_a, on_b) = (Netns::new("ca"), Netns::new("cb"));
     hosts.on_a("red", &on_a, &format!("--ip {A} --ip {A_V6}"));
     hosts.on_b("red", &on_b, &format!("--ip {B} --ip {B_V6}"));
-    Lab { hosts, on_a, on_b }
+    ContainerOnEachHost { hosts, on_a, on_b }
 }
 
-impl Lab {
+impl ContainerOnEachHost {
     fn pings(&self) {
         self.on_a.ping(B);
         self.on_b.ping(A);

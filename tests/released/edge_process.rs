@@ -15,7 +15,7 @@ use support::netns::Netns;
 use support::{SHORT_WAIT, root, wait_until};
 
 /// A host whose only container has the published ports 9000 and 9001, and a namespace outside.
-struct Lab {
+struct HostWithPublishedPorts {
     host: Host,
     container: Netns,
     outside: Netns,
@@ -27,15 +27,15 @@ const OUTSIDE: u8 = 99;
 /// Both ends of a connection.
 type Pair = (TcpStream, TcpStream);
 
-impl Lab {
-    fn new(program: &Path) -> Lab {
+impl HostWithPublishedPorts {
+    fn new(program: &Path) -> HostWithPublishedPorts {
         let fabric = Fabric::new();
         let host = host_of(program, &fabric, 1);
         host.ok("network create red --subnet 10.1.0.0/24");
         host.ok("service create web --network red --publish 9000:9000");
         let container = Netns::new("box");
         host.attach("red", &container, "--service web");
-        Lab { host, container, outside: fabric.plug(OUTSIDE), _fabric: fabric }
+        HostWithPublishedPorts { host, container, outside: fabric.plug(OUTSIDE), _fabric: fabric }
     }
 
     fn upgrade(&mut self, program: &Path) {
@@ -88,7 +88,7 @@ fn talk((client, server): &mut Pair) {
 #[test]
 fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
     need!(root());
-    let mut lab = Lab::new(&released!("0.1"));
+    let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
     let mut pairs = vec![lab.connect(80), lab.connect(9000)];
     pairs.iter_mut().for_each(talk);
     lab.upgrade(binary().as_ref());
@@ -114,7 +114,7 @@ fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
 #[test]
 fn status_says_that_an_edge_process_of_0_1_ignores_udp_gso_off() {
     need!(root());
-    let mut lab = Lab::new(&released!("0.1"));
+    let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
     let mut pair = lab.connect(80);
     lab.host.arguments.push("--udp-gso=off".to_owned());
     lab.upgrade(binary().as_ref());
@@ -128,7 +128,7 @@ fn status_says_that_an_edge_process_of_0_1_ignores_udp_gso_off() {
 #[test]
 fn an_edge_process_of_0_2_hands_its_connections_over() {
     let released = released!("0.2");
-    let mut lab = Lab::new(&released);
+    let mut lab = HostWithPublishedPorts::new(&released);
     let mut pairs = [80, 9000].map(|port| lab.connect(port));
     pairs.iter_mut().for_each(talk);
     lab.upgrade(binary().as_ref());
@@ -141,7 +141,7 @@ fn an_edge_process_of_0_2_hands_its_connections_over() {
 fn udp_flows_outlive_the_upgrade_from_0_2_and_the_way_back() {
     need!(root());
     let released = released!("0.2");
-    let mut lab = Lab::new(&released);
+    let mut lab = HostWithPublishedPorts::new(&released);
     lab.host.ok("service update web --publish-add 5060:5060/udp");
     let bind = |ns: &Netns, port: u16| {
         let socket = ns.bind(|| UdpSocket::bind(("0.0.0.0", port)));
@@ -175,7 +175,7 @@ fn udp_flows_outlive_the_upgrade_from_0_2_and_the_way_back() {
 fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too(version: &str) {
     need!(root());
     let released = released!(version);
-    let mut lab = Lab::new(&released);
+    let mut lab = HostWithPublishedPorts::new(&released);
     talk(&mut lab.connect(9000));
     lab.upgrade(binary().as_ref());
     wait_until("the edge process is renewed", || lab.others(binary()).is_empty());

@@ -14,7 +14,7 @@ use support::problems::wait_named;
 use support::{root, tool, wait_until};
 
 /// Two hosts with a resolver outside. `web` is on the first host, and `db` listens on the second.
-pub(super) struct Lab {
+pub(super) struct WebAndDb {
     pub(super) hosts: [Host; 2],
     pub(super) web: Netns,
     pub(super) db: Netns,
@@ -24,8 +24,8 @@ pub(super) struct Lab {
     fabric: Fabric,
 }
 
-impl Lab {
-    pub(super) fn new(options: &str) -> Lab {
+impl WebAndDb {
+    pub(super) fn new(options: &str) -> WebAndDb {
         let fabric = Fabric::new();
         let outside = fabric.plug(99);
         let upstream = Upstream::start(&outside, Ipv4Addr::new(10, 99, 0, 99), Manner::Honest);
@@ -39,7 +39,7 @@ impl Lab {
         let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&hosts, host, "red", name, ""));
         let server = db.enter(|| TcpListener::bind(("0.0.0.0", 5432)).unwrap());
         web.ping(at(&hosts[0], "db", 0).ip());
-        Lab { hosts, web, db, _server: server, upstream: Some(upstream), outside, fabric }
+        WebAndDb { hosts, web, db, _server: server, upstream: Some(upstream), outside, fabric }
     }
 
     /// Asks the second host, so that the first must tell.
@@ -77,7 +77,7 @@ pub(super) fn check(told: &Explanation, step: &str, cause: &str) {
 #[test]
 fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
     need!(root().and(tool("nft")));
-    let lab = Lab::new("--opt encrypted");
+    let lab = WebAndDb::new("--opt encrypted");
     lab.passes("web db:5432", "source name route path listener connect");
     lab.passes("web db.red", "source name route path");
     lab.passes(&format!("db {}", at(&lab.hosts[0], "db", 5432)), "source route path listener connect");
@@ -105,7 +105,7 @@ fn a_closed_port_is_told_from_a_server_at_loopback_and_from_a_firewall() {
 #[test]
 fn names_networks_and_closed_destinations_are_explained() {
     need!(root());
-    let mut lab = Lab::new("");
+    let mut lab = WebAndDb::new("");
     lab.hosts[1].ok("network create blue --subnet 10.2.0.0/24 --internal");
     wait_network("blue", &[&lab.hosts[0]]);
     let far = named(&lab.hosts, 0, "blue", "far", "--ip 10.2.0.9");
@@ -142,7 +142,7 @@ fn names_networks_and_closed_destinations_are_explained() {
 #[test]
 fn services_are_followed_to_their_backends() {
     need!(root());
-    let lab = Lab::new("");
+    let lab = WebAndDb::new("");
     lab.hosts[0].ok("service create shop --network red --publish 8080:80 --health tcp:81,interval=100ms");
     wait_until("the service is known", || lab.hosts[1].try_line("service inspect shop").ok());
     let vip = super::vip(&lab.hosts[0], "shop", 80);
@@ -169,7 +169,7 @@ fn services_are_followed_to_their_backends() {
 #[test]
 fn a_closed_data_port_a_narrow_path_and_a_dead_host_are_told_apart() {
     need!(root().and(tool("nft")));
-    let mut lab = Lab::new("");
+    let mut lab = WebAndDb::new("");
     lab.fabric.close_udp(4789, Some((1, 2)));
     lab.fails("web db:5432", "path", "UDP 4789 to host-b does not arrive: open it in firewalls");
     lab.fabric.close_udp(4789, Some((2, 1)));

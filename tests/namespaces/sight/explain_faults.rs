@@ -9,7 +9,7 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use vxmesh::api::{Explanation, StepResult};
 
-use super::explain::{Lab, check, explain};
+use super::explain::{WebAndDb, check, explain};
 use super::{at, named};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -40,7 +40,7 @@ fn rows<'a>(told: &'a Explanation, step: &str) -> Vec<(&'a str, StepResult)> {
 }
 
 /// Each silent call takes its timeout, so they run side by side.
-fn all_fail(lab: &Lab, cases: &[(&str, &str, &str)]) {
+fn all_fail(lab: &WebAndDb, cases: &[(&str, &str, &str)]) {
     thread::scope(|scope| {
         for (line, step, cause) in cases {
             scope.spawn(move || check(&explain(&lab.hosts[0], line), step, cause));
@@ -51,7 +51,7 @@ fn all_fail(lab: &Lab, cases: &[(&str, &str, &str)]) {
 #[test]
 fn the_side_and_the_family_at_which_packets_stop_are_named() {
     need!(root().and(tool("nft")));
-    let lab = Lab::new("--subnet fd00:1::/64");
+    let lab = WebAndDb::new("--subnet fd00:1::/64");
     let (web, db) = (&lab.web, &lab.db);
     let _servers = [6001, 6002, 6003, 6004].map(|port| listen(db, port));
     let _others = (listen_with(db, 6005, 128, true), listen_with(db, 6006, 0, false));
@@ -90,7 +90,7 @@ fn the_side_and_the_family_at_which_packets_stop_are_named() {
 #[test]
 fn the_containers_own_files_routes_and_interfaces_count() {
     need!(root());
-    let lab = Lab::new("");
+    let lab = WebAndDb::new("");
     let (web, db) = (&lab.web, &lab.db);
     let _own = web.enter(|| TcpListener::bind("127.0.0.1:80").unwrap());
     for own in ["127.0.0.1:80", "127.0.0.11:53", "127.0.0.11:53/udp"] {
@@ -123,7 +123,7 @@ fn the_containers_own_files_routes_and_interfaces_count() {
 #[test]
 fn each_backend_and_each_host_of_a_published_port_is_called() {
     need!(root().and(tool("nft")));
-    let lab = Lab::new("");
+    let lab = WebAndDb::new("");
     let hosts = &lab.hosts;
     hosts[0].ok("service create shop --network red --publish 8080:80 --publish 8081:81 --publish 8082:80");
     hosts[0].ok("service create solo --network red --publish mode=host,published=8083,target=80");
@@ -172,7 +172,7 @@ fn each_backend_and_each_host_of_a_published_port_is_called() {
 #[test]
 fn a_published_port_is_called_until_each_backend_is_reached() {
     need!(root());
-    let lab = Lab::new("");
+    let lab = WebAndDb::new("");
     let hosts = &lab.hosts;
     hosts[0].ok("service create shop --network red --scheduler maglev --publish 8080:80");
     let backends: Vec<Netns> =
@@ -221,7 +221,7 @@ fn a_host_that_has_not_answered_since_the_start_counts_as_down() {
 #[test]
 fn the_rule_of_a_refusal_is_named_at_the_sender_and_at_the_receiver() {
     need!(root());
-    let lab = Lab::new("");
+    let lab = WebAndDb::new("");
     let _other = listen(&lab.db, 5433);
     let refused = |line: &str, host: &str, cause: &str| {
         let is_named = |told: &Explanation| told.problem.as_ref().is_some_and(|problem| problem.contains(cause));
@@ -264,10 +264,10 @@ fn a_host_that_is_alone_does_not_vouch_for_its_firewall() {
 #[test]
 fn the_accept_of_a_host_without_its_daemon_is_not_taken_for_the_containers() {
     need!(root());
-    let mut lab = Lab::new("");
+    let mut lab = WebAndDb::new("");
     let site = named(&lab.hosts, 1, "red", "site", "--publish mode=host,published=8080,target=80");
     let _server = listen(&site, 80);
-    let call = |lab: &Lab| explain(&lab.hosts[0], "web 10.99.0.2:8080");
+    let call = |lab: &WebAndDb| explain(&lab.hosts[0], "web 10.99.0.2:8080");
     wait_until("the port answers", || rows(&call(&lab), "connect") == [("host-a", StepResult::Ok)]);
     lab.hosts[1].kill_9();
     wait_until("the accept proves nothing", || rows(&call(&lab), "connect") == [("host-a", StepResult::Untried)]);
