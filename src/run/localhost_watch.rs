@@ -4,14 +4,15 @@
 //! A script that waits for its own server causes them too, so the ports at which the command listens are noted.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, ErrorKind, Read};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io::{self, Read};
+use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use vxmesh_datapath::wire::protocol::Protocol as Transport;
 
 use super::relay::LOCALHOST;
 use crate::host::sandbox::netns::Namespace;
+use crate::host::sandbox::sockets::listening_here;
 
 /// The kernel's answers have no IP options.
 const IPV4_HEADER_LEN: u32 = 20;
@@ -21,9 +22,6 @@ const TCP_RST_ACK: u32 = 0x14;
 const TCP_SYN_ACK: u32 = 0x12;
 /// So that a command cannot keep [`LocalhostWatch::take`] busy. It is more than a socket's buffer holds.
 const MAX_ANSWERS_PER_TURN: usize = 4096;
-const TCP_SOCKET_LISTS: [&str; 2] = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
-/// TCP_LISTEN in those lists.
-const LISTENING_STATE: &str = "0A";
 
 pub(super) struct LocalhostWatch {
     namespace: Namespace,
@@ -161,38 +159,7 @@ fn bpf_skip_unless(value: u32, skipped: u8) -> SockFilter {
 
 /// The ports at which a server answers on the localhost of the calling thread's namespace.
 fn listening_ports() -> io::Result<BTreeSet<u16>> {
-    let mut ports = BTreeSet::new();
-    for list in TCP_SOCKET_LISTS {
-        let file = match File::open(list) {
-            Err(e) if e.kind() == ErrorKind::NotFound => continue,
-            opened => opened?,
-        };
-        for line in BufReader::new(file).lines().skip(1) {
-            // The listeners come first, and a busy host has thousands of connections behind them.
-            let Some(address) = listener_address(&line?) else { break };
-            if address.ip().is_unspecified() || LOCALHOST.contains(&address.ip().to_canonical()) {
-                ports.insert(address.port());
-            }
-        }
-    }
-    Ok(ports)
-}
-
-/// Reads a line such as `0: 0100007F:1538 00000000:0000 0A …`. An address is in words of the host's byte order.
-fn listener_address(line: &str) -> Option<SocketAddr> {
-    let mut fields = line.split_whitespace();
-    let (address, port) = fields.nth(1)?.split_once(':')?;
-    if fields.nth(1)? != LISTENING_STATE {
-        return None;
-    }
-
-    let mut octets = Vec::new();
-    for at in (0..address.len()).step_by(8) {
-        octets.extend(u32::from_str_radix(address.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip: IpAddr = match <[u8; 4]>::try_from(&*octets) {
-        Ok(v4) => Ipv4Addr::from(v4).into(),
-        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(&*octets).ok()?).into(),
-    };
-    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+    let listeners = listening_here(Transport::Tcp).map_err(io::Error::other)?;
+    let covers_localhost = |ip: IpAddr| ip.is_unspecified() || LOCALHOST.contains(&ip.to_canonical());
+    Ok(listeners.iter().filter(|address| covers_localhost(address.ip())).map(SocketAddr::port).collect())
 }
