@@ -84,7 +84,7 @@ impl NodeState {
     }
 
     /// For naming a subject. Another host does not tell its namespaces, so there one name on several networks counts.
-    pub(super) fn counts_as_one_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
+    pub fn counts_as_one_container(&self, a: &EndpointRecord, b: &EndpointRecord) -> bool {
         let are_unknown = [a, b].iter().all(|it| it.container.is_none() && !self.attachments.contains_key(&it.id));
         (are_unknown && a.holder == b.holder && a.name == b.name) || self.is_same_container(a, b)
     }

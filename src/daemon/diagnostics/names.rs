@@ -2,7 +2,6 @@
 //!
 //! A service stands for one of its backends here. Commands that change something must not use this.
 
-use vxmesh_controlplane::node::NodeState;
 use vxmesh_controlplane::tables::{EndpointRecord, Refusal, ServiceRecord};
 
 use crate::api;
@@ -48,7 +47,7 @@ pub(super) fn resolve<'a>(
     // A name that one container has on several networks is not ambiguous here.
     let named = node.tables.endpoints_named(reference);
     if let [endpoint, _, ..] = named[..]
-        && named.iter().all(|other| other.name == endpoint.name && are_in_one_place(node, endpoint, other))
+        && named.iter().all(|other| other.name == endpoint.name && node.counts_as_one_container(endpoint, other))
     {
         return Ok(NamedEndpoint { endpoint, service: None });
     }
@@ -79,11 +78,4 @@ fn backend_of<'a>(
             "service {name} has no container in reach that could stand for it: see `vxmesh service ps {name}`"
         ))),
     }
-}
-
-/// Whether two endpoints are on one host, and in one namespace if it is this host.
-fn are_in_one_place(node: &NodeState, one: &EndpointRecord, other: &EndpointRecord) -> bool {
-    let namespace = node.attachments.get(&one.id).map(|attachment| attachment.namespace);
-    let other_namespace = node.attachments.get(&other.id).map(|attachment| attachment.namespace);
-    one.holder == other.holder && namespace == other_namespace
 }
