@@ -331,9 +331,11 @@ macro_rules! pages_after_the_guide {
 pages_after_the_guide! {
     lxc: "docs/engines/lxc.md",
     vms: "docs/engines/vms.md",
+    bandwidth: "docs/features/bandwidth.md",
     dns: "docs/features/dns.md",
     egress: "docs/features/egress.md",
     encryption: "docs/features/encryption.md",
+    floating_ips: "docs/features/floating-ips.md",
     load_balancing: "docs/features/load-balancing.md",
     observability: "docs/features/observability.md",
     policy: "docs/features/policy.md",
