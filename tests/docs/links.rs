@@ -91,9 +91,9 @@ fn pages_that_the_source_names_exist() {
 }
 
 #[test]
-fn the_index_maps_each_old_page_name() {
-    let index = files::read("docs/README.md");
+fn a_table_maps_each_old_page_name() {
+    let table = files::read("docs/reference/old-page-names.md");
     for name in OLD_PAGES.split_whitespace().map(|name| format!("`{name}.md`")) {
-        assert!(index.lines().any(|row| row.contains(&name) && row.contains("](")), "docs/README.md lacks {name}");
+        assert!(table.lines().any(|row| row.contains(&name) && row.contains("](")), "the table lacks {name}");
     }
 }
