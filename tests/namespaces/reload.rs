@@ -69,6 +69,12 @@ fn sighup_applies_what_can_change_and_names_the_rest() {
     client.read_exact(&mut [0]).unwrap();
 }
 
+/// The notes of a status, without those about CPU time, which a busy machine adds.
+fn config_notes(status: &Value) -> Vec<&str> {
+    let notes = status["notes"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    notes.filter(|note| !note.contains("CPU")).collect()
+}
+
 #[test]
 fn status_has_a_note_while_the_file_differs_from_the_settings_in_force() {
     need!(root());
@@ -84,9 +90,9 @@ fn status_has_a_note_while_the_file_differs_from_the_settings_in_force() {
     // The flag overrides data-port.
     fs::write(&config, "data-port = 4790\nbig-tcp = 'off'\nlog-level = 'warn'").unwrap();
     let (restart, reload) = (note("big-tcp", "restart the daemon"), note("log-level", "reload the daemon (SIGHUP)"));
-    wait_until("both changes are named", || status(&host)["notes"] == json!([restart, reload]));
+    wait_until("both changes are named", || config_notes(&status(&host)) == [&restart, &reload]);
     hang_up(&host);
-    wait_until("the reload has applied one", || status(&host)["notes"] == json!([restart]));
+    wait_until("the reload has applied one", || config_notes(&status(&host)) == [&restart]);
     let page = host.ok("status --all");
     let shows = |row: [&str; 2]| page.lines().any(|line| line.split_whitespace().eq(row));
     assert!(
@@ -99,7 +105,7 @@ fn status_has_a_note_while_the_file_differs_from_the_settings_in_force() {
     hang_up(&host);
     wait_until("it is a problem instead", || {
         let status = status(&host);
-        status["problems"][0]["code"] == "config_refused" && status["notes"].is_null()
+        status["problems"][0]["code"] == "config_refused" && config_notes(&status).is_empty()
     });
 
     let token = host.token();
@@ -107,7 +113,7 @@ fn status_has_a_note_while_the_file_differs_from_the_settings_in_force() {
     host.terminate();
     host.restart();
     let status = status(&host);
-    assert_eq!((&status["settings"]["big-tcp"], &status["notes"]), (&json!("off"), &Value::Null));
+    assert_eq!((&status["settings"]["big-tcp"], config_notes(&status)), (&json!("off"), vec![]));
     assert!(!status.to_string().contains(token.trim()), "{status}");
 }
 
