@@ -56,7 +56,7 @@ os.setuid(65534)
 os.execlp("sleep", "sleep", "60")' &
 eventually grep :2328 /proc/net/tcp
 vxmesh service update shop --publish-add 9000:80
-names-holder() { vxmesh status | grep 'port 9000/tcp is closed on this host: sleep'; }
+names-holder() { vxmesh status --format json | grep 'port 9000/tcp is closed on this host: sleep'; }
 eventually names-holder
 
 # A slow container: the kernel runs a long filter for each of its packet sockets.
