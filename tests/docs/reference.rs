@@ -132,7 +132,7 @@ fn the_configuration_is_up_to_date_and_has_each_option_of_the_daemon() {
     }
     let command = command_line();
     let options = command.find_subcommand("daemon").unwrap().get_arguments();
-    let is_key = |long: &&str| !["config", "default-user", "help", "verbose"].contains(long);
+    let is_key = |long: &&str| !["config", "default-user", "for-run", "help", "verbose"].contains(long);
     let options: BTreeSet<&str> = options.filter_map(Arg::get_long).filter(is_key).collect();
     assert_eq!(keys, options, "dist/vxmesh.toml must describe each option of the daemon");
     check_generated("configuration.md", "dist/vxmesh.toml", &page);
