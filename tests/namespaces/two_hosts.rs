@@ -178,10 +178,12 @@ fn a_router_that_marks_every_packet_as_congested_stops_nothing() {
 fn containers_follow_the_mtu_of_the_route_between_their_hosts() {
     need!(root());
     let lab = lab(Family::V4, &[], &[]);
-    for (of_route, of_container) in [("mtu 1460", "mtu 1410"), ("", "mtu 1450")] {
-        lab.hosts.a.ns.ip(&format!("route replace 10.99.0.0/24 dev u0 {of_route}"));
-        support::wait_until(of_container, || lab.on_a.ip("link show eth0").contains(of_container));
-    }
+    lab.hosts.a.ns.ip("route replace 10.99.0.0/24 dev u0 mtu 1460");
+    support::wait_until("the container has a smaller MTU", || lab.on_a.ip("link show eth0").contains("mtu 1410"));
+
+    // The container grows again only if no probe has measured the narrow path meanwhile.
+    lab.hosts.a.ns.ip("route replace 10.99.0.0/24 dev u0");
+    support::wait_until("the host has its interface's MTU", || lab.hosts.a.status().underlay.mtu == 1500);
 }
 
 fn tap_kind(host: &Host, container: &Netns) -> String {
