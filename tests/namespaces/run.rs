@@ -27,7 +27,7 @@ mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun c 10 200 && mount --bi
 mount --bind "$lab/etc" /etc && mount --bind "$lab/run" /run && cd "$lab/home" &&
 exec setpriv --reuid "$uid" --regid "$uid" --clear-groups "$@""#;
 
-pub(crate) struct Lab {
+pub(crate) struct SandboxLab {
     pub(crate) host: Netns,
     pub(crate) outside: Netns,
     pub(crate) zone: ZoneServer,
@@ -39,8 +39,8 @@ pub(crate) fn can_run() -> Result<(), String> {
     ["curl", "setpriv", "ss"].into_iter().try_for_each(tool)
 }
 
-impl Lab {
-    pub(crate) fn new() -> Lab {
+impl SandboxLab {
+    pub(crate) fn new() -> SandboxLab {
         let ((host, outside, zone), dir) = (host_and_sites(), TempDir::new().unwrap());
         for (name, mode) in [("", 0o755), ("bin", 0o755), ("etc", 0o755), ("run", 0o755), ("home", 0o777)] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
@@ -53,7 +53,7 @@ impl Lab {
         {
             zone.set(name, &[ip]);
         }
-        Lab { host, outside, zone, dir }
+        SandboxLab { host, outside, zone, dir }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
@@ -110,7 +110,7 @@ pub(crate) fn finish(mut child: Child) -> String {
 #[test]
 fn only_allowed_names_pass_and_the_summary_names_the_rest() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     [80, 8080].into_iter().for_each(|port| serve_http(lab.outside.bind(|| TcpListener::bind(("::", port)))));
     for uid in [USER, 0] {
         let quiet = lab.run(uid, "--allow good.test:80,six.test:80", "id -u; curl -sS good.test six.test");
@@ -141,7 +141,7 @@ fn only_allowed_names_pass_and_the_summary_names_the_rest() {
 #[test]
 fn routes_of_a_vpn_or_a_modem_do_not_stop_the_command() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     serve_http(lab.outside.bind(|| TcpListener::bind(("::", 80))));
 
     lab.host.ip("link add vpn0 up type veth peer name vpn1");
@@ -160,7 +160,7 @@ fn routes_of_a_vpn_or_a_modem_do_not_stop_the_command() {
 #[test]
 fn proc_may_be_mounted_with_any_atime_option() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
 
     for options in ["noatime", "strictatime", "relatime,nodiratime"] {
         let script = format!(
@@ -175,7 +175,7 @@ fn proc_may_be_mounted_with_any_atime_option() {
 #[test]
 fn the_last_bytes_of_a_command_arrive_outside_and_at_a_host_port() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let servers = [
         (lab.outside.bind(|| TcpListener::bind("[::]:9")), "--allow 203.0.113.5:9", "203.0.113.5"),
         (lab.host.bind(|| TcpListener::bind("127.0.0.1:9")), "--host-port 9", "localhost"),
@@ -195,7 +195,7 @@ fn the_last_bytes_of_a_command_arrive_outside_and_at_a_host_port() {
 #[test]
 fn the_command_cannot_undo_its_confinement_or_use_the_hosts_sockets() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     for name in ["run/docker.sock", "home/tmux"] {
         let listener = lab.host.enter(|| UnixListener::bind(lab.path(name)).unwrap());
         fs::set_permissions(lab.path(name), Permissions::from_mode(0o777)).unwrap();
@@ -222,7 +222,7 @@ fn the_command_cannot_undo_its_confinement_or_use_the_hosts_sockets() {
 #[test]
 fn names_resolve_after_the_host_has_replaced_its_resolv_conf() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     serve_http(lab.outside.bind(|| TcpListener::bind("[::]:80")));
     let script =
         "echo; read; until grep -q 127.0.0.11 /etc/resolv.conf || ((SECONDS > 20)); do :; done; curl -sS good.test";
@@ -245,7 +245,7 @@ fn several_run_at_once_on_loopback_and_a_kill_leaves_nothing() {
 
 fn run_at_once_and_kill<const COUNT: usize>() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let (sockets, interfaces) = (lab.host.run("ss -Htuln"), lab.host.interfaces());
     let start = || lab.spawn("--allow any", "sleep 1000 & echo; read");
     let mut children = thread::scope(|scope| [(); COUNT].map(|()| scope.spawn(start)).map(|it| it.join().unwrap()));
@@ -269,7 +269,7 @@ fn run_at_once_and_kill<const COUNT: usize>() {
 #[test]
 fn signals_and_input_reach_the_command_and_its_end_is_kept() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let mut child =
         lab.spawn("--host-port 9", "trap 'echo USR1; exit' USR1; echo; read line; echo $line; sleep 1000 & wait");
     child.stdin.as_mut().unwrap().write_all(b"typed\n").unwrap();
@@ -318,7 +318,7 @@ step("ping\n", "pong")
 #[test]
 fn the_terminal_stops_and_interrupts_the_command() {
     need!(can_run().and_then(|()| tool("/usr/bin/python3")));
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let output = lab.host.enter(|| Output::of(&mut lab.program(USER, &["python3", "-c", TERMINAL])));
     assert!(output.ok(), "{}{}", output.out, output.err);
 }
@@ -326,7 +326,7 @@ fn the_terminal_stops_and_interrupts_the_command() {
 #[test]
 fn bad_input_is_one_sentence_and_starts_nothing() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let cases = [
         ("vxmesh run --allow a:b:c -- touch ran", 125, "is no target"),
         ("vxmesh run --frobnicate -- touch ran", 125, "--frobnicate"),
@@ -358,7 +358,7 @@ fn bad_input_is_one_sentence_and_starts_nothing() {
 #[test]
 fn a_command_joins_a_network_of_the_hosts_daemon() {
     need!(can_run());
-    let Lab { host, outside: _outside, zone: _zone, dir } = Lab::new();
+    let SandboxLab { host, outside: _outside, zone: _zone, dir } = SandboxLab::new();
     let (host, db) = (Host::start(host, "198.51.100.1".parse::<std::net::IpAddr>().unwrap(), &[]), Netns::new("db"));
     host.ok("network create blue");
     host.ok(&format!("attach blue --netns {} --name db", db.name()));
@@ -391,7 +391,7 @@ mod long {
     }
 
     /// Mocks of PyPI, npm's registry and GitHub, all at one address outside.
-    fn start_registries(lab: &Lab) -> Servers<'_> {
+    fn start_registries(lab: &SandboxLab) -> Servers<'_> {
         let home = lab.path("home");
         fs::write(lab.path("etc/passwd"), format!("user:x:{USER}:{USER}::{}:/bin/sh\n", home.display())).unwrap();
         std::os::unix::fs::chown(&home, Some(USER), Some(USER)).unwrap();
@@ -418,7 +418,7 @@ mod long {
     #[ignore = "tests/long runs it"]
     fn a_job_with_pip_and_git_learns_its_list_passes_with_it_and_fails_for_one_more_site() {
         need!(can_run().and_then(|()| ["/usr/bin/pip", "git", "ssh", "dropbear"].into_iter().try_for_each(tool)));
-        let lab = Lab::new();
+        let lab = SandboxLab::new();
         let _servers = start_registries(&lab);
         let job = "set -e; cd $(mktemp -dp .)
             GIT_SSL_CAINFO=~/ca.pem git clone -q https://github.com/repo/.git
@@ -442,7 +442,7 @@ mod long {
         need!(
             can_run().and_then(|()| ["/usr/bin/pip", "npm", "git", "ssh", "dropbear"].into_iter().try_for_each(tool))
         );
-        let lab = Lab::new();
+        let lab = SandboxLab::new();
         let _servers = start_registries(&lab);
 
         let cases = [

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::run::{Lab, USER, can_run, serve_http};
+use crate::run::{SandboxLab, USER, can_run, serve_http};
 use support::host::{Host, binary};
 use support::netns::Output;
 use support::wait_until;
@@ -23,8 +23,8 @@ const HOSTS_FILE: &str = "\
 const MAX_ADVICE_ROUNDS: usize = 3;
 
 /// Web servers at ports 80 and 8080 of all sites, and at 5432, 5433 and 8001 of the host.
-fn lab_with_servers() -> Lab {
-    let lab = Lab::new();
+fn lab_with_servers() -> SandboxLab {
+    let lab = SandboxLab::new();
     fs::write(lab.path("etc/hosts"), HOSTS_FILE).unwrap();
     fs::write(lab.path("etc/resolv.conf"), "nameserver 127.0.0.1\nsearch home.test\n").unwrap();
     lab.zone.set("lan.test", &["192.168.77.5"]);
@@ -51,7 +51,7 @@ pub(crate) fn learned(output: &Output) -> String {
 }
 
 /// Calls the closed sites at the addresses of the open ones, and other ports of the host.
-fn assert_others_are_closed(lab: &Lab, options: &str) {
+fn assert_others_are_closed(lab: &SandboxLab, options: &str) {
     let script = "curl -s other.test localhost:5433 203.0.113.66
         for address in 203.0.113.5 203.0.113.20 192.168.77.5 192.168.77.20 '[2001:db8:113::5]'; do
             curl -s -H Host:other.test $address
@@ -225,7 +225,7 @@ fn the_log_has_each_new_refusal_while_the_command_runs_and_the_summary_counts_al
 #[test]
 fn a_command_on_a_network_has_the_given_name() {
     need!(can_run());
-    let Lab { host, outside: _outside, zone: _zone, .. } = Lab::new();
+    let SandboxLab { host, outside: _outside, zone: _zone, .. } = SandboxLab::new();
     let host = Host::start(host, "198.51.100.1".parse::<IpAddr>().unwrap(), &[]);
     host.ok("network create blue --subnet 10.1.0.0/24");
 

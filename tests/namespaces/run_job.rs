@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 
-use crate::run::{Lab, USER, can_run, serve_http};
+use crate::run::{SandboxLab, USER, can_run, serve_http};
 use support::tool;
 
 pub(crate) const REFUSED: Option<i32> = Some(123);
@@ -13,14 +13,14 @@ const RUN_FAILED: Option<i32> = Some(125);
 const LOGGED: &str = "logged() { until grep -qs $1 $2; do ((SECONDS < 60)) || exit 9; sleep 0.05; done; }";
 
 /// Web servers at port 80 of all sites, and at 3000 of the host's localhost.
-fn lab_with_servers() -> Lab {
-    let lab = Lab::new();
+fn lab_with_servers() -> SandboxLab {
+    let lab = SandboxLab::new();
     serve_http(lab.outside.bind(|| TcpListener::bind("[::]:80")));
     serve_http(lab.host.bind(|| TcpListener::bind("127.0.0.1:3000")));
     lab
 }
 
-fn read(lab: &Lab, name: &str) -> String {
+fn read(lab: &SandboxLab, name: &str) -> String {
     fs::read_to_string(lab.path("home").join(name)).unwrap()
 }
 

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use crate::run::{Lab, USER, can_run, finish, serve_http};
+use crate::run::{SandboxLab, USER, can_run, finish, serve_http};
 use support::netns::Output;
 use support::tool;
 
@@ -22,7 +22,7 @@ sys.stdin.read()'"#;
 #[test]
 fn only_the_hosts_localhost_reaches_a_published_port() {
     need!(can_run().and_then(|()| tool("/usr/bin/python3")));
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let child = lab.spawn("--publish 5173-5175", DEV_SERVER);
 
     for server in ["127.0.0.1:5173", "[::1]:5173", "127.0.0.1:5174"] {
@@ -36,7 +36,7 @@ fn only_the_hosts_localhost_reaches_a_published_port() {
 #[test]
 fn a_range_of_host_ports_may_be_longer_than_the_limit_of_open_files() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     for port in [8000, 9000, 9001] {
         serve_http(lab.host.bind(|| TcpListener::bind(("127.0.0.1", port))));
     }
@@ -51,7 +51,7 @@ fn a_range_of_host_ports_may_be_longer_than_the_limit_of_open_files() {
 #[test]
 fn a_bad_port_log_or_proxy_is_one_sentence_and_starts_nothing() {
     need!(can_run());
-    let lab = Lab::new();
+    let lab = SandboxLab::new();
     let _taken = ["127.0.0.1:5173", "[::1]:5180"].map(|address| lab.host.bind(|| TcpListener::bind(address)));
 
     let cases = [

@@ -8,7 +8,7 @@ use std::thread;
 
 use nix::sys::signal::{Signal, kill};
 
-use crate::run::{Lab, USER, can_run, serve_http};
+use crate::run::{SandboxLab, USER, can_run, serve_http};
 use crate::run_advice::{advice, learned};
 use support::netns::Output;
 use support::{tool, wait_until};
@@ -19,7 +19,7 @@ const TLS_SERVER: &str = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curv
     -keyout key.pem -out cert.pem && exec openssl s_server -quiet -www -port 443 -key key.pem -cert cert.pem";
 
 struct ProxiedLab {
-    lab: Lab,
+    lab: SandboxLab,
     servers: Vec<Child>,
 }
 
@@ -30,7 +30,7 @@ fn can_proxy() -> Result<(), String> {
 
 impl ProxiedLab {
     fn new() -> ProxiedLab {
-        let lab = Lab::new();
+        let lab = SandboxLab::new();
         lab.zone.set("proxy.test", &["192.168.77.8"]);
         lab.zone.set("lan.test", &["192.168.77.5"]);
         serve_http(lab.outside.bind(|| TcpListener::bind("[::]:80")));

@@ -258,25 +258,25 @@ mod tests {
     use crate::workers::gso_paths::LastGsoError;
     use crate::workers::udp::{self, UnderlaySockets};
 
-    struct Lab {
+    struct SenderLab {
         sender: UnderlaySender,
         receiver: Arc<Socket>,
         report: LastGsoError,
         counters: Arc<Counters>,
     }
 
-    fn lab() -> Lab {
+    fn lab() -> SenderLab {
         let underlay = UnderlaySockets::bind([127, 0, 0, 1].into(), 0, 6, false).unwrap();
         let (report, counters) = (LastGsoError::default(), Arc::default());
         let receiver = underlay.receivers[0].clone();
         let paths = GsoPaths::new(false, report.clone());
         let senders = underlay.senders;
         let sender = UnderlaySender::new(senders, receiver.clone(), 0, paths, Arc::clone(&counters));
-        Lab { sender, receiver, report, counters }
+        SenderLab { sender, receiver, report, counters }
     }
 
     /// Sends three datagrams of 100 bytes as one message.
-    fn send(lab: &mut Lab, to: SocketAddr) -> Vec<usize> {
+    fn send(lab: &mut SenderLab, to: SocketAddr) -> Vec<usize> {
         let (sender, ecn) = (0, Ecn::NotEct);
         let bytes = &[7; 300];
         let message = UdpSendMessage { sender, to, ecn, bytes, size: 100, first: 0, fragments: false };

@@ -59,18 +59,18 @@ fn admit(machine: &mut ClusterState, n: u8) {
 }
 
 /// Host 1, which has admitted hosts 2 and 3, with its tables, and the host of each endpoint.
-struct Lab {
+struct SealTablesLab {
     machine: ClusterState,
     tables: Tables,
     nodes: BTreeMap<Id, NodeId>,
 }
 
-impl Lab {
-    fn new() -> Lab {
+impl SealTablesLab {
+    fn new() -> SealTablesLab {
         let mut machine = host(1);
         [2, 3].into_iter().for_each(|n| admit(&mut machine, n));
         let tables = Tables::new(7, LocalUnderlay { vtep: vtep(1), mtu: 1500 });
-        Lab { machine, tables, nodes: BTreeMap::new() }
+        SealTablesLab { machine, tables, nodes: BTreeMap::new() }
     }
 
     fn network(&mut self, n: u8, encrypted: bool) -> Id {
@@ -114,7 +114,7 @@ impl Lab {
 
 #[test]
 fn all_other_members_are_told_with_their_keys() {
-    let lab = Lab::new();
+    let lab = SealTablesLab::new();
     let config = lab.config();
     assert_eq!(config.private, identity(1).x25519_private());
     assert_eq!(
@@ -137,7 +137,7 @@ fn all_other_members_are_told_with_their_keys() {
 
 #[test]
 fn who_shares_an_encrypted_network_is_wanted() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let (plain, red) = (lab.network(1, false), lab.network(2, true));
     [1, 2, 3].into_iter().for_each(|at| lab.attach(&plain, at));
     lab.attach(&red, 2);
@@ -151,7 +151,7 @@ fn who_shares_an_encrypted_network_is_wanted() {
 /// If two peers had one address, neither would have a session.
 #[test]
 fn a_member_that_names_anothers_address_is_no_peer() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let red = lab.network(1, true);
     [1, 2, 3].into_iter().for_each(|at| lab.attach(&red, at));
     let third = identity(3);
@@ -166,7 +166,7 @@ fn a_member_that_names_anothers_address_is_no_peer() {
 
 #[test]
 fn a_removed_member_is_no_peer_at_once() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let red = lab.network(1, true);
     [1, 2, 3].into_iter().for_each(|at| lab.attach(&red, at));
     assert_eq!(lab.peers(), [(2, true), (3, true)]);
@@ -179,7 +179,7 @@ fn a_removed_member_is_no_peer_at_once() {
 
 #[test]
 fn nothing_is_told_twice() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let told = LastPeerConfig(Some(lab.config()));
     assert!(told.is(&lab.config()) && told.has_keys_of(&lab.machine));
     assert!(!LastPeerConfig::default().is(&lab.config()) && !LastPeerConfig::default().has_keys_of(&lab.machine));
@@ -197,7 +197,7 @@ fn nothing_is_told_twice() {
 
 #[test]
 fn keys_are_not_printed() {
-    let told = LastPeerConfig(Some(Lab::new().config()));
+    let told = LastPeerConfig(Some(SealTablesLab::new().config()));
     let printed = format!("{told:?}");
     assert!(!printed.contains("Secret") && !printed.contains("private"), "{printed}");
 }
@@ -214,7 +214,7 @@ fn report(n: u8, sealed_with: Option<CipherSuite>, trouble: Option<&str>) -> Ses
     SessionReport { node: identity(n).id(), session, trouble, sealed: 12, opened: 11, drops, path: None }
 }
 
-impl Lab {
+impl SealTablesLab {
     fn sessions(&self, reports: &[SessionReport]) -> SessionViews {
         let told = LastPeerConfig(Some(self.config()));
         SessionViews::of(reports, |node| self.machine.name_of(node), |node| told.wants(node))
@@ -232,7 +232,7 @@ impl Lab {
 
 #[test]
 fn a_session_is_shown_whole() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let red = lab.network(1, true);
     [1, 2].into_iter().for_each(|at| lab.attach(&red, at));
     let sessions = lab.sessions(&[report(2, Some(CipherSuite::Aes256Gcm), None)]);
@@ -258,7 +258,7 @@ fn a_session_is_shown_whole() {
 
 #[test]
 fn an_encrypted_network_names_whom_it_does_not_reach() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let red = lab.network(1, true);
     [2, 3].into_iter().for_each(|at| lab.attach(&red, at));
     assert_eq!(lab.unreachable(&red, &[]), [], "nothing of it is here");
@@ -275,7 +275,7 @@ fn an_encrypted_network_names_whom_it_does_not_reach() {
 
 #[test]
 fn a_ledger_is_shown_and_what_it_must_not_say_is_a_warning() {
-    let mut lab = Lab::new();
+    let mut lab = SealTablesLab::new();
     let red = lab.network(1, true);
     lab.attach(&red, 1);
     let here = lab.tables.endpoints().next().unwrap().id;

@@ -8,14 +8,14 @@ use super::registry::{ProblemChanges, ProblemRegistry, ProblemSource};
 use crate::host::config::DaemonSettings;
 
 /// A registry whose clock counts seconds.
-struct Lab {
+struct RegistryLab {
     registry: ProblemRegistry,
     start: Instant,
 }
 
-impl Lab {
-    fn new() -> Lab {
-        Lab { registry: ProblemRegistry::default(), start: Instant::now() }
+impl RegistryLab {
+    fn new() -> RegistryLab {
+        RegistryLab { registry: ProblemRegistry::default(), start: Instant::now() }
     }
 
     fn at(&self, second: u64) -> Instant {
@@ -39,7 +39,7 @@ impl Lab {
 
 #[test]
 fn the_log_tells_what_lasts_and_when_it_is_over() {
-    let mut lab = Lab::new();
+    let mut lab = RegistryLab::new();
     let all = [codes::interface_refuses("long"), codes::interface_refuses("short"), codes::cluster_sought()];
     assert_eq!([lab.scan(0, &all), lab.scan(1, &all)], [(0, 0); 2]);
     let long = [all[0].clone(), all[2].clone()];
@@ -51,7 +51,7 @@ fn the_log_tells_what_lasts_and_when_it_is_over() {
 
 #[test]
 fn a_changed_number_is_the_same_problem() {
-    let mut lab = Lab::new();
+    let mut lab = RegistryLab::new();
     let caught = |count: u64| [codes::plaintext_caught("red", count, 0)];
     assert_eq!([0, 2, 4].map(|second| lab.scan(second, &caught(second))), [(0, 0), (1, 0), (0, 0)]);
     assert_eq!(lab.list(5, &caught(5)), [(caught(5)[0].what.clone(), 5)]);
@@ -59,7 +59,7 @@ fn a_changed_number_is_the_same_problem() {
 
 #[test]
 fn a_problem_with_a_delay_must_last() {
-    let mut lab = Lab::new();
+    let mut lab = RegistryLab::new();
     let found = [codes::relay_keeps_no_connection("a", "reset", 7946)];
     assert_eq!([lab.scan(0, &found), lab.scan(4, &found), lab.scan(5, &[]), lab.scan(6, &found)], [(0, 0); 4]);
     assert_eq!((lab.list(10, &found).len(), lab.list(11, &found).len()), (0, 1));
@@ -68,7 +68,7 @@ fn a_problem_with_a_delay_must_last() {
 
 #[test]
 fn a_cause_is_shown_in_place_of_its_symptoms() {
-    let mut lab = Lab::new();
+    let mut lab = RegistryLab::new();
     let symptoms = [codes::silent_untested("a"), codes::frames_without_session(), codes::send_refused()];
     assert_eq!(lab.list(0, &symptoms).len(), 2);
     assert_eq!([lab.scan(0, &symptoms), lab.scan(2, &symptoms)], [(0, 0), (2, 0)]);
@@ -82,7 +82,7 @@ fn a_cause_is_shown_in_place_of_its_symptoms() {
 
 #[test]
 fn status_names_a_few_of_many_and_the_log_all() {
-    let mut lab = Lab::new();
+    let mut lab = RegistryLab::new();
     let found: Vec<ActiveProblem> = (0..150).chain(0..9).map(codes::no_session).collect();
     assert_eq!([0, 2, 3, 4].map(|second| lab.scan(second, &found).0), [0, 100, 50, 0]);
     let listed = lab.list(4, &found);
@@ -92,7 +92,7 @@ fn status_names_a_few_of_many_and_the_log_all() {
 
 #[test]
 fn an_incident_is_logged_once_and_ends_by_itself() {
-    let mut lab = Lab::new();
+    let mut lab = RegistryLab::new();
     let mut happens = |second| lab.registry.record_incident(codes::egress_quota("web"), lab.at(second));
     assert_eq!([happens(0), happens(5)], [true, false]);
     assert_eq!((lab.scan(14, &[]), lab.list(14, &[])[0].1), ((0, 0), 14));

@@ -20,7 +20,7 @@ const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 const UDP: vnet::Kind = vnet::Kind::Udp;
 
 /// An outbox that sends to a socket of the test.
-struct Lab {
+struct OutboxLab {
     outbox: Outbox,
     socket: Arc<socket2::Socket>,
     inbox: UdpInbox,
@@ -28,7 +28,7 @@ struct Lab {
     counters: Arc<Counters>,
 }
 
-fn lab() -> Lab {
+fn lab() -> OutboxLab {
     let underlay = UnderlaySockets::bind(HERE, 0, 7, false).unwrap();
     let socket = underlay.receivers[0].clone();
     let port = socket.local_addr().unwrap().as_socket().unwrap().port();
@@ -39,10 +39,10 @@ fn lab() -> Lab {
     let offer = CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
     let seal = ShardSessions::Common(Box::new(Seal::new(Now::ZERO, false, offer, 1, [1; 32])));
     let outbox = Outbox::new(sender, EncapBuffer::new(seal), None, 7);
-    Lab { outbox, socket, inbox: UdpInbox::new(), plan: Plan::new(7, HERE, []), counters }
+    OutboxLab { outbox, socket, inbox: UdpInbox::new(), plan: Plan::new(7, HERE, []), counters }
 }
 
-impl Lab {
+impl OutboxLab {
     /// Queues a UDP packet with `len` bytes of `mark`. If the payload is longer than 100 bytes, the
     /// packet is a super-frame with segments of 100 bytes.
     fn send(&mut self, mark: u8, len: usize, to: &[IpAddr]) {

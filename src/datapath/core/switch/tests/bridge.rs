@@ -13,7 +13,7 @@ fn unicast_goes_where_the_plan_says() {
         ] {
             let frame = udp(from, (to.mac, ip(to)), 100);
             let mut sent = frame.clone();
-            assert_eq!(Lab::closed().port(A, &mut sent), FrameVerdict::To(target));
+            assert_eq!(SwitchLab::closed().port(A, &mut sent), FrameVerdict::To(target));
             assert_eq!(sent, frame, "bridging changes nothing");
         }
     }
@@ -25,13 +25,13 @@ fn unicast_to_nobody_or_oneself_is_dropped() {
     for ip in BOTH {
         let from = (a().mac, ip(a()));
         let dropped = FrameVerdict::Drop(DropReason::UnknownUnicast);
-        for mut lab in [Lab::closed(), Lab::multicast()] {
+        for mut lab in [SwitchLab::closed(), SwitchLab::multicast()] {
             assert_eq!(lab.port(A, &mut udp(from, (nobody, ip(b())), 20)), dropped);
         }
-        for mut lab in [Lab::closed(), Lab::open()] {
+        for mut lab in [SwitchLab::closed(), SwitchLab::open()] {
             assert_eq!(lab.port(A, &mut udp(from, from, 20)), dropped, "to itself");
         }
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         assert_eq!(lab.port(A, &mut udp(from, (nobody, ip(b())), 20)), FrameVerdict::Flood);
         assert_eq!(lab.targets(), FOREIGN_ONLY());
     }
@@ -50,15 +50,15 @@ fn multicast_is_replicated_only_where_asked_for() {
     for ip in BOTH {
         let frame = udp((a().mac, ip(a())), group(ip(a())), 100);
         let dropped = FrameVerdict::Drop(DropReason::Multicast);
-        assert_eq!(Lab::closed().port(A, &mut frame.clone()), dropped);
+        assert_eq!(SwitchLab::closed().port(A, &mut frame.clone()), dropped);
 
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
         assert_eq!(lab.targets(), FOREIGN_ONLY());
 
         // A VTEP that is both a member and foreign gets one copy.
         let foreign = vec![member(), foreign()];
-        let mut lab = Lab::new(NetworkPlanSpec { multicast: true, foreign, ..spec() });
+        let mut lab = SwitchLab::new(NetworkPlanSpec { multicast: true, foreign, ..spec() });
         assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
         let mut all = [ForwardTarget::Port(B), ForwardTarget::Port(C)].to_vec();
         all.extend([member(), member2(), self::foreign()].map(ForwardTarget::Vtep));
@@ -67,13 +67,13 @@ fn multicast_is_replicated_only_where_asked_for() {
     }
     let mut broadcast = ethernet(a().mac, Mac::BROADCAST, 0x88cc, &[0; 50]);
     let dropped = FrameVerdict::Drop(DropReason::Multicast);
-    assert_eq!(Lab::closed().port(A, &mut broadcast), dropped);
-    assert_eq!(Lab::multicast().port(A, &mut broadcast), FrameVerdict::Flood);
+    assert_eq!(SwitchLab::closed().port(A, &mut broadcast), dropped);
+    assert_eq!(SwitchLab::multicast().port(A, &mut broadcast), FrameVerdict::Flood);
 }
 
 #[test]
 fn multicast_is_capped_for_each_container_then_for_the_network() {
-    for mut lab in [Lab::multicast(), Lab::open()] {
+    for mut lab in [SwitchLab::multicast(), SwitchLab::open()] {
         let mut flooded = |port, from: Host| {
             let mut frame = udp((from.mac, from.v4), group(from.v4), 100);
             (0..2000).filter(|_| lab.port(port, &mut frame) == FrameVerdict::Flood).count()
@@ -90,7 +90,7 @@ fn multicast_is_capped_for_each_container_then_for_the_network() {
 
 #[test]
 fn the_cap_counts_the_frames_of_a_super_frame() {
-    let mut lab = Lab::multicast();
+    let mut lab = SwitchLab::multicast();
     let mut frame = udp((a().mac, a().v4), group(a().v4), 8 + 10_000);
     let offload = gso(&frame, 100);
     let flooded = (0..20).filter(|_| lab.offloaded(A, &mut frame, offload) == FrameVerdict::Flood);
@@ -105,7 +105,7 @@ fn what_does_not_fit_the_path_is_answered() {
         let to = (remote().mac, ip(remote()));
         let mtu = usize::from(MTU);
 
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         let fits = udp(from, to, mtu - overhead);
         assert_eq!(lab.port(A, &mut fits.clone()), FrameVerdict::To(ForwardTarget::Vtep(member())));
         let long = udp(from, to, mtu - overhead + 1);
@@ -132,17 +132,17 @@ fn what_does_not_fit_the_path_is_answered() {
         assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::TooBig)));
     }
     let mut other = ethernet(a().mac, remote().mac, 0x88cc, &[0; MTU as usize + 1]);
-    assert_eq!(Lab::closed().port(A, &mut other), FrameVerdict::Drop(DropReason::TooBig), "no IP, no ICMP");
+    assert_eq!(SwitchLab::closed().port(A, &mut other), FrameVerdict::Drop(DropReason::TooBig), "no IP, no ICMP");
 }
 
 #[test]
 fn the_underlays_refusal_is_answered() {
     for ip in BOTH {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         // As the router has sent it, from the router's MAC.
         let frame = udp((lab.router_mac(), ip(a())), (remote2().mac, ip(remote2())), 1300);
         let view = View::parse(&frame).unwrap();
-        let Lab { plan, switch, now } = &mut lab;
+        let SwitchLab { plan, switch, now } = &mut lab;
         assert!(switch.too_big(plan, *now, A, &frame, &view, 1280));
         assert!(!switch.too_big(plan, *now, PortId(77), &frame, &view, 1280));
         let answered = (0..100).filter(|_| switch.too_big(plan, *now, A, &frame, &view, 1280));
@@ -152,8 +152,8 @@ fn the_underlays_refusal_is_answered() {
         assert_eq!((reply.view.src, reply.view.dst), (lab.router_mac(), a().mac));
         let multicast = udp((a().mac, ip(a())), (Mac::BROADCAST, ip(remote())), 1300);
         let view = View::parse(&multicast).unwrap();
-        let mut lab = Lab::closed();
-        let Lab { plan, switch, now } = &mut lab;
+        let mut lab = SwitchLab::closed();
+        let SwitchLab { plan, switch, now } = &mut lab;
         assert!(!switch.too_big(plan, *now, A, &multicast, &view, 1280));
     }
 }
@@ -225,9 +225,9 @@ fn out_of_vxlan_only_to_containers_here() {
             (stranger(), not_here),
         ] {
             let mut frame = udp(from, (to.mac, ip(to)), 100);
-            assert_eq!(Lab::open().vtep(member(), &mut frame), verdict);
+            assert_eq!(SwitchLab::open().vtep(member(), &mut frame), verdict);
         }
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         let router = lab.router_mac();
         let gateway = if from.1.is_ipv4() { "10.0.1.1" } else { "fd00:1::1" };
         let mut frame = ping(from, (router, self::ip(gateway)));
@@ -246,7 +246,7 @@ fn a_vtep_may_not_use_macs_of_this_host_or_of_nobody() {
         ] {
             for vtep in [member(), foreign()] {
                 let mut frame = udp((src, ip(b())), (a().mac, ip(a())), 100);
-                assert_eq!(Lab::open().vtep(vtep, &mut frame), FrameVerdict::Drop(reason), "{src}");
+                assert_eq!(SwitchLab::open().vtep(vtep, &mut frame), FrameVerdict::Drop(reason), "{src}");
             }
         }
     }
@@ -254,7 +254,7 @@ fn a_vtep_may_not_use_macs_of_this_host_or_of_nobody() {
 
 #[test]
 fn neighbors_and_redirects_from_members_end_here() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let from4 = (remote().mac, remote().v4);
     let from6 = (remote().mac, remote().v6);
     for mut frame in [
@@ -287,9 +287,9 @@ fn multicast_out_of_vxlan_goes_to_containers_only() {
     for ip in BOTH {
         let frame = udp((remote().mac, ip(remote())), group(ip(a())), 100);
         let dropped = FrameVerdict::Drop(DropReason::Multicast);
-        assert_eq!(Lab::open().vtep(member(), &mut frame.clone()), dropped);
+        assert_eq!(SwitchLab::open().vtep(member(), &mut frame.clone()), dropped);
         let foreign = vec![foreign()];
-        let mut lab = Lab::new(NetworkPlanSpec { multicast: true, foreign, ..spec() });
+        let mut lab = SwitchLab::new(NetworkPlanSpec { multicast: true, foreign, ..spec() });
         for _ in 0..1000 {
             assert_eq!(lab.vtep(member(), &mut frame.clone()), FrameVerdict::Flood);
             assert_eq!(lab.targets(), [A, B, C].map(ForwardTarget::Port));

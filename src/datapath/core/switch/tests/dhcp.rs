@@ -52,7 +52,7 @@ fn message_from(client: Host, own: Ipv4Addr, kind: DhcpMessageType, requested: O
 }
 
 /// The answer to a message of `client`.
-fn answer(lab: &mut Lab, client: Host, mut frame: Vec<u8>) -> (DhcpMessageType, Ipv4Addr, Vec<u8>) {
+fn answer(lab: &mut SwitchLab, client: Host, mut frame: Vec<u8>) -> (DhcpMessageType, Ipv4Addr, Vec<u8>) {
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(None));
     let reply = lab.switch.reply().to_vec();
     let view = View::parse(&reply).unwrap();
@@ -70,7 +70,7 @@ fn answer(lab: &mut Lab, client: Host, mut frame: Vec<u8>) -> (DhcpMessageType, 
 
 #[test]
 fn a_machine_gets_the_address_of_its_endpoint() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let own = Ipv4Addr::new(10, 0, 1, 10);
     let mtu = MTU.to_be_bytes().to_vec();
     let discover = message(a(), DhcpMessageType::Discover, None);
@@ -84,22 +84,22 @@ fn a_machine_gets_the_address_of_its_endpoint() {
 
 #[test]
 fn a_vm_without_a_default_route_gets_routes_to_the_other_subnets() {
-    let routes = |mut lab: Lab| {
+    let routes = |mut lab: SwitchLab| {
         answer(&mut lab, a(), message(a(), DhcpMessageType::Discover, None));
         let reply = lab.switch.reply();
         let view = View::parse(reply).unwrap();
         let packet = DhcpPacket::new_checked(&reply[view.l4 + 8..view.end]).unwrap();
         packet.options().find(|option| option.kind == 121).map(|option| option.data.to_vec())
     };
-    assert_eq!(routes(Lab::closed()), Some(vec![24, 10, 0, 2, 10, 0, 1, 1]));
+    assert_eq!(routes(SwitchLab::closed()), Some(vec![24, 10, 0, 2, 10, 0, 1, 1]));
     // A client that gets the option ignores the default route.
-    assert_eq!(routes(Lab::new(NetworkPlanSpec { awaits_exit: true, ..spec() })), None);
+    assert_eq!(routes(SwitchLab::new(NetworkPlanSpec { awaits_exit: true, ..spec() })), None);
 }
 
 /// The client's kernel takes no broadcast for an address that it has already.
 #[test]
 fn a_renewed_lease_goes_to_the_clients_address() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let own = Ipv4Addr::new(10, 0, 1, 10);
     let mut renewal = message_from(a(), own, DhcpMessageType::Request, None);
     assert_eq!(lab.port(A, &mut renewal), FrameVerdict::Reply(None));
@@ -108,7 +108,7 @@ fn a_renewed_lease_goes_to_the_clients_address() {
 
 #[test]
 fn questions_in_anothers_name_get_no_answer() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let mut forged = message(b(), DhcpMessageType::Discover, None);
     assert_eq!(lab.port(A, &mut forged), FrameVerdict::Drop(DropReason::GuardMac));
     let mut release = message(a(), DhcpMessageType::Release, None);

@@ -27,7 +27,7 @@ fn message(client: Host, kind: u8, more: &[u8]) -> Vec<u8> {
 }
 
 /// The answer's kind, and its options after the client's own.
-fn answer(lab: &mut Lab, mut frame: Vec<u8>) -> (u8, Vec<u8>) {
+fn answer(lab: &mut SwitchLab, mut frame: Vec<u8>) -> (u8, Vec<u8>) {
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(None));
     let reply = lab.switch.reply();
     let view = View::parse(reply).unwrap();
@@ -40,7 +40,7 @@ fn answer(lab: &mut Lab, mut frame: Vec<u8>) -> (u8, Vec<u8>) {
 
 #[test]
 fn a_machine_gets_its_ipv6_address() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let server = option(2, &[&[0, 3, 0, 1], &lab.router_mac().0[..]].concat());
     let IpAddr::V6(own) = a().v6 else { panic!("{:?}", a().v6) };
     let lease = [&own.octets()[..], &[0, 0, 14, 16, 0, 0, 14, 16]].concat();

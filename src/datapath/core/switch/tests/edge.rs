@@ -37,8 +37,8 @@ fn exit() -> Option<Arc<Egress>> {
     }))
 }
 
-fn lab() -> Lab {
-    let mut lab = Lab::new(NetworkPlanSpec { exit: exit(), ..spec() });
+fn lab() -> SwitchLab {
+    let mut lab = SwitchLab::new(NetworkPlanSpec { exit: exit(), ..spec() });
     lab.hear(EdgeReport::Complete);
     lab
 }
@@ -48,7 +48,7 @@ fn server(v6: bool) -> IpAddr {
     ip(if v6 { "2001:db8::80" } else { "198.51.100.80" })
 }
 
-impl Lab {
+impl SwitchLab {
     fn hear(&mut self, report: EdgeReport) {
         self.switch.hear(&self.plan, self.now, report);
     }
@@ -203,9 +203,9 @@ fn a_connection_stays_in_egress_when_its_destination_becomes_a_published_port() 
 #[test]
 fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_a_published_port() {
     let shared = SharedFlowState::default();
-    let shard = |shard_id| Lab { switch: Switch::of_shard(3, shard_id, shared.clone()), ..lab() };
+    let shard = |shard_id| SwitchLab { switch: Switch::of_shard(3, shard_id, shared.clone()), ..lab() };
     let (mut common, mut own) = (shard(ShardId::COMMON), shard(ShardId::of(a().mac)));
-    let send = |lab: &mut Lab, port| {
+    let send = |lab: &mut SwitchLab, port| {
         let mut frame = lab.sent(false, Packet { ports: (port, 53), ..Packet::udp(b"query") }, Sum::Complete);
         lab.port(A, &mut frame)
     };
@@ -242,7 +242,7 @@ fn with_several_workers_a_udp_flow_stays_in_egress_when_its_destination_becomes_
     // The next daemon knows the flow only from the edge process.
     let shared = SharedFlowState::default();
     let restarted =
-        |shard_id| Lab { switch: Switch::of_shard(4, shard_id, shared.clone()), plan: published(), ..lab() };
+        |shard_id| SwitchLab { switch: Switch::of_shard(4, shard_id, shared.clone()), plan: published(), ..lab() };
     let (mut common, mut own) = (restarted(ShardId::COMMON), restarted(ShardId::of(a().mac)));
     common.hear(EdgeReport::Known { flow, origin: EdgeFlowOrigin::Container { from, to, udp: true } });
     assert_eq!(send(&mut own, 40_000), FrameVerdict::Common);
@@ -408,7 +408,7 @@ fn some_places_are_closed_and_networks_may_be() {
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::NoRoute)));
     assert_eq!(lab.orders(), []);
 
-    let mut internal = Lab::closed();
+    let mut internal = SwitchLab::closed();
     let mut frame = internal.sent(false, syn(), Sum::Complete);
     assert_eq!(internal.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::NoRoute)));
     assert_eq!(internal.orders(), []);
@@ -417,7 +417,7 @@ fn some_places_are_closed_and_networks_may_be() {
 #[test]
 fn connections_of_before_go_on_with_a_new_daemon() {
     let data = Packet { flags: flag::ACK, ports: (40_000, 80), ..Packet::tcp(b"more") };
-    let mut lab = Lab::new(NetworkPlanSpec { exit: exit(), ..spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { exit: exit(), ..spec() });
     let mut early = lab.sent(false, data.clone(), Sum::Complete);
     assert_eq!(lab.port(A, &mut early), FrameVerdict::Drop(DropReason::NoFlow), "not reset");
     let from = ContainerSocket { vni: VNI, at: SocketAddr::new(a().v4, 40_000) };
@@ -505,7 +505,7 @@ fn connections_of_a_container_that_is_gone_end() {
     let mut lab = lab();
     let flow = lab.connect(false);
     let without = NetworkPlanSpec { exit: exit(), ports: Vec::new(), ..spec() };
-    lab.plan = Lab::new(without).plan;
+    lab.plan = SwitchLab::new(without).plan;
     lab.switch.replan(&lab.plan, Now::from_secs(59));
     assert_eq!(lab.orders(), []);
     lab.switch.replan(&lab.plan, Now::from_secs(61));

@@ -9,19 +9,19 @@ fn ask(from: (Mac, IpAddr), target: IpAddr) -> Vec<u8> {
 }
 
 /// The stranger sends a frame to A, from which the switch learns.
-fn show(lab: &mut Lab, vtep: IpAddr, src: Mac) {
+fn show(lab: &mut SwitchLab, vtep: IpAddr, src: Mac) {
     let mut frame = udp((src, stranger().v4), (a().mac, a().v4), 20);
     assert_eq!(lab.vtep(vtep, &mut frame), FrameVerdict::To(ForwardTarget::Port(A)));
 }
 
 /// The verdict on a frame of A to the stranger.
-fn send(lab: &mut Lab, to: Mac) -> FrameVerdict {
+fn send(lab: &mut SwitchLab, to: Mac) -> FrameVerdict {
     lab.port(A, &mut udp((a().mac, a().v4), (to, stranger().v4), 20))
 }
 
 #[test]
 fn macs_are_learned_followed_and_forgotten() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let mac = stranger().mac;
     assert_eq!(send(&mut lab, mac), FrameVerdict::Flood);
     show(&mut lab, foreign(), mac);
@@ -38,7 +38,7 @@ fn macs_are_learned_followed_and_forgotten() {
 
 #[test]
 fn nothing_is_learned_from_members_or_against_the_plan() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let mut unknown = udp((stranger().mac, stranger().v4), (a().mac, a().v4), 20);
     assert_eq!(lab.vtep(member(), &mut unknown), FrameVerdict::Drop(DropReason::SpoofedMac));
     assert_eq!(send(&mut lab, stranger().mac), FrameVerdict::Flood);
@@ -64,7 +64,7 @@ fn an_endpoint_that_the_plan_has_at_a_foreign_vtep_may_speak() {
     let mut spec = NetworkPlanSpec { foreign: vec![foreign(), foreign2()], ..spec() };
     let host = stranger();
     spec.remotes.push(RemoteEndpoint { mac: host.mac, addresses: host.addresses(), vtep: foreign() });
-    let mut lab = Lab::new(spec);
+    let mut lab = SwitchLab::new(spec);
     show(&mut lab, foreign(), host.mac);
     let mut asked = ask((host.mac, host.v4), a().v4);
     assert_eq!(lab.vtep(foreign(), &mut asked.clone()), FrameVerdict::Reply(None));
@@ -73,7 +73,7 @@ fn an_endpoint_that_the_plan_has_at_a_foreign_vtep_may_speak() {
 
 #[test]
 fn what_the_plan_forgets_is_not_used() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     show(&mut lab, foreign(), stranger().mac);
     lab.plan = plan(NetworkPlanSpec { foreign: vec![foreign2()], ..spec() });
     assert_eq!(send(&mut lab, stranger().mac), FrameVerdict::Flood);
@@ -90,7 +90,7 @@ fn foreign_mac(n: u32) -> Mac {
 
 #[test]
 fn a_noisy_vtep_fills_its_own_share_only() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let (first, last) = (foreign_mac(0), foreign_mac(4095));
     for n in 0..4096 {
         show(&mut lab, foreign(), foreign_mac(n));
@@ -119,14 +119,14 @@ fn foreign_hosts_may_ask_for_what_is_here() {
     for ip in BOTH {
         let asker = (stranger().mac, ip(stranger()));
         let gateway = if asker.1.is_ipv4() { "10.0.2.1" } else { "fd00:2::1" };
-        let router = Lab::open().router_mac();
+        let router = SwitchLab::open().router_mac();
         for (owner, verdict) in [
             ((a().mac, ip(a())), FrameVerdict::Reply(None)),
             ((router, self::ip(gateway)), FrameVerdict::Reply(None)),
             ((remote().mac, ip(remote())), FrameVerdict::Consumed),
             ((stranger().mac, ip(stranger())), FrameVerdict::Consumed),
         ] {
-            let mut lab = Lab::open();
+            let mut lab = SwitchLab::open();
             assert_eq!(lab.vtep(foreign(), &mut ask(asker, owner.1)), verdict);
             if verdict == FrameVerdict::Reply(None) {
                 let view = View::parse(lab.switch.reply()).unwrap();
@@ -141,7 +141,7 @@ fn foreign_hosts_may_ask_for_what_is_here() {
 
 #[test]
 fn foreign_answers_reach_who_asked() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let here = FrameVerdict::To(ForwardTarget::Port(A));
     let (from4, from6) = ((stranger().mac, stranger().v4), (stranger().mac, stranger().v6));
     assert_eq!(lab.vtep(foreign(), &mut arp(ANSWER, from4, a().mac, a().v4)), here);
@@ -161,7 +161,7 @@ fn foreign_answers_reach_who_asked() {
 
 #[test]
 fn foreign_hosts_speak_for_themselves_only() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let mac = stranger().mac;
     let to = (b().mac, b().v6);
     for taken in [a().v4, remote().v4, ip("10.0.1.1")] {
@@ -187,7 +187,7 @@ fn foreign_hosts_do_not_send_from_addresses_of_the_cluster() {
         (a().v6, [remote().v6, remote().link_local(), ip("fd00:2::1")]),
     ] {
         for source in taken {
-            let mut lab = Lab::open();
+            let mut lab = SwitchLab::open();
             let mut frame = udp((mac, source), (a().mac, to), 20);
             let spoofed = FrameVerdict::Drop(DropReason::SpoofedIp);
             assert_eq!(lab.vtep(foreign(), &mut frame), spoofed, "{source}");
@@ -196,13 +196,13 @@ fn foreign_hosts_do_not_send_from_addresses_of_the_cluster() {
     }
     // A packet from beyond the network, through a foreign router.
     let mut frame = udp((mac, ip("203.0.113.9")), (a().mac, a().v4), 20);
-    assert_eq!(Lab::open().vtep(foreign(), &mut frame), FrameVerdict::To(ForwardTarget::Port(A)));
+    assert_eq!(SwitchLab::open().vtep(foreign(), &mut frame), FrameVerdict::To(ForwardTarget::Port(A)));
 }
 
 #[test]
 fn routes_to_foreign_hosts_that_have_spoken() {
     for ip in BOTH {
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         let router = lab.router_mac();
         let frame = udp((a().mac, ip(a())), (router, ip(stranger())), 100);
         let unreachable = FrameVerdict::Reply(Some(DropReason::HostUnreachable));
@@ -223,7 +223,7 @@ fn routes_to_foreign_hosts_that_have_spoken() {
 
 #[test]
 fn addresses_outside_the_subnets_are_not_learned() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let mut alien = ask((stranger().mac, ip("192.0.2.77")), a().v4);
     assert_eq!(lab.vtep(foreign(), &mut alien), FrameVerdict::Reply(None));
     let mut frame = udp((a().mac, a().v4), (lab.router_mac(), ip("192.0.2.77")), 20);
@@ -233,7 +233,7 @@ fn addresses_outside_the_subnets_are_not_learned() {
 #[test]
 fn routes_from_foreign_hosts_to_containers_here() {
     for ip in BOTH {
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         let router = lab.router_mac();
         let v4 = ip(a()).is_ipv4();
         let from = (stranger().mac, ip(stranger()));
@@ -272,7 +272,7 @@ fn routes_from_foreign_hosts_to_containers_here() {
 
 #[test]
 fn broadcast_sources_get_no_errors() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let outside = (lab.router_mac(), ip("192.0.2.77"));
     let mut frame = udp((stranger().mac, ip("10.0.2.255")), outside, 20);
     assert_eq!(lab.vtep(foreign(), &mut frame), FrameVerdict::Drop(DropReason::NoRoute));
@@ -280,7 +280,7 @@ fn broadcast_sources_get_no_errors() {
 
 #[test]
 fn martians_are_not_routed() {
-    let mut lab = Lab::open();
+    let mut lab = SwitchLab::open();
     let (mac, router) = (stranger().mac, lab.router_mac());
     for (source, destination) in [
         ("0.0.0.0", a().v4),

@@ -1,7 +1,7 @@
 use super::*;
 
 fn refused(name: &str, mut frame: Vec<u8>, reason: DropReason) {
-    for mut lab in [Lab::closed(), Lab::multicast(), Lab::open()] {
+    for mut lab in [SwitchLab::closed(), SwitchLab::multicast(), SwitchLab::open()] {
         assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(reason), "{name}");
     }
 }
@@ -185,7 +185,7 @@ fn what_a_container_may_send() {
         }),
     ];
     for (name, frame) in truths {
-        assert_eq!(Lab::closed().port(A, &mut frame.clone()), to, "{name}");
+        assert_eq!(SwitchLab::closed().port(A, &mut frame.clone()), to, "{name}");
     }
 }
 
@@ -193,6 +193,6 @@ fn what_a_container_may_send() {
 fn a_port_that_is_gone_sends_nothing() {
     let mut frame = udp((a().mac, a().v4), (b().mac, b().v4), 20);
     for gone in [PortId(4), PortId(u32::MAX)] {
-        assert_eq!(Lab::closed().port(gone, &mut frame), FrameVerdict::Drop(DropReason::NoEndpoint));
+        assert_eq!(SwitchLab::closed().port(gone, &mut frame), FrameVerdict::Drop(DropReason::NoEndpoint));
     }
 }

@@ -11,7 +11,7 @@ fn ports_of(network: u32) -> &'static [PortId] {
 
 /// Checks the targets of a frame: ports of its network except the sender's, and VTEPs of its
 /// network.
-fn assert_contained(lab: &Lab, n: u32, from: ForwardTarget, verdict: FrameVerdict) {
+fn assert_contained(lab: &SwitchLab, n: u32, from: ForwardTarget, verdict: FrameVerdict) {
     let targets = match verdict {
         FrameVerdict::To(target) => vec![target],
         FrameVerdict::Tunnel(..) => panic!("no frame here is the edge's"),
@@ -41,7 +41,7 @@ fn assert_contained(lab: &Lab, n: u32, from: ForwardTarget, verdict: FrameVerdic
 }
 
 fn macs() -> impl Strategy<Value = Mac> {
-    let router = Lab::closed().router_mac();
+    let router = SwitchLab::closed().router_mac();
     prop_oneof![
         proptest::sample::select(vec![
             a().mac,
@@ -151,12 +151,12 @@ proptest! {
     ) {
         let foreign = if open { vec![foreign(), foreign2()] } else { Vec::new() };
         let narrow = vec![(member(), 700), (foreign2(), 1300)];
-        let mut lab = Lab::new(NetworkPlanSpec { multicast, foreign, narrow, ..spec() });
+        let mut lab = SwitchLab::new(NetworkPlanSpec { multicast, foreign, narrow, ..spec() });
         for (ingress, mut frame, header, lie, pause) in arrivals {
             lab.now += Duration::from_millis(u64::from(pause >> 12));
             let Ok(view) = View::parse(&frame) else { continue };
             let offload = Header::from_bytes(header).check(&view).ok().filter(|_| lie);
-            let Lab { plan, switch, now } = &mut lab;
+            let SwitchLab { plan, switch, now } = &mut lab;
             let (n, from, verdict) = match ingress {
                 Ingress::Port(id) => {
                     let offload = offload.unwrap_or(Offload::NONE);
@@ -175,9 +175,9 @@ proptest! {
 
     #[test]
     fn too_big_takes_anything(frame in frames(), id in 0u32..5, mtu: u16) {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         if let Ok(view) = View::parse(&frame) {
-            let Lab { plan, switch, now } = &mut lab;
+            let SwitchLab { plan, switch, now } = &mut lab;
             if switch.too_big(plan, *now, PortId(id), &frame, &view, mtu) {
                 View::parse(switch.reply()).expect("a reply is a frame");
             }

@@ -5,11 +5,11 @@ fn sibling() -> Host {
     host(2, 22)
 }
 
-fn lab() -> Lab {
+fn lab() -> SwitchLab {
     let mut spec = spec();
     let (mac, addresses) = (sibling().mac, sibling().addresses());
     spec.remotes.push(RemoteEndpoint { mac, addresses, vtep: member() });
-    Lab::new(spec)
+    SwitchLab::new(spec)
 }
 
 fn here() -> (Mac, IpAddr) {
@@ -22,7 +22,7 @@ fn here6() -> (Mac, IpAddr) {
 
 #[test]
 fn what_a_member_may_send() {
-    let router = Lab::closed().router_mac();
+    let router = SwitchLab::closed().router_mac();
     let (mac, v4, v6) = (remote().mac, remote().v4, remote().v6);
     let link = (a().mac, a().link_local());
     for (name, mut frame) in [
@@ -43,7 +43,7 @@ fn what_a_member_may_send() {
     }
     let groups = (all_nodes().0, ip("ff02::16"));
     let mut report = icmp((mac, ip("::")), groups, 1, (143, 0), [0; 4], &[]);
-    let mut lab = Lab::multicast();
+    let mut lab = SwitchLab::multicast();
     assert_eq!(lab.vtep(member(), &mut report), FrameVerdict::Flood, "MLD without an address");
     let mut probe = solicit((mac, ip("::")), v6);
     assert_eq!(lab.vtep(member(), &mut probe), FrameVerdict::Consumed, "a probe for a duplicate");
@@ -53,7 +53,7 @@ fn what_a_member_may_send() {
 
 #[test]
 fn what_a_member_may_not_send() {
-    let router = Lab::closed().router_mac();
+    let router = SwitchLab::closed().router_mac();
     let (mac, v4, v6) = (remote().mac, remote().v4, remote().v6);
     let (far, near) = (remote2(), b());
     let nobody = Mac([2, 0, 0, 0, 0, 9]);
@@ -124,7 +124,7 @@ fn what_a_member_may_not_send() {
 #[test]
 fn an_endpoint_that_moves_is_heard_where_it_is() {
     let mut frame = udp((remote().mac, remote().v4), here(), 20);
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let spoofed = FrameVerdict::Drop(DropReason::SpoofedMac);
     assert_eq!(lab.vtep(member2(), &mut frame), spoofed);
     let mut spec = spec();

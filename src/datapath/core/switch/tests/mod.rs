@@ -149,27 +149,27 @@ fn plan(spec: NetworkPlanSpec) -> Plan {
 }
 
 /// A switch, its plan and its clock.
-struct Lab {
+struct SwitchLab {
     plan: Plan,
     switch: Switch,
     now: Now,
 }
 
-impl Lab {
-    fn new(spec: NetworkPlanSpec) -> Lab {
-        Lab { plan: plan(spec), switch: Switch::new(3), now: Duration::from_secs(1000) }
+impl SwitchLab {
+    fn new(spec: NetworkPlanSpec) -> SwitchLab {
+        SwitchLab { plan: plan(spec), switch: Switch::new(3), now: Duration::from_secs(1000) }
     }
 
-    fn closed() -> Lab {
-        Lab::new(spec())
+    fn closed() -> SwitchLab {
+        SwitchLab::new(spec())
     }
 
-    fn multicast() -> Lab {
-        Lab::new(NetworkPlanSpec { multicast: true, ..spec() })
+    fn multicast() -> SwitchLab {
+        SwitchLab::new(NetworkPlanSpec { multicast: true, ..spec() })
     }
 
-    fn open() -> Lab {
-        Lab::new(NetworkPlanSpec { foreign: vec![foreign2(), foreign()], ..spec() })
+    fn open() -> SwitchLab {
+        SwitchLab::new(NetworkPlanSpec { foreign: vec![foreign2(), foreign()], ..spec() })
     }
 
     fn router_mac(&self) -> Mac {

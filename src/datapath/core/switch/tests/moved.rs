@@ -4,8 +4,8 @@ use super::*;
 use crate::core::balance::{GeneratedFrame, Scheduler, Vip, VipSpec};
 
 /// A has asked for the addresses of B and of the remote endpoint.
-fn asked() -> Lab {
-    let mut lab = Lab::new(spec());
+fn asked() -> SwitchLab {
+    let mut lab = SwitchLab::new(spec());
     for host in [b(), remote()] {
         let mut arp = arp(REQUEST, (a().mac, a().v4), Mac::BROADCAST, host.v4);
         assert_eq!(lab.port(A, &mut arp), FrameVerdict::Reply(None));
@@ -15,7 +15,7 @@ fn asked() -> Lab {
 }
 
 /// Gives the switch another plan, and returns what it says.
-fn replanned(lab: &mut Lab, spec: NetworkPlanSpec) -> Vec<GeneratedFrame> {
+fn replanned(lab: &mut SwitchLab, spec: NetworkPlanSpec) -> Vec<GeneratedFrame> {
     lab.plan = plan(spec);
     lab.switch.replan(&lab.plan, lab.now);
     lab.switch.notices(&lab.plan)
@@ -90,7 +90,7 @@ fn containers_hear_of_a_foreign_hosts_new_mac() {
         (stranger().v6, |from| advertise(from, all_nodes())),
     ];
     for (ip, frame) in messages {
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         for mac in [stranger().mac, other] {
             lab.vtep(foreign(), &mut frame((mac, ip)));
             let said = lab.switch.notices(&lab.plan);
@@ -106,7 +106,7 @@ fn a_foreign_host_is_not_announced_at_a_virtual_ip() {
     let (ip, scheduler) = (stranger().v4, Scheduler::RoundRobin);
     let vip = VipSpec { ip, version: 1, scheduler, affinity: None, backends: Vec::new() };
     let vips = vec![Arc::new(Vip::new(vip))];
-    let mut lab = Lab::new(NetworkPlanSpec { vips, foreign: vec![foreign()], ..spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { vips, foreign: vec![foreign()], ..spec() });
     lab.vtep(foreign(), &mut arp(REQUEST, (stranger().mac, ip), Mac::BROADCAST, ip));
     assert_eq!(lab.switch.notices(&lab.plan), []);
 }

@@ -5,8 +5,8 @@ const BOTH: [fn(Host) -> IpAddr; 2] = [|host| host.v4, |host| host.v6];
 const NARROW: u16 = 1350;
 
 /// The way to `member()` is narrower than the network.
-fn lab() -> Lab {
-    Lab::new(NetworkPlanSpec { narrow: vec![(member(), NARROW)], ..spec() })
+fn lab() -> SwitchLab {
+    SwitchLab::new(NetworkPlanSpec { narrow: vec![(member(), NARROW)], ..spec() })
 }
 
 /// A SYN that announces 1,410 bytes, with a checksum that is complete or partial.

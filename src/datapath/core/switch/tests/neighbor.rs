@@ -9,7 +9,7 @@ fn gateway() -> Host {
 }
 
 /// The reply is an ARP answer from `owner` to `asker`.
-fn assert_arp_answer(lab: &Lab, owner: (Mac, IpAddr), asker: (Mac, IpAddr), name: &str) {
+fn assert_arp_answer(lab: &SwitchLab, owner: (Mac, IpAddr), asker: (Mac, IpAddr), name: &str) {
     let reply = lab.switch.reply();
     let view = View::parse(reply).unwrap();
     assert_eq!((view.src, view.dst, view.net), (owner.0, asker.0, Net::Arp), "{name}");
@@ -31,7 +31,7 @@ fn assert_arp_answer(lab: &Lab, owner: (Mac, IpAddr), asker: (Mac, IpAddr), name
 }
 
 /// The reply is an advertisement of `owner` with these flags.
-fn assert_advertised(lab: &Lab, owner: (Mac, IpAddr), to: (Mac, IpAddr), flags: u8, name: &str) {
+fn assert_advertised(lab: &SwitchLab, owner: (Mac, IpAddr), to: (Mac, IpAddr), flags: u8, name: &str) {
     let reply = lab.reply();
     assert_eq!((reply.kind, reply.view.ttl), ((136, 0), 255), "{name}");
     assert_eq!((reply.view.src, reply.view.source), owner, "{name}");
@@ -48,12 +48,12 @@ fn the_table_answers_arp() {
         let owner = (owner.mac, owner.v4);
         // To all, and to one, as Linux asks again for a neighbor that it knows.
         for dst in [Mac::BROADCAST, owner.0] {
-            let mut lab = Lab::closed();
+            let mut lab = SwitchLab::closed();
             let verdict = lab.port(A, &mut arp(REQUEST, asker, dst, owner.1));
             assert_eq!(verdict, FrameVerdict::Reply(None), "{name}");
             assert_arp_answer(&lab, owner, asker, name);
         }
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         let nobody = (asker.0, ip("0.0.0.0"));
         let verdict = lab.port(A, &mut arp(REQUEST, nobody, Mac::BROADCAST, owner.1));
         assert_eq!(verdict, FrameVerdict::Reply(None), "{name} to a probe");
@@ -72,11 +72,11 @@ fn the_table_answers_solicitations() {
     ];
     for (name, owner, flags) in owners {
         for asker in [(a().mac, a().v6), (a().mac, a().link_local())] {
-            let mut lab = Lab::closed();
+            let mut lab = SwitchLab::closed();
             assert_eq!(lab.port(A, &mut solicit(asker, owner.1)), FrameVerdict::Reply(None), "{name}");
             assert_advertised(&lab, owner, asker, flags, name);
         }
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         let probe = solicit((a().mac, ip("::")), owner.1);
         assert_eq!(lab.port(A, &mut probe.clone()), FrameVerdict::Reply(None), "{name} to a probe");
         assert_advertised(&lab, owner, all_nodes(), flags & !0x40, name);
@@ -92,11 +92,11 @@ fn what_the_table_does_not_know_only_foreign_vteps_may() {
         solicit(asker6, ip("fd00:1::77")),
         solicit(asker6, ip("fe80::77")),
     ] {
-        for mut lab in [Lab::closed(), Lab::multicast()] {
+        for mut lab in [SwitchLab::closed(), SwitchLab::multicast()] {
             let verdict = lab.port(A, &mut frame.clone());
             assert_eq!(verdict, FrameVerdict::Drop(DropReason::UnknownNeighbour));
         }
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood);
         assert_eq!(lab.targets(), FOREIGN_ONLY());
     }
@@ -116,10 +116,10 @@ fn what_a_container_says_of_itself_is_news_to_foreign_vteps_only() {
         ("DAD of none", solicit((a().mac, ip("::")), ip("fd00:1::77"))),
         ("advertisement to all", advertise(own6, all_nodes())),
     ] {
-        for mut lab in [Lab::closed(), Lab::multicast()] {
+        for mut lab in [SwitchLab::closed(), SwitchLab::multicast()] {
             assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Consumed, "{name}");
         }
-        let mut lab = Lab::open();
+        let mut lab = SwitchLab::open();
         assert_eq!(lab.port(A, &mut frame.clone()), FrameVerdict::Flood, "{name}");
         assert_eq!(lab.targets(), FOREIGN_ONLY(), "{name}");
     }
@@ -129,7 +129,7 @@ fn what_a_container_says_of_itself_is_news_to_foreign_vteps_only() {
 fn answers_go_where_their_destination_is() {
     let own4 = (a().mac, a().v4);
     let own6 = (a().mac, a().v6);
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     for (to, target) in [(b(), ForwardTarget::Port(B)), (remote(), ForwardTarget::Vtep(member()))] {
         let verdict = FrameVerdict::To(target);
         assert_eq!(lab.port(A, &mut arp(ANSWER, own4, to.mac, to.v4)), verdict);
@@ -147,7 +147,7 @@ fn the_router_advertises_itself_and_the_subnets() {
     let routers = (Mac([0x33, 0x33, 0, 0, 0, 2]), ip("ff02::2"));
     let option = [&[1, 1], a().mac.0.as_slice()].concat();
     let mut solicitation = icmp(link_local, routers, 255, (133, 0), [0; 4], &option);
-    let mut lab = Lab::new(NetworkPlanSpec { awaits_exit: true, ..spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { awaits_exit: true, ..spec() });
     assert_eq!(lab.port(A, &mut solicitation), FrameVerdict::Reply(None));
     let reply = lab.switch.reply();
     let view = View::parse(reply).unwrap();
@@ -174,8 +174,8 @@ fn group_reports_end_here() {
     let groups = (Mac([0x33, 0x33, 0, 0, 0, 0x16]), ip("ff02::16"));
     for from in [link_local, (a().mac, ip("::"))] {
         let report = with_options(&icmp(from, groups, 1, (143, 0), [0, 0, 0, 0], &[]));
-        assert_eq!(Lab::closed().port(A, &mut report.clone()), FrameVerdict::Consumed);
-        assert_eq!(Lab::open().port(A, &mut report.clone()), FrameVerdict::Consumed);
-        assert_eq!(Lab::multicast().port(A, &mut report.clone()), FrameVerdict::Flood);
+        assert_eq!(SwitchLab::closed().port(A, &mut report.clone()), FrameVerdict::Consumed);
+        assert_eq!(SwitchLab::open().port(A, &mut report.clone()), FrameVerdict::Consumed);
+        assert_eq!(SwitchLab::multicast().port(A, &mut report.clone()), FrameVerdict::Flood);
     }
 }

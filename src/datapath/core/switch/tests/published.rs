@@ -36,13 +36,13 @@ fn client() -> SocketAddr {
 }
 
 /// A network with a service that has this backend. Port 8080 of the host leads to the service.
-fn lab(backend: Host) -> Lab {
+fn lab(backend: Host) -> SwitchLab {
     published(backend, protocol::TCP)
 }
 
 /// The same for a protocol.
-fn published(backend: Host, protocol: u8) -> Lab {
-    let mut lab = Lab::new(publishing(backend, protocol));
+fn published(backend: Host, protocol: u8) -> SwitchLab {
+    let mut lab = SwitchLab::new(publishing(backend, protocol));
     lab.switch.replan(&lab.plan, lab.now);
     lab
 }
@@ -83,13 +83,13 @@ fn caller() -> Host {
 }
 
 /// The same with a second network, which has a container here.
-fn beside_blue(backend: Host) -> Lab {
+fn beside_blue(backend: Host) -> SwitchLab {
     let red = publishing(backend, protocol::TCP);
     let port = LocalPort { id: CALLER, mac: caller().mac, addresses: vec![caller().v4], machine: false };
     let (subnets, egress) = (vec![blue_subnet()], red.exit.clone());
     let blue = NetworkPlanSpec { mtu: MTU, subnets, exit: egress, ports: vec![port], ..NetworkPlanSpec::default() };
     let networks = [(VNI, red), (BLUE, blue)].map(|(n, spec)| Arc::new(NetworkPlan::new(1, vni(n), spec)));
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     lab.plan = Plan::new(1, own_vtep(), networks);
     lab.switch.replan(&lab.plan, lab.now);
     lab
@@ -134,7 +134,7 @@ fn backend_at(host: Host) -> SocketAddr {
 }
 
 /// A client outside has connected to the edge process, which sends this SYN to the flow's address.
-fn called(lab: &mut Lab) -> Vec<u8> {
+fn called(lab: &mut SwitchLab) -> Vec<u8> {
     let report = EdgeReport::Incoming { flow: FLOW, listener: LISTENER, client: client(), called: own_vtep() };
     lab.switch.hear(&lab.plan, lab.now, report);
     let there = SocketAddr::new(FLOW.address(false), EDGE_FLOW_PORT);
@@ -380,7 +380,7 @@ fn a_container_of_another_network_keeps_its_address_too() {
 
 #[test]
 fn hosts_lead_their_own_containers_only_to_other_networks() {
-    let at_home = |mut lab: Lab, homes: &[(IpAddr, IpAddr)]| {
+    let at_home = |mut lab: SwitchLab, homes: &[(IpAddr, IpAddr)]| {
         lab.plan = lab.plan.with_hairpin_clients(homes.iter().copied());
         lab
     };
@@ -557,7 +557,7 @@ fn after_a_restart_the_edge_tells_which_clients_are_still_there() {
 #[test]
 fn one_port_of_a_client_can_be_in_use_by_way_of_two_hosts() {
     let later = SocketAddr::new(client().ip(), client().port() + 1);
-    let macs = |lab: &Lab| (lab.router_mac(), a().mac);
+    let macs = |lab: &SwitchLab| (lab.router_mac(), a().mac);
     // The client of this host has called last.
     let mut lab = lab(a());
     let mut there = segment(client(), backend_at(a()), macs(&lab), flag::SYN);
@@ -600,7 +600,7 @@ fn a_connection_of_before_a_restart_does_not_meet_a_later_one() {
         lab.now = Now::from_secs(300);
         let (there, back) = ((lab.router_mac(), a().mac), (a().mac, lab.router_mac()));
         let mut calls = if calls_here { called(&mut lab) } else { Vec::new() };
-        let call = |lab: &mut Lab, syn: &mut Vec<u8>| {
+        let call = |lab: &mut SwitchLab, syn: &mut Vec<u8>| {
             if calls_here {
                 return lab.port(EDGE, syn);
             }

@@ -2,7 +2,7 @@ use super::*;
 use crate::wire::testing::{Packet, Sum};
 
 /// A DNS question of A to its gateway, with the checksum in this state.
-fn question(lab: &Lab, v6: bool, sum: Sum) -> Vec<u8> {
+fn question(lab: &SwitchLab, v6: bool, sum: Sum) -> Vec<u8> {
     let packet = Packet { v6, ports: (40_000, 53), ..Packet::udp(b"who is it?") };
     let built = packet.build(sum);
     let view = View::parse(&built).unwrap();
@@ -23,7 +23,7 @@ fn question(lab: &Lab, v6: bool, sum: Sum) -> Vec<u8> {
 #[test]
 fn the_gateway_is_asked_for_names() {
     for v6 in [false, true] {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         for sum in [Sum::Complete, Sum::Zero] {
             let mut frame = question(&lab, v6, sum);
             assert_eq!(lab.port(A, &mut frame), FrameVerdict::Question, "{v6} {sum:?}");
@@ -36,7 +36,7 @@ fn the_gateway_is_asked_for_names() {
 
 #[test]
 fn only_a_gateway_of_ones_own_network_is_asked() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let elsewhere = (lab.router_mac(), ip("10.0.9.1"));
     let mut frame = packet((a().mac, a().v4), elsewhere, 17, 64, &question(&lab, false, Sum::Zero)[34..]);
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::NoRoute)));
@@ -46,7 +46,7 @@ fn only_a_gateway_of_ones_own_network_is_asked() {
 
 #[test]
 fn questions_of_one_container_are_limited() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let mut verdicts = Vec::new();
     for _ in 0..1100 {
         let mut frame = question(&lab, false, Sum::Zero);

@@ -28,7 +28,7 @@ impl Family {
 }
 
 /// The answer to a frame of A is this ICMP error from its gateway, quoting it.
-fn assert_icmp_error(lab: &Lab, family: &Family, kind: (u8, u8), frame: &[u8], name: &str) {
+fn assert_icmp_error(lab: &SwitchLab, family: &Family, kind: (u8, u8), frame: &[u8], name: &str) {
     let reply = lab.reply();
     assert_eq!(reply.kind, kind, "{name}");
     assert_eq!((reply.view.src, reply.view.dst), (lab.router_mac(), a().mac), "{name}");
@@ -43,7 +43,7 @@ fn assert_icmp_error(lab: &Lab, family: &Family, kind: (u8, u8), frame: &[u8], n
 fn routes_between_subnets() {
     for family in FAMILIES {
         for (to, target) in [(c(), ForwardTarget::Port(C)), (remote2(), ForwardTarget::Vtep(member2()))] {
-            let mut lab = Lab::closed();
+            let mut lab = SwitchLab::closed();
             let from = (a().mac, (family.of)(a()));
             let router = lab.router_mac();
             let before = udp(from, (router, (family.of)(to)), 100);
@@ -63,7 +63,7 @@ fn routes_between_subnets() {
 #[test]
 fn routes_super_frames_whole() {
     for family in FAMILIES {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         let from = (a().mac, (family.of)(a()));
         let router = lab.router_mac();
         let mut frame = udp(from, (router, (family.of)(remote2())), 8 + 60_000);
@@ -84,7 +84,7 @@ fn routes_super_frames_whole() {
 #[test]
 fn what_cannot_be_routed_is_answered() {
     for family in FAMILIES {
-        let router = Lab::closed().router_mac();
+        let router = SwitchLab::closed().router_mac();
         let from = (a().mac, (family.of)(a()));
         let to = |v4, v6| (router, (family.pick)(v4, v6));
         let send = |to| udp(from, to, 700);
@@ -97,7 +97,7 @@ fn what_cannot_be_routed_is_answered() {
             ("the gateway", send(to("10.0.1.1", "fd00:1::1")), DropReason::GatewayClosed, family.by((3, 3), (1, 4))),
             ("its far side", send(to("10.0.2.1", "fd00:2::1")), DropReason::GatewayClosed, family.by((3, 3), (1, 4))),
         ] {
-            for mut lab in [Lab::closed(), Lab::multicast(), Lab::open()] {
+            for mut lab in [SwitchLab::closed(), SwitchLab::multicast(), SwitchLab::open()] {
                 let mut sent = frame.clone();
                 assert_eq!(lab.port(A, &mut sent), FrameVerdict::Reply(Some(reason)), "{name}");
                 assert_eq!(sent, frame, "{name}: left as it was");
@@ -110,7 +110,7 @@ fn what_cannot_be_routed_is_answered() {
 /// Linux gives a half-open connection up after an ICMP error.
 #[test]
 fn packets_to_the_outside_get_no_error_while_the_edge_starts() {
-    let mut lab = Lab::new(NetworkPlanSpec { awaits_exit: true, ..spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { awaits_exit: true, ..spec() });
     let router = lab.router_mac();
     let mut send = |now| {
         lab.now = now;
@@ -122,7 +122,7 @@ fn packets_to_the_outside_get_no_error_while_the_edge_starts() {
 
 #[test]
 fn link_local_packets_do_not_leave_the_link() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let router = (lab.router_mac(), IpAddr::from(lab.router_mac().link_local()));
     let from = (a().mac, a().link_local());
     let mut frame = udp(from, (router.0, c().v6), 100);
@@ -139,7 +139,7 @@ fn link_local_packets_do_not_leave_the_link() {
 #[test]
 fn some_packets_get_no_answer() {
     for family in FAMILIES {
-        let router = Lab::closed().router_mac();
+        let router = SwitchLab::closed().router_mac();
         let from = (a().mac, (family.of)(a()));
         let nobody = (router, (family.pick)("10.0.2.77", "fd00:2::77"));
         let outside = (router, (family.pick)("192.0.2.77", "2001:db8::77"));
@@ -165,30 +165,30 @@ fn some_packets_get_no_answer() {
         }
         frames.push(("a later fragment", late, DropReason::HostUnreachable));
         for (name, mut frame, reason) in frames {
-            assert_eq!(Lab::closed().port(A, &mut frame), FrameVerdict::Drop(reason), "{name}");
+            assert_eq!(SwitchLab::closed().port(A, &mut frame), FrameVerdict::Drop(reason), "{name}");
         }
         let mut query = icmp(from, nobody, 64, (family.by(8, 128), 0), [0; 4], &[]);
-        let verdict = Lab::closed().port(A, &mut query);
+        let verdict = SwitchLab::closed().port(A, &mut query);
         assert_eq!(verdict, FrameVerdict::Reply(Some(DropReason::HostUnreachable)), "ping is no error");
     }
 }
 
 #[test]
 fn first_fragments_are_answered() {
-    let router = Lab::closed().router_mac();
+    let router = SwitchLab::closed().router_mac();
     let mut first = udp((a().mac, a().v4), (router, ip("10.0.2.77")), 24);
     first[View::L3 + 6] = 0x20;
     let answered = FrameVerdict::Reply(Some(DropReason::HostUnreachable));
-    assert_eq!(Lab::closed().port(A, &mut first), answered);
+    assert_eq!(SwitchLab::closed().port(A, &mut first), answered);
     let whole = udp((a().mac, a().v6), (router, ip("fd00:2::77")), 24);
-    assert_eq!(Lab::closed().port(A, &mut fragment(&whole, 0, true, 17)), answered);
+    assert_eq!(SwitchLab::closed().port(A, &mut fragment(&whole, 0, true, 17)), answered);
 }
 
 #[test]
 fn the_gateway_answers_ping() {
     for family in FAMILIES {
         for s in [1, 2] {
-            let mut lab = Lab::closed();
+            let mut lab = SwitchLab::closed();
             let from = (a().mac, (family.of)(a()));
             let to = (lab.router_mac(), (family.gateway)(s));
             let whole = ping(from, to);
@@ -212,7 +212,7 @@ fn the_gateway_answers_ping() {
 #[test]
 fn the_gateway_answers_no_strange_ping() {
     for family in FAMILIES {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         let from = (a().mac, (family.of)(a()));
         let to = (lab.router_mac(), (family.gateway)(1));
         let echo = family.by(8, 128);
@@ -243,7 +243,7 @@ fn the_gateway_answers_no_strange_ping() {
 #[test]
 fn hairpins_are_routed_but_never_to_the_sender() {
     for family in FAMILIES {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         let from = (a().mac, (family.of)(a()));
         let mut same_subnet = udp(from, (lab.router_mac(), (family.of)(b())), 20);
         assert_eq!(lab.port(A, &mut same_subnet), FrameVerdict::To(ForwardTarget::Port(B)));
@@ -257,10 +257,11 @@ fn hairpins_are_routed_but_never_to_the_sender() {
 #[test]
 fn errors_are_limited_for_each_port() {
     for family in FAMILIES {
-        let mut lab = Lab::closed();
+        let mut lab = SwitchLab::closed();
         let outside = (lab.router_mac(), (family.pick)("192.0.2.77", "2001:db8::77"));
-        let send =
-            |lab: &mut Lab, port, host: Host| lab.port(port, &mut udp((host.mac, (family.of)(host)), outside, 20));
+        let send = |lab: &mut SwitchLab, port, host: Host| {
+            lab.port(port, &mut udp((host.mac, (family.of)(host)), outside, 20))
+        };
         let answered = FrameVerdict::Reply(Some(DropReason::NoRoute));
         for _ in 0..50 {
             assert_eq!(send(&mut lab, A, a()), answered);
@@ -277,7 +278,7 @@ fn errors_are_limited_for_each_port() {
 fn a_source_outside_every_subnet_gets_no_answer() {
     let mut spec = spec();
     spec.ports[0].addresses.push(ip("172.16.0.1"));
-    let mut lab = Lab::new(spec);
+    let mut lab = SwitchLab::new(spec);
     let mut frame = udp((a().mac, ip("172.16.0.1")), (lab.router_mac(), ip("10.0.2.77")), 20);
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Drop(DropReason::HostUnreachable));
 }
@@ -286,14 +287,14 @@ fn a_source_outside_every_subnet_gets_no_answer() {
 fn a_pair_of_addresses_has_no_broadcast_address() {
     let mut spec = spec();
     spec.subnets[1] = RoutedSubnet { net: "10.0.2.0/31".parse().unwrap(), gateway: ip("10.0.2.0") };
-    let mut lab = Lab::new(spec);
+    let mut lab = SwitchLab::new(spec);
     let mut frame = udp((a().mac, a().v4), (lab.router_mac(), ip("10.0.2.1")), 20);
     assert_eq!(lab.port(A, &mut frame), FrameVerdict::Reply(Some(DropReason::HostUnreachable)));
 }
 
 #[test]
 fn members_of_an_isolated_network_reach_each_other_neither_directly_nor_by_the_router() {
-    let mut lab = Lab::new(NetworkPlanSpec { isolated: true, ..spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { isolated: true, ..spec() });
     for family in FAMILIES {
         for to in [b(), c(), remote()] {
             for mac in [to.mac, lab.router_mac()] {

@@ -13,7 +13,7 @@ fn behind_b() -> IpAddr {
     ip("172.16.5.9")
 }
 
-fn lab() -> Lab {
+fn lab() -> SwitchLab {
     let at = |host: Host, target| Neighbor { mac: host.mac, target };
     let [a, c] = [at(a(), ForwardTarget::Port(A)), at(c(), ForwardTarget::Port(C))];
     let remote = at(remote(), ForwardTarget::Vtep(member()));
@@ -24,7 +24,7 @@ fn lab() -> Lab {
         .collect();
     let b = at(b(), ForwardTarget::Port(B));
     allowed.extend(["172.16.0.0/16", "0.0.0.0/0"].map(|prefix| may_have(prefix, b)));
-    Lab::new(NetworkPlanSpec { allowed, foreign: vec![foreign()], ..spec() })
+    SwitchLab::new(NetworkPlanSpec { allowed, foreign: vec![foreign()], ..spec() })
 }
 
 fn vtep(ip: IpAddr) -> ForwardTarget {
@@ -40,7 +40,7 @@ fn announcements(mac: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
 }
 
 /// Sends from another subnet to an address, through the gateway. Returns the receiver.
-fn routed(lab: &mut Lab, from: (PortId, Host), to: IpAddr) -> FrameVerdict {
+fn routed(lab: &mut SwitchLab, from: (PortId, Host), to: IpAddr) -> FrameVerdict {
     let source = if to.is_ipv4() { from.1.v4 } else { from.1.v6 };
     let router = lab.router_mac();
     lab.port(from.0, &mut udp((from.1.mac, source), (router, to), 20))
@@ -171,7 +171,7 @@ fn other_hosts_use_shared_addresses_for_their_containers_only() {
 
 #[test]
 fn a_container_with_a_foreign_address_is_reported() {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     let (a, b) = (a(), b());
     let address = ip("10.0.1.100");
     lab.port(A, &mut udp((a.mac, address), (b.mac, b.v4), 20));

@@ -15,13 +15,13 @@ fn questions() -> [Vec<u8>; 2] {
 
 /// The answer of a switch that knows the endpoint.
 fn prompt_answer(question: &[u8]) -> GeneratedFrame {
-    let mut lab = Lab::closed();
+    let mut lab = SwitchLab::closed();
     assert_eq!(lab.port(A, &mut question.to_vec()), FrameVerdict::Reply(None));
     GeneratedFrame { vni: vni(VNI), target: ForwardTarget::Port(A), frame: lab.switch.reply().to_vec() }
 }
 
 /// The switch's notices when this plan comes after a delay.
-fn said_after(lab: &mut Lab, later: Duration, spec: NetworkPlanSpec) -> Vec<GeneratedFrame> {
+fn said_after(lab: &mut SwitchLab, later: Duration, spec: NetworkPlanSpec) -> Vec<GeneratedFrame> {
     lab.now += later;
     lab.plan = plan(spec);
     lab.switch.replan(&lab.plan, lab.now);
@@ -33,7 +33,7 @@ const BEFORE_RETRANSMIT: Duration = Duration::from_millis(900);
 #[test]
 fn a_question_is_answered_once_by_the_first_plan_that_can() {
     for question in questions() {
-        let mut lab = Lab::new(without_remote());
+        let mut lab = SwitchLab::new(without_remote());
         let verdict = lab.port(A, &mut question.clone());
         assert_eq!(verdict, FrameVerdict::Drop(DropReason::UnknownNeighbour));
         assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT / 2, without_remote()), []);
@@ -46,7 +46,7 @@ fn a_question_is_answered_once_by_the_first_plan_that_can() {
 fn a_question_to_foreign_vteps_is_answered_too() {
     let open = |spec| NetworkPlanSpec { foreign: vec![foreign()], ..spec };
     for question in questions() {
-        let mut lab = Lab::new(open(without_remote()));
+        let mut lab = SwitchLab::new(open(without_remote()));
         assert_eq!(lab.port(A, &mut question.clone()), FrameVerdict::Flood);
         assert_eq!(said_after(&mut lab, BEFORE_RETRANSMIT, open(spec())), [prompt_answer(&question)]);
     }
@@ -55,7 +55,7 @@ fn a_question_to_foreign_vteps_is_answered_too() {
 #[test]
 fn after_a_second_the_container_asks_again_itself() {
     for question in questions() {
-        let mut lab = Lab::new(without_remote());
+        let mut lab = SwitchLab::new(without_remote());
         lab.port(A, &mut question.clone());
         assert_eq!(said_after(&mut lab, Duration::from_secs(1), spec()), []);
         assert_eq!(said_after(&mut lab, Duration::ZERO, spec()), []);
@@ -65,7 +65,7 @@ fn after_a_second_the_container_asks_again_itself() {
 #[test]
 fn the_answer_is_for_who_asked_and_nobody_else() {
     let [question, _] = questions();
-    let mut lab = Lab::new(without_remote());
+    let mut lab = SwitchLab::new(without_remote());
     lab.port(A, &mut question.clone());
     // Another container now has the same port number.
     let mut later = spec();
@@ -75,7 +75,7 @@ fn the_answer_is_for_who_asked_and_nobody_else() {
     assert_eq!(said_after(&mut lab, Duration::ZERO, spec()), [], "it is forgotten");
 
     // The container is now on another network, which has the address too.
-    let mut lab = Lab::new(without_remote());
+    let mut lab = SwitchLab::new(without_remote());
     lab.port(A, &mut question.clone());
     let other = NetworkPlan::new(1, vni(OTHER), spec());
     lab.plan = Plan::new(1, own_vtep(), [Arc::new(other)]);
@@ -85,7 +85,7 @@ fn the_answer_is_for_who_asked_and_nobody_else() {
 
 #[test]
 fn a_container_that_asks_for_everybody_loses_only_its_own_questions() {
-    let mut lab = Lab::new(without_remote());
+    let mut lab = SwitchLab::new(without_remote());
     let asks = |host: Host, n| arp(REQUEST, (host.mac, host.v4), Mac::BROADCAST, ip(&format!("10.0.1.{n}")));
     lab.port(B, &mut asks(b(), 100));
     for n in (100..200).chain([199, 199, 199]) {

@@ -112,7 +112,7 @@ pub(super) struct Stamp {
     made: Now,
 }
 
-pub(super) struct Lab {
+pub(super) struct UplinkLab {
     pub(super) scheduler: UplinkScheduler<Stamp>,
     watch: BacklogWatch,
     /// The members of a bond, chosen by the source port.
@@ -136,10 +136,10 @@ pub(super) struct Lab {
     pub(super) report: Option<UplinkReport>,
 }
 
-impl Lab {
-    pub(super) fn new(seed: u64, mbit: f64) -> Lab {
+impl UplinkLab {
+    pub(super) fn new(seed: u64, mbit: f64) -> UplinkLab {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        Lab {
+        UplinkLab {
             scheduler: UplinkScheduler::new(),
             watch: BacklogWatch::default(),
             links: vec![Link::new(mbit)],

@@ -4,14 +4,14 @@ use super::*;
 use crate::core::edge::message::RelayedIcmpError;
 
 /// A lab whose edge process has this version.
-fn lab_of(version: &str) -> Lab {
+fn lab_of(version: &str) -> SwitchLab {
     let mut lab = lab();
     lab.hear(EdgeReport::Program { version: version.to_owned() });
     lab
 }
 
 /// Lets container A send a datagram from port 5353 to port 53 outside.
-fn udp_flow(lab: &mut Lab, v6: bool) -> EdgeFlowId {
+fn udp_flow(lab: &mut SwitchLab, v6: bool) -> EdgeFlowId {
     let mut frame = lab.sent(v6, Packet { ports: (5353, 53), ..Packet::udp(b"question") }, Sum::Complete);
     lab.port(A, &mut frame);
     let [EdgeOrder::Relay { flow, .. } | EdgeOrder::RelayFrom { flow, .. }] = lab.orders()[..] else {

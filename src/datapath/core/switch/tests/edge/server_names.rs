@@ -4,14 +4,14 @@ use super::*;
 use crate::core::policy::EndpointPolicy;
 
 /// Container A has these rules, and the edge process this version.
-fn ruled(rules: &[&str], version: &str) -> Lab {
+fn ruled(rules: &[&str], version: &str) -> SwitchLab {
     let lab = lab();
-    let mut lab = Lab { plan: lab.plan.with_port_policy(A, EndpointPolicy::of(rules)), ..lab };
+    let mut lab = SwitchLab { plan: lab.plan.with_port_policy(A, EndpointPolicy::of(rules)), ..lab };
     lab.hear(EdgeReport::Program { version: version.to_owned() });
     lab
 }
 
-fn call(lab: &mut Lab, port: u16) -> FrameVerdict {
+fn call(lab: &mut SwitchLab, port: u16) -> FrameVerdict {
     let mut frame = lab.sent(false, Packet { ports: (40_000, port), ..syn() }, Sum::Complete);
     lab.port(A, &mut frame)
 }

@@ -9,13 +9,13 @@ fn service(scheduler: Scheduler, affinity: Option<Duration>, hosts: &[Host]) -> 
     Vip::new(VipSpec { ip: vip().ip(), version: hosts.len() as u64, scheduler, affinity, backends })
 }
 
-fn serve(lab: &mut Lab, service: Vip) {
+fn serve(lab: &mut SwitchLab, service: Vip) {
     lab.plan = plan(NetworkPlanSpec { vips: vec![Arc::new(service)], ..publishing(b(), protocol::TCP) });
     lab.switch.replan(&lab.plan, lab.now);
 }
 
 /// The backend of a new connection of client `n`.
-fn connect(lab: &mut Lab, n: u8, port: u16) -> IpAddr {
+fn connect(lab: &mut SwitchLab, n: u8, port: u16) -> IpAddr {
     let client = SocketAddr::from(([198, 51, 100, n], port));
     let report = EdgeReport::Incoming { flow: FLOW, listener: LISTENER, client, called: own_vtep() };
     lab.switch.hear(&lab.plan, lab.now, report);
@@ -32,11 +32,11 @@ fn connect(lab: &mut Lab, n: u8, port: u16) -> IpAddr {
 fn clients_with_affinity_have_one_backend_at_all_hosts_and_move_only_with_it() {
     let all = [b(), c(), remote(), remote2()];
     let affinity = Some(Duration::from_secs(600));
-    let backends = |lab: &mut Lab, port| (1..=100).map(|n| connect(lab, n, port)).collect::<Vec<IpAddr>>();
+    let backends = |lab: &mut SwitchLab, port| (1..=100).map(|n| connect(lab, n, port)).collect::<Vec<IpAddr>>();
 
     for scheduler in [Scheduler::RoundRobin, Scheduler::Maglev, Scheduler::LeastConn] {
         let start = |seed, hosts: &[Host]| {
-            let mut lab = Lab { switch: Switch::new(seed), ..lab(b()) };
+            let mut lab = SwitchLab { switch: Switch::new(seed), ..lab(b()) };
             serve(&mut lab, service(scheduler, affinity, hosts));
             lab
         };

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Gives the second and the third node these addresses.
-fn move_hosts(lab: &mut Lab, protocol: u8, [second, third]: [IpAddr; 2]) {
+fn move_hosts(lab: &mut SwitchLab, protocol: u8, [second, third]: [IpAddr; 2]) {
     let mut spec = publishing(a(), protocol);
     Arc::make_mut(spec.exit.as_mut().unwrap()).hosts = vec![own_vtep(), second, third];
     lab.plan = plan(spec);

@@ -5,7 +5,7 @@ use crate::core::balance::{join_saved, split_saved_by_shard};
 use crate::core::shard::ShardId;
 
 /// Replaces the switch as a restart does, by way of a daemon with several workers.
-fn restart(lab: &mut Lab, elapsed: Duration) -> (usize, bool) {
+fn restart(lab: &mut SwitchLab, elapsed: Duration) -> (usize, bool) {
     let saved = join_saved(vec![lab.switch.save_flows(lab.now), vec![1]]);
     let (parts, _) = split_saved_by_shard(&saved, &|_, _| ShardId::COMMON);
     (lab.switch, lab.now) = (Switch::new(7), Now::ZERO);

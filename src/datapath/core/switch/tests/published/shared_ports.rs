@@ -34,7 +34,7 @@ struct Call {
 }
 
 struct PortLab {
-    lab: Lab,
+    lab: SwitchLab,
     backend: Host,
     protocol: u8,
 }
@@ -46,7 +46,7 @@ impl PortLab {
         let egress = Arc::get_mut(spec.exit.as_mut().unwrap()).unwrap();
         egress.entrances.insert(OWN_LISTENER, own_port);
 
-        let mut lab = Lab::new(spec);
+        let mut lab = SwitchLab::new(spec);
         lab.switch.replan(&lab.plan, lab.now);
         PortLab { lab, backend, protocol }
     }

@@ -5,7 +5,7 @@ use crate::core::edge::fragmentation::Fragmentation;
 use crate::core::plan::UdpSourcePorts;
 
 /// Lets the edge process send from the service's published port, and keep ports from 32768 on.
-fn open_port(lab: &mut Lab) {
+fn open_port(lab: &mut SwitchLab) {
     let spec = publishing(a(), protocol::UDP);
     let published = [((vni(VNI), vip().port()), vec![(vip().ip(), LISTENER)])].into();
     let udp_sources = Arc::new(UdpSourcePorts { ephemeral: Some(32_768..=60_999), published, ..Default::default() });
@@ -15,7 +15,7 @@ fn open_port(lab: &mut Lab) {
 }
 
 /// The listeners and `keep_port` of each new order.
-fn sources(lab: &mut Lab) -> Vec<(Vec<u32>, bool)> {
+fn sources(lab: &mut SwitchLab) -> Vec<(Vec<u32>, bool)> {
     let source = |order: EdgeOrder| match order {
         EdgeOrder::Relay { .. } => (Vec::new(), false),
         EdgeOrder::RelayFrom { listeners, keep_port, .. } => (listeners, keep_port),
@@ -24,14 +24,14 @@ fn sources(lab: &mut Lab) -> Vec<(Vec<u32>, bool)> {
     lab.switch.outside.take_orders().into_iter().map(source).collect()
 }
 
-fn begin(lab: &mut Lab, (port, host): (PortId, Host), from: u16) -> Vec<(Vec<u32>, bool)> {
+fn begin(lab: &mut SwitchLab, (port, host): (PortId, Host), from: u16) -> Vec<(Vec<u32>, bool)> {
     let mut frame = datagram(SocketAddr::new(host.v4, from), client(), (host.mac, lab.router_mac()));
     assert_eq!(lab.port(port, &mut frame), FrameVerdict::To(ForwardTarget::Port(EDGE)));
     sources(lab)
 }
 
 /// The client's first datagram, as the edge process sends it on.
-fn call(lab: &mut Lab) -> FrameVerdict {
+fn call(lab: &mut SwitchLab) -> FrameVerdict {
     let report = EdgeReport::Incoming { flow: FLOW, listener: LISTENER, client: client(), called: own_vtep() };
     lab.switch.hear(&lab.plan, lab.now, report);
     let there = SocketAddr::new(FLOW.address(false), EDGE_FLOW_PORT);

@@ -1,7 +1,7 @@
 use super::*;
 
 /// Both ends of [`connect`]'s connection must get a reset.
-fn assert_reset(lab: &mut Lab, family: Family, backend: Option<Host>) {
+fn assert_reset(lab: &mut SwitchLab, family: Family, backend: Option<Host>) {
     let said = lab.settle();
     assert_eq!(said.len(), 1 + usize::from(backend.is_some()));
     assert_eq!(said[0].target, ForwardTarget::Port(A));
@@ -157,7 +157,7 @@ fn flows_to_a_backend_are_counted_and_reset() {
     for family in FAMILIES {
         let mut lab = Service::of(&[remote()]).lab();
         let backend = family.of(remote());
-        let count = |lab: &mut Lab| lab.switch.flows(vni(VNI), &[backend, family.of(b())]);
+        let count = |lab: &mut SwitchLab| lab.switch.flows(vni(VNI), &[backend, family.of(b())]);
         connect(&mut lab, family, 40_000, remote());
         ask(&mut lab, family, 40_000);
         connect(&mut lab, family, 40_002, remote());

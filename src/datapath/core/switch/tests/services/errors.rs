@@ -46,7 +46,7 @@ fn quoted_ports(frame: &[u8]) -> bool {
 }
 
 /// The datagram that [`ask`] sends from port 40000.
-fn ask_bytes(lab: &Lab, family: Family) -> Vec<u8> {
+fn ask_bytes(lab: &SwitchLab, family: Family) -> Vec<u8> {
     let frame = datagram(client(family), vip(lab, family), (40_000, 53), b"question");
     summed(frame, Sum::Complete).0
 }
@@ -109,7 +109,7 @@ fn errors_about_what_never_was_are_dropped() {
 fn what_is_too_big_is_shown_as_it_was_sent() {
     for family in FAMILIES {
         let narrow = vec![(member(), 1300)];
-        let mut lab = Lab::new(NetworkPlanSpec { narrow, ..Service::of(&[remote()]).spec() });
+        let mut lab = SwitchLab::new(NetworkPlanSpec { narrow, ..Service::of(&[remote()]).spec() });
         let (client, vip) = (client(family), vip(&lab, family));
         let sent = summed(datagram(client, vip, (40_000, 53), &[5; 1350]), Sum::Complete).0;
         let mut frame = sent.clone();

@@ -5,7 +5,7 @@ use crate::core::balance::{join_saved, split_saved_by_shard};
 use crate::core::shard::ShardId;
 
 /// How often each backend was chosen for `n` datagrams of different ports.
-fn shares(lab: &mut Lab, family: Family, ports: std::ops::Range<u16>) -> BTreeMap<IpAddr, usize> {
+fn shares(lab: &mut SwitchLab, family: Family, ports: std::ops::Range<u16>) -> BTreeMap<IpAddr, usize> {
     let mut shares = BTreeMap::new();
     for port in ports {
         let (verdict, frame) = ask(lab, family, port);
@@ -31,7 +31,7 @@ fn every_packet_of_a_flow_goes_to_its_backend() {
 #[test]
 fn a_container_opens_flows_at_a_limited_rate() {
     let mut lab = Service::of(&[b()]).lab();
-    let refused = |lab: &mut Lab| {
+    let refused = |lab: &mut SwitchLab| {
         let verdicts = (1..=u16::MAX).map(|port| ask(lab, Family::V4, port).0);
         verdicts.filter(|verdict| *verdict == FrameVerdict::Drop(DropReason::FlowRate)).count()
     };
@@ -72,7 +72,7 @@ fn the_least_loaded_is_chosen() {
 fn hosts_agree_by_maglev() {
     let service = Service { scheduler: Scheduler::Maglev, ..Service::of(&[b(), remote(), remote2()]) };
     let mut lab = service.lab();
-    let mut other = Lab { switch: Switch::new(99), ..service.lab() };
+    let mut other = SwitchLab { switch: Switch::new(99), ..service.lab() };
     for family in FAMILIES {
         for port in 1..100 {
             assert_eq!(ask(&mut lab, family, port), ask(&mut other, family, port));
@@ -116,11 +116,11 @@ pub(super) fn fin(seg: Seg) -> Seg {
     Seg { flags: flag::FIN | flag::ACK, ..seg }
 }
 
-fn established(lab: &mut Lab) {
+fn established(lab: &mut SwitchLab) {
     connect(lab, Family::V4, 40_000, remote());
 }
 
-fn half_closed(lab: &mut Lab) {
+fn half_closed(lab: &mut SwitchLab) {
     established(lab);
     send(lab, Family::V4, 40_000, fin(DATA));
 }
@@ -128,7 +128,7 @@ fn half_closed(lab: &mut Lab) {
 #[test]
 fn timers_are_those_of_the_rfcs() {
     const MINUTE: u64 = 60;
-    type Make = fn(&mut Lab);
+    type Make = fn(&mut SwitchLab);
     let states: [(&str, u64, Make); 5] = [
         ("opening", 4 * MINUTE, |lab| drop(send(lab, Family::V4, 40_000, SYN))),
         ("established", 124 * MINUTE, established),
@@ -190,7 +190,7 @@ fn flows_outlive_the_daemon() {
 
         // The next daemon's clock starts at zero, and its plan has no other hosts yet.
         let minute = Duration::from_secs(60);
-        let mut next = Lab { switch: Switch::new(7), now: Duration::ZERO, ..lab };
+        let mut next = SwitchLab { switch: Switch::new(7), now: Duration::ZERO, ..lab };
         assert_eq!(next.switch.restore_flows(&saved, minute, next.now), (2, true));
         next.replan(super::super::spec());
         assert!(next.settle().is_empty());
@@ -246,7 +246,7 @@ fn least_conn_counts_the_flows_of_all_groups() {
     let mut chosen = Vec::new();
     // Each group has one flow, so its own table says nothing about the backends.
     for shard in (1..=12).map(crate::core::shard::ShardId::numbered) {
-        let mut lab = Lab { switch: Switch::of_shard(3, shard, shared.clone()), ..service.lab() };
+        let mut lab = SwitchLab { switch: Switch::of_shard(3, shard, shared.clone()), ..service.lab() };
         let (_, frame) = send(&mut lab, Family::V4, 1000, SYN);
         chosen.push(addressed(&frame).1.1);
     }

@@ -1,7 +1,7 @@
 use super::*;
 
 /// A is its own backend.
-fn lab() -> Lab {
+fn lab() -> SwitchLab {
     Service::of(&[a()]).lab()
 }
 
@@ -65,7 +65,7 @@ fn a_container_with_two_addresses_may_be_client_and_backend() {
     let mut spec = Service::of(&[a()]).spec();
     let second = ip("10.0.1.200");
     spec.ports[0].addresses.push(second);
-    let mut lab = Lab::new(spec);
+    let mut lab = SwitchLab::new(spec);
     let (vip, from) = (vip(&lab, Family::V4), (a().mac, second));
     let mut call = tcp(from, vip, (40_000, 80), SYN);
     assert_eq!(lab.port(A, &mut call), FrameVerdict::To(ForwardTarget::Port(A)));

@@ -74,12 +74,12 @@ impl Service {
         NetworkPlanSpec { vips: self.vips(), ..spec() }
     }
 
-    fn lab(&self) -> Lab {
-        Lab::new(self.spec())
+    fn lab(&self) -> SwitchLab {
+        SwitchLab::new(self.spec())
     }
 }
 
-impl Lab {
+impl SwitchLab {
     /// Gives the switch another plan.
     fn replan(&mut self, spec: NetworkPlanSpec) {
         self.plan = plan(spec);
@@ -191,7 +191,7 @@ fn client(family: Family) -> (Mac, IpAddr) {
     (a().mac, family.of(a()))
 }
 
-fn vip(lab: &Lab, family: Family) -> (Mac, IpAddr) {
+fn vip(lab: &SwitchLab, family: Family) -> (Mac, IpAddr) {
     (lab.router_mac(), family.of(service()))
 }
 
@@ -202,21 +202,21 @@ fn addressed(frame: &[u8]) -> ((Mac, IpAddr), (Mac, IpAddr)) {
 }
 
 /// Sends a segment of A to the service. Returns the verdict and the frame.
-fn send(lab: &mut Lab, family: Family, port: u16, seg: Seg) -> (FrameVerdict, Vec<u8>) {
+fn send(lab: &mut SwitchLab, family: Family, port: u16, seg: Seg) -> (FrameVerdict, Vec<u8>) {
     let frame = tcp(client(family), vip(lab, family), (port, 80), seg);
     let (mut frame, offload) = summed(frame, Sum::Complete);
     (lab.offloaded(A, &mut frame, offload), frame)
 }
 
 /// Sends a datagram of A to the service.
-fn ask(lab: &mut Lab, family: Family, port: u16) -> (FrameVerdict, Vec<u8>) {
+fn ask(lab: &mut SwitchLab, family: Family, port: u16) -> (FrameVerdict, Vec<u8>) {
     let frame = datagram(client(family), vip(lab, family), (port, 53), b"question");
     let (mut frame, offload) = summed(frame, Sum::Complete);
     (lab.offloaded(A, &mut frame, offload), frame)
 }
 
 /// Sends a frame from an endpoint's host.
-fn from_home(lab: &mut Lab, of: Host, mut frame: Vec<u8>) -> (FrameVerdict, Vec<u8>) {
+fn from_home(lab: &mut SwitchLab, of: Host, mut frame: Vec<u8>) -> (FrameVerdict, Vec<u8>) {
     let verdict = match home(of) {
         ForwardTarget::Port(port) => lab.port(port, &mut frame),
         ForwardTarget::Vtep(vtep) => lab.vtep(vtep, &mut frame),
@@ -240,7 +240,7 @@ fn home(of: Host) -> ForwardTarget {
 }
 
 /// Opens a connection of A from this port to the only backend.
-fn connect(lab: &mut Lab, family: Family, port: u16, backend: Host) {
+fn connect(lab: &mut SwitchLab, family: Family, port: u16, backend: Host) {
     assert!(matches!(send(lab, family, port, SYN).0, FrameVerdict::To(_)));
     let (verdict, frame) = answer(lab, family, port, backend, SYN_ACK);
     assert_eq!(verdict, FrameVerdict::To(ForwardTarget::Port(A)));
@@ -249,7 +249,7 @@ fn connect(lab: &mut Lab, family: Family, port: u16, backend: Host) {
 }
 
 /// A segment of a backend to A.
-fn answer(lab: &mut Lab, family: Family, port: u16, backend: Host, seg: Seg) -> (FrameVerdict, Vec<u8>) {
+fn answer(lab: &mut SwitchLab, family: Family, port: u16, backend: Host, seg: Seg) -> (FrameVerdict, Vec<u8>) {
     let from = (backend.mac, family.of(backend));
     let frame = tcp(from, client(family), (80, port), seg);
     from_home(lab, backend, summed(frame, Sum::Complete).0)

@@ -7,7 +7,7 @@ const PORT: u16 = 40_000;
 
 /// Two services before one backend, which the client also calls directly.
 struct Places {
-    lab: Lab,
+    lab: SwitchLab,
     family: Family,
     backend: Host,
 }
@@ -19,7 +19,7 @@ impl Places {
         let (scheduler, affinity) = (Scheduler::RoundRobin, None);
         let ip = family.of(host(1, 101));
         vips.push(Arc::new(Vip::new(VipSpec { ip, version: 9, scheduler, affinity, backends })));
-        Places { lab: Lab::new(NetworkPlanSpec { vips, ..spec() }), family, backend }
+        Places { lab: SwitchLab::new(NetworkPlanSpec { vips, ..spec() }), family, backend }
     }
 
     fn all(&self) -> [(Mac, IpAddr); 3] {

@@ -15,14 +15,14 @@ fn receiver(frame: &[u8]) -> Host {
 }
 
 /// What the switch has sent to another backend.
-fn sent_on(lab: &mut Lab) -> Option<GeneratedFrame> {
+fn sent_on(lab: &mut SwitchLab) -> Option<GeneratedFrame> {
     let mut notices = lab.switch.notices(&lab.plan);
     assert!(notices.len() < 2, "{notices:?}");
     notices.pop()
 }
 
 /// A SYN with all that a client's kernel puts into it.
-fn syn(lab: &Lab, family: Family) -> Vec<u8> {
+fn syn(lab: &SwitchLab, family: Family) -> Vec<u8> {
     let mut frame = tcp(client(family), vip(lab, family), (PORT, 80), SYN);
     let header = View::parse(&frame).unwrap().l4 + 12;
     frame[header] = 7 << 4;
@@ -210,7 +210,7 @@ fn a_connection_refused_after_a_restart_waits_for_the_client() {
 #[test]
 fn a_connection_that_goes_on_fits_the_new_path() {
     let narrow = vec![(member(), 1300)];
-    let mut lab = Lab::new(NetworkPlanSpec { narrow, ..Service::of(&[b(), remote()]).spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { narrow, ..Service::of(&[b(), remote()]).spec() });
     loop {
         let mut frame = syn(&lab, Family::V4);
         lab.port(A, &mut frame);
@@ -233,7 +233,7 @@ fn new_flows_avoid_a_backend_for_a_second() {
         let (_, first) = ask(&mut lab, family, PORT);
         let error = unreachable(family, &first, 1000);
         from_home(&mut lab, receiver(&first), error);
-        let met = |lab: &mut Lab| {
+        let met = |lab: &mut SwitchLab| {
             let asked = (1..20).filter(|n| {
                 let (_, frame) = ask(lab, family, PORT + n);
                 receiver(&frame).mac == receiver(&first).mac

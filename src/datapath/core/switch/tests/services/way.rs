@@ -170,7 +170,7 @@ fn a_moved_backend_is_followed() {
 #[test]
 fn foreign_hosts_do_not_see_services() {
     let service = Service::of(&[b()]);
-    let mut lab = Lab::new(NetworkPlanSpec { foreign: vec![foreign()], ..service.spec() });
+    let mut lab = SwitchLab::new(NetworkPlanSpec { foreign: vec![foreign()], ..service.spec() });
     let from = (stranger().mac, stranger().v4);
     let mut who_has = arp(REQUEST, from, Mac([0xff; 6]), self::service().v4);
     assert_eq!(lab.vtep(foreign(), &mut who_has), FrameVerdict::Consumed);
