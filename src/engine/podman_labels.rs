@@ -202,7 +202,8 @@ fn add_labels_that_fit(
     Ok(())
 }
 
-/// Refuses the labels that a container may have from its user, but not from its image.
+/// Fails if a container has inherited a label from its image that only its user may set: one that joins a service,
+/// opens a port of the host, or widens the network's rules.
 fn check_image_labels(
     daemon: &Client,
     podman: &CallingPodman,
@@ -215,6 +216,7 @@ fn check_image_labels(
         bail!("the container has the label {SERVICE_LABEL} from its image, which cannot join a service: take it out");
     }
 
+    // The keys of the labels by which the image allows connections.
     let of_image = podman.allowed_by_image(container)?;
     if let Some(key) = of_image.iter().find(|key| labels::opens_host(&container.labels[*key])) {
         bail!("the container has the label {key} from its image, which cannot open a port of the host: take it out");

@@ -136,7 +136,8 @@ fn is_container_id(text: &str) -> bool {
     text.len() == CONTAINER_ID_LEN && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Describes the containers that Podman knows among these. A pod's labels are added to those of its members.
+/// Asks Podman to describe the containers with these ids, through the root helper if there is one. Those that Podman
+/// does not know are left out. A pod's labels are added to those of its members.
 pub(crate) fn inspect(ids: Vec<String>) -> io::Result<Vec<PodmanInspect>> {
     if let Some(helper) = helper::client() {
         return helper.ask(&HelperRequest::InspectPodman(ids));

@@ -49,7 +49,8 @@ impl SettingSource {
         SETTING_KEYS.into_iter().find(|known| *known == name)
     }
 
-    /// The setting that a key is, or was probably meant to be.
+    /// Returns the vxmesh setting that the key of a label or an option names, or was probably meant to name. `None` if
+    /// it resembles none.
     pub(super) fn meant(self, key: &str) -> Option<&'static str> {
         let name = match after_vxmesh(key) {
             Some(name) => name,

@@ -252,7 +252,10 @@ impl Advisor {
         self.allow_targets(call, targets)
     }
 
+    /// Chooses the remedy for a refused connection: an `--allow` with `targets`, or else the reason why such a rule
+    /// would not help or would open too much.
     fn allow_targets(&self, call: Call, targets: Vec<Target>) -> Remedy {
+        // Never advise a rule that opens the user's HTTP proxy, since the command could reach every site through it.
         let by_address = call.address.map(|address| Target { peer: Peer::Prefix(address.into()), ports: call.ports });
         if let Some(proxy) = targets.iter().chain(&by_address).find_map(|target| self.proxy_in(target)) {
             return avoid_proxy(proxy);
@@ -271,7 +274,9 @@ impl Advisor {
         }
 
         let mut list: Vec<String> = targets.iter().map(Target::to_string).collect();
-        // The first `allow` closes all else, which is what the list of `--learn` is for.
+
+        // The first `allow` closes all else, so add `any` to keep open what is open now. Not with `--learn`, whose list
+        // is meant to close all else.
         if !self.is_learning && !self.has_allowlist() {
             list.insert(0, Peer::Any.to_string());
         }

@@ -64,7 +64,8 @@ pub(super) fn is_from_terminal(signal: &siginfo) -> bool {
 
 impl InitChild {
     /// Starts an init as the first process of a new PID namespace in `namespace`, and waits until it has connected to
-    /// `socket`. The program waits for [`InitChild::start`]. With a `log`, it has nothing to do with the terminal.
+    /// `socket`. The init gets `options`, and holds `program` back until [`InitChild::start`]. With a `log`, as for the
+    /// private daemon, both are detached from the terminal and write to that file.
     pub(super) fn spawn(
         namespace: &Namespace,
         socket: &Path,
@@ -80,7 +81,9 @@ impl InitChild {
         command.envs(environment.iter().cloned());
         if let Some(log) = log {
             command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0);
-            // These would make it report to systemd, or configure it, as if it were the user's program.
+
+            // The user's variables are meant for the command. They could configure the daemon, or make it report to
+            // systemd.
             command.env_clear();
         }
 

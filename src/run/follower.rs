@@ -84,17 +84,22 @@ impl RefusalFollower {
 }
 
 impl Follower {
+    /// Collects the command's refused connections until `stopped` says that it has ended. Returns the summary to print,
+    /// which with `--learn` includes the learned allowlist.
     fn run(mut self, stopped: &Receiver<()>) -> Summary {
         let mut hosts_due = Instant::now() + STATIC_HOSTS_INTERVAL;
         while stopped.recv_timeout(REFUSAL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             // The host's daemon may be restarting. The next turn tries again, and the last one reports the error.
             _ = self.poll();
+
+            // Register the names of /etc/hosts again now and then, since the daemon forgets them after a day.
             let RefusalSources { advisor, static_hosts, .. } = &self.sources;
             if Instant::now() >= hosts_due && advisor.endpoint.register_static_hosts(static_hosts).is_ok() {
                 hosts_due = Instant::now() + STATIC_HOSTS_INTERVAL;
             }
         }
 
+        // The command has ended. Fetch its last refusals, which a poll would list only seconds later.
         let unreported = self.take_unreported_flows();
         let mut failure = unreported.and(self.poll()).err();
         let RefusalSources { advisor, localhost, mut tally, .. } = self.sources;
@@ -104,6 +109,7 @@ impl Follower {
         if self.proxied.len() >= MAX_PROXIED_TARGETS {
             lines.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
         }
+
         let mut learned = None;
         if advisor.is_learning {
             match LearnedList::collect(&advisor, &tally, self.proxied) {
@@ -114,6 +120,7 @@ impl Follower {
                 Err(error) => failure = Some(error),
             }
         }
+
         Summary {
             lines,
             failure,

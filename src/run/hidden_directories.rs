@@ -36,6 +36,9 @@ struct HiddenDirectories {
     restored: BTreeMap<PathBuf, Restored>,
 }
 
+/// Mounts an empty tmpfs over the directories in which servers put their sockets, such as /run. Brings back what the
+/// command needs from them: `kept_sockets`, the directories of `$PATH`, and its working directory.
+///
 /// Hide single sockets before this: some may be in a directory that comes back.
 pub(super) fn hide(kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
     let mut hidden = HiddenDirectories::of_this_host();
@@ -46,8 +49,8 @@ pub(super) fn hide(kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
         hidden.keep(socket).with_context(|| format!("cannot keep the socket {}", socket.display()))?;
     }
 
-    // Version managers such as fnm put a link into the runtime directory. An entry that is closed here is closed to
-    // the command too.
+    // Version managers such as fnm put a link in the runtime directory on `$PATH`. Errors are ignored: what this
+    // process cannot open, the command could not use either.
     for directory in env::split_paths(&env::var_os("PATH").unwrap_or_default()) {
         if directory.is_absolute() && directory.is_dir() {
             _ = hidden.keep(&directory);
@@ -57,13 +60,14 @@ pub(super) fn hide(kept_sockets: &[PathBuf]) -> anyhow::Result<()> {
     let working_directory =
         env::current_dir().ok().filter(|directory| hidden.contains(directory) && directory.exists());
     if let Some(directory) = &working_directory {
+        // On a disk below /run/media, the project may be more than the working directory, so all of that is kept.
         let project = if directory.starts_with(REMOVABLE_MEDIA) { REMOVABLE_MEDIA.as_ref() } else { &**directory };
         hidden.keep(project).with_context(|| format!("cannot keep the directory {}", project.display()))?;
     }
 
     hidden.mount()?;
     if let Some(directory) = working_directory {
-        // From the inherited one, `..` leads into the host's /run.
+        // Enter it again through the new mounts. From the inherited working directory, `..` leads into the host's /run.
         env::set_current_dir(&directory).with_context(|| format!("cannot enter {}", directory.display()))?;
     }
     Ok(())
@@ -136,6 +140,9 @@ impl HiddenDirectories {
         self.walk("/".into(), path, &mut links_left)
     }
 
+    /// Resolves `path` from the directory `at`, and returns where it leads. Notes each hidden directory and symlink on
+    /// the way, to be recreated so that the path also works for the command. Fails with ELOOP after `links_left`
+    /// symlinks.
     fn walk(&mut self, mut at: PathBuf, path: &Path, links_left: &mut usize) -> io::Result<PathBuf> {
         for component in path.components().filter(|component| *component != Component::CurDir) {
             if component == Component::ParentDir {

@@ -76,16 +76,21 @@ pub(super) fn keep_hidden(mut sockets: Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
+/// Hides each of `sockets` again when its server on the host has created it anew, since the deletion of the old file
+/// has removed our mount. Never returns.
 fn cover_restarted_sockets(mut sockets: Vec<PathBuf>, mountinfo: &File) {
-    // It is made late: to close one takes milliseconds, for which the end of each command would wait.
+    // An inotify instance, created only when needed: closing one takes milliseconds, which would delay the end of each
+    // command.
     let mut watcher: Option<OwnedFd> = None;
     loop {
         let mut timeout = PollTimeout::NONE;
         for path in std::mem::take(&mut sockets) {
             if !is_covered(&path) {
+                // The timeout stands in for inotify if the user has no instances left.
                 timeout = RECHECK_INTERVAL_MS.into();
                 watch_for(&path, &mut watcher);
                 match socket_at(&path) {
+                    // The command's own server has taken the path. Leave it visible, and stop watching it.
                     Some(socket) if is_bound_by_command(&path, &socket) => continue,
                     Some(_) => _ = cover(&path),
                     None => {}
@@ -94,10 +99,12 @@ fn cover_restarted_sockets(mut sockets: Vec<PathBuf>, mountinfo: &File) {
             sockets.push(path);
         }
 
+        // Sleep until the mount table changes (POLLPRI), or a file appears in a watched directory.
         let mut events = vec![PollFd::new(mountinfo.as_fd(), PollFlags::POLLPRI)];
         events.extend(watcher.iter().map(|watcher| PollFd::new(watcher.as_fd(), PollFlags::POLLIN)));
         _ = poll(&mut events, timeout);
         if let Some(watcher) = &watcher {
+            // Discard the events, since the next pass checks all paths.
             _ = rustix::io::read(watcher, &mut [0; 4096]);
         }
     }

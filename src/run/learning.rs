@@ -16,7 +16,9 @@ pub(super) struct LearnedList {
 }
 
 impl LearnedList {
-    /// `proxied` has the targets of what the proxy has passed on, which the daemon has not seen.
+    /// Builds the allowlist of `--learn` after the command has ended, from the connections that the daemon has recorded
+    /// and the refusals in `tally`. `proxied` adds the servers that the command has reached through the HTTP proxy,
+    /// which the daemon has not seen.
     pub(super) fn collect(
         advisor: &Advisor,
         tally: &RefusalTally,
@@ -25,6 +27,7 @@ impl LearnedList {
         let mut suggestions = advisor.endpoint.suggestions()?;
         let mut list = LearnedList { targets: proxied, omissions: suggestions.warnings, ..LearnedList::default() };
 
+        // These servers were reached by a name without a dot, such as `db:5432`.
         for target in suggestions.short_names {
             if advisor.is_on_network {
                 list.omissions.push(format!("{target} is left out: on a network, this name would mean a container"));
@@ -39,7 +42,7 @@ impl LearnedList {
             }
         }
 
-        // The host's ports are closed without any rule too, so the remedies belong to the list.
+        // Some destinations, such as the host's ports, are refused even while learning. Add what would open them.
         for remedy in tally.remedies() {
             match remedy {
                 Remedy::Allow(missing) => list.targets.extend(missing.iter().cloned()),

@@ -285,6 +285,8 @@ impl RunArgs {
         Ok(endpoint)
     }
 
+    /// Builds the command's egress rules from `--allow`, `--allow-file` and `--deny`. Fails if the command is missing,
+    /// or if no option says what it may reach.
     fn rules(&self) -> anyhow::Result<Vec<RuleSpec>> {
         if self.command.is_empty() {
             bail!("the command is missing: write it after --, as in `vxmesh run --allow pypi.org:443 -- make`");
@@ -293,6 +295,7 @@ impl RunArgs {
         let warnings: Vec<_> = self.allow.iter().chain(&self.deny).filter_map(|it| mistaken_file_warning(it)).collect();
         stderr::report("warning", &warnings);
 
+        // With `--learn`, the file is the output, and is not read.
         let mut allowed = self.allow.clone();
         if let Some(path) = self.allow_file.as_ref().filter(|_| !self.learn) {
             allowed.extend(AllowFile::read(path)?.lists);
@@ -301,6 +304,8 @@ impl RunArgs {
                 allowed.push(NO_SERVER.to_owned());
             }
         }
+
+        // A command with only forwarded ports gets an allowlist that opens nothing else.
         if allowed.is_empty() && self.deny.is_empty() && !self.learn && self.network.is_none() {
             if !self.forwarding.has_ports() {
                 bail!("no rule is given: add --allow TARGET, or --learn to find the targets, or --network NETWORK");

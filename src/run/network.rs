@@ -66,7 +66,11 @@ pub(super) struct CommandNetwork {
 }
 
 impl CommandNetwork {
-    /// Finds all bad input. It starts no thread, so a user namespace can follow.
+    /// Prepares the command's network on the host's side, so that bad input fails before anything is started: parses
+    /// the rules and the proxy variables, binds the published ports, and opens the log. `is_on_network` stands for
+    /// `--network`.
+    ///
+    /// It starts no thread, since only a single-threaded process can enter a new user namespace afterwards.
     pub(super) fn prepare(
         arguments: &NetworkArgs,
         rules: Vec<RuleSpec>,
@@ -77,6 +81,9 @@ impl CommandNetwork {
             HostsFile::default()
         });
         let written = written_rules(&rules).map_err(anyhow::Error::msg)?;
+
+        // On a network, a name without a dot means a container. Otherwise the host resolves it now, and the command
+        // finds it in its copy of /etc/hosts.
         let unresolved_names = if is_on_network { BTreeSet::new() } else { short_names::resolve(&written, &mut hosts) };
         let hosts_copy = hosts.copy_for_command(&|entry| written.iter().any(|rule| allows_own_name(rule, entry)));
 

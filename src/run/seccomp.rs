@@ -84,19 +84,26 @@ pub(super) fn apply() -> io::Result<()> {
     }
 }
 
+/// Compiles the command's seccomp filter. It refuses the system calls that lead out of the sandbox, in each ABI, and
+/// allows all others.
 fn program() -> Vec<sock_filter> {
     let mut program = Vec::new();
     for abi in &ABIS {
         let arch = Condition::arch(abi.audit_arch);
+
+        // These would type or paste into the terminal, for the user's shell to run.
         for ioctl in abi.ioctl {
             for request in [libc::TIOCSTI, libc::TIOCLINUX] {
                 refuse(&mut program, &[arch, Condition::call(*ioctl), Condition::argument(1, request as u32)], EPERM);
             }
         }
 
+        // A vsock reaches the hypervisor from any network namespace.
         let vsock = Condition::argument(0, libc::AF_VSOCK as u32);
         refuse(&mut program, &[arch, Condition::call(abi.socket), vsock], EPERM);
-        // Only x86 and x86_64 ask the kernel, which may have to look for a module.
+
+        // A filter cannot see the address family in i386's socketcall(2), so that may create no socket at all if the
+        // kernel has vsock. Test the architecture first, since `lacks_vsock` may make the kernel look for a module.
         if let Some(socketcall) = abi.socketcall
             && ARCH.starts_with(abi.name)
             && !lacks_vsock()
@@ -105,7 +112,7 @@ fn program() -> Vec<sock_filter> {
         }
     }
 
-    // At ENOSYS, programs fall back to epoll.
+    // io_uring could open a vsock too. At ENOSYS, programs fall back to epoll.
     refuse(&mut program, &[Condition::call(IO_URING_SETUP)], ENOSYS);
     program.push(statement(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW));
     program

@@ -253,9 +253,11 @@ impl NamespaceSockets {
     }
 }
 
-/// Skips the processes that end meanwhile, or that are closed to this user.
+/// Walks /proc to find the unix sockets of each network namespace, and the files that their names mean to its
+/// processes. `own_names` are the sockets' names in our own namespace. Skips processes that end meanwhile, or that this
+/// user may not inspect.
 fn visit_processes(own_names: BTreeSet<PathBuf>) -> io::Result<Vec<NamespaceSockets>> {
-    // Each namespace's table has an inode of its own. Unlike ns/net, all users can look at it.
+    // The inode of /proc/PID/net/unix identifies the network namespace. Unlike ns/net, all users can stat it.
     let own_id = fs::metadata("/proc/self/net/unix")?.ino();
     let mut namespaces = BTreeMap::from([(own_id, NamespaceSockets::new(own_names, true))]);
 

@@ -83,6 +83,7 @@ pub fn wait_agreement(hosts: &[&Host]) {
         hosts.iter().map(|h| view(h)).collect::<Vec<_>>(),
         hosts.iter().map(|h| h.status().cluster.differing).collect::<Vec<_>>(),
     );
+
     let mut addresses = BTreeSet::new();
     for endpoint in held(hosts) {
         for address in endpoint.addresses {

@@ -100,6 +100,7 @@ fn detach_queue_limit(tap: &Tap) {
 /// Forwards the frames of one direction until the cable is unplugged, and damages, reorders, drops or delays them as
 /// `state.faults` says at that moment.
 fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
+    // `below` draws a pseudo-random number under its limit. The faults are percentages.
     let mut xorshift = 0x9e37_79b9_7f4a_7c15_u64;
     let mut below = |limit: u64| {
         xorshift ^= xorshift << 13;
@@ -107,15 +108,20 @@ fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
         xorshift ^= xorshift << 17;
         xorshift % limit
     };
+
+    // `late` is a frame that is held back until the next one has overtaken it.
     let (mut buffer, mut late) = (vec![0; 1 << 17], None::<Vec<u8>>);
     let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     // A frame that the other end refuses is one more loss.
     let send = |frame: &[u8]| {
         let _ = write(to, frame);
     };
+
     while !state.unplugged.load(Relaxed) {
         let due = delayed.partition_point(|(at, _)| *at <= Instant::now());
         delayed.drain(..due).for_each(|(_, frame)| send(&frame));
+
+        // If there is nothing to read, wait. A late frame that nothing overtakes leaves after a millisecond.
         let Ok(len) = read(from, &mut buffer) else {
             let timeout_ms: u8 = if late.is_some() || !delayed.is_empty() { 1 } else { 50 };
             if poll(&mut [PollFd::new(from.as_fd(), PollFlags::POLLIN)], timeout_ms) == Ok(0) {
@@ -123,12 +129,14 @@ fn carry(from: &impl AsFd, to: &impl AsFd, state: &State) {
             }
             continue;
         };
+
         let (frame, faults) = (&mut buffer[..len], *state.faults.lock().unwrap());
         state.partial_checksums.fetch_add(has_partial_checksum(frame).into(), Relaxed);
         // Spare short frames: ARP has no checksum, and a damaged message could redirect all that follows.
         if len > 100 && below(100) < faults.damaged {
             frame[View::L3 + below((len - View::L3) as u64) as usize] ^= 1 << below(8);
         }
+
         if late.is_none() && below(100) < faults.late {
             late = Some(frame.to_vec());
         } else if below(100) >= faults.lost {

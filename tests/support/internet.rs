@@ -129,6 +129,8 @@ impl Router {
     /// Makes the router behave as a NAT of this kind, by replacing all its nftables rules.
     fn translate(&self, kind: NatKind) {
         let (family, address) = if self.family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
+
+        // What each chain of the ruleset below gets. The defaults are those of a home router.
         let (mut inbound, mut outbound, mut input, mut forward) = (String::new(), "", "ct state new drop", "");
         match kind {
             NatKind::Cloud => inbound = format!("iif {UNDERLAY} dnat to {}", self.private(2)),
@@ -141,6 +143,7 @@ impl Router {
             NatKind::Symmetric => outbound = "fully-random",
             NatKind::TcpOnly => forward = "meta l4proto udp drop",
         }
+
         let rules = format!(
             "flush ruleset
             table {family} nat {{
@@ -156,6 +159,7 @@ impl Router {
                 }}
             }}\n"
         );
+
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), rules).unwrap();
         self.ns.run(&format!("nft -f {}", file.path().display()));

@@ -79,8 +79,9 @@ impl fmt::Display for PathCounts {
 }
 
 impl RestartLab {
-    /// Starts the hosts with `program`. `network` has options for `network create`. For each number in `backends`, a
-    /// published service has so many, on different hosts.
+    /// Starts a cluster of three hosts that run `program`, and waits until clients get through on three paths: to
+    /// virtual IPs, to published ports, and to the outside. `network` has options for `network create`. Each number in
+    /// `backends` adds a published service with that many backends, on different hosts.
     pub fn start(program: &Path, network: &str, backends: &[usize]) -> RestartLab {
         let fabric = Fabric::new();
         let (outside, resolver) = (fabric.plug(OUTSIDE), Fabric::vtep(OUTSIDE).to_string());
@@ -132,6 +133,8 @@ impl RestartLab {
     /// Restarts each host once with each of these programs, under load. Prints and returns what the clients have seen.
     pub fn restart_in_turn(&mut self, programs: &[&Path]) -> [PathCounts; 3] {
         let counts = self.paths.each_ref().map(|path| Mutex::new(PathCounts { name: path.name, ..Default::default() }));
+
+        // Waits until the clients of each path have made some more requests.
         let await_requests = || {
             let made = || counts.each_ref().map(|counts| counts.lock().unwrap().requests);
             let wanted = made().map(|before| before + REQUESTS_BETWEEN_RESTARTS);
@@ -140,6 +143,7 @@ impl RestartLab {
 
         let is_over = &AtomicBool::new(false);
         thread::scope(|scope| {
+            // Stops the clients after a panic too. Otherwise the scope would wait for them for ever.
             let _stop = StopOnDrop(is_over);
             for (path, counts) in self.paths.iter().zip(&counts) {
                 let interval = Duration::from_secs(1) * path.clients.len() as u32 / REQUESTS_PER_SECOND;

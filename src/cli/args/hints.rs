@@ -36,7 +36,8 @@ pub(in crate::cli) fn improve(error: &mut clap::Error, program: &Command, argume
     }
 }
 
-/// The tip for a `word` that is no verb of `noun`, which may be the program itself.
+/// Suggests what the user has meant by `word`, which is no subcommand (verb) of `noun`. `noun` is a command such as
+/// `cluster`, or the program itself.
 fn verb_tip(program: &Command, noun: &Command, word: &str) -> String {
     let has_noun = noun.get_name() != program.get_name();
 
@@ -48,6 +49,7 @@ fn verb_tip(program: &Command, noun: &Command, word: &str) -> String {
     let misplaced = MISPLACED_VERBS.iter().filter(|(under, verb, _)| *under == noun.get_name() && *verb == word);
     found.extend(misplaced.map(|(.., meant)| format!("'vxmesh {meant}'")));
 
+    // Otherwise it may be a typo of one of the noun's verbs.
     let verbs = Vec::from_iter(noun.get_subcommands().filter(|verb| !verb.is_hide_set()));
     if found.is_empty() {
         let names = verbs.iter().flat_map(|verb| verb.get_name_and_visible_aliases());

@@ -139,7 +139,8 @@ impl FlowsArgs {
         }
     }
 
-    /// Asks the daemon once. Returns the text to print, and what the daemon says that the list lacks.
+    /// Asks the daemon once for the matching connections, or with `--dns` for the queries. Returns the text to print,
+    /// and the coverage, which says what the list lacks and where the next poll goes on.
     fn fetch(
         &self,
         client: &Client,
@@ -203,7 +204,7 @@ fn flow_row(FlowReport { flow, state, refusal, .. }: &FlowReport) -> FlowRow {
     }
 }
 
-/// The client and the server of a connection, such as `web:40312` and `shop:80>shop-2`.
+/// Builds the table cells for the client and the server of a connection, such as `web:40312` and `shop:80>shop-2`.
 fn end_cells(flow: &api::Flow) -> [EndCell; 2] {
     let (protocol, ports) = match flow.l4.first_key_value() {
         Some((protocol, ports)) => (protocol.as_str(), *ports),

@@ -448,7 +448,9 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Rehearses a change of rules, and finds its place among the steps.
+    /// Tries a change of one subject's rules on the scratch node, and adds it to the manifest's plan. The changes of
+    /// subjects that exist in `before` are collected in `rule_changes`. Those of new subjects go with or after their
+    /// creation.
     fn change_rules(&mut self, change: SubjectChange, before: &Manifest) {
         let object = format!("rules of {}", change.subject);
         let step = ManifestStep::ChangeRules(vec![change.clone()]);

@@ -38,10 +38,15 @@ impl NodeState {
     ) -> Result<(), Refusal> {
         let EndpointRecord { network, id, .. } = *endpoint;
         check_labels(&given.labels).map_err(Refusal::Invalid)?;
+
+        // The endpoint inherits the rules of the container's other endpoints, and those that were parked (kept for it)
+        // when it left a network.
         let rules = [self.container_rules(endpoint)?, given.rules].concat();
         if !rules.is_empty() {
             self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;
         }
+
+        // The endpoint has the rules now, so delete the copy that was parked on this network.
         if let Some(engine_id) = &endpoint.container {
             self.write_parked(now, network, engine_id, &[]);
         }
@@ -129,26 +134,32 @@ impl NodeState {
         Ok(self.tables.rules_of(&Subject::Endpoint(id)))
     }
 
-    /// Repeats a change of one endpoint's rules on all other copies of its container's rules.
+    /// Repeats a change of one endpoint's rules on all other copies of its container's rules. Each of its endpoints has
+    /// a copy, and so has each network that it has left (the parked rules). A refusal for one endpoint does not stop
+    /// the others, and the first one is returned.
     fn change_container_rules(&mut self, now: Now, change: &OwnRuleChange) -> Result<(), Refusal> {
+        // Find the container. The endpoint may be gone, if another host's change has arrived late.
         let source = self.tables.get_endpoint(&change.endpoint).filter(|source| self.is_published(source));
         let (network, container) = match (source, self.departed.get(&change.endpoint)) {
             (Some(source), _) => (source.network, self.container_of(source)),
             (None, Some(departed)) if self.rules.late.contains(&change.endpoint) => {
                 (departed.network, departed.identity())
             }
-            // An endpoint that goes, or whose attach is undone, loses its rules without anybody's wish.
+            // An endpoint that goes, or whose attach is undone, loses its rules too. No user has asked for that, so the
+            // container keeps them.
             (None, _) => return Ok(()),
         };
         let endpoints: Vec<Id> = self.entries_of(container).map(|(id, _)| id).collect();
 
+        // A container without any endpoint gets a parked copy on the network that it has left.
         if let Some(engine_id) = container.engine_id().map(str::to_owned)
             && let Ok(parked) = self.parked_rules(&engine_id)
         {
             self.park_rules(now, &engine_id, endpoints.is_empty().then_some(network), &change.applied_to(parked));
         }
 
-        // The source too, unless it is alone: opposite changes of two endpoints would otherwise change places for ever.
+        // Repeat the change on its source too, unless that is the only endpoint. Otherwise two endpoints with opposite
+        // changes would swap their rules for ever.
         let mut result = Ok(());
         for id in endpoints.iter().filter(|_| endpoints != [change.endpoint]) {
             result = result.and(self.change_rules(now, &Subject::Endpoint(*id), &change.add, &change.remove));

@@ -56,13 +56,16 @@ pub(super) fn read<E: RecordEdit>(machine: &ClusterState, record: Id) -> Vec<E> 
 /// Writes the edits of an update, so that it merges with concurrent updates of `record`. If merging is needless or
 /// impossible, it deletes the record's edits instead. The caller then writes the whole record.
 pub(super) fn write<E: RecordEdit>(machine: &mut ClusterState, now: Now, record: Id, edits: &[E]) {
-    // Without other members nothing is concurrent, and a first extension would end the way back to version 0.1.
+    // Without other members nothing is concurrent. An edit is stored as an extension, and the first extension would
+    // rule out a downgrade to version 0.1.
     let is_merged = machine.level() >= Release::WITH_EDITS && machine.replica().others().next().is_some();
     if !is_merged || edits.len() > MAX_RECORD_EDITS {
         return delete::<E>(machine, now, record, |_, _| true);
     }
 
     for edit in edits {
+        // The key is the record's prefix and a hash of the edited thing, so a later edit of that thing replaces this
+        // one.
         let mut id = record;
         id.0[RECORD_PREFIX_LEN..].copy_from_slice(&Blake2s256::digest(edit.thing())[RECORD_PREFIX_LEN..]);
         let key = extensions::key::<E>(None, E::realm(record), id);
@@ -74,6 +77,7 @@ pub(super) fn write<E: RecordEdit>(machine: &mut ClusterState, now: Now, record:
         machine.write(now, key, Some(body));
     }
 
+    // Keep only the record's latest edits.
     let oldest_first = keys::<E>(machine, record);
     let excess = oldest_first.len().saturating_sub(MAX_RECORD_EDITS);
     for (_, key) in &oldest_first[..excess] {

@@ -143,6 +143,7 @@ pub(super) fn settle_ranges(machine: &mut ClusterState, now: Now, id: Id, drop_l
         }
         write_own_ranges(machine, now, id, index, owned);
 
+        // File each misplaced range under the index that its subnet has now.
         for (new_index, part) in moves {
             let mut owned = own_ranges(machine, id, new_index).unwrap_or_default();
             owned.ranges = owned.ranges.union(&part);

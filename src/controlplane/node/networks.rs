@@ -74,7 +74,8 @@ impl NodeState {
         Ok(network)
     }
 
-    /// Adds subnets to a network and changes its labels, also while containers use it. Returns the new record.
+    /// Adds subnets to a network and changes its labels, also while containers use it. Returns the new record. `routes`
+    /// are the host routes against which the new subnets are checked.
     pub fn update_network(
         &mut self,
         now: Now,

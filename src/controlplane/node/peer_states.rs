@@ -16,15 +16,19 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
 const STALL_LIMIT: Duration = Duration::from_secs(30);
 
 impl NodeState {
-    /// The verdict on another member, for the tables, `status`, `node ls` and `explain`.
+    /// Decides whether the containers of another member will answer this host's clients. The tables, `status`, `node
+    /// ls` and `explain` all use this verdict.
     pub fn peer_state(&self, now: Now, id: &NodeId) -> PeerState {
         let machine = &self.machine;
+
+        // A faulty member may only have stalled, so it is `Doubted` at first, and `Lost` after `STALL_LIMIT`.
         let has_waited = self.faulty_since.get(id).is_some_and(|since| now >= *since + STALL_LIMIT);
         let down = if has_waited { PeerState::Lost } else { PeerState::Doubted };
 
         if !machine.is_up(id) {
             return match machine.down_since(id) {
                 Some(_) => down(PeerFault::Silent),
+                // Neither up nor down: the failure detector has not seen it since this daemon's start.
                 None if machine.is_unheard(now, id) => PeerState::Unheard,
                 None if machine.is_visible(now, id) => PeerState::Presumed,
                 // It has had the startup grace period, and may be long dead.
@@ -32,6 +36,7 @@ impl NodeState {
             };
         }
 
+        // The member answers gossip, but its data path may still be faulty.
         let handshake_timeout = HANDSHAKE_TIMEOUT + machine.request_slack(id);
         if machine.data_path(id).is_some_and(|path| !path.is_usable()) {
             down(PeerFault::PathClosed)

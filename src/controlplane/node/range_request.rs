@@ -183,12 +183,15 @@ impl<T, F: FnMut(&mut NodeState, Now) -> IpamResult<T>> Allocation<F> {
 
         // A fetch only brings entries, and no range.
         let RangeRequestStep::Asked(_, resource) = step else { return None };
+
+        // After a transfer, all peers may be asked again.
         let Err(why) = merged else {
             self.asked.clear();
             *self.transfers.entry(resource).or_default() += 1;
             return Some((peer, resource));
         };
 
+        // Keep the reason for the error message. If the peer has refused, the next step fetches its view of the ranges.
         self.asked.entry(peer).or_default().answer = why;
         if has_answered {
             self.step = RangeRequestStep::Refused(peer, resource);

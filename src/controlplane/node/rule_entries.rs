@@ -349,7 +349,7 @@ fn paginate(machine: &ClusterState, key: RulesKey, mut unplaced: BTreeSet<String
     pages
 }
 
-/// One edit, unless the change is larger than an entry.
+/// Packs the texts of the removed and added rules into edits that each fit into an entry. Most changes need only one.
 fn split_into_edits<'a>(
     subject: &Subject,
     holder: Option<NodeId>,
@@ -360,6 +360,8 @@ fn split_into_edits<'a>(
     let added = added.map(|text| (text, true));
 
     let mut edits = Vec::<RuleEdit>::new();
+
+    // The bytes left in the last edit. It starts at 0, so that the first rule begins an edit.
     let mut room = 0;
     for (text, is_added) in removed.chain(added) {
         if room < stored_len(text) {

@@ -78,7 +78,9 @@ struct EntryNews {
 
 impl RuleFollower {
     /// Updates the rules of each subject that the `changed` entries concern. Returns whether the tables have changed.
+    /// Also notes the subjects that may be gone, whose rules `sweep` then looks at.
     pub(super) fn apply(&mut self, machine: &ClusterState, tables: &mut Tables, changed: &BTreeSet<EntryKey>) -> bool {
+        // A subject's rules span several entries. Group the changes, so that each subject is read once.
         let mut touched = BTreeMap::<RulesKey, EntryNews>::new();
         for key in changed {
             if let Some(rules) = RulesKey::of_entry(key) {
@@ -91,10 +93,11 @@ impl RuleFollower {
             }
 
             match *key {
-                // The network's mark may have come or gone, and its entries go with it.
+                // A network's entry says whether it has rules, which may have changed. Its deletion also deletes them.
                 EntryKey::Network(id) => {
                     touched.entry(RulesKey::of(&Subject::Network(id))).or_default().has_content = true
                 }
+                // Without any rules, none can be left behind.
                 _ if self.subjects.is_empty() => {}
                 EntryKey::Service(id) => self.doubt(&Subject::Service(id)),
                 // A decision may have removed the node of any endpoint.

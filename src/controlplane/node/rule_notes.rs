@@ -24,8 +24,10 @@ impl NodeState {
         RulesSnapshot(sets)
     }
 
-    /// Names the rules that do less than they seem to. A mistyped name would otherwise look like a rule that works.
+    /// Returns notes for the user about rules that do less than they seem to: those with an unknown name or label, and
+    /// dry runs. A mistyped name would otherwise look like a rule that works.
     pub fn notes_on_rules<'a>(&self, rules: impl IntoIterator<Item = &'a Rule>) -> Vec<String> {
+        // The cluster's names are collected only if a rule has a name to look up.
         let mut names = None;
         let mut unknown = BTreeSet::new();
         let mut has_dry_run = false;
@@ -112,7 +114,8 @@ impl NodeState {
         notes.into_iter().chain(self.opened_since(before)).collect()
     }
 
-    /// The part of [`NodeState::rule_difference`] that is about what has been opened.
+    /// Returns a note for each way in which the rules have become more open since `before`: a subject has lost its last
+    /// `allow` in one direction, or a `deny`.
     pub fn opened_since(&self, before: &RulesSnapshot) -> Vec<String> {
         let mut notes = BTreeSet::new();
         for (subject, (name, old)) in &before.0 {
@@ -121,6 +124,8 @@ impl NodeState {
             if old == new {
                 continue;
             }
+
+            // The rules of a deleted subject go with it, which opens nothing.
             let endpoints = self.endpoints_obeying(subject);
             if endpoints.is_empty() && !self.can_get_containers(subject) {
                 continue;

@@ -235,7 +235,8 @@ impl NodeState {
     }
 }
 
-/// Changes a record as the update says. The caller checks the result.
+/// Applies a `service update` to the service's record. Settings that `request` omits stay as they are. The caller
+/// checks the result.
 fn apply(
     node: &NodeState,
     service: &mut ServiceRecord,
@@ -250,6 +251,7 @@ fn apply(
             service.name
         )));
     }
+
     service.mode = request.mode.unwrap_or(service.mode);
     service.scheduler = request.scheduler.unwrap_or(service.scheduler);
     service.affinity = request.affinity.unwrap_or(service.affinity);
@@ -257,6 +259,7 @@ fn apply(
         service.health.clone_from(health);
     }
     service.drain = request.drain.unwrap_or(service.drain);
+
     change_aliases(service, request)?;
     change_ports(service, request)?;
     change_weights(node, service, request)

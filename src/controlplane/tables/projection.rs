@@ -172,7 +172,8 @@ impl Tables {
         networks
     }
 
-    /// All of a network's plan but its lookup tables, services and counters.
+    /// Collects the settings and the local TAPs from which a network's plan is built. The caller adds the lookup
+    /// tables, services and counters.
     fn spec(&self, network: &NetworkRecord) -> plan::NetworkPlanSpec {
         let mut ports = Vec::new();
         for endpoint in self.endpoints_here().filter(|endpoint| endpoint.network == network.id) {

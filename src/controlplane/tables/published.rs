@@ -149,8 +149,9 @@ impl Tables {
         Some((network, self.vips(owner, &network.id).copied().collect()))
     }
 
-    /// The addresses to which clients of an owner's ports of one mode are forwarded: virtual IPs, or a container's.
-    /// `network` is the owner's ingress network, and `ready` the result of [`Tables::ready_vips`].
+    /// Returns the addresses to which this host forwards the clients of those published ports of `owner` that have
+    /// `mode`: a service's virtual IPs, or a container's addresses. Empty if nothing can serve them. `network` is the
+    /// owner's ingress network, and `ready` the result of [`Tables::ready_vips`].
     fn targets(
         &self,
         owner: PortPublisher<'_>,
@@ -165,6 +166,7 @@ impl Tables {
 
         match (owner, mode) {
             (PortPublisher::Endpoint(endpoint), _) => {
+                // Only the routing mesh (ingress mode) forwards to a container on another host.
                 let is_routable = mode == PublishMode::Ingress && !self.host_state(endpoint).is_lost();
                 let is_local = self.port(&endpoint.id).is_some();
                 if is_routable || is_local { endpoint.addresses.clone() } else { Vec::new() }
@@ -172,7 +174,8 @@ impl Tables {
             (PortPublisher::Service(service), PublishMode::Ingress) => {
                 let vips = self.vips(&service.id, &network.id).copied();
                 let vips = vips.filter(|ip| ready.contains(&(service.id, *ip))).collect();
-                // Outside clients can use the virtual IP of either family.
+                // Outside clients can use the virtual IP of either family, so leave out one whose backends' hosts are
+                // in a worse state.
                 let state_of = |vip: &IpAddr| self.best_backend_state(service, network.id, |b| b.has_family_of(*vip));
                 let (serving, _) = split_yielding(vips, state_of);
                 serving
@@ -298,7 +301,8 @@ impl Tables {
         self.cache.published = Some(cache);
     }
 
-    /// Replaces what one service or endpoint has added to `cache`, and invalidates its old and new networks.
+    /// Updates the cached published ports of `owner`, a service or an endpoint that has changed. Drops the cached plans
+    /// of its old and new network, so that they are built again.
     fn refresh_publisher(&mut self, cache: &mut PublishedCache, owner: Id) {
         let old = cache.by_owner.remove(&owner);
         let mut new = self.published_targets(&owner);

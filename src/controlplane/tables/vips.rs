@@ -14,7 +14,8 @@ use crate::dns::{self, DnsZone};
 use crate::peer_state::PeerState;
 
 impl Tables {
-    /// The DNS names of a network's services, a zone for each, the oldest first.
+    /// Returns a DNS zone for each service of a network, the oldest service first. Reuses the cached zones that are
+    /// still valid.
     pub(super) fn service_zones(&mut self, network: &Id) -> Vec<Arc<DnsZone>> {
         let Some(network) = self.networks.get(network) else { return Vec::new() };
         let mut cache = std::mem::take(&mut self.cache.service_zones);
@@ -60,12 +61,17 @@ impl Tables {
         vips
     }
 
-    /// The DNS names of one service on one network.
+    /// Builds the DNS zone of one service on one network. `NAME` has its virtual IPs or its backends, `tasks.NAME` the
+    /// backends that take new flows, and `all.NAME` those that run, healthy or not.
     fn service_zone(&self, network: &NetworkRecord, service: &ServiceRecord, vips: &[IpAddr]) -> DnsZone {
+        // Whether a backend is in rotation depends on how its host's state compares with the best of them.
         let best = self.best_backend_state(service, network.id, |_| true);
         let ready = self.tasks(network, service, |backend| {
             backend.takes_flows(service) && self.is_in_rotation(backend, best) && !self.is_drained(backend)
         });
+
+        // A running backend on a silent host is judged the same way. If none is ready, it is compared with the other
+        // running ones.
         let all_running = self.endpoints.of_service(&service.id).filter(|e| e.network == network.id && is_running(e));
         let running_state = all_running.map(|backend| self.host_state(backend)).min().unwrap_or(PeerState::Sound);
         let running = self.tasks(network, service, |backend| {

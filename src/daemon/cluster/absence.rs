@@ -108,7 +108,8 @@ impl Control {
         Err(failure)
     }
 
-    /// Joins the cluster as a new node, and takes this host's containers along. Blocks.
+    /// Rejoins the cluster after this host was removed for its absence: becomes a new node, and attaches its containers
+    /// again with their addresses and rules. A container for which that fails is cut off. Blocks.
     fn join_again(&self) -> Result<(), Error> {
         let newcomer = self.lock().cluster.newcomer()?.clone();
         let entries = self.ask_for_readmission(&newcomer)?;
@@ -201,7 +202,8 @@ impl Control {
     }
 }
 
-/// Adds an endpoint with the id, addresses and settings of `old` to `node`. Returns the record to publish.
+/// Attaches the endpoint `old` again after this host has rejoined as a new `node`, with the same id, addresses and
+/// settings. Returns the record to publish.
 fn add_as_before(
     node: &mut NodeState,
     now: Now,

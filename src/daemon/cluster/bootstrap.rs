@@ -45,6 +45,7 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
     warn_if_exposed(&fleet.token_file);
     let token = read_token(&fleet.token_file);
 
+    // There is nothing to search for if this host has peers, is in the token's cluster already, or was removed.
     let state = control.lock();
     let machine = &state.node.machine;
     let is_own_token = token.map(|token| token.tag().0 == state.cluster.stored_identity.tag);

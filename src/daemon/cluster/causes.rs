@@ -11,7 +11,8 @@ use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::{DaemonState, UnreachableCause};
 use crate::host::config::DaemonOptions;
 
-/// What is known to be wrong with a member. [`UnreachableCause::None`] also while the tests have not ended.
+/// Returns why a member is unreachable, by its latest diagnosis as far as that still holds. [`UnreachableCause::None`]
+/// also while the tests have not ended.
 pub(super) fn of(state: &DaemonState, id: &NodeId) -> UnreachableCause {
     // Blame no member while this host's own address is at fault: the others may be well.
     if state.address_problem().is_some() {

@@ -229,7 +229,8 @@ impl RpcAcceptor {
         RpcAcceptor { handshakes: VecDeque::new(), rpc_permits: Arc::new(Semaphore::new(MAX_INBOUND_RPC_CONNECTIONS)) }
     }
 
-    /// Begins the handshake on a new connection, in a task that a later connection may evict.
+    /// Authenticates an inbound RPC connection in a task, and then serves it. If too many handshakes are under way, the
+    /// oldest is aborted, so that silent callers cannot keep members out.
     pub(super) fn begin_handshake(&mut self, control: &Arc<Control>, stream: TcpStream, from: SocketAddr) {
         self.handshakes.retain(|task| !task.is_finished());
         if self.handshakes.len() >= MAX_INBOUND_HANDSHAKES

@@ -111,7 +111,8 @@ fn wanted_places(control: &Control) -> Vec<ParkingPlace> {
     places
 }
 
-/// Keeps one connection parked, and replaces it when a caller has taken it.
+/// Keeps one idle TCP connection open (parked) at a relay, over which a member can call this hidden host. Opens the
+/// next one when a caller has taken it, or with a backoff after a failure. Never returns.
 async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<Mutex<RpcAcceptor>>) {
     let mut backoff = Backoff::new(Duration::from_millis(50), MAX_PARKING_BACKOFF);
     let mut was_lost = false;
@@ -121,7 +122,7 @@ async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<M
         record_outcome(&control, &place.relay, parked.as_ref().map(drop));
         if let Ok(stream) = parked {
             if was_lost {
-                // A relay that has restarted knows no way to this host.
+                // The relay may have restarted, and would then know no path to this host for frames either.
                 control.dataplane.reconnect(place.relay_control.ip());
             }
             // The first byte is a caller's handshake.
@@ -131,6 +132,7 @@ async fn keep_parked(control: Arc<Control>, place: ParkingPlace, acceptor: Arc<M
                 was_lost = false;
                 continue;
             }
+            // The connection has lasted long, so its end is no repeated failure.
             if begun.elapsed() > MAX_PARKING_BACKOFF {
                 backoff.reset();
             }

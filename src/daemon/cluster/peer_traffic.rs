@@ -15,7 +15,8 @@ use crate::daemon::Control;
 const MIN_UPLOAD_BYTES: u64 = 16_000;
 
 impl Control {
-    /// Checks the paths to hosts that have been sent frames since the last call, and sent none.
+    /// Compares each peer's traffic counters with those of the last call, and tells the cluster which paths are in use.
+    /// If frames went to a peer and none came back, its path may be broken, and is probed.
     pub(in crate::daemon) fn check_unheard(&self) {
         let traffic: BTreeMap<IpAddr, TrafficTotals> = self.dataplane.peer_traffic();
         let mut state = self.lock();

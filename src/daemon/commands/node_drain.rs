@@ -229,7 +229,8 @@ impl Control {
         Ok(())
     }
 
-    /// Drains a node, or makes it active again. Returns once this host knows of the change. Blocks.
+    /// Drains a node, or makes it active again, and returns its id. Another node is asked to do so itself. Blocks until
+    /// this host has heard of the change.
     fn set_availability(&self, reference: &str, drained: bool) -> Result<NodeId, Error> {
         let (node, is_here) = {
             let state = self.lock();

@@ -7,8 +7,8 @@ use crate::daemon::shared::state::DaemonShared;
 const MAX_NAMED_HELD_BACK: usize = 10;
 
 impl DaemonShared {
-    /// A sentence for each of the chosen local endpoints whose frames wait for its rate. Waits for the workers, if one
-    /// of them has a rate.
+    /// Returns a note for each local endpoint that `is_chosen` and whose rate limit is delaying its frames. Waits for
+    /// the workers if any of them has a limit.
     pub(in crate::daemon) fn held_back(&self, is_chosen: &dyn Fn(&Id) -> bool) -> Vec<String> {
         let (names, ports): (Vec<_>, Vec<_>) = {
             let node = &self.lock().node;

@@ -14,7 +14,8 @@ use crate::host::config::RemoteCapture;
 use crate::host::error::{Error, blocking};
 
 impl Control {
-    /// Starts a capture, or returns its next frames. The caller has checked that the client is root.
+    /// Serves one poll of a packet capture on the endpoint `reference`, here or by asking its host. A poll without an
+    /// id starts the capture, and later ones return its next frames. The caller has checked that the client is root.
     pub(in crate::daemon) async fn capture(
         self: &Arc<Self>,
         reference: &str,

@@ -107,7 +107,7 @@ impl Control {
             self.follow_or_detach(with_policy, &endpoint, &attachment.ifname, cgroup)?;
         }
 
-        // Set up routes, DNS and published ports (which the edge process proxies) before the caller gets its answer.
+        // Set up routes, DNS and published ports before the caller gets its answer.
         self.sandboxes.sync();
         self.container_dns.serve();
         self.edge.reconcile();
@@ -141,7 +141,8 @@ impl Control {
         Ok(())
     }
 
-    /// Reserves an endpoint for the interface `given_ifname`, or else for one with a free name.
+    /// Reserves an endpoint for the interface `given_ifname`, or else for one with a free name. Returns this host's
+    /// record of the interface, and the endpoint. The TAP does not exist yet.
     fn reserve_interface(
         &self,
         whole: &api::AttachWithPolicy,
@@ -162,13 +163,15 @@ impl Control {
                 resolvers: whole.resolvers.clone(),
                 ..self.attachment(request, namespace, ifname, resolv_conf.clone())
             };
+
+            // For an engine's container, remember which rules and service its labels have given it.
             if request.container.is_some() {
                 attachment.given = Some(GivenSettings::new(&whole.rules, request.service.as_deref()));
             }
 
             match self.reserve_or_recover(request, namespace, &attachment) {
                 Ok(endpoint) => return Ok((attachment, endpoint)),
-                // A concurrent attach of the same container has chosen the same name.
+                // A concurrent attach of the same container has chosen the same name. Try the next free one.
                 Err(Error::Refused(why)) if given_ifname.is_none() && why == interface_exists(&attachment.ifname) => {}
                 Err(e) => return Err(e),
             }
@@ -295,6 +298,8 @@ impl Control {
         Ok((network, service))
     }
 
+    /// Builds this host's record of the interface that `request` asks for, before its TAP exists. The caller fills in
+    /// the rate and the state of the labels, and `commit_attach` what is known only of the open TAP.
     fn attachment(
         &self,
         request: &api::Attach,
@@ -380,6 +385,7 @@ impl Control {
                 Ok(state.node.complete_attach(self.now(), named, given, |attachment| {
                     attachment.kind = tap.kind();
                     attachment.reason = reason;
+                    // An engine moves the interface into its container, which can change the ifindex.
                     attachment.index = index.filter(|_| !attachment.engine);
                 })?)
             })?;
@@ -387,6 +393,7 @@ impl Control {
         });
         let tap = published.inspect_err(|_| self.change_nowait(|state| state.node.abandon_attach(endpoint)))?;
 
+        // A persistent TAP outlives the daemon's descriptor, so the container keeps its interface during a restart.
         if let Err(e) = tap.persist(true) {
             self.forget(endpoint);
             return Err(failed(format!("cannot make the TAP of {} persistent", endpoint.name))(e));
@@ -467,12 +474,16 @@ impl Control {
         let (attachment, endpoint, tap) = {
             let mut state = self.lock();
             let Some(endpoint) = state.node.tables.get_endpoint(id).cloned() else {
+                // The tables lack the endpoint, but the cluster may still have an orphaned entry for it.
                 drop(state);
                 return self.change(|state| {
                     state.node.withdraw_orphan(self.now(), id);
                     Ok(())
                 });
             };
+
+            // An endpoint has a TAP in the data plane, or waits in `unopened` for one. With neither, another request is
+            // working on it.
             let tap = self.unplug(&mut state, id);
             if tap.is_none() && state.unopened.remove(id).is_none() {
                 return Err(Error::conflict(format!(
@@ -483,6 +494,7 @@ impl Control {
             (state.node.attachments.get(id).cloned(), endpoint, tap)
         };
 
+        // The lock is released, since this waits for a worker to hand the TAP back.
         self.fd_store.release_tap(id);
         let tap = tap.and_then(PendingReply::wait);
         if let Some(attachment) = attachment {

@@ -418,7 +418,8 @@ impl Control {
         })
     }
 
-    /// Applies the engine's name, aliases and service of a container to its endpoint, and the rules that its id has.
+    /// Updates a local endpoint with what the engine has `told` of its container: its name, aliases and service. Since
+    /// the container's id is now known, the endpoint also gets the rules that are kept under that id.
     pub fn describe(&self, id: &Id, told: &ContainerDescription) -> Result<(), Error> {
         self.change(|state| {
             let Some(old) = state.endpoint_here(id) else { return Ok(()) };
@@ -429,7 +430,7 @@ impl Control {
             });
 
             // A name that another endpoint has becomes an alias, so it leads here once the other has given it up. The
-            // name from before a rename must not stay.
+            // endpoint is then called by its short id, since the name from before a rename must not stay.
             let wanted: Vec<String> = [&told.name].into_iter().chain(&told.aliases).cloned().collect();
             let fallback = if old.name == told.name { told.name.clone() } else { old.id.short() };
             let unnamed = EndpointRecord { name: fallback, ..old.clone() };
@@ -479,8 +480,9 @@ struct ConfiguredInterface {
     default_route_macs: Vec<Mac>,
 }
 
-/// Polls until the interface is up and, if the endpoint `has_egress`, a default route exists. `None` on timeout. Call
-/// this in the container's namespace.
+/// Waits for the engine to configure a container's interface: polls until it is up and, if the endpoint `has_egress`, a
+/// default route exists. Returns its final name, and the MACs of the container's interfaces with a default route.
+/// `None` on timeout. Call this in the container's namespace.
 fn await_configuration(
     attachment: &Attachment,
     endpoint: &EndpointRecord,

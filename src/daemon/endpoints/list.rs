@@ -15,7 +15,7 @@ use crate::host::sandbox::netns::{self, Namespace};
 use crate::host::sandbox::sockets;
 
 impl Control {
-    /// The endpoints that pass a filter, by network and name.
+    /// Lists the cluster's endpoints that pass `filter`, sorted by network and name.
     pub fn endpoints(&self, filter: &EndpointFilter) -> Result<Vec<api::Endpoint>, Error> {
         let sandbox = filter.netns.as_deref().map(identity).transpose()?;
         let (state, network) = match &filter.network {
@@ -32,6 +32,8 @@ impl Control {
                 all.push(view::endpoint(self, &state, endpoint));
             }
         }
+
+        // The tables lack the endpoints of nodes that have been silent for long.
         if filter.away {
             for (host, endpoint) in state.node.endpoints_of_silent_nodes(self.now()) {
                 if passes(&state, &endpoint, network, filter.here, sandbox) {

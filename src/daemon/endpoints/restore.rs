@@ -126,7 +126,9 @@ impl Control {
         self.supervisor.record_progress(Job::INTERFACES);
     }
 
-    /// Opens an endpoint's interface and gives it to the data plane. The caller must publish the plan.
+    /// Reopens the interface of a stored endpoint that waits in `unopened`, as after a restart, and gives it to the
+    /// data plane. If the interface is gone, the endpoint is released. After an error it goes on waiting, and `status`
+    /// shows why. The caller must publish the plan.
     fn open_interface(&self, id: &Id) {
         let Some((endpoint, attachment, mtu)) = self.lock().attached(id) else {
             self.lock().unopened.remove(id);
@@ -162,7 +164,8 @@ impl Control {
     pub(super) fn adopt_tap(&self, endpoint: &EndpointRecord, OpenedTap { tap, reason, .. }: OpenedTap) {
         self.fd_store.keep_tap(&endpoint.id, &tap);
 
-        // After a downgrade, the daemon reads the holder's descriptor as the kind that is stored.
+        // Store the TAP's kind if it has changed. After a downgrade, the daemon takes the descriptor from the fd store,
+        // and treats it as the stored kind.
         let stored_kind = self.lock().node.attachments.get(&endpoint.id).map(|attachment| attachment.kind);
         if stored_kind.is_some_and(|kind| kind != tap.kind()) {
             self.change_nowait(|state| {
@@ -173,11 +176,13 @@ impl Control {
             });
         }
 
+        // A detach removes the endpoint from `unopened`.
         let mut state = self.lock();
         if state.unopened.remove(&endpoint.id).is_none() {
             drop(state); // Closing the TAP may take seconds.
             return self.fd_store.release_tap(&endpoint.id);
         }
+
         if let Some(attachment) = state.node.attachments.get_mut(&endpoint.id) {
             attachment.reason = reason.or(attachment.reason.take());
         }

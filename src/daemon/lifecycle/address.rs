@@ -221,7 +221,8 @@ impl DaemonState {
 }
 
 impl Control {
-    /// Selects the underlay again. Returns new control sockets if the address has changed. Blocks.
+    /// Selects this host's underlay address and MTU again, applies a change, and reports a missing or duplicate address
+    /// as a problem. Returns new control sockets if the address has changed. Blocks.
     fn refresh_underlay(&self, routes: &mut RouteWatch) -> Option<ControlSockets> {
         let state = self.lock();
         let peers = state.peer_vteps();
@@ -268,7 +269,8 @@ impl Control {
         Some(codes::address_taken(ip, asked.ok().flatten()?))
     }
 
-    /// Applies a changed underlay. Returns new control sockets if the address has changed.
+    /// Switches from the underlay `before` to the one just `found`, if its address or MTU differs. Returns new control
+    /// sockets if a public host's address has changed.
     fn adopt_underlay(&self, before: &HostUnderlay, found: HostUnderlay) -> Result<Option<ControlSockets>, Error> {
         if found == *before {
             return Ok(None);
@@ -280,6 +282,7 @@ impl Control {
         let bound = self.options.bound_address(vtep);
         let has_moved = vtep != before.vtep;
 
+        // Members know a hidden host by its placeholder address, so only a public host has to move in the cluster.
         let sockets = if !has_moved || self.options.behind_nat {
             if bound != self.options.bound_address(before.vtep) {
                 self.rebind(bound)?;
@@ -289,7 +292,7 @@ impl Control {
                 state.set_underlay(found);
             });
             if has_moved {
-                // As in `move_to`: this VM may have been cloned with its keys.
+                // A new address may mean that this VM was cloned, with its keys. `move_to` renews them too.
                 self.renew_keys()?;
                 self.relays_changed.notify_one();
                 tracing::info!(address = %vtep, "this host's address has changed");

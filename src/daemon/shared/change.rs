@@ -25,13 +25,16 @@ use crate::host::error::Error;
 const STATE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl DaemonShared {
-    /// Applies a change, and blocks until it is on disk. If `work` or the write fails, the change is rolled back.
+    /// Runs `work` on the daemon's state as a transaction, and blocks until its changes are on disk. If `work` or the
+    /// write fails, they are rolled back.
     pub(in crate::daemon) fn change<T>(
         &self,
         work: impl FnOnce(&mut DaemonState) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let (value, number) = {
             let mut state = self.lock();
+
+            // Between `begin` and `end`, the node records the old values, for a rollback.
             state.node.begin();
             let result = work(&mut state);
             let before = JournalUndo { node: state.node.end(), cluster: state.journal.replaced.take() };
@@ -49,6 +52,7 @@ impl DaemonShared {
             (result?, state.journal.await_disk(before))
         };
 
+        // The journal has only queued the change under this number. Wait for the write without the lock.
         self.await_disk(number)?;
         Ok(value)
     }

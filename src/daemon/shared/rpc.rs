@@ -28,7 +28,8 @@ impl DaemonShared {
         self.lock().token()
     }
 
-    /// Sends a request to a member. First waits until every entry that the request may reveal is on disk.
+    /// Sends an RPC to the member with the X25519 key `exchange` at the address `at`, through a relay if it is hidden,
+    /// and returns the response. First waits until every entry that the request may reveal is on disk.
     pub(in crate::daemon) async fn ask(
         &self,
         exchange: &[u8; 32],

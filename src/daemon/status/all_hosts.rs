@@ -61,6 +61,8 @@ impl Control {
         let mut older = Vec::new();
         for UncheckedNode { node, name, why } in failures {
             status.unchecked.push(name.clone());
+
+            // Another problem already says that this host is unreachable.
             if status.explains_silence_of(&name) {
                 continue;
             }

@@ -61,7 +61,7 @@ fn find(control: &Control, state: &DaemonState) -> Vec<ActiveProblem> {
     found.extend(crate::daemon::endpoints::engine::podman_socket::problems(&state.node.tables));
     found.extend(seal::view::warnings(&state.node.tables));
 
-    // The edge process (the proxy for egress and published ports), firewall rules, containers and services.
+    // The edge process, firewall rules, containers and services.
     found.extend(control.edge.old_process());
     found.extend(control.observer.problems());
     found.extend(crate::daemon::shared::policy_view::problems(&state.node));

@@ -50,7 +50,8 @@ impl EdgeState {
         }
     }
 
-    /// Takes one listener, socket or connection from the old process. `None` if that fails.
+    /// Adopts one listener, socket or connection that the old edge process hands over in an upgrade, with the
+    /// `descriptors` that came with it. `None` if that fails.
     fn take(&mut self, item: HandoverItem, descriptors: Vec<OwnedFd>) -> Option<()> {
         let shared = &mut self.shared;
         let mut descriptors = descriptors.into_iter();

@@ -130,7 +130,8 @@ impl PingProxy {
         }
     }
 
-    /// The ICMP identifier of a flow. A new flow gets the next unused one.
+    /// Returns the ICMP identifier with which the edge sends a container's pings to `to`, and by which it matches the
+    /// replies. A new flow gets the next unused one.
     fn identifier(&mut self, flow: EdgeFlowId, to: IpAddr, shared: &mut EdgeContext) -> Option<u16> {
         let now = shared.now;
         if let Some(pinger) = self.flows.get_mut(&flow) {
@@ -176,6 +177,7 @@ impl PingProxy {
         }
         socket.clear_error();
 
+        // Then read the replies. A raw socket receives its errors this way too.
         let mut buffer = vec![0; 1 << 16];
         while let Some(received) = socket.receive(&mut buffer) {
             let ReceivedIcmp { from, ttl, traffic_class, bytes } = received;

@@ -258,7 +258,8 @@ impl RelayDirection {
         Ok(())
     }
 
-    /// Writes what was read before, until all is written or the reader takes no more.
+    /// Writes the backlog of this direction, from a buffer or by splice(2) from a pipe, until it is empty or `to` would
+    /// block. What is left stays in `self.rest`.
     fn write(&mut self, to: &mut RelaySocket, tools: &mut RelayBuffers) -> Result<()> {
         while to.writable {
             match std::mem::take(&mut self.rest) {

@@ -74,7 +74,8 @@ impl TcpProxy {
         }
     }
 
-    /// Starts a non-blocking connect to a server outside. `bound` is a socket that has its source port already.
+    /// Starts the edge's non-blocking connect to the outside server `to`, for a container's new TCP connection. Reports
+    /// a failure to the daemon. `bound` is a socket that has its source port already.
     pub(super) fn connect(
         &mut self,
         flow: EdgeFlowId,

@@ -38,7 +38,8 @@ impl UdpSendResult {
     }
 }
 
-/// Sends a group with its DSCP and ECN, by UDP_SEGMENT if `joined`. Never waits: what the kernel refuses is lost.
+/// Sends a group of proxied datagrams with the DSCP and ECN that they came with. If `joined`, it first tries one
+/// UDP_SEGMENT send, and otherwise sends them one by one. Never waits: what the kernel refuses is lost.
 pub(super) fn send(
     socket: &OwnedFd,
     group: &[ReceivedDatagrams<'_>],

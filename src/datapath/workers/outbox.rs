@@ -344,6 +344,7 @@ impl Outbox {
         });
         self.keep(len);
 
+        // The flow's hash chooses the sending socket, and with it the outer source port.
         let hash = self.hash.hash_one(flow_of(view));
         let sender = self.flow_socket(hash, out);
         let ecn = Ecn::from_tos(view.tos);

@@ -94,6 +94,8 @@ fn become_worker(shared: &SharedByShards) {
 fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuffers) {
     become_worker(&pool.shared);
     let mut waiting = EpollWaiter::new(pool.shared.clone());
+
+    // When each shard needs its next turn. An event makes it due at once.
     let mut due: PerShard<Option<Now>> = Default::default();
     while waiting.wait(due.into_iter().flatten().min(), &mut poll) {
         let mut woken: PerShard<bool> = Default::default();

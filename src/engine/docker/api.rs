@@ -166,8 +166,8 @@ impl DockerApi {
         UnixStream::from_std(stream)
     }
 
-    /// Sends a request on a new connection, and returns a successful response with its body still streaming. `path`
-    /// has its version, or needs none.
+    /// Sends a request to dockerd on a new connection, and returns a successful response with its body still streaming.
+    /// Any other status is an error. `kind` is the content type. No API version is added to `path`.
     pub(super) async fn send(
         &self,
         method: Method,

@@ -62,7 +62,7 @@ impl DockerDriver {
         Ok(())
     }
 
-    /// Updates the container that an event is about, and wakes the tasks that it may concern.
+    /// Handles an event of dockerd: updates the container that it is about, and wakes the tasks that it may concern.
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
         let DockerEventActor { id, attributes } = event.actor;
         if matches!(event.action.as_str(), "start" | "die" | "connect" | "disconnect") {
@@ -70,6 +70,7 @@ impl DockerDriver {
         }
 
         match (event.kind.as_str(), event.action.as_str()) {
+            // Docker reports each signal as `kill`. Only one that stops the container begins a drain.
             ("container", "kill") => {
                 if let Some(signal) = attributes.get("signal").and_then(|s| signal_number(s))
                     && (CONTAINER_STOP_SIGNALS.contains(&signal) || self.stop_signal(&id).await == Some(signal))

@@ -46,7 +46,8 @@ impl DockerDriver {
         }
     }
 
-    /// Returns a subnet for a network that dockerd creates next. The request has no network name.
+    /// Answers RequestPool of Docker's IPAM protocol with the subnet for the network that dockerd creates next: the one
+    /// that the user has given, or else a free one. The request has no network name.
     fn request_pool(&self, request: &IpamPoolRequest) -> Result<Value, Error> {
         let pool: IpNet = match request.pool.as_str() {
             "" if request.ipv6 => {

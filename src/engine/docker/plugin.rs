@@ -193,7 +193,8 @@ impl DockerDriver {
         Ok(answer)
     }
 
-    /// The endpoint that a Join asks for. This uses up what CreateEndpoint has stored.
+    /// Builds the endpoint to attach when dockerd calls Join for a container. Its addresses and settings come from the
+    /// earlier CreateEndpoint call, whose record this uses up.
     fn joining_endpoint(
         &self,
         scope: DriverScope,
@@ -204,7 +205,7 @@ impl DockerDriver {
         let awaits_labels = self.may_get_rules_later(&endpoint.network, &network);
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
-        // Neither rules nor rates cover Docker's own bridge.
+        // A container with rules or a rate gets no interface on Docker's own bridge, by which it could bypass them.
         let is_limited = awaits_labels
             || !interface.settings.is_empty()
             || self.control.network_has_rules(&network)

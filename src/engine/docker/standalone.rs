@@ -303,9 +303,10 @@ impl DockerDriver {
     }
 }
 
-/// The body of `POST /networks/create` for one of the cluster's networks.
+/// Builds the body of the `POST /networks/create` that makes one of the cluster's networks known to this host's
+/// dockerd.
 fn creation_request(network: &NetworkRecord) -> Value {
-    // Options that have travelled as labels become options again.
+    // Options that only Docker knows are stored as labels in the cluster. Turn them back into options.
     let mut options = network.options.clone();
     let mut labels = BTreeMap::new();
     for (key, value) in network.labels.clone() {

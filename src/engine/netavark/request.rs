@@ -228,7 +228,8 @@ impl NetavarkExec {
             .map_err(anyhow::Error::msg)
     }
 
-    /// The request to the daemon for a new container, whose network namespace is at the path `netns`.
+    /// Translates Podman's setup of a container into the daemon's attach request. `netns` is the path of the
+    /// container's network namespace.
     pub(super) fn attach(&self, netns: &str) -> anyhow::Result<api::Attach> {
         let mut published = Vec::new();
         for mapping in self.port_mappings.iter().flatten() {

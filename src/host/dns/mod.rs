@@ -392,7 +392,8 @@ impl DnsServer {
         Ok((DnsServerTask::start(runtime, serving), None))
     }
 
-    /// Serves a sandbox in front of its engine's resolver, as soon as the sandbox is not paused.
+    /// Starts our DNS server in a sandbox whose engine has a resolver of its own, in front of that one. Returns the
+    /// server's task, which waits while the sandbox is paused, and the redirect that leads queries to it.
     fn serve_before_engine(
         &self,
         runtime: &Handle,
@@ -400,7 +401,8 @@ impl DnsServer {
         identity: NamespaceId,
         sandbox: &Sandbox,
     ) -> Result<(DnsServerTask, Arc<EngineRedirect>), Error> {
-        // The empty entry keeps `intercept` from opening a second set of sockets.
+        // Take the sockets that `intercept` may have opened earlier. The empty entry keeps it from opening a second
+        // set.
         let intercepted = self.early().insert(identity, None).flatten();
         let closed = self.service.gates.confines(&DnsClient::Sandbox(identity));
         let stored = StoredSockets { store: &self.fd_store, sandbox: identity };

@@ -33,7 +33,8 @@ pub(crate) fn look_up_inside(config: &StubConfig, name: &str) -> StubLookup {
     look_up_within(config, name, STUB_LOOKUP_TIMEOUT)
 }
 
-/// As [`look_up_inside`], for a caller that has less time.
+/// Resolves `name` as a libc's stub resolver would, within `timeout`: tries each name of the search list at each server
+/// of `config`, until one has addresses. The result also says which servers were silent.
 pub(crate) fn look_up_within(config: &StubConfig, name: &str, timeout: Duration) -> StubLookup {
     let mut lookup = StubLookup::default();
     let deadline = Instant::now() + timeout.min(STUB_LOOKUP_TIMEOUT);
@@ -57,6 +58,7 @@ pub(crate) fn look_up_within(config: &StubConfig, name: &str, timeout: Duration)
             if !lookup.addresses.is_empty() {
                 return lookup;
             }
+            // A valid answer without addresses is final for this name, so go on with the next one.
             let is_denied = replies.iter().any(|reply| reply.addresses.is_some());
             if is_denied {
                 break;

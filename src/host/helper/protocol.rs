@@ -178,7 +178,8 @@ pub(crate) enum DockerRequest {
 }
 
 impl HelperRequest {
-    /// Refuses names and paths that would let the daemon read or write more than it needs.
+    /// Checks a request to the root helper. Refuses names and paths that would let the unprivileged daemon read or
+    /// write more than it needs.
     pub(crate) fn check(&self, setup: &HelperSetup) -> io::Result<()> {
         match self {
             HelperRequest::ReadResolverFile(path) => {

@@ -186,8 +186,9 @@ pub(crate) struct RpcServerConnection {
 }
 
 impl RpcServerConnection {
-    /// Authenticates a caller. New hosts must have `token`. `is_known` says whether an X25519
-    /// public key belongs to a present or former member.
+    /// Runs the responder's side of the Noise handshake on an inbound RPC connection. A joining host must have `token`.
+    /// Any other caller needs an X25519 key that `is_known` as a present or former member's. `slack` extends the
+    /// timeout.
     pub(crate) async fn accept(
         mut stream: TcpStream,
         me: &NodeIdentity,
@@ -197,6 +198,8 @@ impl RpcServerConnection {
     ) -> io::Result<RpcServerConnection> {
         timeout(RPC_HANDSHAKE_TIMEOUT + slack, async {
             stream.set_nodelay(true)?;
+
+            // The first byte says which of the two handshakes follows.
             let kind = opening(stream.read_u8().await?).ok_or(ErrorKind::InvalidData)?;
             let by_token = kind == HandshakeKind::Join;
             let mut handshake = match kind {

@@ -61,7 +61,8 @@ impl OuterProxy {
         Ok(proxies)
     }
 
-    /// No error quotes the URL, which may have a password.
+    /// Parses the proxy's URL, `[http://][USER[:PASSWORD]@]HOST[:PORT]`, from the environment variable `variable`. No
+    /// error quotes the URL, which may have a password.
     fn parse(variable: &'static str, url: &str) -> anyhow::Result<OuterProxy> {
         let (scheme, rest) = match url.split_once("://") {
             Some((scheme, rest)) if scheme.bytes().all(|byte| byte.is_ascii_alphanumeric()) => (scheme, rest),
@@ -81,6 +82,8 @@ impl OuterProxy {
         let Some(server) = Authority::parse(rest.trim_end_matches('/'), Some(DEFAULT_PROXY_PORT)) else {
             bail!("${variable} is no URL of a proxy: write http://[USER:PASSWORD@]HOST:PORT, or unset it");
         };
+
+        // Only a user with a password makes a Basic authorization.
         let (authorization, user) = match credentials {
             Some(credentials) if credentials.contains(':') => (Some(basic_authorization(credentials)), None),
             user => (None, user.map(str::to_owned)),

@@ -156,6 +156,9 @@ impl Session<'_> {
         }
     }
 
+    /// Relays an open CONNECT tunnel to `to`, but holds the client's bytes back until the rules have allowed the TLS
+    /// server name or HTTP host in them. Otherwise a tunnel to an allowed name could reach another site on the same
+    /// server.
     fn relay_checked(
         &mut self,
         mut inspector: NameInspector,
@@ -165,7 +168,9 @@ impl Session<'_> {
         let client = self.client.socket;
         let upstream = server.socket;
 
+        // How many of the client's bytes may pass next. `None` at the end of its stream.
         let mut allowance = self.inspect(&mut inspector, to)?;
+
         // The server's answer decides whether a second ClientHello or a further request may follow.
         if inspector.awaits_server() {
             self.client.pass(allowance.unwrap_or(0), upstream)?;
@@ -176,6 +181,7 @@ impl Session<'_> {
             inspector.read_server(server.held(), is_last);
         }
 
+        // Alternate between passing and inspecting, until the inspector has no more names to expect.
         let send = || {
             while let Some(len) = allowance {
                 self.client.pass(len, upstream)?;

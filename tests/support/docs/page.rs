@@ -47,6 +47,8 @@ impl Page {
     pub fn read(root: &Path, name: &str) -> Page {
         let text = fs::read_to_string(root.join(name)).unwrap();
         let mut page = Page { name: name.to_owned(), blocks: Vec::new() };
+
+        // `section` counts the `##` headings so far, and `open` is true inside a fenced block.
         let (mut section, mut open) = (0, false);
         for (number, line) in (1..).zip(text.lines()) {
             if open {
@@ -66,6 +68,7 @@ impl Page {
                 section += usize::from(line.starts_with("## "));
             }
         }
+
         assert!(!open, "{name}: the last fence is not closed");
         page
     }

@@ -135,20 +135,26 @@ impl World {
         self.after(from, after, What::Response(Answer { life, caller, response: None }));
     }
 
-    /// Handles a request that has reached a host.
+    /// Plays the daemon's RPC server for a request that has reached `host`: authenticates both ends, passes the request
+    /// to the state machine, and sends the response. Where a real connection would fail, the caller gets no answer.
     pub fn requested(&mut self, host: usize, ask: Ask) {
         let Ask { from, life, exchange, expected, caller, request } = ask;
         let me = self.hosts[host].exchange();
-        // A host of a fleet that was installed anew has the token, which is all that a request to join needs.
+
+        // The call fails if the host is down, or has another key than the caller expects. But a host of a fleet that
+        // was installed anew has the token, which is all that a request to join needs.
         let is_by_token = matches!(request, RpcRequest::Join { .. }) && !self.hosts[host].round.list.is_empty();
         let wrong = !is_by_token && expected.is_some_and(|expected| expected != me);
         let Some(machine) = self.hosts[host].machine().filter(|_| !wrong) else {
             return self.unanswered(from, life, caller, Duration::from_millis(1));
         };
+
         if matches!(caller, Caller::Greet(_)) && request == RpcRequest::Ping {
             let response = machine.greet();
             return self.respond(host, from, life, caller, response);
         }
+
+        // Identify the caller: by its own entry if it asks to join, and otherwise by its key.
         let newcomer = match &request {
             RpcRequest::Join { entries, .. } => entries.first().map(|e: &SignedEntry| e.author),
             _ => None,
@@ -164,6 +170,7 @@ impl World {
             // Hosts close the connections of strangers.
             return self.unanswered(from, life, caller, Duration::from_millis(1));
         };
+
         let leaves = matches!(request, RpcRequest::Leave(_));
         let mut response = RpcResponse::Done;
         if leaves {
@@ -179,6 +186,8 @@ impl World {
         if !stored {
             response = RpcResponse::Refused("this host cannot write its state at present".to_owned());
         }
+
+        // An accepted request to leave is answered only when the removal has ended.
         if leaves && response == RpcResponse::Done {
             return;
         }

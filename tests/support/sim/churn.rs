@@ -55,21 +55,29 @@ pub fn replacements(seed: u64, hosts: usize, marks: &[usize]) -> Result<Vec<Cost
     let mut off = hosts - 1;
     world.kill(off);
     world.wait("the host that is off is not missed", World::see_each_other)?;
+
     let (mut costs, mut waited, mut all) = (Costs::default(), 0, Vec::new());
     for number in 1..=marks.iter().copied().max().unwrap_or(0) {
         let at = |why: String| format!("replacement {number}: {why}");
         world.pause_and_forget();
+
+        // Another host takes its turn at being off.
         let back = std::mem::replace(&mut off, world.any_member());
         world.kill(off);
         world.restart(back);
         world.wait("the host that was off is not back", World::see_each_other).map_err(at)?;
+
+        // Count for how many replacements in a row some addresses have had no owner.
         waited = if world.ownerless().is_some() { waited + 1 } else { 0 };
         if waited > MAX_ADDRESS_WAIT {
             return Err(at(format!("addresses do not come back: {}", state(&world))));
         }
         costs.address_wait = costs.address_wait.max(waited);
+
         let (host, leaves) = (world.any_member(), world.dice.chance(500));
         world.replace(host, leaves, network).map_err(at)?;
+
+        // The costs at a mark are the highest of the last `SAMPLES` replacements up to it.
         if marks.iter().any(|mark| (number..number + SAMPLES).contains(mark)) {
             costs.join_bytes = costs.join_bytes.max(world.hosts[host].join_bytes);
             for (_, machine) in world.members() {
@@ -84,6 +92,8 @@ pub fn replacements(seed: u64, hosts: usize, marks: &[usize]) -> Result<Vec<Cost
             costs = Costs { address_wait: costs.address_wait, ..Costs::default() };
         }
     }
+
+    // With all hosts back, the cluster must heal by itself.
     world.restart(off);
     world.wait("the last host that was off is not back", World::see_each_other)?;
     (0..3).for_each(|_| world.pause_and_forget());

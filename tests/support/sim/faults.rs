@@ -33,6 +33,8 @@ impl World {
         if self.dice.chance(150) {
             return self.serve_at_random(host);
         }
+
+        // The width of each range is the command's share in percent.
         match self.dice.below(100) {
             0..12 => {
                 let command = self.any_network();
@@ -120,6 +122,9 @@ impl World {
         let n = self.hosts.len();
         let host = self.dice.below(n);
         let other = self.dice.below(n);
+
+        // The width of each range is the event's share in percent. `islands` is a partition, and `cut` has the broken
+        // paths between two hosts.
         match self.dice.below(100) {
             0..15 => {
                 self.network.islands = (0..n).map(|_| self.dice.below(2) as u8).collect();

@@ -64,10 +64,13 @@ impl World {
         self.after(host, LOOK_INTERVAL, What::Look);
         let now = self.now;
         let h = &mut self.hosts[host];
+
+        // The daemon has restarted, and keeps only its configured list of hosts.
         if h.round.life != h.life {
             h.round = Round { list: std::mem::take(&mut h.round.list), life: h.life, ended: now, ..Round::default() };
         }
 
+        // Do nothing while the host is down, or calls of the last round are open.
         let h = &self.hosts[host];
         let Some(machine) = h.machine().filter(|_| h.round.open.is_empty()) else { return };
         let clock = h.clock(now);

@@ -174,6 +174,7 @@ impl Host {
         (self.calls, self.commands) = (0, 0);
         self.departure = None;
         self.unsaved = DirtyRecords::default();
+
         if self.is_hidden {
             self.address.set_ip(hidden_name(&self.id(), self.address.ip()));
         }
@@ -198,10 +199,12 @@ impl Host {
             generation: self.stored_identity.generation,
             entries: self.disk.values().cloned().collect(),
         };
+
         let clock = self.clock(now);
         let mut machine = ClusterState::new(clock, start, dice.bytes(), dice.bytes());
         machine.stored(clock, EntryVersion::default());
         machine.set_profile(clock, self.profile);
+
         let underlay = LocalUnderlay { vtep: self.address.ip(), mtu: 1500 };
         let tables = Tables::new(dice.below(usize::MAX) as u64, underlay);
         let mut node = node::NodeState::new(machine, tables, self.attachments.clone());
@@ -264,17 +267,19 @@ impl Host {
         Settled { changed, stored }
     }
 
-    /// Writes the changed records to the disk. Returns the keys of entries, or `None` if the disk is full or
-    /// the host does not run.
+    /// Writes the changed records to the simulated disk. Returns the keys of the entries among them, or `None` if the
+    /// disk is full or the host does not run.
     pub fn save(&mut self, clock: Now) -> Option<BTreeSet<EntryKey>> {
         let node = self.node.as_mut()?;
         if self.unsaved.entries.is_empty() && self.unsaved.attachments.is_empty() {
             return Some(BTreeSet::new());
         }
+
         node.machine.set_store_failed(self.disk_full);
         if self.disk_full {
             return None;
         }
+
         let unsaved = std::mem::take(&mut self.unsaved);
         for key in &unsaved.entries {
             match node.machine.replica().entry(key) {
@@ -288,6 +293,7 @@ impl Host {
                 None => self.attachments.remove(&id),
             };
         }
+
         node.machine.stored(clock, node.machine.replica().newest());
         Some(unsaved.entries)
     }

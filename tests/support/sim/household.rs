@@ -28,11 +28,13 @@ pub fn run(seed: u64) -> Result<(), String> {
     let mut world = start(seed, servers, is_intermittent, has_direct_paths)?;
     let network = first_containers(&mut world)?;
     let laptop = world.hosts.len() - 1;
+
     for _ in 0..EVENTS_PER_RUN {
         let sleeps = world.dice.chance(500);
         if sleeps {
             world.cut_off(laptop);
         }
+
         let host = world.dice.below(world.hosts.len());
         match world.dice.chance(400) {
             true => world.readdress(host % servers),
@@ -42,6 +44,8 @@ pub fn run(seed: u64) -> Result<(), String> {
             (0..4).for_each(|_| world.follow_advice(Some(laptop)));
             world.network.islands.clear();
         }
+
+        // The cluster must heal, and each host must be able to attach a container again.
         await_health(&mut world)?;
         (0..world.hosts.len()).for_each(|host| world.command(host, Command::Attach(network, None)));
         rest(&mut world)?;
@@ -162,7 +166,8 @@ impl World {
         }
     }
 
-    /// Waits, and then does on each member what `status` says there. The user knows which hosts are lost for good.
+    /// Plays a user who repairs the cluster: waits, and then does on each member what `status` advises there, except on
+    /// the host that is `asleep`. The user knows which hosts are lost for good.
     fn follow_advice(&mut self, asleep: Option<usize>) {
         self.run(USER_PATIENCE);
         let members: Vec<usize> = self.members().map(|(host, _)| host).filter(|host| Some(*host) != asleep).collect();
@@ -173,6 +178,7 @@ impl World {
             let lost: Vec<NodeId> = machine.replica().others().filter(|id| !machine.is_up(id) && is_lost(id)).collect();
             let server =
                 self.members().map(|(other, _)| other).find(|other| *other != host && !self.hosts[*other].is_hidden);
+
             match (machine.removal_advice(clock), server) {
                 (_, Some(server)) if machine.is_cut_off() => self.join_again(host, server),
                 (RemovalAdvice::Invite, None) => self.invite(host, 0),

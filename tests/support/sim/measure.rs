@@ -97,6 +97,7 @@ fn idle(world: &mut World) -> [f64; 4] {
 fn endpoints(world: &mut World, times: usize) -> Result<Vec<Duration>, String> {
     world.command(0, Command::Create(None, None));
     world.run(Duration::from_secs(10));
+
     let mut known = Vec::new();
     for _ in 0..times {
         let pause = world.dice.millis(0, 1000);
@@ -110,6 +111,8 @@ fn endpoints(world: &mut World, times: usize) -> Result<Vec<Duration>, String> {
         let Some(key) = endpoints_of(world, host).into_iter().find(|k| !last.contains(k)) else {
             return Err(format!("host {host} got no address"));
         };
+
+        // Step the clock, and note one delay for each host that has got the entry in that step.
         let start = world.now;
         let mut waiting: Vec<usize> = (0..world.hosts.len()).filter(|h| *h != host).collect();
         while !waiting.is_empty() {

@@ -53,12 +53,14 @@ pub fn run(seed: u64) -> Result<bool, String> {
     }
 }
 
-/// Installs the first host anew, and in half of the runs the second too.
+/// Installs the first host anew, and in half of the runs the second too. In three runs of four they start cut off from
+/// the others, and so may found a cluster of their own.
 fn reinstall(world: &mut World, seed: u64) -> Result<(), String> {
     let reinstalled = 0..1 + (seed as usize / 4) % 2;
     let is_cut_off = !seed.is_multiple_of(4);
 
-    // Nobody calls a node that was removed, so only the list leads to its successor.
+    // Sometimes remove the first host's old node beforehand. Nobody calls a removed node, so only the configured list
+    // of hosts then leads to the new one.
     if world.dice.chance(500) {
         let old = world.hosts[0].id();
         world.become_another(0);

@@ -174,6 +174,8 @@ pub(super) fn rest(world: &mut World) -> Result<(), String> {
             return Err(format!("the tables of host {host} do not follow: {}", state(world)));
         }
     }
+
+    // Compare each member's entries with the simulator's own record of what exists.
     let hosts: Vec<usize> = world.members().map(|(i, _)| i).collect();
     let nodes: BTreeSet<NodeId> = world.members().map(|(_, machine)| machine.me()).collect();
     for host in hosts {
@@ -183,15 +185,18 @@ pub(super) fn rest(world: &mut World) -> Result<(), String> {
             world.truth.check_vips(host, machine);
         }
     }
+
     for (host, machine) in world.members() {
         let mut paths = machine.data_peers().filter(|id| nodes.contains(id)).filter_map(|id| machine.data_path(&id));
         if let Some(path) = paths.find(|path| !path.is_usable() || path.is_slow) {
             return Err(format!("without a fault, host {host} has the path {path:?}: {}", state(world)));
         }
     }
+
     if let Some(lost) = world.ownerless() {
         return Err(format!("free addresses do not come back, {lost}: {}", state(world)));
     }
+
     // A host at rest compares tables every 5 s, and each of its calls must end.
     let hanging = world.hosts.iter().map(|h| h.calls).max().unwrap_or(0);
     if hanging > 4 {
@@ -255,6 +260,8 @@ pub fn copies(seed: u64) -> Result<(), String> {
     // The original owns addresses, and the copies believe that they own the same ones.
     world.command(ORIGINAL, Command::Attach(network, None));
     world.run(Duration::from_secs(5));
+
+    // Start the copies on a bad network, and wait until each is sure to be the only one with its identity.
     world.network.weather = Weather { loss: 50, ..Weather::default() };
     if seed % 2 == 1 {
         world.network.queue = world.dice.millis(0, 500);
@@ -274,11 +281,14 @@ pub fn copies(seed: u64) -> Result<(), String> {
             world.started(host);
         }
     }
+
     let running: Vec<usize> = world.members().map(|(host, _)| host).collect();
     let ids: BTreeSet<NodeId> = world.members().map(|(_, machine)| machine.me()).collect();
     if ids.len() != running.len() {
         return Err(format!("several hosts are one node: {}", state(&world)));
     }
+
+    // Let all hosts allocate, so that `check` would find an address that was given twice.
     for host in running.iter().cycle().take(10 * running.len()) {
         world.command(*host, Command::Attach(network, None));
     }

@@ -97,12 +97,14 @@ impl World {
         self.retry(self.jobs.last);
     }
 
-    /// Continues a command: makes the decision, asks another node for a share, or completes an attach.
+    /// Takes the next step of the command with this job number: tries it, asks another node for a range that it lacks,
+    /// or completes an attach.
     pub fn retry(&mut self, number: u64) {
         let Some(mut job) = self.jobs.under_way.remove(&number) else { return };
         if let Some(endpoint) = job.attaching.take() {
             return self.finish_attach(job.host, &endpoint);
         }
+
         let host = job.host;
         let step = self.change(host, |node, clock| job.errand.next(node, clock));
         match step {
@@ -113,6 +115,7 @@ impl World {
                 self.call(host, Caller::Job(number), call.exchange, call.at, call.request);
             }
             Some(AllocationStep::Done(Made::Endpoint(endpoint))) => {
+                // As in the daemon, some time passes between an endpoint's reservation and its completion.
                 job.attaching = Some(endpoint);
                 self.jobs.under_way.insert(number, job);
                 let time = self.dice.millis(1, 300);

@@ -156,6 +156,8 @@ impl World {
     fn happen(&mut self, event: Event) {
         let host = event.host;
         let datagram = matches!(event.what, What::Datagram(_));
+
+        // A late event has waited for its host to wake, and now leaves the socket's buffer.
         if event.late && datagram {
             self.waiting -= 1;
         }
@@ -167,6 +169,7 @@ impl World {
             let at = self.hosts[host].asleep;
             return self.push(at, host, true, event.what);
         }
+
         self.nod_off(host);
         match event.what {
             What::Tick => self.tick(host, event.at, event.late),
@@ -295,8 +298,8 @@ impl World {
         }
     }
 
-    /// Removes nodes that a removed node had admitted, unless a remaining member knows them,
-    /// directly or through other members.
+    /// Marks as removed, in the simulator's own record (`truth`), the nodes that a removed node had admitted, unless a
+    /// remaining member knows them, directly or through other members.
     pub fn bury_unknown(&mut self) {
         let latest = |host: &&Host| {
             let decisions = known_keys(host).into_iter();
@@ -306,6 +309,8 @@ impl World {
         // cluster.
         let first = self.staying().max_by_key(latest);
         let mut known: BTreeSet<NodeId> = first.map(Host::id).into_iter().collect();
+
+        // Add the members that the known hosts know, until no more are found.
         loop {
             let heard: BTreeSet<NodeId> = self
                 .staying()
@@ -318,6 +323,7 @@ impl World {
             }
             known.extend(heard);
         }
+
         while let Some(orphan) = self.truth.orphan(|id| !known.contains(id)) {
             self.truth.bury(orphan);
         }
@@ -334,7 +340,8 @@ impl World {
         keys.filter_map(|k| if let EntryKey::Network(id) = k { Some(id) } else { None }).collect()
     }
 
-    /// Handles the outputs of a host's machine, and plans its next tick.
+    /// Plays the daemon's driver: carries out what a host's state machine has queued, such as datagrams and calls, on
+    /// the simulated network, and schedules its next tick.
     fn dispatch(&mut self, host: usize) {
         let clock = self.hosts[host].clock(self.now);
         let next = |h: &mut Host| h.node.as_mut()?.machine.output();
@@ -366,6 +373,7 @@ impl World {
                 _ => {}
             }
         }
+
         let h = &mut self.hosts[host];
         let Some(machine) = h.machine() else { return };
         // A timer fires 1 ms after it was set, at the earliest.

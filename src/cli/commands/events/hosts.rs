@@ -177,7 +177,8 @@ impl<'a> EventPoller<'a> {
     }
 }
 
-/// Polls one host for the events after `last`, for as long as `tell` returns true.
+/// Polls one host's events at the API path `place`, starting after the id `last`. Passes each batch or error to `tell`,
+/// until that returns false.
 fn poll_host(
     socket: PathBuf,
     place: &str,
@@ -201,6 +202,7 @@ fn poll_host(
             return;
         }
 
+        // If the host has had no event yet, ask for all from now on.
         last = newest.or(last).or(Some(0));
         if newest.is_none() {
             thread::sleep(MIN_EVENT_POLL_INTERVAL.saturating_sub(asked.elapsed()));

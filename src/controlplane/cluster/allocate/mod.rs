@@ -331,7 +331,9 @@ impl IpamView {
         holders.into_iter().map(|(node, _)| node).collect()
     }
 
-    /// The error message for an exhausted range: which nodes hold its blocks, and which of these are unreachable.
+    /// Words the error for an allocation that has found no free block of `size` numbers in `parts`. Between the
+    /// caller's `lack` and `remedy`, it says how many blocks each node owns, and which nodes with free ones are
+    /// unreachable.
     fn exhaustion_error(&self, parts: &RangeSet, size: u128, lack: &str, remedy: &str) -> String {
         let mut total = 0u128;
         let mut held = Vec::new();

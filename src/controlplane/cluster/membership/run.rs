@@ -78,7 +78,8 @@ impl Membership {
         }
     }
 
-    /// Does everything that is due. A tick that is later than `SWIM_PROBE_TIMEOUT` worsens the local health, and
+    /// Runs the due timers of the SWIM failure detector, and contacts lost members now and then. A tick that is more
+    /// than `SWIM_PROBE_TIMEOUT` late shows that this node has stalled itself. That worsens its local health, and
     /// suspects get the delay as extra time.
     pub fn tick(&mut self, now: Now) {
         let late = self.timers.due(self.health).map_or(Now::ZERO, |due| now.saturating_sub(due));
@@ -88,6 +89,7 @@ impl Membership {
         }
 
         while let Some(timer) = self.timers.pop(now, self.health) {
+            // When a direct probe has timed out, try TCP beside foca's indirect probes.
             let unanswered = match &timer {
                 Timer::SendIndirectProbe { probed_id, .. } => Some(*probed_id),
                 _ => None,

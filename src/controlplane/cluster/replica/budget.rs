@@ -137,7 +137,8 @@ impl ReplicaBudget {
         self.account_entry(entry, false);
     }
 
-    /// Adds an entry's cost to its author and to the totals, or subtracts it.
+    /// Keeps the memory budget current when an entry is stored (`adds`) or dropped: adds its cost to its author's usage
+    /// and to the totals, or subtracts it.
     fn account_entry(&mut self, entry: &SignedEntry, adds: bool) {
         let account = BudgetAccount::of(entry);
         let cost = cost(entry);
@@ -145,7 +146,8 @@ impl ReplicaBudget {
         let usage = self.authors.entry(entry.author).or_default();
         let used = &mut self.used[account as usize];
 
-        // The pool pays only for what the author's share does not cover, so the author's part is counted anew.
+        // Each author has a share of its own, and a common pool pays for what exceeds it. Take the author's excess out
+        // of the pool here, and put the new excess in below.
         used.pool -= usage.beyond(account, self.share);
         let author_bytes = if entry.key.owner().is_some() { &mut usage.owned } else { &mut usage.unowned };
         if adds {
@@ -157,6 +159,7 @@ impl ReplicaBudget {
         }
         used.pool += usage.beyond(account, self.share);
 
+        // Track who has admitted whom, since eviction follows that tree.
         if let EntryKey::Member(member) = entry.key {
             match adds {
                 true => usage.admitted.insert(member),

@@ -73,10 +73,14 @@ impl Replica {
         self.is_under_floor(key, version) || self.lists.deletes(key, version)
     }
 
-    /// Stores an entry in place of the old one, and drops what the new entry deletes.
+    /// Stores an entry in place of the old one, and drops the other entries that it deletes, as a decision does those
+    /// of the nodes that it removes.
     pub(super) fn insert(&mut self, entry: impl Into<Arc<SignedEntry>>) {
         let entry: Arc<SignedEntry> = entry.into();
         let key = entry.key;
+
+        // The decision that removes this node is only noted. Storing it would drop the node's own entries, which must
+        // stay until it leaves.
         if let Some(EntryBody::Decision(decision)) = &entry.body
             && decision.change.removed.contains(&self.me())
         {
@@ -92,6 +96,7 @@ impl Replica {
         self.entries.insert(entry.clone());
         self.changes.insert(key);
 
+        // A node's entry deletes by its floor, a decision by its removals, and a list of keys in place of tombstones.
         match key {
             EntryKey::Node(node) => self.sweep(node),
             EntryKey::Decision(number) => self.apply_removal(number),

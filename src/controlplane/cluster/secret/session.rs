@@ -69,7 +69,8 @@ impl RpcSession {
         self.peer
     }
 
-    /// Encrypts a message. Returns the bytes to send.
+    /// Encrypts an RPC message as a series of Noise frames, and returns the bytes to send. Each frame has a length
+    /// prefix, and its last byte of plaintext says whether the message ends there.
     pub fn seal(&mut self, message: &[u8]) -> Result<Vec<u8>, NoiseError> {
         if message.len() > MAX_RPC_MESSAGE_LEN {
             return Err(NoiseError::TooLong);

@@ -312,8 +312,8 @@ impl ClusterState {
         entries
     }
 
-    /// Fails if a newcomer cannot have its address or name. A clone of a member may keep the member's name, because it
-    /// must not stay without a network for that.
+    /// Fails if the name or the VTEP address of a joining node is another member's. A clone of the member `copy_of` may
+    /// keep that member's name, since a refusal would leave it without a network.
     fn check_free(&self, now: Now, newcomer: NodeId, new: &NodeBody, copy_of: Option<NodeId>) -> Result<(), String> {
         let NodeBody { name, vtep, .. } = new;
         let members = self.local.replica.members().filter(|id| *id != newcomer && Some(*id) != copy_of);
@@ -327,7 +327,8 @@ impl ClusterState {
                 ));
             }
 
-            // A new host may have the address of a member that is down, but never a hidden member's name.
+            // A new host may take the address of a member that is down, but never a hidden member's placeholder
+            // address.
             if node.vtep == *vtep && is_hidden(&id, node.vtep) {
                 return Err(format!(
                     "node {} has the placeholder address {vtep}: join again, with a new id",

@@ -48,7 +48,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Reacts to changed entries. Reactions may write further entries, so this loops until nothing changes.
+    /// Tells each part of the state machine which entries have changed, and queues their keys for the tables. A part
+    /// may react by writing further entries, so this loops until nothing changes.
     pub(super) fn after_changes(&mut self, now: Now) {
         loop {
             let changed = self.local.replica.take_changes();

@@ -36,19 +36,21 @@ impl DemandSync {
         machine.replica().begin_sync(&self.node, self.behind)
     }
 
-    /// Advances the pass by the member's response, and merges the entries that it brings. Returns the next request, or
-    /// at the end whether the member is known to have been given all entries.
+    /// Advances an on-demand anti-entropy pass by the member's response, and merges the entries that it brings. Returns
+    /// the next request, or at the end whether the member is known to have been given all entries.
     pub fn on_response(&mut self, machine: &mut ClusterState, now: Now, response: RpcResponse) -> DemandSyncStep {
         match machine.replica().continue_sync(self.behind, &response) {
             Some(SyncStep::Narrow(request)) => return DemandSyncStep::Ask(request),
             Some(SyncStep::Compared { exchange: Some((request, differing)), end, .. }) => {
                 self.behind = end;
                 if let RpcRequest::Exchange { entries, want } = &request {
+                    // Not all differing entries may fit into one exchange, and the pass then confirms nothing.
                     self.has_left_out |= entries.len() + want.len() < differing;
                 }
                 return DemandSyncStep::Ask(request);
             }
             Some(SyncStep::Compared { end, .. }) => self.behind = end,
+            // Not a comparison, so it must be the entries that an exchange has asked for.
             None => {
                 let is_exchange = matches!(response, RpcResponse::Entries(_));
                 if machine.merge_entries(now, self.node, response).is_err() || !is_exchange {
@@ -57,6 +59,7 @@ impl DemandSync {
             }
         }
 
+        // `behind` is the key after which the comparison resumes, and `None` at the end of the key space.
         match self.behind {
             Some(_) => DemandSyncStep::Ask(self.request(machine)),
             None if self.has_left_out => DemandSyncStep::Unconfirmed,

@@ -37,7 +37,8 @@ impl ClusterState {
         }
     }
 
-    /// Adds new members to the failure detector and returns them. Drops removed members.
+    /// Brings the failure detector and the voters' seats in line with the members that the entries name. Returns the
+    /// new members. If this node was removed itself, it goes on alone.
     fn review_members(&mut self, now: Now) -> Vec<NodeId> {
         if self.removed_by().is_some() {
             self.stand_alone(now);

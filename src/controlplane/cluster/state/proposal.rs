@@ -274,10 +274,13 @@ impl PaxosProposer {
         if let Some(decision) = attempt.decision() {
             return Some(ProposerStep::Decided { number: attempt.number, decision });
         }
+
+        // A ballot has no change yet in phase 1 of Paxos. With enough promises, phase 2 begins.
         if attempt.change.is_none() && attempt.has_enough_promises(local) {
             return self.ask_for_votes(local, now, attempt);
         }
 
+        // Wait for the other voters. If none is left, the attempt has failed.
         if attempt.awaited_voters().next().is_some() {
             proposal.attempt = Some(attempt);
         } else {
@@ -286,7 +289,8 @@ impl PaxosProposer {
         None
     }
 
-    /// Begins phase 2: asks the voters to sign a change that may have been decided already, or else the wanted one.
+    /// Begins phase 2 of Paxos: asks the voters to sign a change. If their promises show that an earlier ballot may
+    /// have been decided, its change must be repeated. Otherwise it is the one that this node wants.
     fn ask_for_votes(
         &mut self,
         local: &mut ClusterContext,

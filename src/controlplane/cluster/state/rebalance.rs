@@ -134,7 +134,8 @@ impl ClusterState {
         Some(network.pools.get(usize::from(index))?.part().into())
     }
 
-    /// Gives a range to each member that has never had one, unless a richer member will.
+    /// Gives some of this node's free VNIs, subnets or addresses within `part` to each of `members` that has never had
+    /// a range of this resource. `owned` are this node's ranges, and are replicated if anything was given.
     fn give_first_ranges(
         &mut self,
         (resource, part): (IpamResource, NumberRange),

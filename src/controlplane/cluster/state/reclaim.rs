@@ -91,7 +91,9 @@ impl RangeReclaim {
         self.changed_networks.clear();
     }
 
-    /// Asks members for their digests, if that is due, or takes over the ranges. Returns whether it has taken them.
+    /// Takes the next step in reclaiming the ranges of the nodes that decision `number` has removed. This node, their
+    /// successor, takes them over once each member has confirmed by a digest that both know the same ranges. Returns
+    /// whether this call has taken them.
     pub(super) fn advance(&mut self, local: &mut ClusterContext, now: Now, number: u64) -> bool {
         if self.removal != number {
             self.removal = number;
@@ -116,6 +118,7 @@ impl RangeReclaim {
             return true;
         }
 
+        // Ask only members that have settled the removal, and so take no more ranges from the removed nodes.
         for to in unconfirmed {
             let is_ready = local.is_up(&to) && local.replica.settled_by(&to) >= number && !self.open.contains_key(&to);
             if is_due && is_ready && local.call(to, CallPurpose::Ranges, RpcRequest::Ranges(number)) {

@@ -56,7 +56,7 @@ impl ClusterState {
         machine
     }
 
-    /// A state in which nothing has happened yet.
+    /// Builds the initial state around `local`: all other parts are empty, and most timers are due at once.
     fn with_context(now: Now, mut local: ClusterContext) -> ClusterState {
         ClusterState {
             probes: PathProbes::new(now, local.rng.next_u64()),
@@ -123,7 +123,8 @@ impl ClusterState {
         self.expect_silence(now);
     }
 
-    /// Handles a datagram from the control port, or a probe from the data port.
+    /// Authenticates and decrypts a datagram from the control port, or a probe from the data port, and acts on its
+    /// packet. Refuses one that is not from a member.
     pub fn datagram(&mut self, now: Now, bytes: &mut [u8]) {
         if !self.local.takes_part {
             return;

@@ -52,7 +52,8 @@ fn is_live_rule(entry: &SignedEntry) -> bool {
 }
 
 impl ClusterState {
-    /// Sends fresh entries to some random members. Returns whether the round was full.
+    /// Runs one round of gossip: sends the queued entries to some random members. Returns whether the round has used
+    /// all its datagrams, so that more entries may be waiting.
     pub(super) fn gossip(&mut self) -> bool {
         if self.local.store_failed || !self.local.replica.has_gossip() {
             return false;
@@ -66,6 +67,8 @@ impl ClusterState {
 
         let (datagrams, oversize) = self.local.replica.take_gossip(MAX_GOSSIP_PAYLOAD, hosts, targets.len());
         let is_full = datagrams.len() == MAX_DATAGRAMS_PER_ROUND;
+
+        // Entries that fit into no datagram go by RPC.
         if !oversize.is_empty() {
             for to in &targets {
                 let request = RpcRequest::Exchange { entries: oversize.clone(), want: Vec::new() };

@@ -33,6 +33,7 @@ impl TombstoneCollector {
             return;
         }
 
+        // This node's own tombstones give way to a list of its live keys.
         let (live, tombstones) = local.replica.own_counts();
         if tombstones > 0 {
             self.waiting_since.get_or_insert(now);
@@ -44,7 +45,8 @@ impl TombstoneCollector {
             self.waiting_since = None;
         }
 
-        // One member is enough: the one with the lowest id. Two would only write similar lists.
+        // Tombstones that no node owns, such as those of networks, give way to a list of deleted keys. The live member
+        // with the lowest id writes it, since two would only write similar lists.
         if local.replica.has_many_unowned_tombstones() && local.membership.up().all(|peer| local.me() < peer.id) {
             local.replica.list_deleted_keys();
         }

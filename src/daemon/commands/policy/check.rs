@@ -624,13 +624,14 @@ fn denial_with_remedy(
     }
 }
 
-/// Puts a ruling into the API's form, with one sentence: the connection, the outcome, and why.
+/// Builds the answer of `policy check` from the firewall's `ruling`. Its reason is one sentence: the connection, the
+/// outcome, and why.
 fn decision(tables: &Tables, check: &api::PolicyCheck, target: Target, ruling: &Ruling<'_>) -> api::PolicyDecision {
     let Ruling { verdict, address, ref obstacle, .. } = *ruling;
     let connection = match check.direction {
         Direction::Egress => format!("{} -> {target}", check.subject),
         Direction::Ingress => {
-            // The port belongs to the subject, which is the server.
+            // The port belongs to the subject, which is the server. Format it as `any:443`, and cut `any` off.
             let server = Target { peer: Peer::Any, ports: target.ports }.to_string();
             format!("{} -> {}{}", target.peer, check.subject, server.trim_start_matches("any"))
         }

@@ -64,7 +64,8 @@ impl Control {
     }
 }
 
-/// The subjects' own rules, and those that they inherit: all that an endpoint obeys, and those of a service's networks.
+/// Collects the rule sets that apply to `subjects`, each under its owner. Besides their own, these are all sets that an
+/// endpoint obeys, and those of a service's networks.
 fn rule_sets_for<'a>(tables: &'a Tables, subjects: &'a [Subject]) -> BTreeMap<&'a Subject, &'a RuleSet> {
     let mut sets = BTreeMap::new();
     for subject in subjects {

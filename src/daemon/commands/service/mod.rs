@@ -51,8 +51,8 @@ impl Control {
         Ok(ServiceIndex::new(self, &self.lock()).details(&service))
     }
 
-    /// Creates services in one change, unless another host must give addresses. They are not checked against each
-    /// other.
+    /// Creates several services, and returns their records. This takes one transaction, unless another host must first
+    /// give addresses for the virtual IPs. The requests are not checked against each other.
     pub(super) fn create_services(&self, requests: &[&api::ServiceCreateDetails]) -> Result<Vec<ServiceRecord>, Error> {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let mut wanted = Vec::new();

@@ -76,11 +76,13 @@ impl ContainerDns {
         *locked(&self.unserved) = unserved;
     }
 
-    /// The sandboxes that need DNS: those with an endpoint. A VM has no namespace to put a socket in.
+    /// Lists the sandboxes in which to serve DNS, those with an attached endpoint, each with its resolv.conf files.
     fn wanted(&self) -> BTreeMap<NamespaceId, SandboxDnsSpec> {
         let state = self.shared.lock();
         let mut wanted: BTreeMap<NamespaceId, SandboxDnsSpec> = BTreeMap::new();
         for (id, attachment) in &state.node.attachments {
+            // There is no namespace to put a socket in for a VM, nor for an interface that its engine has not yet moved
+            // out of the daemon's namespace.
             let elsewhere = match attachment.engine {
                 true => attachment.namespace == self.shared.own.id(),
                 false => matches!(attachment.sandbox, Sandbox::Tap(_)),

@@ -266,8 +266,8 @@ impl EdgeSupervisor {
         self.shared.dataplane.counters().get("outside_open")
     }
 
-    /// Starts an edge process if there is none, or if the present one has ended or can be replaced. Meanwhile the data
-    /// plane keeps its rules, so containers only retransmit a packet.
+    /// Starts an edge process if there is none, if the present one has ended, or if it runs another binary and has no
+    /// connection left. Meanwhile the data plane keeps its rules, so containers only retransmit a packet.
     fn reconcile_process(&self, edge: &mut EdgeSupervisorState) {
         if let Some(running) = &edge.running {
             let has_ended = is_hung_up(&running.socket);
@@ -387,14 +387,16 @@ impl EdgeSupervisor {
         self.shared.options.data_dir.join(EDGE_SOCKET)
     }
 
-    /// Starts the process, or connects to the one that runs, and gives its TAP to the data plane.
+    /// Starts the edge process, or connects to the one that an earlier daemon has left running, and gives its TAP to
+    /// the data plane.
     fn start_edge(&self) -> Result<RunningEdge, Error> {
         let process = process::open(&self.edge_socket(), self.shared.options.log_format)?;
         process.set_udp_gso(self.shared.dataplane.why_no_udp_gso().is_none())?;
         let EdgeProcess { socket: control, namespace, before, program } = process;
         let opened = namespace.run(|| self.make_edge_interface())?;
 
-        // A process that has outlived a daemon has listeners already.
+        // A process that has outlived a daemon has listeners already, which it lists in `before`. New listeners get
+        // higher numbers.
         let bindings: BTreeMap<ListenSocket, u32> = before.iter().filter_map(binding).into_map();
         let next = bindings.values().max().map_or(0, |last| last + 1);
 

@@ -255,8 +255,11 @@ impl RunningEdge {
 
         let mut opened = Vec::new();
         for binding in new {
+            // Only for the first few failed ports does the error name the process that has the port.
             let names_holder = failed.range(..*binding).nth(MAX_PORT_HOLDER_LOOKUPS - 1).is_none();
             let local = local_socket(shared, *binding);
+
+            // Only the first try of a UDP port waits for egress to vacate it.
             let bound = match binding.udp && !failed.contains_key(binding) {
                 true => udp_ports::open_vacated(local, names_holder, vacated),
                 false => bindings::open(local, names_holder),
@@ -404,8 +407,9 @@ pub(super) fn conflicts(port_states: &[PublishedPortState]) -> Vec<ActiveProblem
     problems
 }
 
-/// The ports that are closed here, and why. `failed`: those that could not be opened. `lingering`: the UDP ports that
-/// are still open without a ready container. `why_no_process` closes all the others.
+/// Lists the published ports that are closed on this host, by owner and with the reason. `failed` has the sockets that
+/// could not be bound, and `lingering` the UDP ports that stay open without a ready container. If there is no edge
+/// process, `why_no_process` is the reason for all that would be open.
 pub(super) fn closed(
     port_states: &[PublishedPortState],
     failed: &BTreeMap<ListenSocket, String>,

@@ -53,6 +53,8 @@ impl CaptureRegistry {
     ) -> Result<String, Error> {
         let id = new_id()?.to_string();
         let mut running = locked(&self.running);
+
+        // At the limit, make room by dropping the captures that no client has polled for a while.
         if running.len() >= MAX_CAPTURES {
             running.retain(|_, capture| capture.asked.elapsed() < CAPTURE_EVICTION_AGE);
         }

@@ -41,7 +41,8 @@ struct AddressNames {
 }
 
 impl AskedNames {
-    /// Records the SRV targets and the addresses of an answer under the name that was asked for.
+    /// Records the SRV targets and the addresses of a DNS answer under the name that was asked for, so that later
+    /// connections can be shown by name. Each list is bounded, and loses its oldest items.
     pub(super) fn learn(&mut self, answer: &DnsSummary, at: Now) {
         let name: Arc<str> = answer.name.as_str().into();
 

@@ -314,8 +314,8 @@ impl TrafficObserver {
         locked(&self.history).containers(now).take(max).map(|(shown, refused)| (shown.traffic, refused)).collect()
     }
 
-    /// This host's open and latest connections. With `after`, only connections with a higher number.
-    /// Waits for the workers.
+    /// Lists this host's open and recent connections that match `query`. `after` is the cursor of a polling client,
+    /// which gets only connections with a higher number. Waits for the workers.
     pub(in crate::daemon) fn flows(
         &self,
         query: &api::FlowQuery,

@@ -322,7 +322,8 @@ impl NamedFlow {
         }
     }
 
-    /// Converts to the API form. `epoch` is the zero of the data plane's clock.
+    /// Converts a recorded connection to the report that `flows` shows. `epoch` is the wall-clock time at which the
+    /// data plane's clock was zero.
     pub(super) fn show(&self, epoch: SystemTime) -> api::FlowReport {
         let ConnectionSnapshot { protocol, own, peer, outgoing, outcome, stage, traffic, began, last, .. } =
             self.connection;

@@ -141,7 +141,10 @@ impl From<StoredReattach> for ReattachRecord {
 }
 
 impl From<ReattachRecord> for StoredReattach {
+    /// Converts a record to its format on disk. Fields that version 0.1 does not know, such as `allowed`, go beside the
+    /// request, since that version rejects them inside it.
     fn from(ReattachRecord { request, labels, rules, rate, cgroup, .. }: ReattachRecord) -> StoredReattach {
+        // Without `..`, a new field of the request does not compile until it is stored or ignored here.
         let api::Attach {
             network,
             sandbox,
@@ -165,6 +168,7 @@ impl From<ReattachRecord> for StoredReattach {
             origin: _,
             backing: _,
         } = request;
+
         StoredReattach {
             request: StoredAttachRequest {
                 network,

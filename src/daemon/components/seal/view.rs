@@ -126,8 +126,8 @@ fn ciphers(cipher_ranking: &CipherRanking) -> Vec<api::Cipher> {
     ciphers.collect()
 }
 
-/// An encrypted network's counters, and the hosts on it with which there is no session. `nodes` says which node holds
-/// each endpoint of another host.
+/// Builds the status of an encrypted network: its counters, and the hosts on it with which there is no session. `nodes`
+/// says which node holds each endpoint of another host.
 pub(super) fn network(
     tables: &Tables,
     nodes: &BTreeMap<Id, NodeId>,

@@ -305,8 +305,8 @@ impl CallJudge<'_> {
         None
     }
 
-    /// The cause for a call to a published port of `entry_host` that no container is known to have got. `None` if an
-    /// unwatched container may have reset it.
+    /// Explains a test connection (call) to a published port of `entry_host` that no container is known to have got.
+    /// `unwatched` is a backend whose TAP could not be observed. `None` if that one may have reset the call.
     fn at_entry_host(
         &self,
         call: &ObservedCall,

@@ -347,8 +347,9 @@ impl IngressTrace<'_> {
         (steps, unreached_backends(&survey))
     }
 
-    /// Plans `repeats` calls to each address of the hosts. All calls of one address family have the same targets, whose
-    /// range is returned too, by whether the family is IPv6.
+    /// Plans `repeats` test connections (calls) to the published port at each address of `hosts`. All calls of one
+    /// address family may reach the same containers. The returned map has their range in the plan's targets, under
+    /// `true` for IPv6.
     fn plan_calls(
         self,
         steps: &mut StepLog,

@@ -39,11 +39,13 @@ impl PathFinding {
     }
 }
 
-/// Checks the paths to the nodes of the targets, all at once.
+/// The `path` step of `explain`: pings the nodes of the target containers, all at once, and returns a finding for each
+/// node.
 pub(super) async fn test(control: &Arc<Control>, targets: &[TraceTarget]) -> Vec<PathFinding> {
     let network_by_node: BTreeMap<NodeId, Id> =
         targets.iter().filter_map(|target| Some((target.node?, target.network))).into_map();
 
+    // On an encrypted network, a path also needs a session with the peer.
     let mut sessions = None;
     if network_by_node.values().any(Id::is_encrypted) {
         let control = control.clone();

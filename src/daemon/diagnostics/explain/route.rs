@@ -196,9 +196,12 @@ impl RouteLookup<'_> {
         on_silent_nodes.find(|endpoint| has_address(endpoint, network, ip))
     }
 
-    /// The egress of the network that has the container's default route for the family of `ip`.
+    /// Finds for `explain` the egress by which the source container reaches the outside address `ip`: that of the
+    /// network with its default route for this address family. Without one, fails the `route` step with the reason.
     fn egress_of_default_route(&self, steps: &mut StepLog, ip: IpAddr) -> Result<&Egress, StepFailed> {
         let TraceSource { name, interfaces, .. } = self.source;
+
+        // `false` sorts first, so the interface with the default route wins.
         let chosen = interfaces
             .iter()
             .filter(|(_, network)| !network.internal)

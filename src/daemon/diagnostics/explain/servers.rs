@@ -14,7 +14,9 @@ use crate::api::StepResult;
 use crate::host::dns::RESOLVER_IP;
 use crate::host::inspect::probe::ProbeOutcome;
 
-/// Judges the containers behind one destination. Returns those at fault, whose calls need no other explanation.
+/// Checks for `explain` the interface and the listener of each container behind one destination, such as a service's
+/// backends. `targets` are their indices in `survey.targets`. Returns those at fault, whose failed test connections
+/// (calls) need no other explanation.
 pub(super) fn judge(steps: &mut StepLog, survey: &Survey, targets: Range<usize>) -> BTreeSet<usize> {
     let any_has_answered = targets.clone().any(|index| survey.has_answered(index));
     let mut faulty = BTreeSet::new();
@@ -22,6 +24,8 @@ pub(super) fn judge(steps: &mut StepLog, survey: &Survey, targets: Range<usize>)
     for index in targets {
         let observed = &survey.targets[index];
         let mut calls = survey.calls.iter().filter(|call| call.plan.targets.contains(&index));
+
+        // A backend that is not ready, and that no call has reached, has no part in the result.
         if !observed.target.is_ready && calls.clone().all(|call| observed.sighting(call).is_none()) {
             continue;
         }
@@ -30,7 +34,8 @@ pub(super) fn judge(steps: &mut StepLog, survey: &Survey, targets: Range<usize>)
             steps.add(StepKind::Interface, &observed.target.host, StepResult::Impaired, note, None);
         }
 
-        // The balancer takes a refused connection to another backend, but not one without an answer.
+        // The balancer retries a refused connection at another backend, but not an unanswered one. So the other
+        // backends cannot stand in for one at which calls hang.
         let hangs = calls.any(|call| match observed.sighting(call) {
             Some(seen) => seen.answer.is_none(),
             None => call.plan.targets.len() == 1 && call.outcome == ProbeOutcome::Silent,

@@ -143,7 +143,8 @@ struct Inspection {
 }
 
 impl Survey {
-    /// Makes the planned calls from a container, or from this host, and gathers what the hosts have observed.
+    /// Makes the test connections (calls) that `explain` has planned, from the container `source` or else from this
+    /// host. Gathers what the hosts have seen of them at the TAPs (sightings), and the state of the target containers.
     pub(super) async fn run(control: &Arc<Control>, source: Option<&TraceSource>, plan: SurveyPlan) -> Survey {
         // The sockets come first, because the TAPs know the calls by their source address and port.
         let probes = open_probes(control, source, &plan).await;
@@ -155,6 +156,7 @@ impl Survey {
         let silent = survey.call(probes).await;
         survey.shortage = edge_shortage_since(control, shortages_before);
 
+        // Packets may still be on their way, so poll the hosts with a backoff.
         let mut pause = FIRST_SIGHTINGS_PAUSE;
         while survey.is_under_way() && start.elapsed() < PROBE_TIMEOUT {
             sleep(pause).await;
@@ -304,7 +306,9 @@ impl Survey {
         HostWatch { node, targets, id }
     }
 
-    /// Makes the calls, and records their outcomes. Returns the UDP sockets that have got nothing yet, by their calls.
+    /// Makes the test connections (calls) of `explain` side by side, and records their outcomes. `probes` has each
+    /// call's socket, or the outcome if it has failed already. Returns the UDP sockets that have got no answer yet,
+    /// each with its call's index.
     async fn call(&mut self, probes: Vec<Result<Probe, ProbeOutcome>>) -> Vec<(usize, UdpSocket)> {
         let mut running = Vec::new();
         for (call, probe) in self.calls.iter().zip(probes) {

@@ -190,7 +190,9 @@ impl PathTrace<'_> {
         (attempts, planner.plan)
     }
 
-    /// Makes the planned calls, checks the paths to the targets' hosts meanwhile, and adds the rows of both.
+    /// Makes the test connections (calls) that `explain` has planned, and checks the paths to the targets' hosts
+    /// meanwhile. Adds the rows about the paths to the report, and then those of each attempt, which is one address of
+    /// the destination.
     async fn make_attempts(
         &mut self,
         mut attempts: Vec<AddressAttempt>,
@@ -213,6 +215,7 @@ impl PathTrace<'_> {
             self.steps.ok(StepKind::Path, "within this host");
         }
         for path in paths {
+            // An answered call shows that the path carries traffic, whatever its own check has found.
             let mut on_node = (0..targets.len()).filter(|index| targets[*index].node == Some(path.node));
             let has_carried = are_all_answered || on_node.any(|index| survey.has_answered(index));
             path.report(&mut self.steps, has_carried);

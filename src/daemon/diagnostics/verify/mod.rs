@@ -310,7 +310,8 @@ impl<'a> VerifyRun<'a> {
         frames.len() - missing.len()
     }
 
-    /// Sends datagrams to this node, which must drop them all for `reason`.
+    /// One check of `network verify`: sends `datagrams` to this node's own address `here`. It passes if the data plane
+    /// counts them all as dropped for `reason`, and none gets through.
     fn check_dropped_here(
         &self,
         name: &str,

@@ -81,7 +81,9 @@ impl HostPortRequest {
             let port = Published { published: Some(number), ..self.port.clone() };
             let tried = match here.holder(&port) {
                 Some(holder) => Err(format!("{holder} has it")),
+                // vxmesh itself has the port open, for a container of another host, so a trial bind would fail.
                 None if first == last && here.leads_elsewhere(&port) => Ok(()),
+                // Only the last error is shown, so only it needs to name the process that has the port.
                 None => bindings::try_out(&port, number == last),
             };
             match tried {

@@ -33,12 +33,16 @@ impl Control {
         if matches!(label_state, None | Some(EngineLabels::Applied)) {
             return Ok(());
         }
+
+        // `Unread` means that no traffic waits for the labels. If they bring no rules or rate either, nothing else
+        // needs to be stored.
         let has_only_labels = label_state == Some(EngineLabels::Unread) && rules.is_empty() && rate.is_unlimited();
         if has_only_labels && labels.is_empty() {
             return Ok(());
         }
 
         if let Err(e) = self.store_labels(id, labels, rules, rate) {
+            // Some rule selects containers by label, and would miss this one.
             if has_label_rules {
                 return Err(e);
             }

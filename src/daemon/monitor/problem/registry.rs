@@ -107,6 +107,7 @@ impl ProblemRegistry {
         }
         let ended = gone.into_values().filter_map(|known| known.logged).collect();
 
+        // Log a problem once it has lasted a while. `logged` follows its latest wording, for the line about its end.
         let mut begun = Vec::new();
         for VisibleProblem { key, problem, age } in self.visible(all, now) {
             let Some(KnownProblem { logged, .. }) = self.known.get_mut(&key) else { continue };

@@ -44,10 +44,14 @@ impl Display for ArgumentText {
 pub(super) fn compose(summary: Arguments<'_>, clauses: &[(Clause, Arguments<'_>)]) -> (String, Box<ProblemParts>) {
     let mut line = summary.to_string();
     let mut parts = ProblemParts { summary: line.clone(), ..Default::default() };
+
+    // The condition of the next remedy, from a `When` clause until its `Do`.
     let mut when = None;
 
     for (clause, text) in clauses {
         let text = text.to_string();
+
+        // Join the clause to the line. `Says` and `Advises` are whole sentences, which replace it.
         line = match clause {
             Clause::So => format!("{line}, so {text}"),
             Clause::And => format!("{line}, and {text}"),
@@ -60,9 +64,11 @@ pub(super) fn compose(summary: Arguments<'_>, clauses: &[(Clause, Arguments<'_>)
             Clause::Why | Clause::When | Clause::Do => format!("{line}: {text}"),
         };
 
+        // File the same text under its part.
         match clause {
             Clause::So | Clause::And => parts.effect = Some(text),
             Clause::Advises => {
+                // The text has the form "cause: remedy".
                 let (cause, action) = text.rsplit_once(": ").unzip();
                 parts.cause = Some(cause.unwrap_or(&text).to_owned());
                 parts.remedies.extend(action.map(|action| Remedy { when: None, action: action.to_owned() }));

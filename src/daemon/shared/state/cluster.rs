@@ -65,6 +65,7 @@ impl ClusterRuntime {
         stored_identity.generation += 1;
         let identity = NodeIdentity::from_seed(&stored_identity.seed);
 
+        // A hidden host has no VTEP address yet. It gets a placeholder of the other members' address family.
         let node = match node.vtep.is_unspecified() {
             true => {
                 let family = family_of_others(&entries, &identity.id()).unwrap_or(node.vtep);

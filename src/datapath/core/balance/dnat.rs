@@ -49,7 +49,8 @@ impl Balancer {
         Ok(route)
     }
 
-    /// Routes a packet with the source and destination ports `ports` by its flow, or else opens a flow for it.
+    /// Returns the DNAT for a client's packet from the TAP `port` to a service or a published port: that of its known
+    /// flow, or else of a new one. `ports` are the packet's source and destination port.
     #[inline]
     fn find_or_open(
         &mut self,

@@ -27,6 +27,7 @@ impl TransportPacket {
     /// Reads what flow tracking needs of a TCP, UDP or SCTP packet, above all its ports. For a packet without them, the
     /// variant says why. `view` must be of this `frame`.
     pub fn read(frame: &[u8], view: &View) -> TransportPacket {
+        // The least length of the transport header, in bytes.
         let header = match view.protocol {
             _ if !matches!(view.net, Net::V4 | Net::V6) => return TransportPacket::Other,
             protocol::TCP => 20,
@@ -35,6 +36,7 @@ impl TransportPacket {
             _ => return TransportPacket::Other,
         };
 
+        // Of a fragmented packet, only the first fragment has the ports.
         let piece = view.piece(frame);
         if let Some(piece) = piece.filter(|piece| !piece.is_first()) {
             return TransportPacket::Later(piece);

@@ -57,10 +57,13 @@ fn read(bytes: &[u8]) -> SavedSections<'_> {
     }
 }
 
-/// Decodes the sections that follow the format number. At an unreadable flow, it returns the flows before that one and
-/// sets `is_damaged`, so that their connections survive the restart.
+/// Decodes the file of saved flows after its format number. At an unreadable flow, it returns the flows before that one
+/// and sets `is_damaged`, so that their connections survive the restart.
 fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
     let mut flows = Vec::new();
+
+    // Plain flows come first. After one separator (`later`) come flows with their translated ports, and after a second
+    // one the return paths and affinities.
     let mut later = false;
     while !rest.is_empty() {
         if let Some(records) = rest.strip_prefix(&SECTION_SEPARATOR) {

@@ -150,7 +150,8 @@ impl ContainerAccount {
         }
     }
 
-    /// Collects a table's new traffic, and removes ended connections. Returns the number of records seen.
+    /// Sweeps one of a container's connection tables: adds each record's new traffic to the next report (`draft`), and
+    /// removes ended connections. `shard` is the table's index. Returns the number of records seen.
     pub(super) fn sweep(
         &mut self,
         shard: usize,

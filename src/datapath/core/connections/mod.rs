@@ -218,7 +218,8 @@ impl ConnectionTable {
         Ok(())
     }
 
-    /// Passes a frame of a container with rules through the firewall, and keeps the host's count of records.
+    /// Passes a frame of a container with rules through the firewall, and keeps the host's count of records. Fails with
+    /// the reason to drop the frame.
     #[inline(never)]
     fn judge(
         &mut self,
@@ -240,6 +241,7 @@ impl ConnectionTable {
         let check = ConnectionCheck { rules, firewall, output, hasher, epoch, now };
         let verdict = FrameFirewall { check, direction, frame, view, volume, is_of_own_host, room }.filter(account);
 
+        // The frame has begun a connection.
         if account.len() > records_before {
             of_host.add(1);
             policy.review.ensure(now + MAX_REVIEW_INTERVAL);

@@ -24,8 +24,8 @@ const MIN_REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 const REPLAN_REVIEW_DELAY: Duration = Duration::from_secs(1);
 
 impl ConnectionTable {
-    /// Applies a new plan. From now on, no packet passes by an earlier verdict. Idle connections follow with the next
-    /// review.
+    /// Applies a new plan to the firewall. A new epoch makes all stored verdicts stale, so each connection's next
+    /// packet is judged again. Idle connections are judged by a review, which this schedules.
     pub fn replan(&mut self, plan: &Plan, now: Now) {
         let ConnectionTable { accounts, policy, .. } = self;
         policy.next_epoch();
@@ -39,7 +39,7 @@ impl ConnectionTable {
                 let open = account.records_mut(0..TABLES_PER_ACCOUNT).filter(|record| !record.is_closed());
                 for ConnectionRecord { connmark, .. } in open {
                     connmark.set_verdict(None, NO_RULES_EPOCH);
-                    // Without rules, any name is released.
+                    // Without rules, no connection needs to wait for its TLS server name to be judged.
                     if connmark.server_name == ServerNameState::Awaited {
                         connmark.server_name = ServerNameState::Unread;
                     }
@@ -48,6 +48,7 @@ impl ConnectionTable {
             }
         }
 
+        // Even with the same rules, a plan needs a review, since it may publish other ports.
         let has_changed = std::mem::replace(&mut policy.version, plan.policy_version()) != plan.policy_version();
         if plan.has_policy() {
             let soon = now.max(policy.review.began + MIN_REVIEW_INTERVAL);

@@ -118,7 +118,9 @@ impl ConnectionRecord {
     /// error can record a fault, but does not count as traffic.
     pub(super) fn see(&mut self, direction: TapDirection, event: ConnectionEvent, volume: TrafficVolume, now: Now) {
         let of_server = direction != self.way_of_client();
-        // An ICMP error does not end an open TCP connection.
+
+        // An ICMP error or a reset is a fault only if it comes from the server's side, and for TCP only before the
+        // server has answered: an ICMP error does not end an open TCP connection.
         let is_heeded = of_server && (!self.state.is_answered() || !self.is_tcp());
         match event {
             ConnectionEvent::PortClosed | ConnectionEvent::Unreachable if !is_heeded => return,

@@ -72,12 +72,13 @@ impl Shaper {
         is_late || self.bytes.len() >= MAX_SHAPER_BYTES
     }
 
-    /// Queues a frame. Returns how many of its packets have found no room.
+    /// Queues a frame that must wait for the rate limit. Returns how many of its packets have found no room.
     pub(crate) fn enqueue(&mut self, now: Now, frame: &[u8], view: &View, offload: Offload) -> usize {
         if self.is_full(now) {
             return packets(view, &offload);
         }
 
+        // Segment a super-frame that takes long at this rate. Otherwise a full queue could only drop it as a whole.
         let time = self.time(wire_len(view, &offload));
         let gso = offload.gso.filter(|_| time > MAX_SUPER_FRAME_TIME);
         let Some(split) = gso.and_then(|gso| Split::new(frame, view, gso)) else {

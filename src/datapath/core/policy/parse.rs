@@ -107,19 +107,23 @@ fn words(list: &str) -> impl Iterator<Item = &str> {
     list.split(|c| c == ',' || is_blank(c)).map(|word| word.trim_matches(QUOTES)).filter(|word| !word.is_empty())
 }
 
-/// Refuses the slips that would open more than their author has named. In a `deny` they only close more.
+/// Refuses typing mistakes in the list of an `allow` that would open more than its author has named. A `deny` needs no
+/// such check, since there they only close more.
 fn check_allowlist(list: &str) -> Result<(), String> {
+    // `$HOST:443` with an empty variable leaves `:443`.
     if let Some(word) = words(list).find(|word| matches!(split_ports(split_protocol(word).0), ("", Some(_)))) {
         let why =
             format!("its host is missing, as from an empty variable; for this port of all hosts, write any{word}");
         return Err(no_target(word, &why));
     }
 
+    // A lone `*` among other words, as in `* .example.org` or a pasted list with bullets.
     if words(list).any(|word| word == "*") && words(list).nth(1).is_some() {
         let why = "a * on its own opens everything; remove the bullet, or write *.example.org without a blank";
         return Err(no_target(list, why));
     }
 
+    // In `https://example.org/a,b.com`, the end of the path would become a target of its own.
     for run in list.split(is_blank) {
         let pieces = run.split(',').filter(|piece| !piece.is_empty());
         for (word, next) in pieces.clone().zip(pieces.skip(1)) {

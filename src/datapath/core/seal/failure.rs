@@ -20,7 +20,8 @@ pub(super) enum HandshakeFailure {
 }
 
 impl HandshakeFailure {
-    /// One sentence: what is wrong, and what to do. `home` is the peer's VTEP and port.
+    /// Tells the user in one sentence why the handshake has failed, and what to do. `home` is the peer's VTEP and port,
+    /// and `ours` are this host's ciphers.
     pub(super) fn sentence(&self, home: SocketAddr, ours: &[CipherSuite]) -> String {
         let vtep = home.ip();
         match self {

@@ -172,6 +172,8 @@ impl ShardSeal {
         let datagrams = datagrams + 1;
         let frames = frames + u64::from(vni.is_some());
         unreported.heard = Some(OpenedStats { datagrams, frames, last: now, source });
+
+        // Report the session's first datagram at once, since it confirms the session.
         if !std::mem::replace(confirmed, true) {
             self.due = Some(now);
         }

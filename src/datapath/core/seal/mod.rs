@@ -545,7 +545,8 @@ impl Seal {
         self.by_vtep.get(&vtep).map(|at| self.links[*at].peer.node)
     }
 
-    /// Starts a handshake with a peer, at its known address or at `to`.
+    /// Sends the first message of a Noise handshake to the peer `links[at]`, on the path `to` or else on its known one.
+    /// If the message cannot be built, the link records why. A retry is scheduled in either case.
     fn begin(&mut self, now: Now, at: usize, to: Option<LinkPath>) {
         let seed = self.seeds.draw();
         let index = self.allocate_index(at);

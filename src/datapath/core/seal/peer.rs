@@ -196,6 +196,8 @@ impl PeerSessions {
     /// first. A hidden host does not wait for a public peer.
     pub(super) fn apply_peer(&mut self, now: Now, peer: SealPeer, home: SocketAddr, delay: Now) {
         let moved = home != self.home;
+
+        // `home` is the peer's VTEP and port. Datagrams follow it, unless they have been going to another address.
         if moved {
             if self.route == self.home {
                 self.route = home;
@@ -212,6 +214,7 @@ impl PeerSessions {
             self.begin_at = None;
             self.forget_pending();
         } else if moved || self.begin_at.is_none() {
+            // `higher` says that the peer has the higher public key.
             let delay = if self.higher || self.is_kind(LinkKind::ToPublic) { Now::ZERO } else { delay };
             self.begin_at = Some(match &self.current {
                 Some(session) if !moved => session.rekey_at(),

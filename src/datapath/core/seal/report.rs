@@ -67,7 +67,10 @@ impl PeerSessions {
         is_symmetric: bool,
         node_at: impl Fn(IpAddr) -> Option<NodeId>,
     ) -> SessionReport {
+        // Only a link with a hidden end has a path to report.
         let path = self.nat.as_ref().map(|path| {
+            // Why the path is relayed, if it is. A symmetric NAT at either end explains why hole punching got no
+            // answer.
             let why = match path.punch.reason {
                 _ if path.avoids_direct() => RelayReason::Lossy,
                 RelayReason::NoAnswer if is_symmetric => RelayReason::SymmetricHere,

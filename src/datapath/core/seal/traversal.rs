@@ -94,7 +94,8 @@ impl NatTraversal {
         self.seen.filter(|_| std::mem::replace(&mut self.reported_moves, self.moves) != self.moves)
     }
 
-    /// Chooses relays, and runs the timers of all paths.
+    /// Runs NAT traversal for the links that have a hidden end: chooses each one's relay, runs the timers of its path,
+    /// and retries the gossip that has waited for a session.
     pub(super) fn tick(&mut self, now: Now, links: &mut Links<'_>) {
         if !self.is_needed {
             return;
@@ -102,6 +103,8 @@ impl NatTraversal {
 
         let relay_links = links.all.iter().filter(|link| link.can_relay());
         let relays: Vec<(NodeId, IpAddr)> = relay_links.map(|link| (link.peer.node, link.peer.vtep)).collect();
+
+        // Only a hidden host has a `name`, its placeholder address, by which the relays are ranked for it.
         let own_relays: Vec<IpAddr> = match self.name {
             Some(name) => ranked(name, relays.iter().copied()).take(RELAYS_PER_HOST).collect(),
             None => Vec::new(),
@@ -333,7 +336,8 @@ impl NatTraversal {
     }
 
     /// Begins a round of hole punching to the addresses that a hidden peer has offered through a relay, and answers
-    /// with this host's own.
+    /// with this host's own. `from` is the index of the peer's link, and the path on which the offer came. An offer
+    /// that is itself an answer gets none.
     fn take_offer(&mut self, now: Now, links: &mut Links<'_>, from: (usize, LinkPath), offer: CandidateOffer) {
         let CandidateOffer { is_answer, is_symmetric, mut addresses } = offer;
         let (at, LinkPath::Relayed { relay, .. }) = from else { return };

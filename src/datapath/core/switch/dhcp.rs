@@ -103,7 +103,7 @@ fn answer(network: &NetworkPlan, port: &LocalPort, message: &[u8]) -> Option<(Fr
     Some((FrameEnvelope { from, to, hop_limit: DEFAULT_HOP_LIMIT }, bytes))
 }
 
-/// A reply to `request` that has no lease yet.
+/// Builds the fields that all DHCP replies to `request` share. The caller adds the lease, if there is one.
 fn empty_reply<'a>(request: &DhcpRepr<'_>, message_type: DhcpMessageType, server: Ipv4Addr) -> DhcpRepr<'a> {
     DhcpRepr {
         message_type,

@@ -46,8 +46,9 @@ impl AdvertisedMacs {
     }
 }
 
-/// Announces an address's MAC to the shard's containers in the network; from the common shard, to all containers.
-/// Foreign VTEPs get the announcement from the endpoint's host.
+/// Queues a gratuitous ARP or an unsolicited neighbor advertisement for `ip` in `notices`. It goes to this shard's
+/// containers on the network, or from the common shard to all, except the address's owner. Only the endpoint's own host
+/// also sends it to foreign VTEPs.
 pub(super) fn announce_mac(
     notices: &mut Vec<GeneratedFrame>,
     network: &NetworkPlan,

@@ -11,7 +11,8 @@ use crate::core::stats::drops::DropReason;
 use crate::wire::frame::{Net, View};
 use crate::wire::mac::Mac;
 
-/// Checks the source addresses of a container's frame. Returns the ARP or ND message in it.
+/// Refuses a container's frame with a forged source: its MAC, its IP address, or the address that its ARP or ND message
+/// claims. Returns that message, if any, so that the caller need not parse it again.
 #[inline(always)] // a call would copy the message, and cost more than the checks
 pub(super) fn port(
     network: &NetworkPlan,

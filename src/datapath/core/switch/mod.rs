@@ -363,7 +363,8 @@ impl Switch {
         verdict
     }
 
-    /// Routes a frame that was sent to the router's MAC.
+    /// Routes a frame that was sent to the router's MAC: to the gateway itself, by NAT to the outside, or to a service
+    /// or container of the network.
     fn route(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
         let FrameContext { plan, network, now, view, .. } = arrival;
         let destination = view.destination;
@@ -378,6 +379,9 @@ impl Switch {
             if self.inside.defers_to_common() {
                 return FrameVerdict::Common;
             }
+
+            // It may be a reply to a client that NAT has hidden behind the gateway's address. Otherwise it is for the
+            // router itself.
             let answer = self.nat(plan, now).answer(arrival, frame);
             return answer.unwrap_or_else(|| self.inside.at_router(arrival, frame));
         }

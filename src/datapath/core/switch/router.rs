@@ -29,6 +29,8 @@ impl OverlayState {
         }
 
         let Some((mac, target)) = self.next_hop(arrival) else {
+            // Some container may hold this shared address, and is asked by ARP or ND. Send no ICMP error, since the
+            // next packet may arrive.
             if self.ask_for_holder(arrival) {
                 return FrameVerdict::Drop(DropReason::HostUnreachable);
             }
@@ -38,6 +40,8 @@ impl OverlayState {
         let verdict = self.forward(arrival, frame, target);
         if matches!(verdict, FrameVerdict::To(_)) {
             rewrite(frame, view, network.router_mac, mac);
+
+            // The packet may belong to a load-balanced flow, as a backend's reply does.
             if self.is_served(network) {
                 self.translate(arrival, frame, target);
             }

@@ -156,6 +156,7 @@ impl OverlayState {
             let packet = TransportPacket::read(frame, view);
             if let Some(ends) = self.balancer.inbound(arrival.context(), &packet) {
                 rewrite_tuple(arrival, frame, ends);
+                // The reply now comes from the address that the client has called, so its source MAC is the router's.
                 if ends.0.ip() != view.source {
                     frame[6..12].copy_from_slice(&network.router_mac.0);
                 }
@@ -171,6 +172,8 @@ impl OverlayState {
             return;
         }
 
+        // `sent` is the quoted packet's source and destination before NAT. If the destination address is the same, only
+        // the quote changes. Otherwise the error's own header must change too.
         let Some(sent) = self.balancer.as_sent(network.vni, &quote) else { return };
         if sent.1.ip() == quote.destination {
             return translate_quoted(frame, view, &quote, sent);

@@ -23,6 +23,8 @@ impl OverlayState {
     ) -> Option<FrameVerdict> {
         let network = arrival.network;
         let view = arrival.view;
+
+        // A container that may have the address, and names it as the sender's, counts as its holder.
         let has_it = network.may_have(message.sender, &port.neighbor());
         if has_it {
             network.note_holder(message.sender, port.neighbor());
@@ -37,6 +39,8 @@ impl OverlayState {
         if message.kind != NeighborMessageKind::Request || !network.is_shared(message.target) {
             return None;
         }
+
+        // A unicast request names its receiver. Any other goes to all that may hold the address, except the asker.
         if !view.dst.is_multicast() {
             return Some(self.bridge(arrival, frame));
         }

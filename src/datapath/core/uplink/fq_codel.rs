@@ -137,7 +137,8 @@ impl<K: Copy + Ord, Q> RoundRobin<K, Q> {
         &mut member.queue
     }
 
-    /// Takes a packet, with `take`, from the member whose turn it is. `quantum` gives a member's bytes for a round.
+    /// Dequeues one packet by deficit round robin, in which new members go before old ones (RFC 8290). `take` gets the
+    /// packet from the queue of the member whose turn it is, and `quantum` gives a member's bytes for a round.
     fn pop<T>(
         &mut self,
         quantum: impl Fn(K) -> isize,
@@ -182,7 +183,8 @@ impl<T> UserFlows<T> {
 }
 
 impl Codel {
-    /// Whether to drop or mark the packet that leaves now (RFC 8289 section 5.5).
+    /// Runs CoDel for the packet that leaves now, and returns whether to drop or mark it (RFC 8289 section 5.5).
+    /// `is_late` says that it has waited longer than the target.
     fn signals(&mut self, now: Now, is_late: bool, interval: Duration) -> bool {
         if !is_late {
             self.due = None;
@@ -199,7 +201,7 @@ impl Codel {
         if self.is_dropping {
             self.count = self.count.saturating_add(1);
         } else {
-            // Soon after the last dropping, its rate is a good guess.
+            // If the last dropping state has ended recently, resume near its drop rate instead of starting over.
             let is_soon = now < self.signalled_at + 16 * interval;
             self.count = if is_soon { (self.count - self.first_count).max(1) } else { 1 };
             self.first_count = self.count;

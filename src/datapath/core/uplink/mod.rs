@@ -228,7 +228,8 @@ impl<T> UplinkScheduler<T> {
         self.shaped_until += Duration::from_secs_f64(sent as f64 / rate);
     }
 
-    /// Fills the window of each socket that is due for a poll. `pause` is the time since the last call.
+    /// Releases waiting packets to each socket that is due for a poll, as far as its window allows: the bytes that the
+    /// kernel may hold for it. `backlog` tells how much it holds now, and `pause` is the time since the last call.
     fn serve_windows(&mut self, now: Now, pause: Duration, mut backlog: impl FnMut(UplinkSocket) -> usize) {
         let mut has_waited = false;
         let mut is_kernel_busy = false;
@@ -244,7 +245,8 @@ impl<T> UplinkScheduler<T> {
                 budget = Some(queue.budget(now, backlog(*socket), &self.delay));
                 has_waited |= queue.is_waiting;
             }
-            // After the poll, which has taken off what the kernel has sent, and before it gets more.
+
+            // Test this after the poll has subtracted what the kernel has sent, and before `dequeue` gives it more.
             is_kernel_busy |= queue.is_waiting && queue.in_flight.bytes() > 0.0;
 
             if let Some(budget) = budget {
@@ -341,7 +343,8 @@ impl<T> UplinkScheduler<T> {
     }
 }
 
-/// Sends a queue's packets until they have reached `budget`. Returns their bytes.
+/// Moves packets from one socket's queue to `output` until their bytes reach `budget`, which the last one may exceed.
+/// Returns these bytes.
 fn dequeue<T>(
     now: Now,
     socket: UplinkSocket,

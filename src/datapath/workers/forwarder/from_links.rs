@@ -19,7 +19,9 @@ use crate::workers::mailbox::HandoffAction;
 pub(super) type Decapsulated = Result<Option<(TunnelKey, Range<usize>)>, DropReason>;
 
 impl ShardForwarder {
-    /// Opens a datagram that is neither VXLAN nor empty, or hands it to the shard that has its lane.
+    /// Decrypts in place the datagram at `range` of the inbox, which is neither VXLAN nor empty. Returns its tunnel and
+    /// the range of its frame. `None` if there is no frame to forward here: the datagram is a handshake, a probe or a
+    /// control message, or was handed to the shard that has its lane.
     #[inline(always)]
     pub(super) fn open_sealed(
         &mut self,

@@ -182,6 +182,7 @@ impl ShardForwarder {
     pub(super) fn tick_sessions(&mut self, now: Now) {
         let ShardForwarder { shared, outbox, probes, .. } = self;
         match &mut outbox.datagrams.sessions {
+            // The common shard does the handshakes, and publishes the keys for the others.
             ShardSessions::Common(seal) => {
                 while let Some(usage) = shared.usage.pop() {
                     seal.note(now, usage);
@@ -207,6 +208,7 @@ impl ShardForwarder {
                 }
             }
 
+            // Any other shard only reports to the common one how it has used the keys.
             ShardSessions::OfShard(seal) if seal.due().is_some_and(|due| due <= now) => {
                 shared.usage.force_push(seal.take_usage());
                 shared.mailbox(ShardId::COMMON).wake();
@@ -353,6 +355,7 @@ impl ShardForwarder {
             }
         }
 
+        // Tell the other shards of the changes to this one's FDB.
         for update in self.switch.take_fdb_updates() {
             for other in self.shared.shards().filter(|other| *other != self.shard) {
                 self.ports.handoff.put(other, HandoffAction::FdbUpdate(update), &[]);

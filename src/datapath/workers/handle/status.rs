@@ -157,7 +157,8 @@ impl Dataplane {
         self.shards.iter().filter_map(|handle| handle.counters.take_dropping_port(reason)).max()
     }
 
-    /// The offloads of the underlay, followed by all other fallbacks that are in use.
+    /// Lists for `status` whether UDP GSO and GRO are active on the underlay, and then each other feature that the data
+    /// plane does without, with the reason.
     pub fn offload(&self) -> Vec<OffloadStatus> {
         // GSO stays active if only some paths refuse it. The last refusal is then shown as the reason.
         let gso_refused = self.gso_refused.lock().unwrap_or_else(PoisonError::into_inner).clone();

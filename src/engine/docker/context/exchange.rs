@@ -143,7 +143,8 @@ impl Upload {
     }
 }
 
-/// Copies the response to a request with this method, and the interim ones before it.
+/// Copies one HTTP response from the server to the client, with the interim (1xx) ones before it. Returns whether the
+/// connection can take another request. `method` is that of the request, on which the body's framing depends.
 async fn copy_response(
     method: &[u8],
     server: &mut ConnectionReader,
@@ -164,6 +165,8 @@ async fn copy_response(
         }
     };
 
+    // A response that lasts until the close, as for `docker attach`, hijacks the connection. Tell the sending half,
+    // which then passes on all that the client sends.
     let mut body = response.body;
     if body == BodyFraming::UntilClose {
         hijack.send_replace(true);

@@ -66,6 +66,7 @@ pub(super) fn install(dockerd: &BlockingDockerApi, directory: &Path, steps: &Ins
         }
     }
 
+    // The step is skipped if the plug-in is enabled already.
     let enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
     steps.take(&format!("plug-in {NAME}"), enabled, || {
         if plugin.is_none() {

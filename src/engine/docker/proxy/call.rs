@@ -171,6 +171,7 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
         return dockerd.ask(Request::from_parts(head, body::json(&spec))).await;
     }
 
+    // Hold this lock until dockerd has the service, or a concurrent request could allocate the same host port.
     let _numbers = dockerd.numbers.lock().await;
     let mut services = dockerd.read(version, "/services").await?;
     for service in each(&mut services) {
@@ -208,7 +209,8 @@ async fn ask_and_rewrite_answer(
     Ok(Response::from_parts(head, body::json(&shown)))
 }
 
-/// Hides what the proxy has changed in the objects of an answer, and adds the ports that vxmesh publishes.
+/// Rewrites dockerd's JSON answer to `call` for the client. Each `show` edits an object in place: it hides what the
+/// proxy has changed in it, or adds the ports that vxmesh publishes.
 fn rewrite_answer(proxy: &DockerProxy, call: ProxyRoute, shown: &mut Value) {
     match call {
         ProxyRoute::ShowNetworks => {

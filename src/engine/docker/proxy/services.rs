@@ -65,7 +65,8 @@ pub(super) fn show(service: &mut Value) {
 /// The name of the service that has each port, by protocol and number.
 type PortOwners<'a> = BTreeMap<(Protocol, Option<u16>), &'a Value>;
 
-/// Allocates missing host ports of the service `name`, and checks the given ones for conflicts.
+/// Gives a host port to each of `ports` that has none, and fails if a given one is published already. `name` is the
+/// Swarm service that they are for, and `services` are all that dockerd lists.
 fn allocate_ports(ports: &mut [Published], name: &Value, services: &[Value]) -> Result<(), ProxyError> {
     let mut taken = PortOwners::new();
     let mut old_ports = Vec::new();
@@ -78,6 +79,7 @@ fn allocate_ports(ports: &mut [Published], name: &Value, services: &[Value]) -> 
         }
     }
 
+    // The given numbers come first, so that none of them is allocated to another port.
     for port in ports.iter().filter(|port| port.published.is_some()) {
         if let Some(owner) = taken.insert((port.protocol, port.published), name) {
             return Err(conflict(format!(

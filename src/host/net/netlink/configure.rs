@@ -40,8 +40,8 @@ impl Netlink {
         Ok(())
     }
 
-    /// Adds what [`Netlink::configure_container`] has added, and a link has lost by going down. `default_route` is
-    /// `None` if another interface is to have that.
+    /// Restores the addresses and routes that a container's interface has lost by going down, as
+    /// [`Netlink::configure_container`] had set them. `default_route` is `None` if another interface is to have that.
     pub(crate) fn restore_container(
         &self,
         link: &KernelLink,
@@ -66,6 +66,8 @@ impl Netlink {
                 Some(priority) => self.add_default_route(link, *gateway, priority)?,
                 None => false,
             };
+
+            // Another interface has the default route, but replies from these addresses must still leave by this one.
             if !is_first {
                 self.route_replies(link, *gateway, addresses);
             }

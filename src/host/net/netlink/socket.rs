@@ -38,7 +38,8 @@ pub(super) fn subscribe(groups: libc::c_int) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Dumps a table, and gives each row to `visit`. After a break or an error, the socket takes no further dump.
+/// Dumps a kernel table over netlink, and gives each row to `visit`. After a break or an error, the rest of the dump
+/// stays unread, so the socket cannot be used for another.
 pub(in crate::host) fn dump<M: NetlinkSerializable + NetlinkDeserializable>(
     mut socket: &Socket,
     query: M,

@@ -229,7 +229,8 @@ impl InterfaceSnapshot {
         })
     }
 
-    /// The address of the default route with a carrier and the lowest metric, IPv4 before IPv6.
+    /// Chooses the VTEP address if the user has named none: that of the default route with a carrier and the lowest
+    /// metric, IPv4 before IPv6. `last` is the address that was in use so far.
     fn by_default_route(&self, selection: &VtepSelection) -> Result<&KernelAddress, Error> {
         let last = self.last_address(selection);
         let connected_last = last.filter(|address| self.has_carrier(address.index));

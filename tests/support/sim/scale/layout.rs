@@ -97,12 +97,15 @@ impl Layout {
         ClusterStart { identity, origin: IdentityOrigin::Made, node, generation: 1, entries }
     }
 
-    /// All entries at the start. The first host has admitted the others, and has created the networks.
+    /// Builds the signed entries of a complete cluster, so that a simulation can start without playing each join. The
+    /// first host has admitted the others, and has created the networks.
     pub(super) fn entries(&self) -> Vec<SignedEntry> {
         let mut entries: Vec<SignedEntry> = Vec::new();
         let mut sign = |by: &NodeIdentity, key, body| {
             entries.push(by.sign_entry(key, EntryVersion(entries.len() as u64 + 1), Some(body)));
         };
+
+        // What the founder writes once: the first decision, which names the voters, the secrets and the networks.
         let founder = NodeIdentity::from_seed(&self.hosts[0].seed);
         let members = &self.hosts[..self.hosts()];
         let (by, voters) = (founder.id(), members.iter().take(7).map(|host| host.id).collect());
@@ -114,6 +117,8 @@ impl Layout {
         for network in &self.networks {
             sign(&founder, EntryKey::Network(network.id), EntryBody::Network(network.clone()));
         }
+
+        // Each member's admission, and its own entries: its node, its address ranges and its endpoints.
         for (n, host) in members.iter().enumerate() {
             let ClusterStart { identity, node, .. } = self.start(n, Vec::new());
             sign(&founder, EntryKey::Member(host.id), EntryBody::Member(MemberBody { exchange: node.exchange }));

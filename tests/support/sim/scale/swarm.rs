@@ -212,13 +212,16 @@ impl Swarm {
         host_at(ip).filter(|to| *to < self.hosts.len() && self.network.passes(from, *to))
     }
 
-    /// Handles a host's changes and outputs, and plans its next tick.
+    /// Sends the datagrams and calls that a host's state machine has queued over the simulated network, and schedules
+    /// its next tick.
     fn dispatch(&mut self, host: usize) {
+        // Count this host for each entry whose spread is being measured.
         for key in self.hosts[host].state.take_changes() {
             if let Some(news) = self.spreading.get_mut(&key) {
                 (news.hosts, news.latest) = (news.hosts + 1, self.now);
             }
         }
+
         while let Some(output) = self.hosts[host].state.output() {
             let delay = self.network.delay(&mut self.dice);
             match output {
@@ -236,6 +239,7 @@ impl Swarm {
                 _ => {}
             }
         }
+
         let due = self.hosts[host].state.due().max(self.now + Duration::from_millis(1));
         if self.hosts[host].wake.is_none_or(|wake| due < wake) {
             self.hosts[host].wake = Some(due);

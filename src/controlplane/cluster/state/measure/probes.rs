@@ -314,6 +314,7 @@ impl PathProbes {
         nonce: u64,
         unanswered: bool,
     ) {
+        // The nonce tells which kind of probe was answered. An unknown one is ignored.
         let timing = self.timings.entry(by).or_default();
         let ping = timing.take_ping(nonce);
         let mtu_probe_rtt = self.prober.answered(now, by, nonce);
@@ -334,13 +335,15 @@ impl PathProbes {
             }
         }
 
+        // The path from that member to this host may be closed, so check it.
         if unanswered {
             self.suspect(local, now, by, PathCheck { inbound: DirectionCheck::DOUBTED, ..PathCheck::default() });
         }
         self.drain_prober(local, now);
     }
 
-    /// Feeds a sample to the path's estimators, and adapts the timeouts of the prober and of the failure detector.
+    /// Records a measured round trip to `peer` in the path's estimators, and adapts the timeouts of the prober and of
+    /// the failure detector.
     fn record_round_trip(
         &mut self,
         local: &mut ClusterContext,
@@ -361,7 +364,8 @@ impl PathProbes {
         local.record_round_trip(now, peer, rtt);
         self.prober.set_timeout(peer, local.timeout_for(&peer, PROBE_TIMEOUT));
 
-        // The peer may only have paused. Timeouts stay long until the next sample, which is rare in a large cluster.
+        // The peer may only have paused, so take another sample at once. Otherwise the timeouts would stay long until
+        // the next one, which is rare in a large cluster.
         if is_late {
             self.ping(local, now, &peer, ProbeDirection::Control, 0);
         }

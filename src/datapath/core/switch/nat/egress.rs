@@ -20,12 +20,13 @@ use crate::core::switch::icmp::{self, IcmpError, is_link_local};
 use crate::wire::frame::protocol;
 
 impl Nat<'_> {
-    /// Handles a packet from a container to an address outside its network.
+    /// Decides about a container's packet to an address outside its network: makes a router's checks, and passes TCP,
+    /// UDP and ICMP on to NAT. Other protocols, and networks without egress, get an ICMP error.
     pub(crate) fn egress(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
         let FrameContext { network, view, .. } = arrival;
         let (Some(egress), ForwardTarget::Port(_)) = (&network.exit, arrival.from) else {
-            // The edge process will be there soon. An ICMP error would abort connections that are being opened, while
-            // TCP retransmits dropped segments.
+            // Just after a start, the edge process will be there soon. An ICMP error would abort connections that are
+            // being opened, while TCP retransmits dropped segments.
             return match network.awaits_exit && arrival.now <= NAT_STARTUP_GRACE {
                 true => FrameVerdict::Drop(DropReason::NoEdge),
                 false => self.inside.replies.error(arrival, frame, IcmpError::NoRoute),
@@ -50,7 +51,9 @@ impl Nat<'_> {
         }
     }
 
-    /// Handles a TCP segment or a UDP datagram to the outside, or a fragment of one.
+    /// Decides about a container's TCP segment or UDP datagram to the outside, or a fragment of one. Traffic between
+    /// containers by way of a host's published port (hairpin) is translated here. All else goes through the edge
+    /// process, for which only the common shard has the flows.
     fn egress_tcp_udp(&mut self, arrival: FrameContext, frame: &mut [u8], egress: &Egress) -> FrameVerdict {
         let FrameContext { network, view, .. } = arrival;
         if TransportPacket::read(frame, view) == TransportPacket::Short {

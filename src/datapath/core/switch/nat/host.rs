@@ -63,8 +63,9 @@ impl Nat<'_> {
         verdict
     }
 
-    /// Records the flow of a host's process, and returns the address and port that the container sees. `Err` is the
-    /// verdict for a packet that goes no further.
+    /// Chooses the SNAT source for a packet from a process of the host to a container: the gateway's address, with a
+    /// port that no other client has. Records the flow for the replies. `Err` is the verdict for a packet that goes no
+    /// further.
     #[inline]
     fn snat_source(
         &mut self,

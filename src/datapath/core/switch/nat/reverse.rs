@@ -18,29 +18,39 @@ use crate::wire::quote::Quote;
 use crate::wire::vnet::Offload;
 
 impl Nat<'_> {
-    /// Handles a container's reply to a host process or to an external client. `None` if the packet is no such reply.
+    /// Reverses the NAT of a container's reply to a process of the host or to an external client, and forwards it.
+    /// `None` if the packet is no such reply.
     pub(crate) fn answer(&mut self, arrival: FrameContext, frame: &mut [u8]) -> Option<FrameVerdict> {
         let FrameContext { network, view, .. } = arrival;
+
+        // The network has no egress, or none yet just after a restart.
         if network.exit.is_none() {
             return self.drop_early_answer(arrival, frame);
         }
         let egress = network.exit.as_ref().filter(|_| view.ttl > 1)?;
+
+        // A packet without ports may be an ICMP error for a client outside.
         let Some((ports, segment)) = self.outside.ports(arrival, frame, EchoKind::Reply) else {
             return self.pass_error_out(arrival, frame);
         };
 
         let flow_key = outbound_key(network.vni, view, ports);
         let packet = &OutboundPacket { arrival, egress, flow_key, segment };
+
+        // First try the host's own processes.
         let answer = self.answer_program(packet, frame);
         if answer.is_some() {
             return answer;
         }
 
+        // A challenge ACK: the container still has an older connection with the new client's address and port.
         if segment.is_some_and(|segment| self.outside.handshakes.is_of_older_connection(&flow_key, &segment)) {
             self.retry_from_another_port(packet, frame);
             return None;
         }
 
+        // Then the edge's flows, and other clients of published ports. What is left may be for a host process whose
+        // return path was lost in a crash.
         match self.outside.flows.find(&flow_key) {
             Some(flow) => Some(self.forward_to_edge(packet, frame, flow)),
             None => self.answer_client(packet, frame).or_else(|| self.probe_host_process(packet)),

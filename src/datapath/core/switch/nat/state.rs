@@ -106,6 +106,7 @@ impl NatState {
         self.host = plan.host();
         self.redirect_moved_hosts(plan);
 
+        // The published UDP ports from which containers' datagrams leave may have changed.
         if let Some(Egress { udp_sources, .. }) = plan.exit() {
             let before = std::mem::replace(&mut self.udp_sources, udp_sources.clone());
             if before != *udp_sources {
@@ -113,6 +114,7 @@ impl NatState {
             }
         }
 
+        // End the flows to ports of the host that the new rules close.
         if self.host_policies.update(plan) {
             self.end_flows(self.flows.egress_flows(|flow_key| is_closed_host_port(plan, flow_key)), now);
         }
