@@ -111,8 +111,7 @@ impl RootHelper {
                 HelperReply::of(self.gateway_files.lock().unwrap_or_else(PoisonError::into_inner).write(&networks)?)
             }
 
-            // Other processes, and the disk. The edge is the process that proxies egress and published ports. The fd
-            // store keeps TAPs and sockets open while the daemon restarts.
+            // Other processes, and the disk. The fd store keeps TAPs and sockets open while the daemon restarts.
             HelperRequest::StartEdge => self.start_edge(&edge_socket, fds.into_iter().next()),
             HelperRequest::FindEdges => HelperReply::of(edge_process::find(&edge_socket)?),
             HelperRequest::KillEdge(pid) => kill_if_edge(&edge_socket, pid),

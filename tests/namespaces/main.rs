@@ -80,7 +80,7 @@
 //! | [`source_ports`] | the source ports of VXLAN beside published and reserved ports |
 //! | [`kernels`] | kernels that lack or refuse features |
 //! | [`edge_faults`] | the edge process dies, or stands still |
-//! | [`edge_limits`] | too many connections, and hosts whose underlay is narrow |
+//! | [`edge_limits`] | too many connections, and hosts whose underlay has a low MTU |
 //! | [`edge_process`] | connections between containers and the outside |
 //! | [`edge_tcp`] | dead peers, lost addresses and source ports of those connections |
 //! | [`edge_udp`] | UDP with the outside: source ports, marks, DF, bursts; descriptors of ports |

@@ -112,7 +112,7 @@ fn a_routed_host_takes_one_of_several_default_ways() {
     need!(root());
     let (ns, _other) = underlay(Family::V4);
     ns.ip(&format!("link set {UNDERLAY} mtu 1400"));
-    // Without the default route, the narrowest interface would count.
+    // Without the default route, the interface with the lowest MTU would count.
     ns.ip("link add narrow mtu 1300 up type veth peer name other");
     ns.address("10.98.0.1/24", "narrow");
     ns.address("10.97.0.1/32", "lo");

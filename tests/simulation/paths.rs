@@ -1,4 +1,5 @@
-//! Closed, narrow and slow data paths are told apart, and neither delay nor loss closes one or keeps it narrow.
+//! A closed data path, a low path MTU and a slow path are told apart. Neither delay nor loss closes a path or keeps its
+//! MTU low.
 
 use std::time::Duration;
 

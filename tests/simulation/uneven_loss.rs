@@ -1,4 +1,4 @@
-//! Loss in bursts and by size is reported. Outages and narrow paths are not, and a sound path pays nothing for it.
+//! Loss in bursts and by size is reported. Outages and a low path MTU are not, and a sound path pays nothing for it.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

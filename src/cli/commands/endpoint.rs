@@ -148,7 +148,7 @@ fn place(holder: &Holder) -> String {
     }
 }
 
-/// Formats an endpoint (one interface of a container or VM) for the terminal, with a row for each property.
+/// Formats an endpoint for the terminal, with a row for each property.
 fn summary(details: &api::EndpointDetails) -> String {
     let api::EndpointDetails { endpoint, labels, rate } = details;
     // The holder is the host that has the endpoint. It is away if it does not answer.

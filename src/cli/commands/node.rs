@@ -176,7 +176,7 @@ fn brief(seconds: u64) -> String {
     output::duration(seconds).split(' ').next().unwrap_or_default().to_owned()
 }
 
-/// Formats a node (a member of the cluster) for the terminal, with a row for each property.
+/// Formats a node for the terminal, with a row for each property.
 fn summary(details: &api::NodeDetails) -> String {
     let api::NodeDetails { node, loss, away } = details;
     let drained = if node.drained { ", drained" } else { "" };

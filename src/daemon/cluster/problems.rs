@@ -333,7 +333,7 @@ fn is_tested_since_closed(state: &DaemonState, id: &NodeId, path: &DataPathState
 fn path_mtu_problems(machine: &ClusterState) -> Vec<ActiveProblem> {
     let mut problems = Vec::new();
     for id in machine.data_peers().filter(|id| machine.data_path(id).is_some_and(|path| path.is_narrow)) {
-        // PPPoE and mobile networks are narrow by design, and their users can repair nothing.
+        // PPPoE and mobile networks have a low path MTU by design, and their users can repair nothing.
         let has_nat = machine.is_hidden(&id) || machine.is_hidden(&machine.me());
         if !has_nat {
             problems.push(codes::path_narrow(machine.name_of(&id)));

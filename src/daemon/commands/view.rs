@@ -46,7 +46,7 @@ fn holder(state: &DaemonState, endpoint: &EndpointRecord) -> api::Holder {
     }
 }
 
-/// Converts an endpoint, which is one interface of a container or VM on any host, to the form that the API shows.
+/// Converts an endpoint of any host to the form that the API shows.
 pub(in crate::daemon) fn endpoint(control: &Control, state: &DaemonState, endpoint: &EndpointRecord) -> api::Endpoint {
     let network = state.node.tables.network_of(endpoint);
     // Only an endpoint on this host has an attachment.

@@ -59,8 +59,8 @@ struct UserspaceStack {
 }
 
 impl SocketWatches {
-    /// Watches the raw sockets in each container's network namespace (sandbox) for two things: so many of them that
-    /// they slow every frame down, and a network stack in userspace, such as gVisor's. Call this once a second. Blocks.
+    /// Watches the raw sockets in each sandbox for two things: so many of them that they slow every frame down, and a
+    /// network stack in userspace, such as gVisor's. Call this once a second. Blocks.
     pub(in crate::daemon) fn refresh(&mut self, control: &Control) {
         let sandboxes = control.watched_sandboxes();
         self.0.retain(|namespace, _| sandboxes.contains_key(namespace));

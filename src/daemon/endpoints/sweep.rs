@@ -65,9 +65,9 @@ impl Control {
         result
     }
 
-    /// Finds the local endpoints whose container's network namespace (sandbox) is gone for certain, so that the caller
-    /// can remove them. If a namespace may only be out of the daemon's sight, its endpoint is reported as a problem
-    /// instead. Also closes the namespaces that the daemon need not hold open any longer.
+    /// Finds the local endpoints whose sandbox is gone for certain, so that the caller can remove them. If a namespace
+    /// may only be out of the daemon's sight, its endpoint is reported as a problem instead. Also closes the namespaces
+    /// that the daemon need not hold open any longer.
     fn find_vanished(&self) -> io::Result<Vec<Id>> {
         // The suspects are those whose path, such as /run/netns/NAME, no longer leads to their namespace.
         let without_path = with_stale_netns_path(self.attachments_with_tap())?;

@@ -319,8 +319,7 @@ pub(super) fn build_control(
     let hash_seed = u64::from_ne_bytes(state::random()?);
     let config = dataplane_config(&options, underlay.vtep, hash_seed, &cipher_ranking)?;
 
-    // The tables (records of networks and endpoints) and the plan (the snapshot of them that the data plane forwards
-    // by) start empty. `DaemonShared::open` and `Control::new` fill them below.
+    // The tables and the plan start empty. `DaemonShared::open` and `Control::new` fill them below.
     let local_underlay = tables::LocalUnderlay { vtep: underlay.vtep, mtu: underlay.mtu };
     let complete_checksums = options.partial_checksums == OffloadMode::Off;
     let tables = Tables::new(hash_seed, local_underlay).with_complete_checksums(complete_checksums);
@@ -358,8 +357,8 @@ fn dataplane_config(
     })
 }
 
-/// Takes over the previous daemon's VXLAN sockets in the namespace `own`, with the frames that wait in them. Each
-/// shard, a partition of the data plane, has its own.
+/// Takes over the previous daemon's VXLAN sockets in the namespace `own`, with the frames that wait in them. Each shard
+/// has its own.
 fn claim_previous_vxlan_sockets(fd_store: &FdStore, own: &Namespace) -> Vec<Socket> {
     let receivers = (0..ShardId::COUNT).filter_map(|shard| fd_store.claim(FdKey::underlay(own.id(), shard)));
     receivers.map(Socket::from).collect()

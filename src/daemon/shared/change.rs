@@ -89,9 +89,8 @@ impl DaemonShared {
         value
     }
 
-    /// Makes a change of the node's state take effect: updates the tables (the records of networks, endpoints and
-    /// services), passes on to the data plane and DNS what they need, and queues the changed records in the journal, to
-    /// be written to disk.
+    /// Makes a change of the node's state take effect: updates the tables, passes on to the data plane and DNS what
+    /// they need, and queues the changed records in the journal, to be written to disk.
     fn propagate(&self, state: &mut DaemonState) {
         state.sync_vtep();
         let changes = state.node.update_tables(self.now());
@@ -121,7 +120,6 @@ impl DaemonShared {
     /// Passes on to the data plane and DNS no more than `changes` need. `is_own` says that this host has made them.
     /// Every case syncs the encryption keys, which rotate without a command.
     fn publish_changes(&self, state: &mut DaemonState, changes: &DirtyRecords, is_own: bool) {
-        // The plan is the snapshot of the tables that the data plane forwards by.
         let needs_new_plan = std::mem::take(&mut state.node.stale);
         if !needs_new_plan {
             if changes.entries.iter().any(affects_peer_config) {

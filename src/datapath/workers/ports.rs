@@ -291,7 +291,7 @@ impl TapPorts {
         let counters = &self.counters;
         let start = Instant::now();
         let Some(port) = self.ports.get_mut(id.0 as usize).and_then(Option::as_mut) else {
-            // The TAP belongs to another shard (partition of the data plane), and only that one may write to it.
+            // The TAP belongs to another shard, and only that one may write to it.
             return self.handoff.deliver(id, iov, *offload);
         };
 

@@ -150,7 +150,6 @@ impl Shard {
         // Record the DNS answers that containers have got, by which rules for domain names open addresses.
         self.forwarder.record_dns_answers(now);
 
-        // The edge is the process that proxies egress and published ports.
         if std::mem::take(&mut self.edge_ready) {
             self.read_edge_reports(plan);
             now = self.now();

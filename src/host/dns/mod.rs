@@ -497,9 +497,8 @@ impl AttachedClients {
     /// Lists who on this host can send DNS queries, and which zones each of them sees. `zones` has the zone of each
     /// network, by the network's id.
     ///
-    /// An endpoint (one interface of a container or VM) asks its network's gateway, and sees that network's zone. A
-    /// sandbox (a container's network namespace) asks a socket of ours inside it, and sees the zones of all its
-    /// endpoints.
+    /// An endpoint asks its network's gateway, and sees that network's zone. A sandbox asks a socket of ours inside it,
+    /// and sees the zones of all its endpoints.
     fn of(node: &node::NodeState, zones: &BTreeMap<Id, Arc<DnsZone>>) -> AttachedClients {
         let tables = &node.tables;
         // A gateway's answer must fit its network's MTU.

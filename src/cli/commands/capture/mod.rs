@@ -124,8 +124,8 @@ fn options_for_daemon(of_user: CaptureOptions) -> Option<CaptureOptions> {
 }
 
 impl<'a> CaptureReader<'a> {
-    /// Has the daemon start a packet capture on each endpoint (a container's interface), and starts a thread for each
-    /// that polls for batches of frames. The returned reader receives the batches of all, until it has `count` frames.
+    /// Has the daemon start a packet capture on each endpoint, and starts a thread for each that polls for batches of
+    /// frames. The returned reader receives the batches of all, until it has `count` frames.
     fn begin(
         client: &'a Client,
         endpoints: Vec<api::Endpoint>,

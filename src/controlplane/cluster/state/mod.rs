@@ -53,7 +53,7 @@
 //! | `reclaim` | `RangeReclaim` | reclaims the ranges of removed nodes |
 //! | `clone_detection`, `starts` | `CloneDetector` | clone detection: hosts with copies of one data directory |
 //! | `disk_reports` | `DiskReports` | what a node tells while its entries wait for the disk |
-//! | `measure` | `PathProbes`, `SyncWatch` | whether a path is closed, narrow, slow or lossy, and syncs fail |
+//! | `measure` | `PathProbes`, `SyncWatch` | whether a path is closed, slow, lossy or low in MTU, and syncs fail |
 //! | `tombstones` | `TombstoneCollector` | when lists of keys replace tombstones |
 //! | `sightings` | `ClusterSightings` | the hosts of other clusters that this node has met |
 //! | `upkeep` | | transfers of ranges, and what deleted networks and services free |

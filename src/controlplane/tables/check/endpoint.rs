@@ -16,8 +16,8 @@ use crate::tables::{EndpointLocation, EndpointRecord, Id, NetworkRecord, NewEndp
 const MAX_ENGINE_ALIASES: usize = 32;
 
 impl Tables {
-    /// Validates a new endpoint (a container's interface on `network`) of this host, and adds it to the tables. Chooses
-    /// its name, MAC address and host ports where `new` has none. Its IP addresses must already be allocated.
+    /// Validates a new endpoint of this host on `network`, and adds it to the tables. Chooses its name, MAC address and
+    /// host ports where `new` has none. Its IP addresses must already be allocated.
     pub fn add_endpoint(
         &mut self,
         network: &Id,

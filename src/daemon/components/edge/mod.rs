@@ -134,9 +134,8 @@ impl EdgeSupervisor {
         EdgeSupervisor { shared, state: Mutex::default(), last_status: Mutex::default() }
     }
 
-    /// Brings the *edge*, the separate process that proxies containers' egress and published ports, in line with the
-    /// tables: starts or stops it, opens and closes published ports, updates the data plane's egress rules, and reports
-    /// what has failed.
+    /// Brings the edge process in line with the tables: starts or stops it, opens and closes published ports, updates
+    /// the data plane's egress rules, and reports what has failed.
     pub(in crate::daemon) fn reconcile(&self) {
         let edge = &mut *locked(&self.state);
         // The edge is needed while this host has a network that is not internal.

@@ -76,7 +76,7 @@ pub(super) struct RunningEdge {
 
 impl RunningEdge {
     /// Opens and closes this host's published ports to match `port_states`, and tells the data plane where they lead.
-    /// The daemon binds each socket, and hands it over to the *edge*, the process that proxies the connections.
+    /// The daemon binds each socket, and hands it over to the edge process.
     ///
     /// `tap_port` is the switch port of the host's TAP `vxmesh0`. `suspended` are the UDP ports whose containers are
     /// unreachable; they stay open for a while. `failed` is updated with the ports that could not be opened, and why.

@@ -221,9 +221,9 @@ fn read_known(control: &Socket) -> Result<Vec<EdgeReport>, Error> {
     Ok(reports)
 }
 
-/// Reads the greeting of the *edge*, the process that proxies egress and published ports. Returns the edge's network
-/// namespace, whose descriptor comes with the greeting, and which binary the edge runs. That may be another than the
-/// daemon's, since the edge outlives restarts and upgrades of the daemon.
+/// Reads the greeting of the edge process. Returns the edge's network namespace, whose descriptor comes with the
+/// greeting, and which binary the edge runs. That may be another than the daemon's, since the edge outlives restarts
+/// and upgrades of the daemon.
 fn read_hello(control: &Socket) -> Result<(Namespace, EdgeBinary), Error> {
     let sender = fd_passing::sender_of_next_message(control).map_err(failed("the edge process does not answer"))?;
     let pid = sender.map(Pid::as_raw);

@@ -227,8 +227,8 @@ impl Conntrack {
     /// Evicts a flow for a new one from the TAP `port`, if the table is full.
     #[inline]
     fn make_room(&mut self, port: Option<PortId>, now: Now) -> Result<(), ConntrackFull> {
-        // Each shard (partition of the data plane) has its own table, and the limit is for their sum. A shard below its
-        // equal part of the limit may always insert.
+        // Each shard has its own table, and the limit is for their sum. A shard below its equal part of the limit may
+        // always insert.
         if self.len() >= self.limit / ShardId::COUNT && self.len_of_host() >= self.limit {
             let victim = self.victim(port, now).ok_or(ConntrackFull)?;
             self.evict(victim, now);

@@ -83,8 +83,8 @@ impl ShardForwarder {
                 TapRead::End(end) => break end,
             };
 
-            // The edge process proxies traffic with the outside. It reports each new client on a separate socket, and
-            // the client's first packet can only be forwarded after that report.
+            // The edge process reports each new client on a separate socket, and the client's first packet can only be
+            // forwarded after that report.
             if is_edge {
                 self.read_reports_if_flow_unknown(plan, now, len);
             }
@@ -252,7 +252,7 @@ impl ShardForwarder {
             // NAT has let in a packet from outside the overlay, for a container on another host.
             FrameVerdict::Tunnel(vtep) => self.tunnel_from_outside(plan, now, vtep, len, view, &offload),
 
-            // The frame needs NAT, a gateway or flooding, which only one partition of the data plane does.
+            // The frame needs NAT, a gateway or flooding, which only the common shard does.
             FrameVerdict::Common => self.hand_to_common_shard(plan, id, len, offload),
 
             // DHCP requests bypass the sender's firewall rules, so that the gateway can answer them. One that would be

@@ -221,7 +221,7 @@ impl ShardForwarder {
             FrameVerdict::Flood => self.flood_to_local_ports(now, network, inner, view)?,
             // Split horizon: no frame goes from one tunnel into another.
             FrameVerdict::To(ForwardTarget::Vtep(_)) | FrameVerdict::Tunnel(..) => return Err(DropReason::NotHere),
-            // Only the common shard, the part of the data plane with NAT, gateways and broadcasts, can decide.
+            // The frame needs NAT, a gateway or flooding, which only the common shard does.
             FrameVerdict::Common => self.hand_inner_to_common_shard(inner),
 
             // The switch has built an answer for the sender, which may be an ICMP error for a dropped frame.

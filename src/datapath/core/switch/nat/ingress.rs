@@ -18,9 +18,9 @@ use crate::wire::vxlan::Vni;
 impl Nat<'_> {
     /// Translates a packet from the edge process, and forwards it to its container.
     ///
-    /// The edge process proxies traffic with the outside, and talks to containers from a network namespace of its own.
-    /// There, each flow has a placeholder address that encodes the flow's id. NAT replaces the packet's source with the
-    /// real outside peer, and its placeholder destination with the container or service.
+    /// The edge process talks to containers from a network namespace of its own. There, each flow has a placeholder
+    /// address that encodes the flow's id. NAT replaces the packet's source with the real outside peer, and its
+    /// placeholder destination with the container or service.
     pub(super) fn take_from_edge(
         &mut self,
         port: PortId,

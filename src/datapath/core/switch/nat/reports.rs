@@ -24,8 +24,8 @@ impl Nat<'_> {
     /// Applies a report of the edge process to the NAT table, and sends containers the packets that follow from it,
     /// such as an RST, an ICMP error or an echo reply.
     ///
-    /// The edge process proxies egress and published ports through the host's sockets. It outlives the daemon, so it
-    /// may be of an older version, and it lists its existing flows to each new daemon.
+    /// The edge process outlives the daemon, so it may be of an older version, and it lists its existing flows to each
+    /// new daemon.
     pub(crate) fn on_edge_report(&mut self, report: EdgeReport) {
         match report {
             // What has become of an egress flow. A container's SYN is held until the edge process has connected.

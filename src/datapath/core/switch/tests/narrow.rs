@@ -4,7 +4,7 @@ use crate::wire::vnet;
 const BOTH: [fn(Host) -> IpAddr; 2] = [|host| host.v4, |host| host.v6];
 const NARROW: u16 = 1350;
 
-/// The way to `member()` is narrower than the network.
+/// The path MTU to `member()` is below the network's MTU.
 fn lab() -> SwitchLab {
     SwitchLab::new(NetworkPlanSpec { narrow: vec![(member(), NARROW)], ..spec() })
 }
