@@ -163,7 +163,8 @@ impl ContainerHistory {
         self.lacks_calls = true;
     }
 
-    /// Adds a link's traffic to the container's totals and to the links of the last minute.
+    /// Adds new traffic (`share`) to the container's totals, and to its `link` of the last minute: the row of the
+    /// traffic report for these two parties. A link that finds no room is folded into a row with less detail.
     fn add_link(&mut self, parties: FlowParties, link: TrafficLink, share: LinkTraffic, now: Now) {
         self.total += share.traffic;
         self.latest.traffic += share.traffic;
@@ -171,6 +172,7 @@ impl ContainerHistory {
             self.refused += share.connections;
         }
 
+        // The client's record has this traffic already, so it gets no second row.
         if parties.is_duplicate() {
             self.served.add(share, now);
             return;
@@ -179,7 +181,7 @@ impl ContainerHistory {
         // Protocol 0 stands for all protocols and ports, so what was called is unknown.
         self.lacks_calls |= is_call(&link, &share) && link.protocol == 0;
 
-        // The parties have the name, and one site is one link however that was learned.
+        // `parties` has the server's name. Without it in the key, one site is one link, however its name was learned.
         let link = TrafficLink { server_name: None, ..link };
         let deserves_link = share.deserves_link(link.outcome, self.links.len());
         let key = (parties, link);

@@ -202,6 +202,7 @@ impl JournalBatch {
 
     /// Adds this batch to a transaction of the store, which the caller commits. A key without a value is deleted.
     pub(in crate::daemon) fn write(&self, changes: &StoreTransaction<'_>) -> Result<(), Error> {
+        // This batch replaces the identity and all entries on the disk.
         if let Some(stored_identity) = &self.rewrite_all {
             changes.put(store::NODE, "self", stored_identity)?;
             changes.forget_entries()?;
@@ -222,6 +223,8 @@ impl JournalBatch {
         for (network, vteps) in &self.vteps {
             changes.set(store::VTEPS, network, Some(vteps).filter(|vteps| !vteps.is_empty()))?;
         }
+
+        // The order of an endpoint's owners is stored only if there are several.
         for (id, owners) in &self.endpoint_owners {
             changes.set(store::ENDPOINT_OWNERS, id, Some(owners).filter(|owners| owners.len() > 1))?;
         }

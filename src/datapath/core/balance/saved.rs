@@ -62,8 +62,8 @@ fn read(bytes: &[u8]) -> SavedSections<'_> {
 fn read_records(mut rest: &[u8]) -> SavedSections<'_> {
     let mut flows = Vec::new();
 
-    // Plain flows come first. After one separator (`later`) come flows with their translated ports, and after a second
-    // one the return paths and affinities.
+    // The flows that version 0.1 knows come first. After one separator (`later`) come all other flows, and after a
+    // second one the return paths and affinities.
     let mut later = false;
     while !rest.is_empty() {
         if let Some(records) = rest.strip_prefix(&SECTION_SEPARATOR) {

@@ -546,7 +546,8 @@ impl Seal {
     }
 
     /// Sends the first message of a Noise handshake to the peer `links[at]`, on the path `to` or else on its known one.
-    /// If the message cannot be built, the link records why. A retry is scheduled in either case.
+    /// If the message cannot be built, the link records why. While a session is wanted, a retry is scheduled in either
+    /// case.
     fn begin(&mut self, now: Now, at: usize, to: Option<LinkPath>) {
         let seed = self.seeds.draw();
         let index = self.allocate_index(at);

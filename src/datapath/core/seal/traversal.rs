@@ -246,7 +246,8 @@ impl NatTraversal {
         }
     }
 
-    /// Replies to an echo. If it came from an address that the link would move to, also challenges that address.
+    /// Replies to an echo, by which the peer `links.all[at]` tests the path `source`. If the link would move to that
+    /// address, also tests it with a counter-echo, unless this echo is one itself.
     fn answer_echo(
         &mut self,
         now: Now,
@@ -256,6 +257,8 @@ impl NatTraversal {
         is_counter_echo: bool,
     ) {
         let link = &mut links.all[at];
+
+        // Anybody may have sent a copy of the echo, so the reply may take the present path instead of `source`.
         let back = link.path_back(source);
         if back != source {
             link.check_path(now);
@@ -263,7 +266,9 @@ impl NatTraversal {
 
         let nat = link.nat.as_ref().zip(source.direct());
         let is_new = nat.is_some_and(|(nat, address)| nat.would_take(address));
-        // Two hidden hosts may use different paths, and 0.3 takes a reply only on the path of its echo.
+
+        // Reply on `source` too if the peer has offered that address. Two hidden hosts may use different paths, and
+        // version 0.3 takes a reply only on the path of its echo.
         let is_offered = back != source && nat.is_some_and(|(nat, address)| nat.offered.contains(&address.ip()));
 
         links.tell(now, (at, back), &LinkMessage::EchoReply { token, seen: back.direct() }, SendMode::Trial);

@@ -106,7 +106,7 @@ impl NatState {
         self.host = plan.host();
         self.redirect_moved_hosts(plan);
 
-        // The published UDP ports from which containers' datagrams leave may have changed.
+        // A container's UDP flows move to its published port once that has opened.
         if let Some(Egress { udp_sources, .. }) = plan.exit() {
             let before = std::mem::replace(&mut self.udp_sources, udp_sources.clone());
             if before != *udp_sources {
