@@ -1,13 +1,15 @@
 //! Egress and published ports.
 
+use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::{JoinHandle, spawn};
 use std::time::Duration;
 
 use nix::unistd::Pid;
+use socket2::{Domain, Socket, Type};
 
 use support::fabric::Fabric;
 use support::host::{Host, binary};
@@ -66,10 +68,35 @@ fn canonical(at: SocketAddr) -> SocketAddr {
     SocketAddr::new(at.ip().to_canonical(), at.port())
 }
 
+/// A client's socket, with a source port that none of the last calls had.
+///
+/// The kernel gives a port again as soon as its socket is closed, while NAT still has the flow. If the two calls go by
+/// different hosts to one backend, NAT rightly translates the second, and the mirror sees another port.
+fn socket_with_fresh_port(to: SocketAddr, kind: Type) -> std::io::Result<Socket> {
+    static RECENT_PORTS: Mutex<VecDeque<u16>> = Mutex::new(VecDeque::new());
+    const MAX_RECENT_PORTS: usize = 1000;
+
+    let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
+    loop {
+        let socket = Socket::new(Domain::for_address(to), kind, None)?;
+        socket.bind(&SocketAddr::new(any, 0).into())?;
+        let port = socket.local_addr()?.as_socket().unwrap().port();
+
+        let mut recent = RECENT_PORTS.lock().unwrap();
+        if !recent.contains(&port) {
+            recent.push_front(port);
+            recent.truncate(MAX_RECENT_PORTS);
+            return Ok(socket);
+        }
+    }
+}
+
 /// Calls a mirror over TCP. Returns the client's own address, and the address that the mirror sees.
 pub(crate) fn see(from: &Netns, to: SocketAddr) -> std::io::Result<(SocketAddr, SocketAddr)> {
     from.enter(|| {
-        let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(5))?;
+        let socket = socket_with_fresh_port(to, Type::STREAM)?;
+        socket.connect_timeout(&to.into(), Duration::from_secs(5))?;
+        let mut stream = TcpStream::from(socket);
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
@@ -92,8 +119,7 @@ pub(crate) fn see_large(from: &Netns, to: SocketAddr) -> std::io::Result<(Socket
 /// Sends a question of `len` bytes to a mirror by UDP.
 fn see_datagram(from: &Netns, to: SocketAddr, len: usize) -> std::io::Result<(SocketAddr, SocketAddr)> {
     from.enter(|| {
-        let any: IpAddr = if to.is_ipv4() { [0; 4].into() } else { [0; 16].into() };
-        let socket = UdpSocket::bind((any, 0))?;
+        let socket = UdpSocket::from(socket_with_fresh_port(to, Type::DGRAM)?);
         socket.connect(to)?;
         socket.set_read_timeout(Some(Duration::from_secs(2)))?;
         let mut buffer = vec![0; 1 << 16];
@@ -101,10 +127,14 @@ fn see_datagram(from: &Netns, to: SocketAddr, len: usize) -> std::io::Result<(So
             socket.send(&vec![b'?'; len])?;
             resumed(|| socket.recv(&mut buffer))
         };
-        // A busy machine may lose a fragment, and the kernel may learn the path MTU only now.
-        let again = |e: &std::io::Error| e.kind() == ErrorKind::WouldBlock || e.raw_os_error() == Some(libc::EMSGSIZE);
-        let answered = match ask() {
-            Err(e) if again(&e) => ask()?,
+        // The kernel may learn the path MTU only now.
+        let mut ask_within_mtu = || match ask() {
+            Err(e) if e.raw_os_error() == Some(libc::EMSGSIZE) => ask(),
+            answered => answered,
+        };
+        // Apart from that, a busy machine may lose a fragment.
+        let answered = match ask_within_mtu() {
+            Err(e) if e.kind() == ErrorKind::WouldBlock => ask_within_mtu()?,
             answered => answered?,
         };
         assert!(answered >= len, "{answered}");
