@@ -80,7 +80,7 @@ fn count(subject: &Subject) -> u64 {
 /// Returns an error if counts on this machine cannot be compared with the limits.
 fn able() -> Result<(), &'static str> {
     if cfg!(debug_assertions) {
-        return Err("its limits are for the release profile: `tests/run --test instructions`");
+        return Err("its limits are for the release profile: `tests/run --release --test instructions`");
     }
     if !cfg!(target_arch = "x86_64") {
         return Err("its limits are for x86-64");

@@ -190,7 +190,7 @@ impl Drop for FailureReport<'_> {
         failures.iter().for_each(|failure| eprintln!("{failure}"));
         eprintln!(
             "repeat it: VXMESH_CHAOS_SEED={seed} VXMESH_CHAOS_STEPS={} \
-             tests/run --test chaos -- --ignored --nocapture long::new_seeds_keep",
+             tests/run --release --test chaos -- --ignored --nocapture long::new_seeds_keep",
             step.min(steps)
         );
     }

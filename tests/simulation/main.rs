@@ -62,7 +62,7 @@ fn all(seeds: impl Iterator<Item = u64>, size: impl Fn(u64) -> Size + Sync) {
                             _ => String::new(),
                         };
                         let what = format!(
-                            "seed {seed}: {why}\nagain: {nodes}VXMESH_SIM_SEED={seed} tests/run --test \
+                            "seed {seed}: {why}\nagain: {nodes}VXMESH_SIM_SEED={seed} tests/run --release --test \
                              simulation replay"
                         );
                         println!("{what}"); // a long run shows its failures at once with --nocapture

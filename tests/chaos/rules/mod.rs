@@ -88,7 +88,8 @@ fn restores_own_rules(script: &[RuleStep]) -> bool {
 }
 
 pub(crate) fn run(seed: u64) {
-    println!("repeat it: VXMESH_CHAOS_SEED={seed} tests/run --test chaos -- --ignored --nocapture new_seeds_of_rules");
+    let command = "tests/run --release --test chaos -- --ignored --nocapture new_seeds_of_rules";
+    println!("repeat it: VXMESH_CHAOS_SEED={seed} {command}");
     let (mut lab, mut model) = (RuleLab::new(), RuleModel::new());
     let mut connections = BTreeMap::new();
     check_paths(&lab, &model, &mut connections);
