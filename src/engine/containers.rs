@@ -72,12 +72,12 @@ pub(super) fn attach(
     post_attach(daemon, request)
 }
 
-/// Asks the daemon to attach a container, and returns the new endpoint. While an older daemon does not know the
-/// request, repeats it without what the container can do without.
+/// Asks the daemon to attach a container, and returns the new endpoint. An older daemon rejects routes and fields that
+/// it does not know with the error `Unknown`. Each step then drops the optional fields of one release, and tries again.
 fn post_attach(daemon: &Client, mut whole: api::AttachWithPolicy) -> anyhow::Result<api::Endpoint> {
     if whole.host_gateway || !whole.resolvers.is_empty() {
         match daemon.post(&path(&["policy", "endpoints"]), &whole) {
-            // Before 0.4, the container starts without these.
+            // A daemon before 0.4 lacks these two fields, so the container starts without them.
             Err(e) if e.is::<Unknown>() => {
                 whole.host_gateway = false;
                 whole.resolvers.clear();
@@ -86,9 +86,11 @@ fn post_attach(daemon: &Client, mut whole: api::AttachWithPolicy) -> anyhow::Res
         }
     }
 
+    // A plain request has nothing, such as labels or rules, that the oldest route below cannot carry.
     if !whole.is_plain() {
         match daemon.post(&path(&["policy", "endpoints"]), &whole) {
-            // Before 0.3, no rule can select by labels. Rules and rates are never left out.
+            // Go on without the labels, since a daemon before 0.3 has no rules that could select by them. Rules and
+            // rate limits are never left out.
             Err(e) if e.is::<Unknown>() && whole.rules.is_empty() && whole.rate.is_unlimited() => {}
             done => return done,
         }

@@ -75,8 +75,9 @@ fn install_netavark(daemon: &Client, network: Option<&str>, steps: &InstallSteps
     network.map_or(Ok(()), |network| provide_network(daemon, network, steps))
 }
 
-/// Sets vxmesh up for rootless Podman: installs the netavark plug-in, Podman's drop-in and the unit of the user's own
-/// daemon, and provides `network` if one is given. `named` is the client for the socket of the command line.
+/// Sets vxmesh up for rootless Podman: installs the netavark plug-in, Podman's configuration drop-in and the systemd
+/// unit of the user's own daemon. If a `network` is given, creates it in Podman, and in the cluster if it is missing
+/// there. `named` is the client for the socket of the command line.
 fn install_for_user(
     user: &UserDirs,
     named: &Client,
@@ -96,6 +97,7 @@ fn install_for_user(
     let runs = user_unit::status(&daemon).is_some();
     match network {
         Some(network) if runs => return provide_network(&daemon, network, steps),
+        // A dry run has started no daemon to ask, so only print the step.
         Some(network) if steps.dry_run => steps.take(&format!("network {network} in Podman"), false, || Ok(()))?,
         Some(network) => bail!("network {network} needs your daemon: start `vxmesh daemon`, and repeat this command"),
         None if !runs && !steps.dry_run => steps.note("systemd runs no services for you here: start `vxmesh daemon`"),

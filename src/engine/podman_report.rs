@@ -157,6 +157,7 @@ pub(crate) fn inspect(ids: Vec<String>) -> io::Result<Vec<PodmanInspect>> {
         }
     }
 
+    // Keep only the keys that look like settings of vxmesh, which the daemon compares with those in force.
     for container in &mut containers {
         container.config.labels.retain(|key, _| declared::is_compared(key));
         container.config.annotations.retain(|key, _| declared::is_compared(key));
@@ -193,6 +194,7 @@ fn ask<T: DeserializeOwned>(verb: &str, ids: &[String]) -> io::Result<T> {
 /// neither Podman's run directory nor, from a read-only sandbox, its socket.
 fn podman() -> io::Result<Command> {
     let mut command = Command::new("podman");
+    // With these variables, Podman would report to systemd in the daemon's name, or ask a remote Podman.
     for variable in ["NOTIFY_SOCKET", "CONTAINER_HOST", "CONTAINER_CONNECTION"] {
         command.env_remove(variable);
     }
@@ -207,7 +209,7 @@ fn podman() -> io::Result<Command> {
 
     match access(PODMAN_RUN_DIR, AccessFlags::W_OK) {
         Ok(()) => {}
-        // In the sandbox of vxmesh.service, Podman cannot take its locks.
+        // In the read-only mounts of vxmesh.service, Podman cannot take its locks, so go through its API socket.
         Err(Errno::EROFS) if fs::exists(PODMAN_SOCKET)? => _ = command.arg(format!("--url=unix://{PODMAN_SOCKET}")),
         Err(Errno::EROFS) => {
             return Err(io::Error::other(format!("{PODMAN_SOCKET} is missing: run `systemctl start podman.socket`")));

@@ -59,7 +59,7 @@ impl SettingSource {
             None => return None,
         };
         let letters = typos::letters(name);
-        // Another setting, which its engine's module reads.
+        // The setting for allowed addresses is read by each engine's own module. Do not take it for a typo of `allow`.
         if letters.starts_with("allow") && letters.contains("addr") {
             return None;
         }

@@ -175,10 +175,11 @@ impl DockerApi {
         kind: &str,
         body: Bytes,
     ) -> Result<Response<Incoming>, DockerApiError> {
+        // `away` makes the error for an unreachable dockerd.
         let stream = self.connect().await.map_err(|e| self.away(e))?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(|e| self.away(e))?;
-        // The connection ends with the answer's body.
+        // This task drives the connection's I/O, and ends with the response's body.
         tokio::spawn(connection);
 
         let request = Request::builder()

@@ -63,6 +63,9 @@ impl DockerDriver {
     }
 
     /// Handles an event of dockerd: updates the container that it is about, and wakes the tasks that it may concern.
+    ///
+    /// `changed` wakes the task that mirrors Swarm's networks and services, `networks_changed` the one for networks
+    /// without Swarm, and `host_ports_changed` the one that follows the published ports of Docker's bridges.
     async fn take_event(self: &Arc<DockerDriver>, event: DockerEvent) {
         let DockerEventActor { id, attributes } = event.actor;
         if matches!(event.action.as_str(), "start" | "die" | "connect" | "disconnect") {
@@ -88,6 +91,7 @@ impl DockerDriver {
                 }
                 self.changed.notify_one();
             }
+            // Other events of containers must not reach the last arm, which would poll Swarm.
             ("container", _) => {}
             ("network", _) => {
                 self.changed.notify_one();
@@ -137,8 +141,9 @@ impl DockerDriver {
         }
     }
 
-    /// Gives the daemon the DNS names, service and health of the container `name` at `endpoint`, along with its access
-    /// to the host and its earlier firewall rules.
+    /// Tells the daemon what dockerd knows of the container `name` at `endpoint`: its id, DNS names, service and health
+    /// (`standing`). By the id, the daemon also finds the firewall rules that the container had before. `joined` has
+    /// the container's settings on the endpoint's network.
     async fn describe_endpoint(
         &self,
         endpoint: Id,

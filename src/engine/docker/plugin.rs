@@ -202,6 +202,7 @@ impl DockerDriver {
     ) -> Result<EngineEndpoint, Error> {
         let network = self.network_to_join(&endpoint.network)?;
         let interface = self.take_created_interface(&endpoint.id)?;
+        // The container's labels can be read only after this call, and may bring rules or a rate limit.
         let awaits_labels = self.may_get_rules_later(&endpoint.network, &network);
         let sandbox = self.sandbox(&endpoint.sandbox_key);
 
@@ -214,6 +215,7 @@ impl DockerDriver {
 
         let addresses = interface.addresses();
         if scope == DriverScope::Swarm {
+            // Refuse IPv6, since Swarm would assign the same address on several hosts.
             addresses.iter().copied().try_for_each(options::check_family)?;
         }
 

@@ -238,6 +238,7 @@ impl DockerDriver {
 
             match self.create_in_docker(&network).await {
                 Ok(()) => tracing::info!(network = network.name, "created in Docker"),
+                // The cluster has removed the network meanwhile, so there is nothing to retry.
                 Err(DockerApiError::Refused(..)) if self.control.known_network(&network.id).is_none() => {}
                 Err(DockerApiError::Refused(_, why)) => {
                     let next = (network.clone(), Instant::now() + REFUSED_NETWORK_BACKOFF);
@@ -315,6 +316,8 @@ fn creation_request(network: &NetworkRecord) -> Value {
             None => labels.insert(key, value),
         };
     }
+
+    // Add the network's id as an option, by which our driver recognizes it when dockerd calls back.
     options::name_offer(&mut options, network);
 
     let mut subnets = Vec::new();

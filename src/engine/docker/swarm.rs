@@ -173,7 +173,7 @@ impl DockerDriver {
             None => {
                 let id = provide_network(&self.control, &network.id, network.as_new())?.id;
                 if self.find_network(&network.id).is_some() {
-                    // The services of this round were planned without it.
+                    // Reconcile with Swarm once more, since this round has planned the services without the network.
                     self.changed.notify_one();
                 }
                 id
@@ -186,7 +186,7 @@ impl DockerDriver {
             return self.control.drop_network(&id);
         }
 
-        // Record the swarm first: the revision fails if another swarm's network has the name.
+        // Record the swarm first, since the update below fails if another swarm's network has the same name.
         if let Some(swarm) = swarm {
             self.control.set_swarm_of_network(&id, swarm)?;
         }

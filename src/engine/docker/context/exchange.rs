@@ -109,7 +109,9 @@ struct Upload {
 }
 
 impl Upload {
-    /// Sends the request, and on a hijacked connection all that follows it, until the client has no more to send.
+    /// Copies one HTTP request from a Docker client to the server. If the response hijacks the connection, which makes
+    /// it a raw stream as for `docker attach`, also copies all that follows until the client's end of file.
+    /// `self.unsent` is the framing of what remains to be copied.
     async fn run(
         &mut self,
         request: &PendingRequest<'_>,
@@ -119,7 +121,8 @@ impl Upload {
         server.write_all(request.head).await?;
 
         while self.unsent != BodyFraming::Malformed && !client.fill_buf().await?.is_empty() {
-            // Also within a body: a client may announce a chunked one, and send raw bytes once it has the response.
+            // A hijack can come in the middle of a body: a client may announce a chunked one, and send raw bytes once
+            // it has the response.
             if *self.is_hijacked.borrow() {
                 self.unsent = BodyFraming::UntilClose;
             }

@@ -41,6 +41,9 @@ pub(crate) fn run() -> io::Result<()> {
 
 /// The main loop of the context process: serves Docker's clients with one daemon after another, and in the gaps between
 /// them. Once a listener's file is gone, it stops listening, and returns when the last client has gone.
+///
+/// Each vxmesh daemon connects at `daemons`. Over that connection, a `ContextLine`, it sends its setup: dockerd's
+/// socket, and the API routes that vxmesh changes. The clients' tasks watch `routing` for the setup and the daemon.
 async fn serve(daemons: Socket) -> io::Result<()> {
     let (first, clients) = ContextLine::accept_first(&daemons)?;
     let listeners = ContextListeners::new(daemons, clients)?;
@@ -58,7 +61,8 @@ async fn serve(daemons: Socket) -> io::Result<()> {
         };
         let Some(line) = next else { break };
 
-        // No client is accepted until the setup has come, which after a downgrade is never.
+        // The new daemon now shares the clients' listener. Accept no client until its setup has come: after a downgrade
+        // to 0.5, the daemon sends none, and accepts the clients itself.
         announce(DaemonPresence::Listening(listeners.context_path.clone()));
         if let Some(setup) = line.next_setup().await {
             apply(setup, &routing);
@@ -68,6 +72,7 @@ async fn serve(daemons: Socket) -> io::Result<()> {
 
     listeners.close();
     announce(DaemonPresence::Dismissed);
+    // Each client's task has a receiver, so this waits for the last client.
     routing.closed().await;
     Ok(())
 }

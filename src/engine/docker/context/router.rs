@@ -77,8 +77,8 @@ impl ContextClient {
         self.connection.close().await;
     }
 
-    /// Reads the client's next request, and passes it to the daemon if it matches one of the setup's routes, else to
-    /// dockerd. The result says whether the connection may carry another request.
+    /// Reads a Docker client's next request. Passes it to the vxmesh daemon if it is one of the calls that vxmesh
+    /// changes (`setup.routes`), else to dockerd. The result says whether the connection may carry another request.
     async fn serve_request(&mut self) -> ExchangeOutcome {
         let head = self.connection.read_request_head().await;
         if head.is_empty() {
@@ -89,7 +89,8 @@ impl ContextClient {
             return self.refuse(&http2_refusal()).await;
         }
         let Some(request) = RequestHead::parse(&head) else {
-            // dockerd words the refusal. It gets no body, so it creates nothing even if it takes the head.
+            // Let dockerd answer a malformed head with its own error. It gets no body, so it creates nothing even if it
+            // accepts the head.
             return self.ask_dockerd(&head, b"", BodyFraming::Malformed).await;
         };
 
@@ -100,6 +101,7 @@ impl ContextClient {
             match self.ask_daemon(&request).await {
                 Some(outcome) if request.keeps_alive() => return outcome,
                 Some(_) => return ExchangeOutcome::Close,
+                // No daemon has taken the call in time. Some calls may then go to dockerd unchanged.
                 None if route.passes_without_daemon => {}
                 None => return self.refuse(&unavailable(&request.method, NO_DAEMON)).await,
             }

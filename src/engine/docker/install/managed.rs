@@ -49,8 +49,10 @@ impl ManagedPlugin {
     }
 }
 
-/// Creates and enables the plug-in, whose process finds the daemon's socket in `directory`. A plug-in with another
-/// binary or directory is replaced if no network uses it.
+/// Creates and enables vxmesh's managed Docker plug-in, whose process finds the daemon's socket in `directory`. A
+/// plug-in with another binary or directory is replaced if no network uses it.
+///
+/// `steps.take` prints a step, and runs it unless this is a dry run or its second argument says that it is done.
 pub(super) fn install(dockerd: &BlockingDockerApi, directory: &Path, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let digest = bundle::digest()?;
     let mut plugin = ManagedPlugin::find(dockerd)?;
@@ -66,7 +68,6 @@ pub(super) fn install(dockerd: &BlockingDockerApi, directory: &Path, steps: &Ins
         }
     }
 
-    // The step is skipped if the plug-in is enabled already.
     let enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
     steps.take(&format!("plug-in {NAME}"), enabled, || {
         if plugin.is_none() {

@@ -66,6 +66,8 @@ pub fn install(
         join_cluster(host.daemon, request, steps)?;
     }
 
+    // Install the managed plug-in, and wait until Swarm has noticed it: until then, Swarm starts no task on its
+    // networks here.
     managed::install(&dockerd, &paths::managed(&data_dir), steps)?;
     if !steps.dry_run {
         await_swarm(&dockerd, steps);
@@ -74,6 +76,7 @@ pub fn install(
         context::install(&paths::proxy(host.daemon.socket(), &socket), steps)?;
     }
 
+    // Warn of firewall rules in the chain DOCKER-USER, which do not apply to the ports that vxmesh publishes.
     for note in user_chain::notes() {
         steps.note(&note);
     }

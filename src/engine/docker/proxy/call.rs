@@ -103,7 +103,8 @@ pub(super) async fn answer(proxy: &DockerProxy, request: Request<Incoming>) -> R
             ask_and_rewrite_answer(proxy, call, request).await
         }
 
-        // The call has waited during a restart, and was on the list of another version.
+        // The context process sends such a call only if it has waited during a restart, and the previous daemon's
+        // version had it among its routes. Pass it on unchanged.
         ProxyRoute::Other => dockerd.ask(request.map(BodyExt::boxed_unsync)).await,
     }
 }
@@ -144,14 +145,16 @@ async fn is_in_swarm(dockerd: &DockerdUpstream, version: &str) -> Result<bool, P
     Ok(dockerd.read(version, "/info").await?["Swarm"]["LocalNodeState"] != "inactive")
 }
 
-/// Creates or updates a service, with its ports of the routing mesh moved into a label, so that vxmesh opens them.
-/// `typed` is the specification as the user wrote it.
+/// Passes a request that creates or updates a Swarm service on to dockerd, with up to three changes. A mount of
+/// dockerd's socket is redirected to this proxy. The ports of the routing mesh move into a label, so that vxmesh opens
+/// them. And the service joins vxmesh's ingress network if those ports need it. `typed` is the specification as the
+/// user wrote it.
 async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> Result<Response<ProxyBody>, ProxyError> {
     let dockerd = &proxy.dockerd;
     let version = version_of(head.uri.path());
 
-    // Swarm replaces all tasks for a change of mounts or networks. So a service that has not moved to vxmesh gets
-    // neither, and keeps those that it has already.
+    // Swarm replaces all tasks for a change of mounts or networks. So a foreign service, which has only networks of
+    // other drivers, gets neither change anew. It keeps those of earlier calls, which its stored labels record.
     let is_foreign = ingress::has_only_foreign_networks(dockerd, version, &typed).await?;
     let stored = match head.uri.path().strip_suffix("/update") {
         Some(service) if is_foreign => dockerd.read("", service).await?,
@@ -174,11 +177,13 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
     // Hold this lock until dockerd has the service, or a concurrent request could allocate the same host port.
     let _numbers = dockerd.numbers.lock().await;
     let mut services = dockerd.read(version, "/services").await?;
+    // Turn the labels of all services back into ports, to see which host ports are taken.
     for service in each(&mut services) {
         services::show(service);
     }
     services::put_label(&mut spec, ports, services.as_array().map_or(&[], Vec::as_slice))?;
 
+    // If vxmesh cannot open the ports, as for a service on the network `bridge`, leave them to Docker.
     if !ingress::join(dockerd, version, &mut spec).await? {
         spec = typed;
     }
