@@ -91,6 +91,7 @@ impl InitArgs {
         // Keep the program from using ptrace(2) on this process, which keeps its capabilities.
         prctl::set_dumpable(false)?;
         mounts::mount_own_proc()?;
+        // Give each run other pids. /tmp is shared, so parallel runs would collide in files such as `/tmp/x.$$`.
         if let Some(last_pid) = self.last_pid {
             process_ids::continue_after(last_pid);
         }

@@ -35,6 +35,9 @@ impl LearnedList {
                 suggestions.targets.push(target);
             }
         }
+
+        // `learned` turns a suggestion of the daemon into targets for `--allow`. `omissions` tells the user what the
+        // list leaves out, such as the HTTP proxy, which would open every site.
         for suggested in &suggestions.targets {
             match advisor.learned(suggested) {
                 Ok(learned) => list.targets.extend(learned),

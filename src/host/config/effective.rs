@@ -104,7 +104,7 @@ impl DaemonOptions {
             ("relay-limit", json!(relay_limit.to_string())),
             // `auto` is shown as `null`, for compatibility with the output of version 0.4.
             ("uplink", if *uplink == UplinkMode::Auto { Value::Null } else { json!(uplink.to_string()) }),
-            // Membership.
+            // Membership. `fleet` says how the host joins a cluster by itself.
             ("join", json!(fleet.as_ref().map(|fleet| &fleet.join))),
             ("token-file", json!(fleet.as_ref().map(|fleet| fleet.token_file.to_string_lossy()))),
             ("forget-after", json!(forget_after.map(|time| humantime::format_duration(time).to_string()))),

@@ -34,6 +34,7 @@ pub(crate) async fn look_up(
     let mut result = Err(DnsLookupError::NotInCluster);
     for kind in [RecordType::A, RecordType::AAAA] {
         let query = encode_query(&name, kind).ok_or(DnsLookupError::NotInCluster)?;
+        // `predict` says what our resolver would do with the query, without sending anything.
         result = match service.predict(client, &query) {
             DnsVerdict::Answer(answer) => match read(&answer, DnsLookupError::NotInCluster) {
                 Ok(addresses) => Ok(addresses),
@@ -45,6 +46,7 @@ pub(crate) async fn look_up(
             DnsVerdict::Drop => Err(DnsLookupError::NotInCluster),
         };
 
+        // Go on to AAAA only if the name has no IPv4 address, not if the upstream resolvers have failed.
         if matches!(result, Ok(_) | Err(DnsLookupError::UpstreamFailed)) {
             break;
         }

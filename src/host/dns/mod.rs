@@ -278,6 +278,7 @@ impl DnsServer {
         let mut unserved = BTreeMap::new();
         for (&sandbox, spec) in wanted {
             if servers.contains_key(&sandbox) {
+                // The sockets are open already, but the firewall rules that redirect queries to them may have failed.
                 if let Some(why) = self.check_redirects(sandbox, with_dnat_rule.get(&sandbox)) {
                     unserved.insert(sandbox, why);
                 }
@@ -340,7 +341,8 @@ impl DnsServer {
         let wanted: BTreeMap<&PathBuf, NamespaceId> =
             wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).into_map();
 
-        // An interrupted write is rolled back here, and repeated below.
+        // `files` records the files that we have written. One whose write an earlier daemon has left unfinished is
+        // restored too, and written again below.
         let mut stale = Vec::new();
         for (path, record) in files.iter_mut() {
             if !wanted.contains_key(path) || record.check_interrupted(path) {
@@ -393,7 +395,7 @@ impl DnsServer {
     }
 
     /// Starts our DNS server in a sandbox whose engine has a resolver of its own, in front of that one. Returns the
-    /// server's task, which waits while the sandbox is paused, and the redirect that leads queries to it.
+    /// server's task, and the DNAT redirect that leads queries to it.
     fn serve_before_engine(
         &self,
         runtime: &Handle,
@@ -401,9 +403,10 @@ impl DnsServer {
         identity: NamespaceId,
         sandbox: &Sandbox,
     ) -> Result<(DnsServerTask, Arc<EngineRedirect>), Error> {
-        // Take the sockets that `intercept` may have opened earlier. The empty entry keeps it from opening a second
-        // set.
+        // Take the sockets that `intercept` may have opened early, while the engine was setting the sandbox up. The
+        // entry `None` keeps it from opening a second set.
         let intercepted = self.early().insert(identity, None).flatten();
+        // If rules restrict the container's names, close the port of the engine's resolver, which would bypass them.
         let closed = self.service.gates.confines(&DnsClient::Sandbox(identity));
         let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
         let sockets = match intercepted {
@@ -412,12 +415,15 @@ impl DnsServer {
                 self.early().remove(&identity);
             })?,
         };
+        // Give copies to the holder process, so that the sockets survive a restart of the daemon.
         sockets.keep(stored);
 
         let redirect = Arc::new(sockets.redirect(sandbox.clone(), identity));
         let mut paused = self.paused.subscribe();
         let serving = sockets.serve(self.service.clone(), redirect.clone());
         let server = DnsServerTask::start(runtime, async move {
+            // A sandbox is paused until its labels are read. They may bring rules, which would not allow the addresses
+            // of an answer that was given before them.
             if paused.wait_for(|paused| !paused.contains(&identity)).await.is_ok() {
                 serving.await;
             }
@@ -536,7 +542,8 @@ impl AttachedClients {
     }
 }
 
-/// Makes each client's view of its zones, which differs for VMs, for an engine's containers, and for other sandboxes.
+/// Builds the DNS view of each attached container and VM: the names that it may resolve. Each of its zones has the
+/// names of one of its networks.
 fn views_of_attached(
     node: &node::NodeState,
     zones_by_client: BTreeMap<DnsClient, Vec<Arc<DnsZone>>>,
@@ -553,13 +560,17 @@ fn views_of_attached(
     }
 
     let subnets = node.tables.subnets();
+    // These names of the cluster are never forwarded upstream, where somebody else may own them.
     let known_names = node.tables.known_name_sets();
     let mut views = BTreeMap::new();
     for (client, zones) in zones_by_client {
         let view = DnsView::new(zones, subnets.clone()).with_known_names(known_names.clone());
         let view = match &client {
+            // A VM, which asks at its network's gateway.
             DnsClient::Endpoint(_) => view.of_machine(),
+            // A container whose engine has a resolver too, which gets the queries that ours refuses.
             DnsClient::Sandbox(sandbox) if engine_sandboxes.contains(sandbox) => view.of_engine(),
+            // Any other container, which may have a search domain.
             DnsClient::Sandbox(sandbox) => view.in_domain(domains.get(sandbox).copied()),
             _ => view,
         };

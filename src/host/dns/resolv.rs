@@ -207,8 +207,8 @@ fn original(path: &Path, text: String) -> io::Result<Option<String>> {
     })
 }
 
-/// Restores a file, and deletes its record. If somebody has changed the file since, it stays as it
-/// is. After an error, the record stays for another attempt.
+/// Puts a container's resolv.conf back as it was before we wrote it, and deletes its record from `files` and the store.
+/// If somebody has changed the file since, it stays as it is. After an error, the record stays for another attempt.
 pub(crate) fn restore(
     store: &Store,
     path: &Path,
@@ -219,12 +219,14 @@ pub(crate) fn restore(
     let is_ours = match nofollow::read(path) {
         // An empty file counts as ours, because an interrupted write in place leaves one.
         Ok(text) => text.is_some_and(|text| text == written.text || text.is_empty()),
+        // Something else, such as a symbolic link, has taken the file's place.
         Err(e) if is_replaced(&e) => false,
         Err(e) => return Err(restore_error(path, e)),
     };
     if is_ours {
         written.undo(path).map_err(|e| restore_error(path, e))?;
     }
+    // This removes /etc/netns/NAME only if we have made it and it is empty.
     written.remove_directory(path);
 
     // Delete the record last: after a crash before this line, the next daemon repeats all of it.

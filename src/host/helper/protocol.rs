@@ -180,6 +180,8 @@ pub(crate) enum DockerRequest {
 impl HelperRequest {
     /// Checks a request to the root helper. Refuses names and paths that would let the unprivileged daemon read or
     /// write more than it needs.
+    ///
+    /// Each text for `require` ends the refusal "with --user, vxmesh ...".
     pub(crate) fn check(&self, setup: &HelperSetup) -> io::Result<()> {
         match self {
             HelperRequest::ReadResolverFile(path) => {
@@ -209,6 +211,7 @@ impl HelperRequest {
             HelperRequest::InNamespace(NamespaceRequest::OpenPlainTap(name) | NamespaceRequest::ThreadedNapi(name)) => {
                 require(is_file_name(name) && name.len() < IFNAMSIZ, "takes only valid names of interfaces")
             }
+            // Only a daemon that does not serve Docker may end the context process.
             HelperRequest::DismissContext => require(setup.dockerd.is_none(), "keeps the context of its Docker"),
             _ => Ok(()),
         }

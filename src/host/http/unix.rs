@@ -95,6 +95,8 @@ async fn accept(listener: &UnixListener, open: &mut Vec<(JoinHandle<()>, IdleSin
 
 /// Serves one client's HTTP requests, and tells the handlers its pid and whether it is root. Returns when the
 /// connection closes. Once `ends` fires, only the request in progress is still answered.
+///
+/// `idle` tells the listener since when this connection has had no request, so that it can evict the longest idle.
 async fn connection(
     stream: UnixStream,
     router: Router,

@@ -98,11 +98,13 @@ impl ContainerKernel {
     ) -> Result<ContainerState, Error> {
         let mut listeners = match sock_diag::listeners(protocol) {
             Ok(listeners) => listeners,
+            // Fall back to /proc/net, which lacks the backlog and IPV6_V6ONLY.
             Err(_) => sockets::listening_here(protocol)?.into_iter().map(ListeningSocket::from).collect(),
         };
         listeners.order_by_key(|socket| (socket.at.port() != port, socket.at));
         listeners.truncate(MAX_REPORTED_LISTENERS);
 
+        // `exit` looks up the route to a client. Note the wrong interface that it leaves by, or `None` without a route.
         let misrouted = clients.iter().filter_map(|client| match self.exit(*client) {
             RouteExit::NoRoute => Some((*client, None)),
             RouteExit::Interface(name) if Some(&name) != interface.name.as_ref() => Some((*client, Some(name))),
@@ -113,6 +115,7 @@ impl ContainerKernel {
             interface,
             listeners,
             udp: udp_counters(),
+            // The daemon fills this in if a rate limit delays the container's frames.
             held_back: None,
         })
     }

@@ -47,10 +47,10 @@ pub(crate) enum RpcProof<'a> {
 #[error("the token was not accepted")]
 struct WrongToken;
 
-/// Asks a host to be admitted, by the token.
+/// Sends a request to join the cluster to the host `at`, authenticated by the join token, and returns its response.
 ///
-/// When a whole fleet joins at once, a small member sheds connections, which looks like its refusal of a wrong token.
-/// So each such failure is tried again. The token is wrong if no handshake succeeds, and several are ended at once.
+/// When many hosts join at once, an overloaded member closes connections, just as it does for a wrong token. So each
+/// such failure is retried with backoff. The token counts as wrong if no handshake succeeds, and several end promptly.
 pub(crate) async fn join(
     me: &NodeIdentity,
     token: &JoinToken,
@@ -65,7 +65,7 @@ pub(crate) async fn join(
     loop {
         let start = Instant::now();
         let stream = timeout(RPC_HANDSHAKE_TIMEOUT, TcpStream::connect(at)).await??;
-        // TCP's handshake is the only round trip that a new host has measured.
+        // Extend the timeouts by four round trips. TCP's handshake is the only one that a new host has measured.
         let connection = RpcClientConnection::over(me, RpcProof::Token(token), stream, 4 * start.elapsed()).await;
         is_accepted |= connection.is_ok();
 
@@ -187,8 +187,8 @@ pub(crate) struct RpcServerConnection {
 
 impl RpcServerConnection {
     /// Runs the responder's side of the Noise handshake on an inbound RPC connection. A joining host must have `token`.
-    /// Any other caller needs an X25519 key that `is_known` as a present or former member's. `slack` extends the
-    /// timeout.
+    /// Any other caller needs an X25519 key that `is_known` as a present or former member's. `slack` is added to each
+    /// timeout, to allow for long round trips.
     pub(crate) async fn accept(
         mut stream: TcpStream,
         me: &NodeIdentity,
@@ -203,6 +203,7 @@ impl RpcServerConnection {
             let kind = opening(stream.read_u8().await?).ok_or(ErrorKind::InvalidData)?;
             let by_token = kind == HandshakeKind::Join;
             let mut handshake = match kind {
+                // Members use only the token's tag, which identifies the cluster and is no secret.
                 HandshakeKind::Member => RpcHandshake::respond_member(me, token.tag(), &seed()?),
                 HandshakeKind::Join => RpcHandshake::respond_join(me, token, &seed()?),
             };
@@ -213,6 +214,8 @@ impl RpcServerConnection {
                     return Err(ErrorKind::PermissionDenied.into());
                 }
             }
+
+            // The last argument says whether we send next, as we do after reading a member's first message.
             run_handshake(&mut stream, &mut handshake, !by_token).await?;
             let session = handshake.into_session().map_err(broken)?;
             Ok(RpcServerConnection { stream, session, by_token, slack })

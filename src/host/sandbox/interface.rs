@@ -170,6 +170,7 @@ pub(crate) fn delete_interface(attachment: &Attachment, endpoint: &EndpointRecor
             // An interface that is down has no receivers: the kernel soon finishes the
             // frames that still wait, and the TAP closes at once.
             netlink.set_down(&link)?;
+            // Remove the policy routing rules for the interface's replies, which would outlive it.
             netlink.unroute_answers(&link, &endpoint.addresses);
             drop(tap);
             if closes { Ok(()) } else { netlink.delete(&link) }
@@ -250,9 +251,11 @@ pub(crate) fn create_vm_tap(
     let left_behind = netlink.link(&setup.ifname)?;
     match &left_behind {
         None => Tap::make_for_machine(&setup.ifname, owner, multi_queue).map_err(|e| Error::Failed(e.to_string()))?,
+        // The name is taken by other software's interface, or by a TAP that a daemon still serves with a packet socket.
         Some(link) if !link.is_ours() || has_packet_socket(link)? => {
             return Err(interface_exists(&setup.ifname).into());
         }
+        // Adopt the TAP.
         Some(_) => {}
     }
 

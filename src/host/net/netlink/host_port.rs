@@ -112,7 +112,11 @@ impl Netlink {
         Ok(())
     }
 
-    /// Removes our routes among `messages` whose subnets are not wanted. Returns the subnets whose routes can stay.
+    /// Removes the host's routes to container subnets that are no longer `wanted`. Returns the subnets whose routes can
+    /// stay. `messages` are the kernel's routes, of which ours are those through a gateway on `link`.
+    ///
+    /// A subnet has up to two routes: `own_route` builds the one in `HOST_TABLE`, for locally generated packets, and
+    /// `to_switch` the one in the main table. The latter also sets a special TTL, which marks the host's own packets.
     fn remove_unwanted_routes(
         &self,
         link: &KernelLink,

@@ -108,8 +108,9 @@ fn serve_daemon(daemon: &OwnedFd) -> HeldDescriptors {
     held
 }
 
-/// Holds the descriptors after a daemon has ended, and returns the connection of the next daemon. Closes descriptors as
-/// their time runs out. `None` if no daemon comes for the last of them.
+/// Holds the descriptors after a daemon has ended, and returns the connection of the next daemon, or `None` if none
+/// comes in time. The VXLAN sockets and the data directory's `lock` are held for `UNDERLAY_LINGER`, since daemons of
+/// earlier versions wait for that lock. The containers' TAPs and DNS sockets are held for `CONTAINER_LINGER`.
 fn await_next_daemon(
     listener: BorrowedFd<'_>,
     file: &SocketFile,
@@ -121,6 +122,7 @@ fn await_next_daemon(
 
     // Without the socket's file, as after `rm -r` of the data directory, no daemon can find this process.
     while !held.is_empty() && Instant::now() < deadline && file.is_in_place() {
+        // This blocks for a moment, so the loop does not spin.
         if let Some(next) = accept_live(listener) {
             return Some(next);
         }
@@ -131,6 +133,9 @@ fn await_next_daemon(
         // Close the VXLAN sockets before the lock, so that a daemon that gets the lock can bind the port.
         held.retain(|key, _| !key.is_underlay());
         held.remove(&FdKey::LOCK);
+
+        // A daemon has taken the lock without connecting. If it is of version 0.1, it never will, and deletes the
+        // interfaces that stay open here. So give up soon.
         if is_locked(lock) {
             deadline = deadline.min(Instant::now() + EARLIER_VERSION_LINGER);
         }
