@@ -212,7 +212,8 @@ fn document() -> Value {
     add_released_schemas(&mut api.schemas);
     let error = json!({ "application/json": { "schema": api.schemas.subschema_for::<ErrorDetails>() } });
 
-    // `StatusWithCodes` replaces this list in the JSON, so the derived schema would lack the problems' codes.
+    // The daemon sends each problem with its code (`StatusWithCodes`), which the schema derived from `StatusDetails`
+    // does not show. Correct that schema.
     let problem = api.schemas.subschema_for::<ProblemDetails>();
     let mut schemas = api.schemas.take_definitions(true);
     schemas["StatusDetails"]["properties"]["problems"]["items"] = problem.to_value();

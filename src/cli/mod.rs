@@ -113,6 +113,7 @@ enum CliCommand {
 
 /// Parses the process's arguments, does what they say, and reports failures.
 pub fn main() -> ExitCode {
+    // Keep glibc from loading NSS modules: those of another glibc crash a static binary.
     #[cfg(all(target_env = "gnu", target_feature = "crt-static"))]
     crate::host::os::static_glibc::look_up_without_modules();
 
@@ -127,7 +128,9 @@ pub fn main() -> ExitCode {
         return netavark::main();
     }
 
+    // If a shell asks for tab completions, this prints them and exits.
     args::completers::answer_shell(Cli::command);
+
     // Wireshark also runs this binary through a link, with the arguments of extcap instead of a verb.
     let is_extcap = commands::capture::extcap::is_called(&program);
     let result = if is_extcap { commands::capture::extcap::run() } else { parse().run() };

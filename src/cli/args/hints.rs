@@ -49,7 +49,7 @@ fn verb_tip(program: &Command, noun: &Command, word: &str) -> String {
     let misplaced = MISPLACED_VERBS.iter().filter(|(under, verb, _)| *under == noun.get_name() && *verb == word);
     found.extend(misplaced.map(|(.., meant)| format!("'vxmesh {meant}'")));
 
-    // Otherwise it may be a typo of one of the noun's verbs.
+    // If the word is no verb of another noun, it may be a typo of one of this noun's verbs. `slip_of` finds which.
     let verbs = Vec::from_iter(noun.get_subcommands().filter(|verb| !verb.is_hide_set()));
     if found.is_empty() {
         let names = verbs.iter().flat_map(|verb| verb.get_name_and_visible_aliases());

@@ -157,13 +157,15 @@ impl ConfigSources {
             return None;
         }
 
+        // `read` loads the settings anew, and returns the options that they would give now.
         let sources = self.clone();
         let name = options.name.clone();
         let workers = options.workers;
         let read = Arc::new(move || {
             let new = sources.load()?;
             let mut options = new.clone().resolve()?;
-            // These defaults follow the host's name and its CPUs, whose changes are none of the file.
+            // The defaults of these two follow the hostname and the number of CPUs. Keep the values from the start
+            // unless the setting itself has changed, or a new hostname would look like an edit of the file.
             if new.name == settings.name {
                 options.name.clone_from(&name);
             }

@@ -87,9 +87,11 @@ impl FlowsArgs {
         let mut warnings = TrafficWarnings::default();
         loop {
             let (text, coverage) = self.fetch(client, &query, &mut table)?;
+            // `left_out` counts omitted matches, and `next` is the cursor for the next poll. The `missing` hosts have
+            // not answered, which is no fault for the intermittent ones in `away`.
             let ListCoverage { left_out, next, missing, away, unknown_names, warnings: others } = coverage;
 
-            // A follower may wait for a container that is still to come.
+            // An unknown name in the filter is an error, except with `--follow`: its container may start later.
             if !self.follow
                 && let Some(unknown) = unknown_names.first()
             {
@@ -216,6 +218,7 @@ fn end_cells(flow: &api::Flow) -> [EndCell; 2] {
         other => format!("/{}", other.to_ascii_lowercase()),
     };
 
+    // A cell's `extra` is the part that is dropped first in a narrow terminal.
     let client = EndCell {
         name: bracketed(&flow.source.name, ports.source_port),
         port: String::new(),

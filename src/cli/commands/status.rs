@@ -174,12 +174,15 @@ fn summary(status: &api::Status) -> TableRows {
         row(["endpoints", &endpoints(status)]),
     ]);
 
+    // Lifeguard's local health score rises when this host's timers and probes are late.
     if cluster.health >= OVERLOADED_HEALTH_SCORE {
         rows.push(row(["health", &health(cluster.health)]));
     }
+    // Some members run an earlier version than this host.
     if !cluster.older.is_empty() {
         rows.push(row(["level", &level(cluster)]));
     }
+    // Some members had other entries than this host at the last comparison.
     if !cluster.differing.is_empty() {
         rows.push(row(["tables", &tables(cluster)]));
     }

@@ -73,6 +73,7 @@ pub(super) fn hosts(client: &Client, endpoints: &[api::Endpoint], given: &[Strin
             _ => Vec::new(),
         };
         if found.is_empty() {
+            // Take the addresses from the answers to the container's recent DNS queries.
             found = asked_for(client, endpoints, &text)?;
         }
         ensure!(
