@@ -176,7 +176,8 @@ impl Balancer {
         let service = self.scheduler_state((vni, vip.ip), vip.version);
 
         if vip.affinity.is_some() {
-            // The same on all hosts. The table only keeps a client in place after the backends have changed.
+            // The client's address hashes to the same backend on all hosts. The affinity table is only needed to keep a
+            // client with its backend after the set of backends has changed.
             let place = mix(hash_ip(0, client));
             let kept = self.affinity.find(&(vni, vip.ip, client), now);
             let kept = kept.filter(|ip| vip.backend(*ip).is_some_and(VipBackend::is_usable));
@@ -188,6 +189,7 @@ impl Balancer {
             return (None, mix(hash_ip(0, client) ^ flow));
         }
 
+        // Round robin: each new flow starts one position further in the table.
         service.turn = service.turn.wrapping_add(1);
         let place = service.turn;
         if vip.scheduler != Scheduler::LeastConn {

@@ -138,6 +138,7 @@ impl Balancer {
         let neighbor = network.neighbor(backend.ip()).copied();
 
         match self.fate(Some(network), flow, now, is_syn) {
+            // Cache the next hop for this version of the service, so that later packets skip the check.
             FlowFate::Keep(version) => {
                 self.flows.confirm(id, version, neighbor, Some(port));
                 if neighbor.is_some() { Ok(neighbor) } else { Err(DropReason::BackendGone) }

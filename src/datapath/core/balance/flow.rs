@@ -395,6 +395,7 @@ impl ConntrackEntry {
 
         let (client_next, client_ack, backend_ack) = saved.sequence;
         let state = TcpState::restore(saved.phase, saved.marks);
+        // The FIN bits of the saved flags are now in `state`. `inner` are the source and destination port after NAT.
         let marks = saved.marks & !TcpState::FIN_MASK;
         let inner = *inner;
         let flow = ConntrackEntry::new(&opening, SocketAddr::new(saved.backend, inner.1), 0, Now::ZERO);
@@ -404,6 +405,7 @@ impl ConntrackEntry {
         if flow.is_expired(age) {
             return None;
         }
+        // Only one age was saved. It serves for the last packet of either side (`seen`), and of the backend (`heard`).
         flow.seen = seconds(now.saturating_sub(age));
         flow.heard = flow.seen;
         Some(flow)

@@ -99,7 +99,7 @@ impl Balancer {
             return false;
         }
 
-        // External clients get another port from `edge::handshakes`.
+        // Go on only for a container at the flow's own TAP. External clients get another port from `edge::handshakes`.
         let client = context.network.neighbor(flow.client()).map(|client| client.target);
         let Some(port) = flow.port().filter(|port| client == Some(ForwardTarget::Port(*port))) else {
             return false;
@@ -111,6 +111,7 @@ impl Balancer {
             return false;
         }
 
+        // Track the older connection in the flow's place, as one without NAT, so that its port counts as taken.
         let direct = PacketContext { addresses: (client.ip(), server.ip()), ..context };
         self.flows.remove(id);
         self.pick_up(&direct.opening(port, (client.port(), server.port())), context.now);

@@ -106,8 +106,11 @@ fn split_affinities(bytes: &[u8]) -> Option<(&[u8], Vec<SavedAffinity>)> {
     Some((return_paths, postcard::from_bytes(records).ok()?))
 }
 
-/// Encodes flows, return paths and affinities for the next daemon, in the sections that the module page describes. The
-/// result is empty if there is nothing to save.
+/// Encodes flows, return paths and affinities for the next daemon. The result is empty if there is nothing to save.
+///
+/// That daemon may be of an older version, which stops at the first section that it does not know. So the "plain"
+/// flows, which version 0.1 knows, come first. The other flows, the return paths and the affinities follow in `later`,
+/// each section behind a separator.
 fn write(
     flows: &mut dyn Iterator<Item = SavedFlowWithPorts>,
     return_paths: &[u8],
@@ -127,6 +130,9 @@ fn write(
     if !return_paths.is_empty() || !affinities.is_empty() {
         later.extend(SECTION_SEPARATOR.iter().chain(return_paths));
     }
+
+    // Return paths have no end mark, so a reader finds the affinities from the file's end, by their length and a
+    // trailer.
     if !affinities.is_empty() {
         let records = postcard::to_stdvec(affinities).unwrap_or_default();
         later.extend(SECTION_SEPARATOR.iter().chain(&records));

@@ -183,7 +183,8 @@ impl Balancer {
             return;
         }
 
-        // All flows to this backend are to be reset. Only an open TCP connection gets RSTs; any other is just removed.
+        // `load` names the backend that a service has chosen for the flow. If all flows to it are to be reset, only an
+        // open TCP connection gets RSTs; any other is just removed.
         if flow.load().is_some_and(|backend| self.sweep.resetting.contains(&backend)) {
             match network.filter(|_| flow.is_tcp() && !flow.state.is_closed()) {
                 Some(network) => self.reset_flow(network, id),

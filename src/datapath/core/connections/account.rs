@@ -167,8 +167,10 @@ impl ContainerAccount {
                 draft.end(record, now, backends);
                 return false;
             }
+
             draft.collect(record, now, backends);
             draft.not_open += usize::from(!record.is_open(now));
+            // A running connection is listed only once, when it turns out to be long-lived.
             if record.take_announcement(now) && draft.connections.len() < MAX_REPORTED_OPEN {
                 draft.connections.push(record.show(draft.owner, ConnectionStage::Open, now));
             }

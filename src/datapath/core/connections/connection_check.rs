@@ -161,7 +161,8 @@ impl ConnectionCheck<'_> {
             return false;
         }
 
-        // A name that the resolver has not given opens nothing, but a `deny` holds for it.
+        // A client can claim any name, so an `allow` counts only for one that it has resolved to this server. A `deny`
+        // holds for any name. Note which kind this is, and then apply the rules again (`decide`).
         let resolved = name.and_then(|name| self.find_resolved_name(record, name));
         if resolved.is_some() {
             record.connmark.server_name = ServerNameState::Resolved;
@@ -182,6 +183,7 @@ impl ConnectionCheck<'_> {
             record.name = resolved;
         }
 
+        // Report a new denial, and have the firewall's state saved for the next daemon.
         self.on_new_verdict(record, before);
         self.output.has_unsaved = true;
         record.connmark.enforced_denial().is_none()

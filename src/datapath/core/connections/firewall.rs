@@ -396,9 +396,9 @@ impl FrameFirewall<'_> {
         Ok(())
     }
 
-    /// Filters an ICMP error, and fails with the reason to drop it. The error passes if it is about a connection that
-    /// does, and stays between that connection's ends. Any other is judged as a packet without a connection. `quoted`
-    /// is the key of the packet inside the error.
+    /// Filters an ICMP error, and fails with the reason to drop it. The error passes if it is about an allowed
+    /// connection, and stays between that connection's ends. Any other is judged as a packet without a connection.
+    /// `quoted` is the key of the packet inside the error.
     fn filter_error(&mut self, account: &mut ContainerAccount, quoted: ConnectionKey) -> Result<(), DropReason> {
         let FrameFirewall { direction, frame, view, volume, .. } = *self;
         let rules = self.check.rules;
@@ -407,6 +407,7 @@ impl FrameFirewall<'_> {
         let quoted_peer = quoted.ends().1.ip();
 
         let is_plausible = match direction {
+            // The destination MAC must lead to the peer too, or the frame could reach another container past the rules.
             TapDirection::Sent => outer_peer == quoted_peer && rules.leads_to(self.peer_mac(), outer_peer),
             TapDirection::Received => {
                 // Routers on the path send errors too, which come through the switch's own router.

@@ -220,6 +220,9 @@ impl ConnectionTable {
 
     /// Passes a frame of a container with rules through the firewall, and keeps the host's count of records. Fails with
     /// the reason to drop the frame.
+    ///
+    /// An "account" is the connection table of the container at the TAP `port`, and `of_host` counts the records of all
+    /// accounts. The epoch is the version of the rules for which a stored verdict holds.
     #[inline(never)]
     fn judge(
         &mut self,
@@ -241,7 +244,8 @@ impl ConnectionTable {
         let check = ConnectionCheck { rules, firewall, output, hasher, epoch, now };
         let verdict = FrameFirewall { check, direction, frame, view, volume, is_of_own_host, room }.filter(account);
 
-        // The frame has begun a connection.
+        // The frame has begun a connection. Make sure that the periodic review of all connections is scheduled: it
+        // keeps an address that a DNS answer has allowed for as long as a connection uses it.
         if account.len() > records_before {
             of_host.add(1);
             policy.review.ensure(now + MAX_REVIEW_INTERVAL);

@@ -68,7 +68,8 @@ pub(super) struct ConnectionRecord {
 const _: () = assert!(size_of::<ConnectionRecord>() <= 160);
 
 impl ConnectionRecord {
-    /// The record for a connection's first packet, which [`ConnectionRecord::see`] must count.
+    /// Creates a connection's record from its first packet, and decides which end is the client. The caller must still
+    /// count that packet with [`ConnectionRecord::see`].
     pub(super) fn new(
         key: ConnectionKey,
         direction: TapDirection,
@@ -78,7 +79,8 @@ impl ConnectionRecord {
         let (own, peer) = key.ends();
         let (from, to) = if direction == TapDirection::Sent { (own, peer) } else { (peer, own) };
         // As in conntrack, the first datagram is the client's: a guess from the ports would let a program pose as a
-        // server. Only in the middle of a TCP connection, after a restart, the ports are all there is.
+        // server. Only for a TCP connection that is first seen in mid-stream, as after a restart, is the higher port
+        // taken to be the client's. `Accept` is a SYN-ACK or an echo reply.
         let of_client = match event {
             ConnectionEvent::Syn | ConnectionEvent::Datagram => true,
             ConnectionEvent::Accept => false,
@@ -86,6 +88,8 @@ impl ConnectionRecord {
         };
         let outgoing = if of_client == (direction == TapDirection::Sent) { MARK_OUTGOING } else { 0 };
 
+        // All protocols use TCP's states. A ping expects an answer as a SYN does, so it starts in SYN_SENT, and is
+        // reported as unanswered if none comes. UDP may be one-way, so it counts as established at once.
         let is_ping = event == ConnectionEvent::Datagram && matches!(key.protocol(), protocol::ICMP | protocol::ICMPV6);
         ConnectionRecord {
             key,
@@ -137,6 +141,7 @@ impl ConnectionRecord {
                 self.state.close();
             }
             ConnectionEvent::Reset => {
+                // An RST after the connection has closed does not make it an aborted one.
                 self.marks |= if self.is_closed() { 0 } else { MARK_RESET };
                 self.state.close();
             }

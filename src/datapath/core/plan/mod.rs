@@ -94,7 +94,10 @@ impl Plan {
 
         for network in networks {
             plan.encrypted |= network.encrypted.is_some();
+            // `exit` is a network's egress configuration. The plan keeps the first one that it finds.
             plan.egress = plan.egress.or_else(|| network.exit.clone());
+
+            // Index the local endpoints by the number of their TAP, so that a frame finds its network without a search.
             for (index, port) in network.ports.iter().enumerate() {
                 let slot = port.id.0 as usize;
                 if plan.ports.len() <= slot {
@@ -483,8 +486,8 @@ impl NetworkPlan {
     /// Brings `servers` up to date: in how many ways, by virtual IPs and published ports, clients reach each endpoint.
     /// The counts are still those of `before`, so only the differences between the two plans are applied.
     fn update_servers(&mut self, before: Option<&NetworkPlan>) {
-        // The changes are summed first: most backends of a changed virtual IP stay, and each write to `servers` would
-        // copy a leaf.
+        // Sum the changes first: most backends of a changed virtual IP stay, and each write to `servers`, a
+        // copy-on-write tree, would copy a leaf.
         let mut changes = BTreeMap::<IpAddr, i32>::new();
         for (_, vip) in self.vips.values() {
             if !before.is_some_and(|before| before.has_same_vip(vip)) {

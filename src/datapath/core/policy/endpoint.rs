@@ -144,10 +144,13 @@ impl EndpointPolicy {
         !self.judge_query("").passes() || allows.enforced && has_domains
     }
 
-    /// Whether the resolver may ask the outside for a name. A `deny` with ports leaves it, for the other ports.
+    /// Judges a container's DNS query by its rules: may the resolver forward it upstream? A `deny` for only some ports
+    /// does not refuse it, since the container needs the address for the other ports.
     ///
-    /// Enforced rules refuse first. Only then do the rules in a dry run say what they would refuse.
+    /// Each lookup has two results: `enforced`, and `all`, which includes the rules in a dry run. Enforced rules refuse
+    /// first. Only then do the others say what they would refuse.
     pub fn judge_query(&self, name: &str) -> PolicyVerdict {
+        // Some of the endpoint's rules are missing on this host, so fail closed.
         if self.is_pending {
             return PolicyVerdict::Refuse(RefusalCause::Pending);
         }
@@ -161,14 +164,15 @@ impl EndpointPolicy {
             return PolicyVerdict::Refuse(RefusalCause::NotAllowed);
         }
 
-        // An allowlist must have the name. But whoever may call any server on the internet gains nothing by a question.
+        // An allowlist must have the name, because a query can carry data out. That does not matter for a container
+        // that may connect to the whole internet anyway.
         let allow_rule = self.rule_allowing_name(name);
         let RuleKinds { allows, allows_internet, .. } = self.egress;
         if allow_rule.enforced.is_none() && allows.enforced && !allows_internet.enforced {
             return PolicyVerdict::Refuse(RefusalCause::NotAllowed);
         }
 
-        // The query passes.
+        // The query passes. What remains is to name the rule that allows it, or to say why a dry run would refuse it.
         if self.denies_names()
             && let Some(rule) = deny_rule.all
         {

@@ -173,7 +173,8 @@ impl ShardSeal {
         let frames = frames + u64::from(vni.is_some());
         unreported.heard = Some(OpenedStats { datagrams, frames, last: now, source });
 
-        // Report the session's first datagram at once, since it may confirm the session.
+        // Report the session's first datagram at once: the common shard may be waiting for this proof that the peer has
+        // the new keys.
         if !std::mem::replace(confirmed, true) {
             self.due = Some(now);
         }

@@ -551,12 +551,17 @@ impl Seal {
     fn begin(&mut self, now: Now, at: usize, to: Option<LinkPath>) {
         let seed = self.seeds.draw();
         let index = self.allocate_index(at);
+
+        // `shared` has this host's key pair and the cluster's pre-shared keys. Until `configure` has set them, no
+        // handshake is possible.
         if self.shared.is_none() {
             return;
         }
 
+        // Each outcome ends with the same two calls. `begun` counts the attempt, and schedules the retry with backoff.
+        // `settle` frees the session indexes that the link no longer uses, and sets the timer for that retry.
         let Some(to) = to.or_else(|| self.links[at].target()) else {
-            // A hidden peer may have neither an address nor a relay yet. The retry is scheduled all the same.
+            // A hidden peer may have neither an address nor a relay yet.
             self.links[at].begun(now, None);
             return self.settle(at);
         };

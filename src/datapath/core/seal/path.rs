@@ -164,7 +164,8 @@ impl NatPath {
             choice: None,
             is_relay_sound: false,
             is_heard_elsewhere: false,
-            // A move renews all sessions, as a restart does, and the peer may still have the path from before either.
+            // A hidden host's first echoes say that it may have moved. A change of address renews all sessions, as a
+            // restart does, and after either the peer may still have the old path.
             announcements_left: if kind == LinkKind::ToHidden { 0 } else { MOVE_ANNOUNCEMENTS },
             migration: PeerMigration::default(),
             offered: Vec::new(),

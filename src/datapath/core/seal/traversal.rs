@@ -258,7 +258,8 @@ impl NatTraversal {
     ) {
         let link = &mut links.all[at];
 
-        // Anybody may have sent a copy of the echo, so the reply may take the present path instead of `source`.
+        // An attacker may have replayed the echo from another address. So the reply takes the present path unless that
+        // is in doubt, and that path is tested soon, in case the peer has really moved.
         let back = link.path_back(source);
         if back != source {
             link.check_path(now);
@@ -271,6 +272,7 @@ impl NatTraversal {
         // version 0.3 takes a reply only on the path of its echo.
         let is_offered = back != source && nat.is_some_and(|(nat, address)| nat.offered.contains(&address.ip()));
 
+        // `seen` tells the peer its address as this host sees it. A `Trial` is sent unfragmented, and may fail.
         links.tell(now, (at, back), &LinkMessage::EchoReply { token, seen: back.direct() }, SendMode::Trial);
         if is_offered {
             links.tell(now, (at, source), &LinkMessage::EchoReply { token, seen: source.direct() }, SendMode::Trial);
@@ -350,16 +352,20 @@ impl NatTraversal {
         path.offered = addresses.iter().map(SocketAddr::ip).collect();
 
         if !is_answer {
-            // The peer has lost the direct path, or has moved.
+            // A peer makes an offer when it has lost the direct path or has moved, so fall back to its relay.
             path.relay = Some(relay);
             path.leave_direct(now, RelayReason::Punching);
         } else if matches!(path.current(), Some(LinkPath::Direct(_))) {
+            // A direct path is in use already, so there is nothing to punch.
             return;
         }
 
         // Hosts in two homes often have the same private address, and an echo to it would reach this host itself.
         addresses.retain(|address| is_candidate(*address) && !self.local.contains(&address.ip()));
         path.punch.is_peer_symmetric = is_symmetric;
+
+        // Unless a round is under way, send its first echoes. Their TTL is so low that they only open this host's own
+        // NAT.
         if let Some(ttl) = path.punch.begin(now, addresses.clone()) {
             for to in addresses {
                 self.echo(now, links, (at, LinkPath::Direct(to)), false, SendMode::Opening(ttl));

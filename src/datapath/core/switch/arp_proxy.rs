@@ -25,12 +25,16 @@ impl OverlayState {
         message: &NeighborMessage,
     ) -> FrameVerdict {
         let network = arrival.network;
+        // A floating address, which several containers may hold, is not proxied: its holder answers.
         if let Some(verdict) = self.share_from_port(arrival, port, frame, message) {
             return verdict;
         }
 
+        // A probe is duplicate address detection. `announce` passes a message only to foreign VTEPs, since the members
+        // know all endpoints from their plans.
         let is_probe = message.sender.is_unspecified();
         match message.kind {
+            // Only a VM needs a router advertisement: the daemon configures the routes of containers.
             NeighborMessageKind::RouterSolicitation if port.machine => self.advertise(arrival),
             NeighborMessageKind::RouterSolicitation => FrameVerdict::Consumed,
 
@@ -38,6 +42,7 @@ impl OverlayState {
             NeighborMessageKind::Reply if !arrival.view.dst.is_multicast() => self.bridge(arrival, frame),
             NeighborMessageKind::Reply => self.announce(network),
 
+            // A request for the sender's own address is a gratuitous ARP or a probe, and must get no answer.
             NeighborMessageKind::Request if guard::owns(port, message.target) => self.announce(network),
             NeighborMessageKind::Request => match owner(network, message.target) {
                 Some(owner) => self.answer(arrival, message, owner),

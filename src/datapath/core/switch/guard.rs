@@ -24,6 +24,8 @@ pub(super) fn port(
         return Err(DropReason::GuardMac);
     }
 
+    // The source must be the container's own address, a further one that it is allowed to use, or `::` in the IPv6
+    // messages that precede an address (duplicate address detection and MLD).
     let ip = matches!(view.net, Net::V4 | Net::V6);
     if ip
         && !owns(port, view.source)

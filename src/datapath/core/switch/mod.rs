@@ -376,6 +376,7 @@ impl Switch {
         }
 
         if network.is_gateway(destination) {
+            // Only the common shard serves the gateway, so any other shard hands the frame to it.
             if self.inside.defers_to_common() {
                 return FrameVerdict::Common;
             }
@@ -386,6 +387,7 @@ impl Switch {
             return answer.unwrap_or_else(|| self.inside.at_router(arrival, frame));
         }
 
+        // A destination is outside unless it is a virtual IP, in one of the subnets, or a floating ("shared") address.
         let vip = network.versioned_vip(destination);
         let inside = network.subnet_of(destination).is_some() || network.is_shared(destination);
         if vip.is_none() && !inside {

@@ -104,6 +104,8 @@ impl OverlayState {
         if quote.source != view.destination || quote.destination != view.source {
             return stray;
         }
+
+        // `sent` is that reply's source and destination before NAT, so its source is the backend.
         let Some(sent) = self.balancer.as_sent(arrival.network.vni, &quote) else { return stray };
         let Some(backend) = arrival.network.neighbor(sent.0.ip()) else { return stray };
 
@@ -148,6 +150,7 @@ impl OverlayState {
     #[inline(never)]
     pub(super) fn reverse_nat(&mut self, arrival: FrameContext, frame: &mut [u8]) {
         let FrameContext { network, view, .. } = arrival;
+        // Skip the lookup if the load balancer can have no flow on this network.
         if !self.balancer.is_busy(network) {
             return;
         }

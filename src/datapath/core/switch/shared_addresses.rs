@@ -14,6 +14,8 @@ use crate::wire::frame::View;
 impl OverlayState {
     /// Handles a container's ARP or ND message about a shared address: notes who holds the address, floods
     /// announcements, and passes requests to those that may hold it. `None` leaves the message to the ARP proxy.
+    ///
+    /// A shared address is a floating one, which any of several containers may hold (`attach --allow-address`).
     pub(super) fn share_from_port(
         &mut self,
         arrival: FrameContext,
@@ -30,6 +32,8 @@ impl OverlayState {
             network.note_holder(message.sender, port.neighbor());
         }
 
+        // Each host learns the holder by snooping, so all must see its announcement, and also its reply to this host's
+        // router. `within_rate` floods the frame unless the container is over its rate limit.
         let to_router = message.kind == NeighborMessageKind::Reply && view.dst == network.router_mac;
         if has_it && (is_announcement(view, message) || to_router) {
             self.flood.choose_everybody(arrival);

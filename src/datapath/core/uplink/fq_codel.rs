@@ -139,6 +139,8 @@ impl<K: Copy + Ord, Q> RoundRobin<K, Q> {
 
     /// Dequeues one packet by deficit round robin, in which new members go before old ones (RFC 8290). `take` gets the
     /// packet from the queue of the member whose turn it is, and `quantum` gives a member's bytes for a round.
+    ///
+    /// A member is a sender, or one of a sender's flows: the same round robin runs at both levels.
     fn pop<T>(
         &mut self,
         quantum: impl Fn(K) -> isize,
@@ -238,6 +240,7 @@ impl<T> FlowQueue<T> {
             let waited = now.saturating_sub(queued_at);
             let packets_behind = self.packets.len();
 
+            // CoDel needs minutes to tame a flood, so a very old packet in a long queue is dropped at once.
             let is_stale = waited > limits.stale && packets_behind >= MIN_FLOW_PACKETS;
             if is_stale {
                 dropped.push(packet);

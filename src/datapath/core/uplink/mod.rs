@@ -236,6 +236,7 @@ impl<T> UplinkScheduler<T> {
         let mut is_backlogged = false;
 
         for (socket, queue) in &mut self.queues {
+            // This queue sends at the fixed rate of `--uplink`, and not by a window.
             if *socket == UplinkSocket::Shaped {
                 continue;
             }
@@ -259,6 +260,8 @@ impl<T> UplinkScheduler<T> {
         if has_waited && !is_kernel_busy {
             self.delay.on_starved(now, pause);
         }
+
+        // The measured rate is that of the line only if packets have waited all through the measurement.
         self.delay.is_backlogged &= is_backlogged;
     }
 
@@ -353,9 +356,12 @@ fn dequeue<T>(
     output: &mut UplinkOutput<T>,
     tally: &mut UplinkTally,
 ) -> usize {
+    // Choose CoDel's limits: the standard ones at the fixed rate of `--uplink`, and otherwise about the delay that the
+    // kernel's FIFO would allow.
     let limits = match socket {
         UplinkSocket::Shaped => DelayLimits::RFC_8289,
-        // The queue is probably about to step aside, and drops would shrink the senders' windows just before that.
+        // The kernel's delay is long in spite of this queue, so frames will probably bypass it soon. Drops would shrink
+        // the senders' congestion windows just before that.
         _ if queue.in_flight.is_delayed() => DelayLimits::NONE,
         _ => DelayLimits::AS_FIFO,
     };

@@ -27,6 +27,8 @@ pub(super) type QueueShares = BTreeMap<UplinkUser, f64>;
 
 /// Works out from an epoch's usage whom to hold back on a full uplink. Returns for each queue, in the order of
 /// `queues`, the users that want more than their fair share, each with its fraction of all bytes.
+///
+/// An epoch is one period of measurement. A user is a container, all ingress traffic, or all relayed traffic.
 pub(super) fn fair_shares(queues: &[BTreeMap<UplinkUser, QueueUsage>]) -> Vec<QueueShares> {
     // What each user wants of each queue that it has used.
     let mut demands: BTreeMap<UplinkUser, Vec<f64>> = BTreeMap::new();
@@ -37,7 +39,8 @@ pub(super) fn fair_shares(queues: &[BTreeMap<UplinkUser, QueueUsage>]) -> Vec<Qu
     }
     let total = sent_bytes.max(1) as f64;
 
-    // First the most that one user gets of the line, and then the most that it gets in one of its queues.
+    // Apply max-min fairness twice. `water_level` gives first the most bytes that one user gets of the line, and then
+    // the most that it gets in one of its queues.
     let user_demands = demands.values().map(|by_queue| by_queue.iter().sum()).collect();
     let user_level = water_level(total, user_demands);
     let mut queue_levels = BTreeMap::new();

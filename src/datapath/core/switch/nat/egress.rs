@@ -24,6 +24,7 @@ impl Nat<'_> {
     /// UDP and ICMP on to NAT. Other protocols, and networks without egress, get an ICMP error.
     pub(crate) fn egress(&mut self, arrival: FrameContext, frame: &mut [u8]) -> FrameVerdict {
         let FrameContext { network, view, .. } = arrival;
+        // `exit` is the network's egress configuration. Only this host's own containers may use it.
         let (Some(egress), ForwardTarget::Port(_)) = (&network.exit, arrival.from) else {
             // Just after a start, the edge process will be there soon. An ICMP error would abort connections that are
             // being opened, while TCP retransmits dropped segments.
@@ -36,6 +37,8 @@ impl Nat<'_> {
         if is_link_local(view.source) {
             return self.inside.replies.error(arrival, frame, IcmpError::BeyondScope);
         }
+        // Where containers may use further source addresses, refuse one whose holder is unknown: no reply could find
+        // it.
         if network.shares_addresses() && !can_be_answered(arrival) {
             return FrameVerdict::Drop(DropReason::GuardIp);
         }
@@ -192,6 +195,8 @@ impl Nat<'_> {
     ) -> FrameVerdict {
         let FrameContext { plan, network, .. } = arrival;
         let IngressTarget { vni, to, .. } = ingress;
+
+        // `there` is the service's network, and `to` the address and port behind the published port.
         let there = plan.network(vni).and_then(|there| Some((there, there.exit.as_ref()?)));
         let Some((there, egress)) = there else {
             return self.inside.replies.error(arrival, frame, IcmpError::HostUnreachable);
@@ -205,6 +210,8 @@ impl Nat<'_> {
             return self.inside.dnat(arrival, frame, called);
         }
 
+        // The packet enters the other network as an external client's does: from the router's MAC and the edge's TAP.
+        // If its backend is on another host, `enter_tunnel` notes the VNI, which the sender's TAP does not tell.
         frame[6..12].copy_from_slice(&there.router_mac.0);
         let from = ForwardTarget::Port(egress.port);
         let verdict = self.inside.dnat(FrameContext { network: there, from, ..arrival }, frame, called);

@@ -80,12 +80,16 @@ impl Nat<'_> {
         let program = SocketAddr::new(view.source, ports.0);
         let flow_key = FlowKey { outside: SocketAddr::new(gateway, ports.0), ..inbound_key(network.vni, view, ports) };
 
-        // The kernel's RST in answer to `probe_host_process` must not hide the connection of another host's process.
+        // After a crash, each host probes its kernel for connections that it has lost track of (`probe_host_process`).
+        // A kernel that lacks the connection answers with an RST. Swallow that, since a process of another host may
+        // have it.
         let host_processes = &self.outside.host_processes;
         if segment.is_some_and(|tcp| tcp.flags == RST) && !host_processes.is_known(&flow_key, program) {
             return Err(FrameVerdict::Consumed);
         }
 
+        // `shown` is the flow as the container will see it: with the process's own source port, or another if that is
+        // taken.
         let clash = FrameVerdict::Drop(DropReason::FlowClash);
         let is_taken = |candidate: &FlowKey| self.is_client_port_taken(ClientTable::HostProcesses, candidate);
         let (shown, is_new) =
@@ -94,6 +98,7 @@ impl Nat<'_> {
             return Err(clash);
         }
 
+        // An ended flow with the same tuple in another NAT table would capture the replies.
         if is_new {
             self.forget_earlier_flows(ClientTable::HostProcesses, &shown, &shown);
         }

@@ -42,6 +42,7 @@ impl Nat<'_> {
             return refused;
         }
 
+        // `shown` is the flow as the container will see it, perhaps with another source port.
         let Some(shown) = self.record_return_path(&packet, now) else {
             // The client cannot get a source port here. For an external client's SYN, a challenge ACK tells its host to
             // choose another one.
