@@ -216,7 +216,11 @@ impl ProxyConnection {
         self.relay_both_directions(tools)
     }
 
-    /// Relays as much as the sockets take and the gate's `allowance` permits, and passes on a FIN.
+    /// Relays a proxied TCP connection's data as far as the sockets take it, and passes on a FIN. `inner` is the socket
+    /// to the container, and `outer` the one to the peer outside.
+    ///
+    /// Under rules by domain name, a gate inspects the bytes for a server name first. A direction's `allowance` is how
+    /// many more it has let pass.
     #[inline]
     fn relay_both_directions(&mut self, tools: &mut RelayBuffers) -> Result<ProxyOutcome> {
         let Some(inner) = &mut self.inner else { return Ok(ProxyOutcome::Waits) };

@@ -59,6 +59,8 @@ impl EdgeState {
             HandoverItem::Listener { listener, v6 } => {
                 self.listeners.open(listener, descriptors.next()?, v6, shared);
             }
+
+            // A UDP socket that faces the outside. The flows that use it come later, as `Datagrams`.
             HandoverItem::Port { port, owner, v6 } => {
                 self.datagrams.ports.take(port, descriptors.next()?, owner, v6, shared)?;
             }
@@ -67,15 +69,20 @@ impl EdgeState {
                     self.datagrams.take(flow, shared);
                 }
             }
+
             HandoverItem::Connection(connection) => {
                 self.tcp.take_over(*connection, None, &mut descriptors, shared)?;
             }
+            // The connection waits for the verdict on its TLS server name, so none of its bytes may pass yet.
             HandoverItem::HeldConnection(connection) => {
                 self.tcp.take_over(*connection, Some((NameInspector::tls(), 0)), &mut descriptors, shared)?;
             }
+            // Later bytes may still have a server name. The next `allowance` bytes have been inspected already.
             HandoverItem::InspectedConnection { connection, inspector, allowance } => {
                 self.tcp.take_over(*connection, Some((inspector, allowance)), &mut descriptors, shared)?;
             }
+
+            // These begin and end a handover, and are invalid in between.
             HandoverItem::Process { .. } | HandoverItem::End => return None,
         }
         Some(())

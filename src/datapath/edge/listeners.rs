@@ -91,8 +91,9 @@ impl PublishedListeners {
         }
     }
 
-    /// Accepts clients while the quota allows it, and a daemon is there to choose their backends. Returns whether more
-    /// can be accepted at once.
+    /// Accepts TCP clients of published ports while the quota allows it, and a daemon is there to choose their
+    /// backends. Returns whether more can be accepted at once. `inside` has the sockets that face the containers, for
+    /// IPv4 and IPv6.
     pub(super) fn accept(&mut self, tcp: &mut TcpProxy, inside: &mut [InnerSockets], shared: &mut EdgeContext) -> bool {
         if shared.link.daemon.is_none() {
             return false;

@@ -164,7 +164,9 @@ impl PingProxy {
     pub(super) fn receive(&self, family: usize, shared: &mut EdgeContext) {
         let Some(socket) = self.sockets.get(family) else { return };
 
-        // A datagram socket has its errors in the error queue.
+        // An unprivileged ping socket (SOCK_DGRAM) has its errors in the error queue. All flows share its identifier,
+        // so `sequences` finds the request by its sequence number. `is_current` checks that its flow has not ended
+        // since.
         while !socket.is_raw
             && let Ok(queued) = next_error(socket)
         {
@@ -175,6 +177,7 @@ impl PingProxy {
                 shared.link.report(&report);
             }
         }
+        // With IP_RECVERR, a pending error would fail the next call on the socket.
         socket.clear_error();
 
         // Then read the replies. A raw socket receives its errors this way too.

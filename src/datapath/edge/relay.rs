@@ -176,6 +176,7 @@ impl RelayDirection {
     /// Reads once from `from`, and passes the bytes on to `to`. A bulk transfer goes through a pipe (splice(2)) if
     /// one is free, and everything else is copied.
     fn read(&mut self, from: &mut RelaySocket, to: &mut RelaySocket, tools: &mut RelayBuffers) -> Result<()> {
+        // While the connection is inspected for a server name, only the bytes that have passed may be read.
         if let Some(allowance) = self.allowance {
             return self.read_allowed(allowance, from, to, &mut tools.buffer);
         }
@@ -184,7 +185,8 @@ impl RelayDirection {
             return self.splice(from, pipe, &mut tools.pipes);
         }
 
-        // During a long read, an urgent byte can come before its event, so a bulk transfer always looks for one.
+        // TCP urgent data (MSG_OOB) is passed on separately. During a long read, it can arrive before epoll reports it,
+        // so a bulk transfer always looks for it.
         from.urgent |= self.is_bulk;
         if from.urgent && !pass_urgent(from, to)? {
             return Ok(());

@@ -133,6 +133,8 @@ impl UdpProxy {
                 return shared.link.report(&EdgeReport::Ended { flow });
             }
         }
+
+        // The quota counts a new flow as half-open, but UDP has no handshake to wait for.
         self.quotas.opened(user);
         let remote = UdpProxyFlow { origin, port, way, last: shared.now, answered: false };
         // If two flows have the same 5-tuple, the newer one gets the replies.
@@ -259,16 +261,21 @@ impl UdpProxy {
         if let Some(flow) = known {
             return Some(*flow);
         }
+
+        // On a container's egress socket, the only unknown sender that is let in is a TFTP server, which replies from a
+        // new port (RFC 1350).
         let UdpSocketOwner::Listener(listener) = self.ports.get(port)?.owner else {
             return self.tftp_transfer(port, arrival, shared);
         };
 
+        // The socket is a published port, and `called` is the host's address to which the new client has sent.
         let called = arrival.local_ip?.to_canonical();
         let flow = shared.flow_ids.allocate(shared.now)?;
         let client = SocketAddr::new(arrival.from.ip().to_canonical(), arrival.from.port());
         shared.link.report(&EdgeReport::Incoming { flow, listener, client, called });
         // The daemon must have the report before the datagram arrives, or it would find no flow for it.
         shared.link.flush(true);
+
         let way = UdpSendOptions { to: arrival.from, source: arrival.local_ip, hop_limit: None };
         let origin = EdgeFlowOrigin::Client { client, listener, placed: None, udp: true };
         self.add(flow, origin, port, way, shared);

@@ -104,6 +104,8 @@ pub(super) fn groups<'a>(
 }
 
 /// Counts how many of the first arrivals can leave together in one UDP_SEGMENT send: at least one, if there is any.
+///
+/// An arrival is one received message: a single datagram, or several of `segment_size` bytes that UDP_GRO has joined.
 fn group_length(arrivals: &[ReceivedDatagrams<'_>]) -> usize {
     let Some(first) = arrivals.first() else { return 0 };
     let max_bytes = MAX_UDP_PAYLOAD_V4.min(UDP_PROXY_MAX_SEGMENTS * first.segment_size);

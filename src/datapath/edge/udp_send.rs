@@ -53,7 +53,8 @@ pub(super) fn send(
     if joined && count > 1 {
         let iov: Vec<_> = group.iter().map(|arrival| IoSlice::new(arrival.bytes)).collect();
         let result = send_once(socket, &iov, first.segment_size, first.tos, way);
-        // Any other error may be an earlier datagram's, or mean that the route does not support GSO.
+        // Success and a full buffer are final. Any other error may be an earlier datagram's, or mean that the route
+        // does not support GSO, so the datagrams are then tried one by one.
         if is_final(result) {
             outcome.count(count, result);
             return outcome;

@@ -110,8 +110,9 @@ impl OuterUdpSockets {
         self.ports.get(&number)
     }
 
-    /// The socket of a container's port, opened for the peer `to` if there is none. With `keep_port`, it gets the
-    /// container's number if that is free. `None` if the container is over its quota, or the kernel refuses.
+    /// Returns the id of the host's UDP socket that sends for the container's socket `from`, and opens one for the peer
+    /// `to` if there is none. With `keep_port`, it gets the container's source port if that is free. `None` if the
+    /// container is over its quota, or the kernel refuses.
     pub(super) fn of_container(
         &mut self,
         from: ContainerSocket,
@@ -123,6 +124,7 @@ impl OuterUdpSockets {
             return Some(*number);
         }
 
+        // The socket counts against the container's quota as an open connection does.
         let user = FlowInitiator::Container(from.at.ip());
         shared.quotas.add(user).ok()?;
         shared.quotas.opened(user);
@@ -136,7 +138,8 @@ impl OuterUdpSockets {
             return None;
         };
 
-        // Resolvers open a socket for each query, and would push all others out of the pool.
+        // Enlarge the socket's buffers, except for DNS. Only so many sockets may have a large receive buffer, and
+        // resolvers, which open a socket for each query, would take them from all others.
         if to.port() != DNS_SERVER_PORT {
             self.expect_bursts(number);
         }

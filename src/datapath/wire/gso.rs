@@ -103,6 +103,7 @@ impl<'a> Split<'a> {
         if self.gso.kind == Kind::Tcp {
             let tcp = &mut headers[view.l4..];
             advance_sequence(tcp, (payload.start - view.payload) as u32);
+            // Byte 13 has the flags. As in TSO, only the first segment keeps CWR, and only the last one FIN and PSH.
             if i > 0 {
                 tcp[13] &= !FIRST_SEGMENT_FLAGS;
             }
@@ -111,6 +112,7 @@ impl<'a> Split<'a> {
             }
         }
 
+        // Write the TCP or UDP checksum.
         self.complete(headers, &self.frame[payload.clone()]);
         payload
     }

@@ -86,6 +86,8 @@ pub struct BpfProgType(pub u32, pub u32);
 
 /// Loads an eBPF program into the kernel, and returns the descriptor by which the caller attaches it. Fails if the
 /// verifier rejects the program, or if the process may not call bpf(2).
+///
+/// `kind` is the kernel's `prog_type`, and `place` its `expected_attach_type`.
 pub fn load(BpfProgType(kind, place): BpfProgType, program: &[BpfInsn]) -> io::Result<OwnedFd> {
     const BPF_PROG_LOAD: libc::c_int = 5;
     /// The part of `union bpf_attr` for BPF_PROG_LOAD.
@@ -99,6 +101,7 @@ pub fn load(BpfProgType(kind, place): BpfProgType, program: &[BpfInsn]) -> io::R
         unused: [u32; 11],
         place: u32,
     }
+
     new_descriptor(
         BPF_PROG_LOAD,
         &BpfProgAttr {

@@ -99,8 +99,11 @@ impl Gro {
     ) -> usize {
         let Some(i) = self.last else { return 0 };
         let OpenGroFlow { view, flow, pieces, .. } = &mut self.open[i];
+
+        // An equal VXLAN header means the same VNI, for which the sender has been checked already.
         let header = memory[rest.start - size..].first_chunk::<{ vxlan::LEN }>();
 
+        // Nothing is copied: `pieces` collects the places of the payloads in `memory`.
         let before = pieces.len();
         let mut appended = Append::No;
         for (start, datagram) in rest.clone().step_by(size).zip(memory[rest].chunks_exact(size)) {
@@ -117,6 +120,7 @@ impl Gro {
         }
 
         let taken = pieces.len() - before;
+        // The super-frame is complete, so write it to the TAP.
         if appended == Append::Last {
             self.close(i, now, ports, memory);
         }

@@ -330,18 +330,20 @@ impl Outbox {
         self.queue.push(QueuedFrame { hash, sender, tunnel, ecn, step: 0, frame, port, fragments });
     }
 
-    /// Sends the frame in the slot to each VTEP of `to`, bypassing the uplink's queues. An ordinary frame still waits
-    /// for the flush, so that it can share a system call with others.
+    /// Sends the frame that was last read into this outbox to each VTEP of `to`, bypassing the uplink's fair queues. An
+    /// ordinary frame still waits for the flush, so that it can share a system call with others.
     fn send_now(&mut self, plan: &Plan, now: Now, out: &OutFrame<'_>, to: &[IpAddr]) {
         let OutFrame { len, view, offload, port, .. } = *out;
         if let Some(gso) = offload.gso {
             return self.send_super(plan, now, out, gso, to);
         }
 
+        // Complete an offloaded checksum, unless all receivers accept a partial one.
         let frame = self.range(len);
         finish_checksum(&mut self.memory[frame.clone()], out, || {
             to.iter().all(|vtep| plan.takes_partial_checksums(out.vni, *vtep))
         });
+        // Reserve the frame's bytes until the flush, or the next read would overwrite them.
         self.keep(len);
 
         // The flow's hash chooses the sending socket, and with it the outer source port.
@@ -607,6 +609,8 @@ fn check_encryption(
             }
         }
         Encap::Plain => {
+            // Take the VNI from the bytes that would leave, and not from `tunnel`, so that the check is independent.
+            // Only an encrypted network has these counters.
             let first = datagrams.bytes(written.range.clone());
             let counters = vxlan::peek(first).and_then(|vni| plan.encryption_counters(vni));
             if let Some(counters) = counters {

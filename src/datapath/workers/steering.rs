@@ -24,8 +24,9 @@ use socket2::Socket;
 
 use crate::wire::sealed;
 
-/// Attaches the program to the SO_REUSEPORT sockets that share the port of `first`. The program returns a socket's
-/// index, so they must have been bound in the order of their shards.
+/// Makes the kernel deliver each underlay datagram to the socket of its shard, by a classic BPF program for the
+/// SO_REUSEPORT group of `first`. The program returns a socket's index, so the sockets must have been bound in the
+/// order of their shards.
 pub(super) fn attach(first: &Socket, vtep: IpAddr) -> io::Result<()> {
     let ip_header_len = if vtep.is_ipv4() { 20 } else { 40 };
     let source_port = libc::SKF_NET_OFF + ip_header_len;
@@ -41,7 +42,8 @@ pub(super) fn attach(first: &Socket, vtep: IpAddr) -> io::Result<()> {
         load_byte((source_port + 1).cast_unsigned()),
         statement(BPF_ALU | BPF_AND, 0xf),
         statement(BPF_RET | BPF_A, 0),
-        // A sealed frame: the lane, XOR the last byte of the key index.
+        // A sealed frame: the high four bits of its lane, XOR the low four of its key index. This must agree with
+        // `seal::opener`, which names the shard that can decrypt it.
         load_byte(1),
         statement(BPF_ALU | BPF_RSH, 4),
         statement(BPF_MISC | BPF_TAX, 0),

@@ -112,6 +112,8 @@ fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuf
         let now = pool.shared.now();
         for (shard_id, due) in ShardId::all().zip(&mut due) {
             if due.is_some_and(|due| due <= now) {
+                // `serve` locks the shard for the turn, and returns when it is due again. It skips a shard that has
+                // moved to another worker.
                 *due = pool.serve(number, shard_id, |shard| {
                     if woken[shard_id.index()] {
                         waiting.take_events(shard);

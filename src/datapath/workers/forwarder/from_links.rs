@@ -32,7 +32,8 @@ impl ShardForwarder {
         let datagram = &mut self.inbox.memory[range.clone()];
         let shard = self.shard;
 
-        // What has no header of a sealed frame, such as a handshake, is the common shard's.
+        // Only the shard that has a datagram's lane can decrypt it, and `opener` names that shard. A datagram without
+        // the header of a sealed frame, such as a handshake, belongs to the common shard.
         if self.shared.is_sharded()
             && let owner = sealed::Header::parse(datagram).as_ref().map_or(ShardId::COMMON, opener)
             && owner != shard
@@ -49,6 +50,7 @@ impl ShardForwarder {
         let Some(OpenedFrame { vtep, vni }) = self.outbox.datagrams.sessions.open(now, source, datagram)? else {
             return Ok(None);
         };
+        // VNI 0 marks a control message between the two hosts.
         if vni == message_vni() {
             return self.take_link_message(now, vtep, (source, ecn), range);
         }
@@ -70,6 +72,8 @@ impl ShardForwarder {
         let datagram = &mut self.inbox.memory[range.clone()];
         match sessions.take_message(now, (from, source), datagram, &mut self.relay.limiter)? {
             MessageVerdict::Consumed => Ok(None),
+            // This host is the relay. If the line to the receiver is full or rate-limited, the datagram waits in the
+            // uplink's fair queues. Otherwise it leaves at the end of this batch.
             MessageVerdict::Forward(to) => {
                 self.counters.relayed_datagrams.add(1);
                 self.counters.relayed_bytes.add(range.len());
@@ -80,6 +84,7 @@ impl ShardForwarder {
                 }
                 Ok(None)
             }
+            // This host is the receiver. The relay's message contains the peer's own datagram, which is still sealed.
             MessageVerdict::Relayed(path, inner) => {
                 self.open_sealed(now, (path, ecn), range.start + inner.start..range.start + inner.end)
             }

@@ -78,6 +78,7 @@ impl ShardForwarder {
 
         for (socket, packet) in sent.drain(..) {
             let UplinkTarget::Relayed(to) = packet.target else {
+                // Use the socket of the packet's queue, or else that of its flow, or else that of the VXLAN port.
                 let sender = socket.and_then(socket_index).or(packet.flow_socket).unwrap_or(VXLAN_PORT_SOCKET);
                 self.outbox.send_queued(plan, now, &packet, sender);
                 continue;
@@ -95,6 +96,7 @@ impl ShardForwarder {
             self.relay.push(to, packet.ecn, range);
         }
 
+        // Put the empty vector back, to keep its allocation.
         self.uplink.output.sent = sent;
         self.flush(plan, now);
         self.outbox.sender.message_bytes = MAX_UDP_GSO_BYTES;

@@ -192,8 +192,10 @@ impl ShardForwarder {
                 }
 
                 seal.tick(now);
+                // Gossip that has arrived in a session goes to the daemon in the same queue as path probes.
                 probes.extend(std::iter::from_fn(|| seal.take_gossip()));
 
+                // If this host is hidden, publish any new address at which public members see it.
                 if let Some(seen) = seal.take_seen_address() {
                     shared.seen_address.send_replace(Some(seen));
                 }
@@ -340,6 +342,7 @@ impl ShardForwarder {
     /// Ends a batch: sends all queued frames, and answers those above the path MTU with ICMP errors.
     pub(super) fn flush(&mut self, plan: &Plan, now: Now) {
         self.send_edge_orders();
+        // Notices are frames that the switch has made itself, such as gratuitous ARPs.
         if self.switch.has_notices() {
             self.send_notices(plan, now);
         }
@@ -363,6 +366,8 @@ impl ShardForwarder {
         }
         self.ports.handoff.flush();
 
+        // The common shard runs the fair queues for a full uplink. Give it the packets that must wait there, and the
+        // hosts for which the kernel has a backlog.
         if !self.outbox.uplink.packets.is_empty() || !self.outbox.sender.backlogs.is_empty() {
             self.pass_to_uplink();
         }
