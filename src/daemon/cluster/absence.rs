@@ -118,6 +118,8 @@ impl Control {
         let endpoints = self.close_endpoints();
         let policies: Vec<_> = endpoints.iter().map(|(endpoint, _)| self.lock().node.policy_of(&endpoint.id)).collect();
 
+        // Start over with the new identity, in the same cluster: the tag is the cluster's id. Take along the rules that
+        // are kept (parked) for containers that have left a network, since peers drop them with the old node.
         let joined = self.change(|state| {
             let tag = state.cluster.tag.0;
             let parked = state.node.parked_entries();

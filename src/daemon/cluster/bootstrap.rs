@@ -38,14 +38,15 @@ const MAX_LISTED_SILENT_HOSTS: usize = 5;
 /// The most that is read of a token file, in bytes: more than a token has.
 const MAX_TOKEN_FILE_LEN: u64 = 4096;
 
-/// Starts the search for the configured cluster, unless this host is a member already. Call this
-/// function before other hosts can connect.
+/// Starts the task that joins or founds the configured cluster, unless this host is a member already. `options.fleet`
+/// has the settings for this automatic join. Call this function before other hosts can connect.
 pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
     let Some(fleet) = control.options.fleet.clone() else { return Ok(()) };
     warn_if_exposed(&fleet.token_file);
     let token = read_token(&fleet.token_file);
 
-    // There is nothing to search for if this host has peers, is in the token's cluster already, or was removed.
+    // There is nothing to join if this host has peers, is in the token's cluster already, or was removed. A tag is a
+    // cluster's random id, which its token carries.
     let state = control.lock();
     let machine = &state.node.machine;
     let is_own_token = token.map(|token| token.tag().0 == state.cluster.stored_identity.tag);
@@ -62,13 +63,16 @@ pub(in crate::daemon) fn start(control: &Arc<Control>) -> Result<(), Error> {
     }
     drop(state);
 
+    // Until the task has joined or founded the cluster, this host waits: it admits no members.
     control.change_nowait(|state| control.begin_to_wait(state))?;
     tokio::spawn(run(control.clone(), fleet));
     Ok(())
 }
 
-/// Lets a host that has founded an empty cluster wait again, once it has met another cluster with its token.
+/// Restarts the automatic join if this host has founded a cluster, and then finds another one with the same token. That
+/// happens only while it has no peers and no networks, so that it loses nothing by joining the other.
 pub(super) async fn resume(control: &Arc<Control>) -> Result<(), Error> {
+    // `fleet` has the settings of the automatic join. Without them, joining is up to the user.
     let Some(fleet) = control.options.fleet.clone() else { return Ok(()) };
     if !control.lock().node.machine.should_join_other_cluster(control.now()) {
         return Ok(());
@@ -87,7 +91,8 @@ pub(super) async fn resume(control: &Arc<Control>) -> Result<(), Error> {
         if !state.node.machine.should_join_other_cluster(control.now()) {
             return false;
         }
-        // A stored tag that is the token's says that this host has founded or joined that cluster.
+        // A tag is a cluster's random id, which its token carries. Replace the stored one, or this host would still
+        // count as a member of the token's cluster. While it is waiting to join, it admits no members.
         state.cluster.stored_identity.tag = unfounded_tag;
         state.bootstrap_failure = None;
         state.node.machine.set_waiting(true);

@@ -74,8 +74,10 @@ fn begin_due_tests(control: &Arc<Control>, running: &mut BTreeMap<NodeId, JoinHa
     }
 }
 
-/// The members to test, the one that has waited longest first. Forgets what is known about former members.
+/// Selects the members whose reachability is to be diagnosed now, the one with the oldest diagnosis first. Also forgets
+/// the diagnoses of former members.
 fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
+    // The members that the failure detector has reached only over TCP since the last call.
     let needed_tcp = state.node.machine.take_tcp_fallbacks();
     let machine = &state.node.machine;
     let replica = machine.replica();
@@ -84,7 +86,8 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
     diagnoses.latest.retain(|id, _| replica.is_member(id));
     diagnoses.last_requests.retain(|id, _| replica.is_member(id));
 
-    // Such a host sends no datagrams, so its tests would fail for healthy members too.
+    // While this host checks for a clone of itself, or after its removal, it sends no datagrams. Its tests would then
+    // fail for healthy members too.
     if !machine.takes_part() || machine.removed_by().is_some() {
         return Vec::new();
     }
@@ -94,8 +97,9 @@ fn due(state: &mut DaemonState, now: Now) -> Vec<NodeId> {
     let latest = &state.cluster.diagnoses.latest;
     due.order_by_key(|id| latest.get(id).map(|last| last.at));
 
-    // Paths without a common network are not probed, yet carry clients of published ports. Each start of a daemon is
-    // therefore asked for its data port, one member at a time.
+    // Also test one member whose daemon has started since its last test, to learn its VXLAN port. A wrong port could go
+    // unnoticed otherwise: paths between hosts without a common network are not probed, yet they carry the clients of
+    // published ports.
     let restarted = others.into_iter().find(|id| {
         let start = replica.node(id).map(|node| node.start);
         let tested_start = latest.get(id).map(|last| last.start);

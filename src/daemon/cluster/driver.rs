@@ -286,12 +286,16 @@ async fn serve_requests(
     caller: &mut RpcServerConnection,
     source: IpAddr,
 ) -> io::Result<Option<(NodeId, RpcRequest)>> {
+    // The caller's X25519 public key, from the Noise handshake.
     let exchange = caller.exchange();
     while let Some(request) = caller.request().await? {
         let response = if caller.by_token {
             control.admit(exchange, source, request).await
         } else {
             let peer = control.peer_by_x25519_key(&exchange).ok_or(io::ErrorKind::PermissionDenied)?;
+
+            // Both ask this host to be a relay: a hidden host leaves its connection here for later callers (`Park`), or
+            // a member wants to be connected to such a host (`Through`).
             if matches!(request, RpcRequest::Park { .. } | RpcRequest::Through { .. }) {
                 match control.answer(peer, source, request.clone()).await {
                     RpcResponse::Done => return Ok(Some((peer, request))),
@@ -302,6 +306,8 @@ async fn serve_requests(
             }
         };
         caller.respond(&response).await?;
+
+        // The caller was just told that it is no longer a member, so close its connection.
         if matches!(response, RpcResponse::Removed(_)) {
             return Err(io::ErrorKind::PermissionDenied.into());
         }

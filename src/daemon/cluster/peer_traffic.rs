@@ -15,8 +15,9 @@ use crate::daemon::Control;
 const MIN_UPLOAD_BYTES: u64 = 16_000;
 
 impl Control {
-    /// Compares each peer's traffic counters with those of the last call, and tells the cluster which paths are in use.
-    /// If frames went to a peer and none came back, its path may be broken, and is probed.
+    /// Compares each peer's traffic counters with those of the last call, and tells the cluster which paths have
+    /// carried any frames (`busy`), and on which this host sends in bulk (`uploads`). If frames went to a peer and none
+    /// came back (`unheard`), its path may be broken, and is probed.
     pub(in crate::daemon) fn check_unheard(&self) {
         let traffic: BTreeMap<IpAddr, TrafficTotals> = self.dataplane.peer_traffic();
         let mut state = self.lock();

@@ -296,10 +296,13 @@ fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActivePro
 
     for id in machine.data_peers().filter(|id| state.node.peer_state(now, id).fault() == Some(PeerFault::PathClosed)) {
         let Some(path) = machine.data_path(&id) else { continue };
+
+        // Do not blame the port before a diagnosis has looked for other causes.
         if !is_tested_since_closed(state, &id, &path) {
             continue;
         }
 
+        // `if_stopped` and `if_other_port` are optional clauses of the problem's message.
         let if_stopped = match causes::of(state, &id) {
             UnreachableCause::None => "",
             // When many hosts stop at once, the failure detector takes a while to reach each of them.
@@ -307,6 +310,8 @@ fn blocked_data_ports(state: &DaemonState, now: Now, port: u16) -> Vec<ActivePro
             // Another data port or a wrong address closes the path too, and has a problem of its own.
             _ => continue,
         };
+
+        // An older release cannot be asked for its VXLAN port, so the user must compare the two.
         let if_other_port = match machine.release_of(&id) < Release::WITH_UNDERLAY_QUESTION {
             true => ", and see that both daemons have the same --data-port",
             false => "",

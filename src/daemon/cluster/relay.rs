@@ -36,6 +36,7 @@ pub(super) async fn serve(
     (peer, source): (NodeId, IpAddr),
     request: &RpcRequest,
 ) {
+    // What timeouts allow for a long round trip, beyond their value for a LAN.
     let slack = caller.slack;
     let refusal = match *request {
         RpcRequest::Park { port } => match shared.parked.check_room(&peer) {
@@ -47,6 +48,7 @@ pub(super) async fn serve(
             }
             Err(why) => why,
         },
+        // A passage counts against the limit on concurrently relayed requests, until it is dropped.
         RpcRequest::Through { node, port } => match shared.parked.begin_passage(peer) {
             Ok(_passage) => match shared.parked.take(node, port, slack).await {
                 Ok(parked) => return pass(caller, parked).await,

@@ -14,7 +14,8 @@ pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
     let mut problems = Vec::new();
 
     for (id, failure) in machine.out_of_sync(now) {
-        // A hidden host listens nowhere. It takes requests through the port of a public member.
+        // Find the TCP port for the message. A hidden host listens nowhere, and takes requests through a public member.
+        // So take the port of the first that is public: the peer, this host, or any other member.
         let public = [id, machine.me()].into_iter().chain(machine.public_members()).find(|id| !machine.is_hidden(id));
         let node = public.and_then(|id| machine.replica().node(&id));
         let port = node.unwrap_or(machine.own()).control.port();
@@ -30,7 +31,8 @@ pub(super) fn problems(node: &NodeState, now: Now) -> Vec<ActiveProblem> {
         if node.peer_state(now, &id).fault() == Some(PeerFault::NoSession) {
             problems.push(codes::no_session(machine.name_of(&id)));
         }
-        // Also beside a fault: heavy loss closes a path again and again, each time too briefly for its own problem.
+        // Report the loss even if the peer has another fault. Heavy loss closes a path again and again, each time too
+        // briefly to be reported as a closed path.
         if let Some(percent) = machine.lasting_loss(&id) {
             problems.push(codes::path_lossy(machine.name_of(&id), percent));
         }

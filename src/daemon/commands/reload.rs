@@ -23,8 +23,10 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, mut hangup: Signal, lo
 /// Handles SIGHUP: reads the configuration again, applies the settings that can change at run time, and logs those that
 /// need a restart. If the configuration is invalid, the old settings stay, and `status` shows a problem.
 fn reload(control: &Control, load: &LoadOptions) {
-    // First, so that logrotate's SIGHUP works even if the configuration file is broken.
+    // Reopen the flow log first, so that logrotate's SIGHUP works even if the configuration file is broken.
     control.observer.reopen_log();
+
+    // This job reads the file too, so that `status` can say how it differs from the settings in force.
     control.supervisor.wake(Job::CONFIG);
 
     let new = match load() {

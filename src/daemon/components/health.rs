@@ -42,8 +42,11 @@ impl HealthChecker {
     /// backend's health. Never returns.
     pub(in crate::daemon) async fn run(mut self) {
         let mut running = FuturesUnordered::new();
+
+        // Cancel the drains of backends that the previous daemon has left unfinished.
         self.forget_drains();
         loop {
+            // `self.tests` is the schedule of the checks. Start those that are due.
             for attempt in self.tests.start(self.shared.now()) {
                 let shared = self.shared.clone();
                 running.push(async move {
@@ -55,12 +58,14 @@ impl HealthChecker {
             let due = self.tests.due().map_or(HEALTH_IDLE_SLEEP, |due| due.saturating_sub(self.shared.now()));
             tokio::select! {
                 Some((attempt, is_healthy)) = running.next() => {
+                    // Record the result. It yields a state only if the backend's health has changed.
                     if let Some(standing) = self.tests.heard(&attempt, is_healthy) {
                         set_backend_health(&self.shared, &attempt.backend, standing);
                     }
                 }
                 () = sleep(due) => {}
                 () = self.shared.backends_changed.notified() => {
+                    // Mark backends as ready if they no longer have a health check, and schedule those that have one.
                     self.free_untested();
                     self.tests.follow(self.shared.now(), self.tested());
                 }

@@ -52,6 +52,7 @@ pub(super) fn resolve<'a>(
         return Ok(NamedEndpoint { endpoint, service: None });
     }
 
+    // A container's name wins over a service's, even if the tables omit the container because its host is silent.
     if named.is_empty()
         && node.tables.services().any(|service| is_meant(&service.name))
         && !node.endpoints_of_silent_nodes(control.now()).any(|(_, endpoint)| is_meant(&endpoint.name))

@@ -297,7 +297,8 @@ fn filter_terms_seen<T>(conditions: &FlowConditions, responses: &[NodeResponse<H
     seen
 }
 
-/// Joins the hosts' reports into one, with at most [`MAX_CLUSTER_LINKS`] links. Blocks.
+/// Joins the hosts' traffic reports into one, with at most [`MAX_CLUSTER_LINKS`] links. A link is a row with the
+/// traffic between two parties. Blocks.
 fn merge_traffic(
     observer: &TrafficObserver,
     query: &api::TrafficQuery,
@@ -306,10 +307,13 @@ fn merge_traffic(
     let mut all = api::TrafficReport::default();
     let mut older_hosts = None;
     for NodeResponse { name, is_older, mut answer, .. } in responses {
+        // Believe a host only about its own containers, and about links with an end on it.
         confine_to_node(&mut answer, &name);
         if query.no_links {
             answer.links.clear();
         }
+
+        // A host with vxmesh 0.2 reports no workloads, so look them up here.
         if is_older {
             let older_hosts = older_hosts.get_or_insert_with(|| observer.with_directory(OlderHosts::new));
             older_hosts.complete_traffic(&name, &mut answer);
@@ -322,7 +326,11 @@ fn merge_traffic(
     }
 
     all.containers.order_by(|a, b| a.traffic.order().cmp(&b.traffic.order()));
+
+    // The hosts of both ends report what an ingress rule has refused: make one row of the two.
     join_refused_links(&mut all.links);
+
+    // If there are too many rows, merge (fold) some into rows with less detail.
     let focus = query.focus.as_deref().unwrap_or_default();
     let folded = LinkFolding { max_links: MAX_CLUSTER_LINKS, focus, host: None }.apply(&mut all.links);
     api::TrafficReport { folded_links: all.folded_links.saturating_add(folded), ..all }

@@ -156,6 +156,9 @@ impl Control {
                 Some(ifname) => ifname.clone(),
                 None => self.free_ifname(namespace, &request.network)?,
             };
+
+            // `labels_unknown` says that a plug-in could not get the container's labels from its engine. `Unread` is
+            // the normal state, in which no traffic waits for labels.
             let mut attachment = Attachment {
                 rate: whole.rate,
                 labels: if whole.labels_unknown { EngineLabels::Unreadable } else { EngineLabels::Unread },

@@ -499,6 +499,7 @@ fn await_configuration(
             && link.up
             && (!has_egress || !default_routes.is_empty())
         {
+            // Set `noqueue`. The TAP's own ring holds the frames, so a qdisc would only cost memory and CPU time.
             netlink.without_qdisc(&link);
             let links = netlink.links()?;
             let default_route_macs = default_routes

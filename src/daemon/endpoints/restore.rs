@@ -135,6 +135,7 @@ impl Control {
             return;
         };
 
+        // A namespace whose path is hidden from the daemon's mount namespace is an error, and does not count as gone.
         let unseen = self.netns_paths.why_unseen(&attachment.sandbox, attachment.namespace);
         // Even if its path is not visible here, the namespace may be found through a process inside.
         let opened = match unseen.filter(|_| matches!(netns::of(&attachment), Ok(None))) {
@@ -160,8 +161,10 @@ impl Control {
         }
     }
 
-    /// Gives an open interface to the data plane, unless the endpoint was detached meanwhile.
+    /// Gives a reopened TAP to the data plane, unless the endpoint was detached meanwhile. `reason` says why the TAP
+    /// lacks a feature, if it does.
     pub(super) fn adopt_tap(&self, endpoint: &EndpointRecord, OpenedTap { tap, reason, .. }: OpenedTap) {
+        // The holder process (the fd store) gets a copy of the descriptor, to keep the TAP open over the next restart.
         self.fd_store.keep_tap(&endpoint.id, &tap);
 
         // Store the TAP's kind if it has changed. After a downgrade, the daemon takes the descriptor from the fd store,
@@ -176,7 +179,7 @@ impl Control {
             });
         }
 
-        // A detach removes the endpoint from `unopened`.
+        // `unopened` has the endpoints that wait for their TAP. If this one is missing there, it was detached.
         let mut state = self.lock();
         if state.unopened.remove(&endpoint.id).is_none() {
             drop(state); // Closing the TAP may take seconds.

@@ -122,7 +122,8 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSocket
             netlink_events = KernelEvents::open(&control.runtime, KernelEvents::ALL).ok();
         }
 
-        // Without a subscription, a change would go unnoticed, so every round refreshes.
+        // Select the address again after a netlink event, a change of peers, or a sign that the address is lost, all of
+        // which `suspicion` tracks. Without a subscription, a change would go unnoticed, so every round refreshes.
         let needs_refresh = suspicion.take(&control) || routes.is_outdated() || netlink_events.is_none();
         job.run(async {
             if needs_refresh {
@@ -226,7 +227,8 @@ impl Control {
     fn refresh_underlay(&self, routes: &mut RouteWatch) -> Option<ControlSockets> {
         let state = self.lock();
         let peers = state.peer_vteps();
-        // A hidden host without peers may still change its family.
+        // Peers know a hidden host by a placeholder address, which it must keep. Without peers, it may still change
+        // between IPv4 and IPv6.
         let hidden_name = if self.options.behind_nat && !peers.is_empty() { Some(state.vtep()) } else { None };
         let before = state.underlay.clone();
         let may_have_lost_address = state.may_have_lost_address();
@@ -241,11 +243,13 @@ impl Control {
 
         let problem = match &new_sockets {
             Err(e) => Some(codes::address_missing(before.vtep, e)),
+            // If all peers are down although this host still has its address, another machine may be using it too.
             Ok(None) if may_have_lost_address => self.detect_duplicate_address(&before),
             Ok(_) => None,
         };
         self.report_problems(ProblemSource::Address, Vec::from_iter(problem));
 
+        // The data plane needs the present LAN subnets, which are exempt from the rate of `--uplink`.
         self.apply_uplink();
         if self.options.behind_nat {
             self.refresh_lan_addresses();

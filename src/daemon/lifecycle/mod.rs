@@ -83,6 +83,8 @@ pub fn run_reloadable(
     let previous = PreviousHolder::connect(&options.data_dir);
     // A helper process keeps root for the few operations that need it, until this guard is dropped.
     let _root_helper = options.user.as_deref().map(|user| privileges::drop_root(user, &options, group)).transpose()?;
+
+    // A daemon that stays root revokes the access to the data directory that an earlier `--user` has granted.
     if nix::unistd::geteuid().is_root() && privileges::in_force().is_none() {
         confinement::data_dir::take_back(&options.data_dir)?;
     }
@@ -281,17 +283,21 @@ async fn shut_down(control: &Control, server: JoinHandle<Result<(), Error>>) -> 
         // The daemon does not wait for a client that stays connected.
         Err(_) => Ok(()),
     };
-    // A checkpoint that is taken after the workers have stopped is empty, and must not overwrite the final one.
+    // Stop the periodic jobs before the workers. One of them saves the flows, and would otherwise overwrite the final
+    // checkpoint with an empty one.
     let _ = tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, control.supervisor.stop()).await;
-    // A query that is lost here would be repeated only after five seconds.
+    // Answer the pending DNS queries, since a client repeats a lost one only after five seconds.
     let _ = tokio::time::timeout(DNS_DRAIN_TIMEOUT, control.dns.service.drain()).await;
 
+    // Save the labels and rules of containers with `--follow`, the unwritten state, and the namespaces' paths.
     let policies_saved = control.keep_followed_policies();
     control.flush();
     let paths_saved = control.save_netns_paths();
     if let Err(e) = policies_saved.and(paths_saved) {
         tracing::warn!("{e}");
     }
+
+    // Write the open connections to the flow log, since the next daemon counts from zero.
     control.observer.finish(SHUTDOWN_STEP_TIMEOUT);
 
     // From here on, no frames are forwarded until the next start.

@@ -38,11 +38,14 @@ impl DaemonShared {
             state.node.begin();
             let result = work(&mut state);
             let before = JournalUndo { node: state.node.end(), cluster: state.journal.replaced.take() };
+
+            // Fail also if `work` has written an entry that peers would refuse, or for which the cluster has no room.
             let result = result.and_then(|value| {
                 state.node.check_written(&before.node)?;
                 Ok(value)
             });
 
+            // In both cases, `propagate` brings the tables, the plan and DNS in line with the state.
             if result.is_err() {
                 self.roll_back(&mut state, before);
                 self.propagate(&mut state);

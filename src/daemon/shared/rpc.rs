@@ -44,7 +44,8 @@ impl DaemonShared {
             self.stored().await.map_err(io::Error::other)?;
         }
 
-        // A node that asks to join is no member yet, and proves that it has the token.
+        // A member presents its cluster's id, the tag. A node that asks to join is no member yet, and proves instead
+        // that it has the token.
         let is_own_join = match request {
             RpcRequest::Join { entries, .. } => entries.first().is_some_and(|entry| entry.author == identity.id()),
             _ => false,
@@ -52,6 +53,7 @@ impl DaemonShared {
         let token = if is_own_join { self.token() } else { None };
         let proof = token.as_ref().map_or(RpcProof::Member(tag, exchange), RpcProof::Token);
 
+        // `slack` extends the timeouts for a member with a long round trip.
         let connection = match self.node_and_slack(exchange) {
             (Some(node), slack) if is_hidden(&node, at.ip()) => {
                 self.connect_through_relays(&identity, proof, node, at, slack).await?
@@ -109,8 +111,12 @@ impl DaemonShared {
         (node, node.map_or(Duration::ZERO, |node| machine.request_slack(&node)))
     }
 
-    /// Races the relays of a hidden host, as Happy Eyeballs (RFC 8305) does addresses: a relay may have failed a moment
-    /// ago, or have a parked connection that the host's router has forgotten.
+    /// Opens an RPC connection to the hidden host `node`. Such a host accepts no connections, so it keeps idle (parked)
+    /// ones open to its relays, and a relay joins the caller to one of them.
+    ///
+    /// The relays are tried with staggered starts, as in Happy Eyeballs (RFC 8305), and the first success wins: a relay
+    /// may have just failed, or the host's NAT may have forgotten the parked connection. `slack` is how much longer
+    /// than in a LAN a request to `node` may take, and follows its round-trip time.
     async fn connect_through_relays(
         &self,
         me: &NodeIdentity,
@@ -124,7 +130,8 @@ impl DaemonShared {
             return Err(io::Error::other("it is behind NAT, and the cluster has no public member"));
         }
 
-        // On a long line, each request would otherwise be made at all relays. Connecting takes five round trips.
+        // Connecting takes five round trips, and a quarter of `slack` is about four retransmission timeouts. With a
+        // fixed delay, each request to a distant host would try all relays before the first could succeed.
         let delay = RELAY_ATTEMPT_DELAY.max(slack / 4);
         let mut attempts = Vec::new();
         for (nth, relay) in (0..).zip(relays) {

@@ -86,6 +86,7 @@ fn rule_sets_for<'a>(tables: &'a Tables, subjects: &'a [Subject]) -> BTreeMap<&'
                     }
                 }
             }
+            // For any other subject, only its own set counts, which was added above.
             _ => {}
         }
     }

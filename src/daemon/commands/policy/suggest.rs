@@ -49,6 +49,8 @@ impl Control {
                 let list = if call.refused { &mut refused } else { &mut passed };
                 list.extend(targets(call, level));
 
+                // The call has reached an outside server by a name that no rule for a domain can express. A name
+                // without a dot is listed apart, since in a rule it would mean a container.
                 if let Some(name) = name_without_target(call, level) {
                     let target = Target { peer: Peer::Name(name.to_ascii_lowercase()), ports: ports_of(call) };
                     if is_short_name(&target) {

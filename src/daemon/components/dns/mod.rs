@@ -93,6 +93,8 @@ impl ContainerDns {
                 continue;
             }
 
+            // `engine` says that a container engine configures the interface and has a resolver of its own, as Docker
+            // does. An endpoint without that, but with a container's id, comes from the CNI or netavark plug-in.
             let engine = attachment.engine;
             let has_container = state.node.tables.get_endpoint(id).is_some_and(|endpoint| endpoint.container.is_some());
             let spec = wanted.entry(attachment.namespace).or_insert_with(|| SandboxDnsSpec {

@@ -34,7 +34,8 @@ pub(super) fn setup(ifname: &str, mac: Mac, mtu: u16, addresses: [IpAddr; 2]) ->
 }
 
 /// Enables egress and ingress in the data plane, by publishing a plan with the deny list and the targets of the
-/// published ports. `host` is the port of `vxmesh0`, and `entrances` has the target for each listener of the edge.
+/// published ports. `host` is the switch port of the host's TAP `vxmesh0`. `entrances` says, by the number of each
+/// listening socket of the edge, where in the overlay its clients go.
 pub(super) fn open(
     shared: &DaemonShared,
     host: Option<PortId>,
@@ -43,6 +44,7 @@ pub(super) fn open(
     port_states: &[PublishedPortState],
     own_addresses: &[InterfaceAddress],
 ) {
+    // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
     let bindings = shared.lock().node.tables.called(port_states, own_addresses);
 
     let mut state = shared.lock();
@@ -62,6 +64,8 @@ pub(super) fn open(
         node_ids,
         udp_sources: Arc::new(udp_sources),
     };
+
+    // Store the egress configuration in the tables. The workers need a new plan only if it has changed.
     if state.node.tables.set_exit(Some(Arc::new(egress))) {
         shared.publish(&mut state);
     }
@@ -92,10 +96,13 @@ fn deny_list(shared: &DaemonShared, state: &DaemonState, own: Vec<IpAddr>) -> Eg
         metrics: state.nodes().map(|node| SocketAddr::new(node.vtep, metrics_port)).collect(),
         allowed: state.allow_egress.clone(),
 
-        // Exceptions by which containers reach this host: the first is for all of them, the others for single ones.
+        // The ports of this host that all containers may reach.
         host_ports,
+        // The containers that may reach this host because their users have named Docker's `host-gateway`, and those for
+        // which dockerd has yet to tell.
         host_clients,
         undecided,
+        // The DNS servers that users have named for single containers.
         container_resolvers,
 
         // The servers that may see a container's source port below 1024.

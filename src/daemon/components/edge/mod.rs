@@ -422,7 +422,7 @@ impl EdgeSupervisor {
     fn make_edge_interface(&self) -> Result<OpenedTap, Error> {
         let netlink = Netlink::open()?;
         if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
-            // The interface may be of version 0.4, which has set `noqueue`.
+            // Version 0.4 may have created the interface, with `noqueue`. It needs a FIFO for the reason given below.
             netlink.set_fifo_qdisc(&link);
             return open_tap(EDGE_TAP_NAME, self.shared.options.offload);
         }
@@ -431,14 +431,20 @@ impl EdgeSupervisor {
         let [mtu_v4, mtu] = egress::outside_mtus(&self.shared);
         let setup = egress::setup(EDGE_TAP_NAME, egress::EDGE_TAP_MAC, mtu, [EDGE_V4.into(), EDGE_V6.into()]);
         netlink.configure(&setup, opened.tap.queue())?;
+
+        // Switch ARP off, since all frames go to the switch.
         netlink.without_neighbours(EDGE_TAP_NAME)?;
 
         if let Some(link) = netlink.link(EDGE_TAP_NAME)? {
             // Nobody reads this TAP while the daemon restarts. With `noqueue`, the edge's kernel would see the drops,
             // and forget unfinished handshakes.
             netlink.set_fifo_qdisc(&link);
+
+            // NAT gives each flow an address of `FLOWS_V4` or `FLOWS_V6`, so route those to the TAP. The routes select
+            // CUBIC, since BBR would pace the segments by timers.
             netlink.add_unpaced_route(&link, FLOWS_V4.into(), mtu_v4)?;
             if has_ipv6() {
+                // The kernel adds this route itself, but can take a second to do so.
                 netlink.add_local_route(&link, EDGE_V6);
                 netlink.add_unpaced_route(&link, FLOWS_V6.into(), mtu)?;
             }

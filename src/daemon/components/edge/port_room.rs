@@ -9,6 +9,9 @@ use vxmesh_datapath::core::plan::IngressTarget;
 
 /// Keeps the published ports within the edge's limit of open files, by moving those that do not fit from `wanted` to
 /// `failed`. Those that are `open` get room first, then those of IPv4.
+///
+/// `open` has each listener's number, which rises in the order of opening. `room` has the edge's limits on listeners
+/// (`sockets`) and on open `files`.
 pub(super) fn fit(
     room: EdgePortRoom,
     open: &BTreeMap<ListenSocket, u32>,
@@ -16,7 +19,8 @@ pub(super) fn fit(
     failed: &mut BTreeMap<ListenSocket, String>,
 ) {
     let EdgePortRoom { sockets, files, first_lost } = room;
-    // Ports from the lost one on are closed, and get a new socket in the next round.
+    // A listener is lost if the edge had no free descriptor to receive its socket. It and all later ones are left out,
+    // which closes them, so that they get a new socket in the next round.
     let lost = first_lost.filter(|lost| open.values().any(|listener| listener == lost));
     if lost.is_none() && wanted.len() <= sockets as usize {
         return;

@@ -113,8 +113,9 @@ impl NameSnapshot {
         }
     }
 
-    /// Adds a local endpoint, after the older ones. Endpoints that share a sandbox are one container, which has the id
-    /// of the oldest and the names of all.
+    /// Adds a local endpoint to the directory by which traffic reports name the ends (parties) of a connection. Call
+    /// this for the oldest endpoint first: endpoints that share a sandbox are one container, which has the id of the
+    /// oldest and the names of all.
     fn add_local(&mut self, node: &NodeState, endpoint: &EndpointRecord) {
         let Some(network) = node.tables.network_of(endpoint) else { return };
         let owner = LocalEndpointKey { vni: network.vni, mac: endpoint.mac };
@@ -124,7 +125,8 @@ impl NameSnapshot {
             ..self.container(endpoint, &network.name)
         };
 
-        // The TAPs of all VMs are in the host's namespace, as are Docker's until it moves them.
+        // Merge the endpoint with the others in its namespace, unless that is the host's. Unrelated TAPs share that
+        // one: those of all VMs, and Docker's until it moves them.
         if let Some(attachment) = node.attachments.get(&endpoint.id)
             && !matches!(attachment.sandbox, Sandbox::Tap(_))
             && Some(attachment.namespace) != self.own_namespace

@@ -172,17 +172,21 @@ impl ContainerHistory {
             self.refused += share.connections;
         }
 
-        // The client's record has this traffic already, so it gets no second row.
+        // This container is the server, and the client's host reports the same traffic. Count it without a second row.
         if parties.is_duplicate() {
             self.served.add(share, now);
             return;
         }
 
-        // Protocol 0 stands for all protocols and ports, so what was called is unknown.
+        // Rules are suggested from the destinations of outgoing connections (calls). Protocol 0 stands for all
+        // protocols and ports, so such a link makes that list incomplete.
         self.lacks_calls |= is_call(&link, &share) && link.protocol == 0;
 
         // `parties` has the server's name. Without it in the key, one site is one link, however its name was learned.
         let link = TrafficLink { server_name: None, ..link };
+
+        // The number of rows is limited. Heavy or refused traffic has a higher limit, so that many small clients cannot
+        // hide it.
         let deserves_link = share.deserves_link(link.outcome, self.links.len());
         let key = (parties, link);
         if deserves_link || self.links.contains_key(&key) {

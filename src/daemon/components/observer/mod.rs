@@ -327,8 +327,9 @@ impl TrafficObserver {
         let mut search = FlowSearch::new(&conditions);
         let now = self.shared.dataplane.now();
 
-        // Without a cursor, open connections come from the shards, below. With one, the client has already seen all
-        // there is of a `Faded` connection.
+        // Search the history first. Without a cursor, skip its open connections, which are read from the shards below.
+        // With one, skip those that have timed out without a further packet (`Faded`): the client has seen them as
+        // open, and nothing has happened since.
         let needless = if after.is_some() { ConnectionStage::Faded } else { ConnectionStage::Open };
         let history = locked(&self.history);
         for flow in history.flows(after).filter(|flow| flow.connection.stage != needless) {

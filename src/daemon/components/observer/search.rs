@@ -78,8 +78,9 @@ pub(super) fn record_view(conditions: &FlowConditions, seen: &mut [bool], view: 
     view.meets(conditions)
 }
 
-/// Tells the user of a filter that cannot match, such as a mistyped name: adds a sentence to `coverage` for each
-/// selector that neither the cluster has, nor any host has `seen`.
+/// Tells the user of a filter that cannot match, such as a mistyped name. A selector is one term of the filter, and
+/// `seen` says for each whether any host has met it in traffic. If none has, and the cluster does not know it either, a
+/// sentence is added to `coverage`, the notes that accompany the list of results.
 pub(in crate::daemon) fn explain_unknown(
     directory: &NameDirectory,
     conditions: &FlowConditions,
@@ -88,6 +89,7 @@ pub(in crate::daemon) fn explain_unknown(
 ) {
     let unseen = conditions.selectors().zip(seen).filter(|(_, seen)| !**seen);
     for (selector, _) in unseen {
+        // Subnets and the built-in names `outside` and `unknown` are always valid, so they need no lookup.
         let word = match selector {
             Selector::Subnet(_) => continue,
             Selector::Name(name) if [PartyKind::Outside, PartyKind::Unknown].iter().any(|it| it.name() == name) => {
@@ -102,7 +104,8 @@ pub(in crate::daemon) fn explain_unknown(
             continue;
         }
 
-        // A domain or a label that nobody has used is no mistake, and a silent host's containers are not listed.
+        // An unknown container or network is the user's mistake, but a domain or a label that nobody has used gets only
+        // a warning. So does everything while a host has not answered, since that host may have the container.
         let is_mistake = match selector {
             Selector::Name(_) => lookup.is_network || !word.contains('.'),
             Selector::Network(_) => true,

@@ -203,14 +203,16 @@ impl SandboxVisitor {
         needs
     }
 
-    /// Enters a sandbox's namespace, sets its routes, and looks for foreign interfaces. Records the result in
-    /// `sandbox`.
+    /// Enters a sandbox's namespace and sets its routes. If the container's traffic is restricted (`needs.limits`),
+    /// also looks for a foreign interface: one that is not vxmesh's, and so bypasses the restrictions. Records the
+    /// result in `sandbox`.
     fn visit(&self, sandbox: &mut KnownSandbox) {
         let KnownSandbox { needs, has_published, failures, foreign_interface, .. } = sandbox;
         let endpoints = self.visited_endpoints(needs);
         failures.clear();
         let Some(first) = endpoints.first() else { return };
 
+        // `Ok(false)` means that an interface that needs routes was not found.
         let visited = netns::of(&first.attachment).and_then(|namespace| {
             // A namespace that is gone needs nothing, and its endpoints are about to be released.
             let Some(namespace) = namespace else { return Ok(true) };

@@ -56,7 +56,8 @@ impl AttemptPlanner<'_> {
             Some(service) => Ok(NextHop::Service(service, to)),
             None => self.route(&mut steps, to, &path, has_route),
         };
-        // False for a published port, which leads to a virtual IP but is none itself.
+        // Backends can also be called directly if `to` is their virtual IP. A published port does not count: it leads
+        // to a virtual IP, but is none itself.
         let is_vip = matches!(hop, Ok(NextHop::Service(_, vip)) if vip == to);
 
         let found_targets = hop.and_then(|hop| self.targets(&mut steps, hop));

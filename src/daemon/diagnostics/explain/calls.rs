@@ -139,8 +139,8 @@ impl CallJudge<'_> {
         }
     }
 
-    /// Looks for the cause of a failed call in the client: in its routes, its firewall, or at its TAP. `None` if
-    /// nothing shows there, so that the search goes on along the path.
+    /// Looks in the client for the cause of a failed test connection (call) of `explain`: in its routes, its firewall,
+    /// or at its TAP. `None` if nothing shows there, so that the search goes on along the path.
     fn at_client(&self, call: &ObservedCall) -> Option<CallFinding> {
         let client = self.client;
         let to = call.plan.to;
@@ -151,6 +151,7 @@ impl CallJudge<'_> {
 
         let has_socket = call.client.is_some();
         let remedy = match &call.plan.path {
+            // The client of an `Ingress` call is this host. That it has no route says nothing about the published port.
             CallPath::Ingress(_) if !has_socket => {
                 return Some(CallFinding::inconclusive(format!("{client} has no route to {to}")));
             }

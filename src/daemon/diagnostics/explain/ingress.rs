@@ -177,12 +177,13 @@ impl IngressTrace<'_> {
             }
         }
 
+        // If clients can choose another host, a port that is served only elsewhere is a warning, not a failure.
         let may_use_other_host = !is_named && !reports.iter().all(PortReport::is_closed);
         let mut open_hosts = Vec::new();
         for report in reports {
             let Some(mut host) = self.judge_port(steps, report, address, may_use_other_host) else { continue };
 
-            // Its private address may be another machine's where the caller is.
+            // Do not call a host behind NAT: from here, its private address may lead to another machine.
             if self.is_behind_nat(&host) {
                 let found = "the host is behind NAT, so only clients in its own network reach it".to_owned();
                 steps.add(StepKind::Connect, &host.name, StepResult::Untried, found, None);
@@ -319,8 +320,9 @@ impl IngressTrace<'_> {
         }
     }
 
-    /// Makes one round of test connections to the published port, `repeats` to each address of the hosts. Returns the
-    /// rows that judge them, and the ready backends that have got no call.
+    /// Makes one round of test connections (calls) to the published port, `repeats` to each address of the hosts, while
+    /// the backends' TAPs are watched. Returns the rows for the report of `explain`, and the ready backends that have
+    /// got no call.
     async fn call_each(
         self,
         backends: &PortBackends,
@@ -332,13 +334,15 @@ impl IngressTrace<'_> {
         let (plan, targets_by_family) = self.plan_calls(&mut steps, backends, hosts, repeats);
         let mut survey = Survey::run(self.control, None, plan).await;
 
-        // A TAP knows the calls by their source address and port, so it may have seen them unawares.
+        // A call is recognized at a TAP by its source address and port. If NAT rewrites those, a backend that seems to
+        // have got no call may have got one, so mark its observation as unknown.
         if options.behind_nat || options.public_address().is_some() {
             for target in survey.targets.iter_mut().filter(|target| target.has_seen_no_call()) {
                 target.seen = Err(format!("NAT changes the source of the calls of host {}", options.name));
             }
         }
 
+        // Check the backends' interfaces and listeners first. A call that fails at a faulty one needs no other cause.
         let mut faulty = BTreeSet::new();
         for targets in targets_by_family.into_values() {
             faulty.extend(servers::judge(&mut steps, &survey, targets));

@@ -146,11 +146,14 @@ impl Survey {
     /// Makes the test connections (calls) that `explain` has planned, from the container `source` or else from this
     /// host. Gathers what the hosts have seen of them at the TAPs (sightings), and the state of the target containers.
     pub(super) async fn run(control: &Arc<Control>, source: Option<&TraceSource>, plan: SurveyPlan) -> Survey {
-        // The sockets come first, because the TAPs know the calls by their source address and port.
+        // Open the sockets (probes) first, because calls are recognized by their source address and port. Then ask the
+        // hosts to watch their TAPs for them.
         let probes = open_probes(control, source, &plan).await;
         let mut survey = Survey::before_calls(plan, &probes);
         let watches = survey.prepare_hosts(control, source).await;
 
+        // Make the calls, and note whether the edge runs out of a resource meanwhile. `silent` are the UDP sockets that
+        // have no answer yet.
         let shortages_before = edge_shortage_counts(control);
         let start = Instant::now();
         let silent = survey.call(probes).await;
@@ -314,8 +317,11 @@ impl Survey {
         for (call, probe) in self.calls.iter().zip(probes) {
             let PlannedCall { path, targets, is_expected_to_fail, .. } = &call.plan;
             let limit = if *is_expected_to_fail { DOUBTED_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
-            // A server outside may be another host's published port.
+            // A published port is a proxy, which completes the handshake and may reset the connection only afterwards,
+            // so the probe waits for that. A destination without known containers may be such a port too.
             let via_proxy = matches!(path, CallPath::Ingress(_)) || targets.is_empty();
+
+            // Stagger the calls, since all at once would overflow a small listen backlog.
             let delay = PROBE_SPACING * call.index as u32;
             running.push(async move {
                 sleep(delay).await;

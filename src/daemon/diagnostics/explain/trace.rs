@@ -161,8 +161,9 @@ impl PathTrace<'_> {
         routes
     }
 
-    /// Plans how to test the destination, but sends nothing yet. Returns an attempt for each address in `routes`, and
-    /// one plan with the calls and targets of them all.
+    /// Plans how `explain` tests the destination, but sends nothing yet. Returns an attempt for each address in
+    /// `routes`, which holds that address's rows of the report. Also returns one plan for them all, with the test
+    /// connections to make (only if `can_call`) and the containers to watch.
     fn plan_attempts(
         &self,
         routes: Vec<(IpAddr, RouteExit)>,
@@ -171,6 +172,8 @@ impl PathTrace<'_> {
         can_call: bool,
     ) -> (Vec<AddressAttempt>, SurveyPlan) {
         let (port, protocol) = self.port();
+
+        // If DNS has no address for a service, its backends are found by its id instead of by a route.
         let service = match *resolution {
             Resolution::Unresolved(UnresolvedTarget::Service { service, network }) => {
                 Some(ServiceOnNetwork { service, network })
@@ -207,6 +210,8 @@ impl PathTrace<'_> {
         for attempt in &mut attempts {
             are_all_answered &= self.judge(attempt, &survey, interfaces);
         }
+
+        // A refusal in one address family is only a warning if the other works, since most clients fall back to it.
         allow_fallback(&mut attempts, &survey);
 
         let leads_to_container =

@@ -87,6 +87,7 @@ fn read_until_stopped(
         match socket.read(&mut packet) {
             Ok(len) => payloads.extend(select(&packet[..len])),
             Err(error) if !is_timeout_or_eintr(&error) => return Err(error),
+            // A read timeout means that the queue is empty, which ends the capture only after the stop.
             Err(_) if drain_until.is_some() => break,
             Err(_) => {}
         }

@@ -320,6 +320,8 @@ impl<'a> VerifyRun<'a> {
         reason: DropReason,
     ) -> Result<Check, Error> {
         let drops_before = self.drops(reason);
+
+        // A frame that gets through arrives in the queue of echoed test frames, so empty that before sending.
         self.discard_echoes();
         self.play(here, datagrams)?;
         let sent = datagrams.len() as u64;

@@ -29,7 +29,8 @@ impl Control {
             let node = &self.lock().node;
             (node.attachments.get(id).map(|attachment| attachment.labels), node.tables.has_label_rules())
         };
-        // A container's labels never change, but `policy rm` may have removed their rules since.
+        // Apply the labels only once. They never change, and a second time would bring back rules that `policy rm` has
+        // removed since.
         if matches!(label_state, None | Some(EngineLabels::Applied)) {
             return Ok(());
         }
@@ -42,7 +43,7 @@ impl Control {
         }
 
         if let Err(e) = self.store_labels(id, labels, rules, rate) {
-            // Some rule selects containers by label, and would miss this one.
+            // The container must not go without its labels if some rule selects by label, since that would miss it.
             if has_label_rules {
                 return Err(e);
             }

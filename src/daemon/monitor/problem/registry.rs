@@ -96,6 +96,8 @@ impl ProblemRegistry {
     /// Updates the known problems with those that a scan has `found`, so that each has an age and is logged only once.
     /// Returns those that the log should now report as begun or as ended.
     pub(in crate::daemon) fn on_scan(&mut self, found: Vec<ActiveProblem>, now: Instant) -> ProblemChanges {
+        // An incident is a problem whose end nobody reports, so it expires. Add the remaining ones, and the problems
+        // that tasks have reported.
         self.incidents.retain(|_, (_, at)| now < *at + INCIDENT_LIFETIME);
         let all = self.with_reported(found);
 

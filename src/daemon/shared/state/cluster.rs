@@ -53,8 +53,8 @@ pub(in crate::daemon) struct ClusterRuntime {
 }
 
 impl ClusterRuntime {
-    /// Starts the cluster's state machine with these entries, as the next generation of this identity. Returns what the
-    /// daemon keeps beside the machine, and the machine. It does not gossip its own entries before they are stored.
+    /// Starts the cluster's state machine with these entries, and counts the start in the identity's `generation`.
+    /// `node` is this host's description of itself. Returns what the daemon keeps beside the machine, and the machine.
     pub(in crate::daemon) fn start(
         mut stored_identity: StoredIdentity,
         origin: IdentityOrigin,
@@ -76,6 +76,8 @@ impl ClusterRuntime {
 
         let start = ClusterStart { identity, origin, node, generation: stored_identity.generation, entries };
         let mut machine = ClusterState::new(now, start, random()?, random()?);
+
+        // Declare that nothing is on disk yet, so that the machine gossips its own entries only once they are stored.
         machine.stored(now, EntryVersion::default());
 
         let cluster = ClusterRuntime {
@@ -200,7 +202,8 @@ impl ClusterRuntime {
         let node = describe(options, underlay)?;
         let stored: Option<StoredIdentity> = store.all(store::NODE)?.pop().map(|(_, stored_identity)| stored_identity);
         let Some(mut stored_identity) = stored else {
-            // Only now: a host that has containers under such a name must go on, although it cannot join a cluster.
+            // Check the name only at the first start. A host that already has containers under an invalid name must
+            // still start, although it cannot join a cluster.
             check_node_name(&options.name).map_err(|refusal| Error::Setup(refusal.to_string()))?;
             return ClusterRuntime::start(StoredIdentity::new()?, IdentityOrigin::Made, Vec::new(), node, now);
         };

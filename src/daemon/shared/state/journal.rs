@@ -224,7 +224,8 @@ impl JournalBatch {
             changes.set(store::VTEPS, network, Some(vteps).filter(|vteps| !vteps.is_empty()))?;
         }
 
-        // The order of an endpoint's owners is stored only if there are several.
+        // An endpoint's owners are the nodes that have an entry for its id. Their order is stored only if there are
+        // several.
         for (id, owners) in &self.endpoint_owners {
             changes.set(store::ENDPOINT_OWNERS, id, Some(owners).filter(|owners| owners.len() > 1))?;
         }

@@ -63,6 +63,8 @@ pub(super) async fn run(control: Arc<Control>) {
 
     loop {
         job.pause().await;
+
+        // Forget the earlier counters that are too old to compare with.
         readings.expire();
 
         let mut sampled = Vec::new();
@@ -77,6 +79,8 @@ pub(super) async fn run(control: Arc<Control>) {
         })
         .await;
 
+        // Compare each TAP's counters with its previous ones. `history` decides over several samples when a loss
+        // becomes a problem, and when that is over.
         let mut losses = Vec::new();
         for (port, owner, stats) in sampled {
             losses.extend(readings.record(port, &owner, stats));
