@@ -173,7 +173,8 @@ impl DnsZone {
             endpoints: EndpointNames::new(0),
         };
 
-        // All own names come before any alias, so that no alias takes a part of a service's own name.
+        // Add all services' own names first, as exclusive (`true`), so that an equal alias of another service adds no
+        // addresses to them. `pointers` has the PTR records.
         let services: Vec<_> =
             services.into_iter().map(|service| (ServiceOffers::new(network, &service), service)).collect();
         for (offers, service) in &services {

@@ -64,8 +64,11 @@ impl ManifestPlan {
         }
     }
 
-    /// Builds the plan for one order of pruning, by rehearsing the whole request on a copy of the records: networks,
-    /// services, rules, and what is pruned. The plan also lists what was refused.
+    /// Works out the steps that apply a manifest, by trying the whole request on a copy of the records: networks,
+    /// services and rules. The result also lists what was refused.
+    ///
+    /// To prune is to remove what the manifest does not list. That usually comes last. `PruneOrder::First` is for new
+    /// objects that need the ports, names or subnets of pruned ones.
     fn in_order(
         now: Now,
         records: RecordsCopy,
@@ -448,9 +451,9 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Tries a change of one subject's rules on the scratch node, and adds it to the manifest's plan. The changes of
-    /// subjects that exist in `before` are collected in `rule_changes`. Those of new subjects go with or after their
-    /// creation.
+    /// Tries a change of one subject's rules on a copy of the state, and adds it, or its refusal, to the manifest's
+    /// plan. `before` is the state before the manifest. The changes of subjects that exist there are collected in
+    /// `rule_changes`. Those of new subjects go with or after their creation.
     fn change_rules(&mut self, change: SubjectChange, before: &Manifest) {
         let object = format!("rules of {}", change.subject);
         let step = ManifestStep::ChangeRules(vec![change.clone()]);

@@ -51,7 +51,8 @@ impl NodeState {
             self.write_parked(now, network, engine_id, &[]);
         }
 
-        // These are sent before the endpoint's own entry. Peers keep the rate only for a restore of this host.
+        // Write the labels and the rate limit first, so that they are sent before the endpoint's own entry. Peers keep
+        // the rate only to give it back if this host is restored from a backup.
         if !given.labels.is_empty() {
             EndpointLabels::write(&mut self.machine, now, network, id, given.labels);
         }
@@ -61,6 +62,8 @@ impl NodeState {
         }
 
         self.write_endpoint(now, endpoint);
+
+        // Other hosts may have changed the rules of an endpoint that was gone already. Apply that to its container.
         self.pass_on_late_rules(now);
         Ok(())
     }

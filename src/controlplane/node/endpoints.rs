@@ -29,13 +29,17 @@ impl NodeState {
     ) -> IpamResult<EndpointRecord> {
         let network = self.check_attach(network, new, id, attachment)?;
 
-        // After a restore from a backup, a container gets back the addresses that its orphaned entry still holds.
+        // After a restore from a backup, peers send back entries of endpoints whose interfaces this host has no record
+        // of: orphans. A container that is attached again gets the addresses of its orphan.
         let held_by_orphans = self.addresses_of_replaced_orphans(&network, new);
         let asked = if new.ips.is_empty() { &held_by_orphans } else { &new.ips };
         let ips = self.choose_addresses(now, &network, asked, &held_by_orphans)?;
 
         let new = NewEndpoint { ips, ..new.clone() };
         let endpoint = self.tables.add_endpoint(&network.id, new, *id, created)?;
+
+        // Shared addresses are those that the endpoint may use besides its own, such as a floating IP. Claiming them
+        // keeps IPAM on all nodes from allocating them.
         if let Err(missing) = self.claim_shared_addresses(now, &network, &endpoint) {
             self.tables.remove_endpoint(id);
             return Err(missing);

@@ -116,11 +116,11 @@ fn label_edits(old: &NetworkBody, new: &NetworkBody) -> Vec<LabelEdit> {
     edits
 }
 
-/// Keeps this node's ranges in step with a network's subnets. Ranges name a subnet by its index in the entry. If two
-/// subnets were added at once, one of them gets another index than it had.
+/// Keeps this node's owned ranges in step with a network's subnets. Ranges name a subnet by its index in the network's
+/// entry. If two hosts add a subnet concurrently, the merge gives one of the two another index than it had.
 ///
-/// With `drop_lost`, ranges of subnets that the network has lost are given up: an earlier version's update loses a
-/// concurrent one's subnet, and somebody may add it again.
+/// With `drop_lost`, ranges of subnets that the network no longer has are given up, since somebody may add such a
+/// subnet again. A subnet gets lost if a host with an earlier release overwrites a concurrent update.
 pub(super) fn settle_ranges(machine: &mut ClusterState, now: Now, id: Id, drop_lost: bool) {
     let Some(network) = merged(machine, id) else { return };
     if network.allocator != AddressAllocator::Vxmesh {
@@ -151,6 +151,7 @@ pub(super) fn settle_ranges(machine: &mut ClusterState, now: Now, id: Id, drop_l
         }
     }
 
+    // IPAM reads the subnets from the network's entry, so add those that only edits have so far.
     complete_subnets_in_entry(machine, now, id, network.pools);
 }
 

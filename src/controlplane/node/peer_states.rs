@@ -28,7 +28,8 @@ impl NodeState {
         if !machine.is_up(id) {
             return match machine.down_since(id) {
                 Some(_) => down(PeerFault::Silent),
-                // Neither up nor down: the failure detector has not seen it since this daemon's start.
+                // Neither up nor down: the failure detector has not seen it since this daemon's start. `is_visible`
+                // holds while it has had no time to answer.
                 None if machine.is_unheard(now, id) => PeerState::Unheard,
                 None if machine.is_visible(now, id) => PeerState::Presumed,
                 // It has had the startup grace period, and may be long dead.
@@ -36,7 +37,8 @@ impl NodeState {
             };
         }
 
-        // The member answers gossip, but its data path may still be faulty.
+        // The member answers gossip, but its data path may still be faulty. The slack is how much longer a request to
+        // it may take than within a LAN.
         let handshake_timeout = HANDSHAKE_TIMEOUT + machine.request_slack(id);
         if machine.data_path(id).is_some_and(|path| !path.is_usable()) {
             down(PeerFault::PathClosed)

@@ -99,6 +99,7 @@ impl RuleFollower {
                 }
                 // Without any rules, none can be left behind.
                 _ if self.subjects.is_empty() => {}
+                // The service may have been deleted. `doubt` adds it to `maybe_gone` if it has rules.
                 EntryKey::Service(id) => self.doubt(&Subject::Service(id)),
                 // A decision may have removed the node of any endpoint.
                 EntryKey::Decision(_) => self.maybe_gone.extend(self.subjects.keys()),

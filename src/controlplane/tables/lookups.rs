@@ -45,6 +45,8 @@ impl NetworkLookups {
         };
 
         let EndpointRecord { name, aliases, addresses, allowed, .. } = endpoint;
+
+        // If several endpoints claim one address or MAC, the lowest rank wins.
         let rank = rank(endpoint);
         let neighbor = Neighbor { mac: endpoint.mac, target };
         let planned = PlannedEndpoint { rank, neighbor, addresses, allowed };

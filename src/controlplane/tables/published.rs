@@ -60,8 +60,11 @@ impl Tables {
         }
     }
 
-    /// The states of one owner's ports, regardless of conflicts with other owners. `served_on` is the network of
-    /// another endpoint of the same container, if that one serves the ports. `ready` is the result of `ready_vips`.
+    /// Returns for each published port of `owner`, a service or an endpoint, where this host listens and forwards to,
+    /// or why the port is closed. Conflicts with other owners are not considered.
+    ///
+    /// `served_on` is the network of another endpoint of the same container, if that one serves the ports. `ready` has
+    /// the virtual IPs with a ready backend, and `own` this host's addresses.
     fn port_states_of(
         &self,
         owner: PortPublisher<'_>,
@@ -151,7 +154,7 @@ impl Tables {
 
     /// Returns the addresses to which this host forwards the clients of those published ports of `owner` that have
     /// `mode`: a service's virtual IPs, or a container's addresses. Empty if nothing can serve them. `network` is the
-    /// owner's ingress network, and `ready` the result of [`Tables::ready_vips`].
+    /// one by which outside clients enter, and `ready` has the virtual IPs with a ready backend.
     fn targets(
         &self,
         owner: PortPublisher<'_>,
@@ -208,8 +211,9 @@ impl Tables {
         ready
     }
 
-    /// The hairpin table: the targets for containers that connect to a host's published port, by destination. An
-    /// unspecified address stands for all addresses of all hosts.
+    /// Builds the table for hairpin NAT: where a container's connection to a host's published port leads, by
+    /// destination and IP protocol. An unspecified address stands for all addresses of all hosts. `own` has this host's
+    /// addresses.
     pub fn called(
         &self,
         port_states: &[PublishedPortState],
@@ -218,7 +222,8 @@ impl Tables {
         let host_mode = port_states.iter().filter(|state| state.port.mode == PublishMode::Host);
         let host_mode_numbers = host_mode.map(|state| (state.port.protocol, state.port.published)).into_set();
 
-        // If two services have published one port, the open one has it, so it comes last.
+        // A port is idle if its service has no ready backend. It stays in the table, so that existing connections can
+        // end. Open ports come last, so that they overwrite an idle one of another service.
         let idle = self.idle_bindings(port_states, own).into_iter();
         let open = port_states.iter().filter_map(|state| Some((state, state.bindings.clone().ok()?)));
         let mut hairpins = BTreeMap::new();
@@ -232,6 +237,7 @@ impl Tables {
             }
         }
 
+        // Where each host forwards a port to a different container, add the other hosts' under their addresses.
         for state in port_states {
             for (socket, target) in self.remote_hairpin_targets(state).unwrap_or_default() {
                 hairpins.insert(socket.called_at(socket.at.ip()), target);
@@ -307,11 +313,13 @@ impl Tables {
         let old = cache.by_owner.remove(&owner);
         let mut new = self.published_targets(&owner);
 
-        // Skip the addresses that stay, as most backends of a service do: each write would copy a leaf of the map.
+        // Skip the addresses that stay, as most backends of a service do: each write would copy a leaf of the
+        // copy-on-write map.
         let mut unchanged = BTreeSet::new();
         if let (Some(old), Some(new)) = (&old, &mut new)
             && (old.network, &old.ports) == (new.network, &new.ports)
         {
+            // The sets are equal, but a later `remove` finds them by pointer, so keep the old `Arc`.
             new.ports = old.ports.clone();
             unchanged.extend(old.addresses.intersection(&new.addresses).copied());
         }

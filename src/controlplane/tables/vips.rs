@@ -64,19 +64,22 @@ impl Tables {
     /// Builds the DNS zone of one service on one network. `NAME` has its virtual IPs or its backends, `tasks.NAME` the
     /// backends that take new flows, and `all.NAME` those that run, healthy or not.
     fn service_zone(&self, network: &NetworkRecord, service: &ServiceRecord, vips: &[IpAddr]) -> DnsZone {
-        // Whether a backend is in rotation depends on how its host's state compares with the best of them.
+        // A backend is out of rotation if its host is lost, or must yield to the healthiest host of any backend.
+        // `tasks` lists the backends that pass a filter.
         let best = self.best_backend_state(service, network.id, |_| true);
         let ready = self.tasks(network, service, |backend| {
             backend.takes_flows(service) && self.is_in_rotation(backend, best) && !self.is_drained(backend)
         });
 
-        // A running backend on a silent host is judged the same way. If none is ready, it is compared with the other
-        // running ones.
+        // For `all.NAME`, only backends whose host does not answer gossip (`silent`) must pass that test. If no backend
+        // is ready, their hosts are compared with the healthiest host of a running one.
         let all_running = self.endpoints.of_service(&service.id).filter(|e| e.network == network.id && is_running(e));
         let running_state = all_running.map(|backend| self.host_state(backend)).min().unwrap_or(PeerState::Sound);
         let running = self.tasks(network, service, |backend| {
             is_running(backend) && (!backend.silent || self.is_in_rotation(backend, best.or(Some(running_state))))
         });
+
+        // Preferred are the local backends with `--prefer-local`, or else those whose path is not lossy.
         let preferred = self.preferred_backends(service, network.id);
 
         let named = dns::ZoneService {

@@ -21,12 +21,14 @@ impl Membership {
         }
     }
 
-    /// Applies a notification of foca: keeps the set of live members current, tells the cluster who has come up or gone
-    /// down, and follows the progress of probes.
+    /// Applies a notification of foca, the SWIM library: keeps the set of live members current, tells the cluster who
+    /// has come up or gone down, and follows the progress of probes. `resize` scales the suspicion timeout and the
+    /// retransmit limit to the new number of live members.
     fn notified(&mut self, now: Now, notification: OwnedNotification<SwimPeer>) {
         use OwnedNotification as N;
         match notification {
             N::MemberUp(peer) => {
+                // Seeds are the members that foca has no record of.
                 self.seeds.remove(&peer.id);
                 // After one member has come back, others may follow, so contact lost ones in the next two periods.
                 self.eager = self.eager.max(2);
@@ -40,9 +42,11 @@ impl Membership {
                 self.outputs.push_back(SwimOutput::Down(peer));
                 self.resize();
             }
+            // A member is back under a newer SWIM identity, as after a restart.
             N::Rename(_, to) => {
                 self.up.entry(to.id).and_modify(|peer| *peer = to);
             }
+            // The others had declared this node dead, probably in a partition. Contact lost members at once.
             N::Rejoin(_) => {
                 self.rejoined();
                 self.reconnect = now;
@@ -50,6 +54,7 @@ impl Membership {
             N::DataSent(header) => self.sent(now, &header),
             N::DataReceived(header) => self.heard(now, &header),
             N::ProbeFailed(_, peer) => self.probe_failed(peer),
+            // These tell of foca's own state, and not of a peer.
             N::Active | N::Idle | N::Defunct => {}
         }
     }

@@ -48,10 +48,15 @@ impl Membership {
     }
 
     /// Handles a datagram from a member, after decryption. A datagram that breaks the protocol changes nothing.
+    ///
+    /// A node's generation counts its starts, and its returns after it was declared dead. Updates about a lower
+    /// generation are stale.
     pub fn datagram(&mut self, now: Now, bytes: &[u8]) {
         let Some(mut packet) = self.validate(bytes) else { return };
         let me = *self.me();
         let Header { src: sender, dst, .. } = packet.header;
+
+        // If the sender has lost count and uses too low a generation, tell it its last one.
         self.send_last_generation(sender);
 
         if let Message::Ack(number) = packet.header.message
@@ -60,7 +65,10 @@ impl Membership {
             self.outputs.push_back(SwimOutput::RoundTrip { to: sender.id, time });
         }
 
+        // `overtaken` is set if the updates show that this node has lost count itself. `overtake` then moves it to a
+        // generation above that one.
         let overtaken = self.filter_updates(&mut packet.news);
+
         // foca refuses what breaks the protocol, and then has no effects.
         let _ = self.foca.handle_data(&packet.encode(), &mut self.effects);
         self.apply_effects(now);
@@ -72,7 +80,8 @@ impl Membership {
         if let Some(generation) = overtaken {
             self.overtake(now, generation);
         }
-        // foca drops datagrams for another generation of this node. An announcement is for every generation.
+        // foca drops datagrams for another generation of this node, except announcements. So announce the current
+        // generation to the sender.
         if dst != me && packet.header.message != Message::Announce {
             self.seek(now, sender);
         }
@@ -156,6 +165,7 @@ impl Membership {
     /// Heals partitions, since SWIM does not probe a member that is down: now and then contacts a random lost member.
     /// If this node has never heard of some members, it also asks live members for them.
     fn contact_lost_members(&mut self, now: Now) {
+        // Lost are the members that are down, and the seeds: those with a known address, but no record in foca.
         let mut lost = self.seeds.clone();
         for member in self.foca.iter_membership_state() {
             if member.state() == State::Down {
@@ -163,7 +173,8 @@ impl Membership {
             }
         }
 
-        // All nodes do the same. Together they contact each lost member about once a period.
+        // Send a SWIM announcement (`seek`) with a probability of lost / live, so that all nodes together contact each
+        // lost member about once a period. After a node has come back, `eager` periods do so in any case.
         let is_eager = self.eager > 0 && !lost.is_empty();
         self.eager = self.eager.saturating_sub(1);
         if is_eager || self.random_below(self.up.len() + 1) < lost.len() {

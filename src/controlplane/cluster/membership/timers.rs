@@ -54,6 +54,8 @@ impl SwimTimers {
     pub(super) fn add(&mut self, now: Now, health: LocalHealth, timer: Timer<SwimPeer>, after: Duration) {
         let (kind, after) = match &timer {
             Timer::SendIndirectProbe { probed_id, .. } => {
+                // The probe waits at least one retransmission timeout (RTO) of this peer for a direct ack, and two for
+                // one that another member relays.
                 let timeout = self.rto(&probed_id.id).min(MAX_SWIM_PROBE_TIMEOUT);
                 self.direct_ack_deadline = now + timeout;
                 self.any_ack_deadline = now + 2 * timeout;

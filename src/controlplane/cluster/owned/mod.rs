@@ -197,6 +197,9 @@ impl RangeRequest {
     }
 
     /// Chooses the part of `free` to hand over to the node that has made this request. `None` if no part meets it.
+    ///
+    /// The numbers are VNIs or addresses. A block is the unit that the requester allocates: 2^`align` aligned numbers,
+    /// such as one address or one /24.
     fn choose(&self, free: &RangeSet) -> Option<NumberRange> {
         let (range, align) = match *self {
             RangeRequest::Exactly(range) if free.covers(range) => return Some(range),
@@ -206,14 +209,16 @@ impl RangeRequest {
         let block = 1u128.checked_shl(align.into())?;
         let free = free.intersect(&range.into());
 
-        // A transfer has at most an eighth of the requested range, but at least one block.
+        // Give many blocks, so that the requester need not ask for each. But give at most an eighth of the requested
+        // range, so that enough is left for other nodes. One block is the minimum.
         let mut blocks = MAX_TRANSFER_BLOCKS;
         while blocks > 1 && blocks > range.blocks(block) / 8 {
             blocks /= 2;
         }
 
-        // Takes the second stretch, so that the lowest one stays. If a size has only one stretch, half that
-        // size has two. Only a single block can be without a second.
+        // A stretch is an aligned run of `blocks` free blocks. Give the second one, so that this node keeps its lowest
+        // numbers and goes on allocating in order. Without a second one, try half the size. The last free block is
+        // given too.
         loop {
             let mut stretches = free.iter_blocks(block.checked_mul(blocks)?);
             let first = stretches.next();

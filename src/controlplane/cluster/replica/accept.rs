@@ -34,9 +34,13 @@ impl Replica {
 
     /// Merges entries that `from` has sent, in any order. Returns how many were new.
     pub fn accept(&mut self, from: NodeId, mut entries: Vec<SignedEntry>) -> usize {
+        // Do not take back old admissions, decisions and keys that this node has dropped at the history floor.
         self.skip_forgotten(&mut entries);
+
         // Admissions come first, because other entries depend on them.
         entries.order_by_key(|entry| (entry.key, entry.version));
+
+        // A long message is a repair by anti-entropy, and is not gossiped on.
         let should_gossip = entries.len() <= gossip_queue::MAX_REGOSSIPED_ENTRIES;
 
         let mut new_count = 0;
@@ -47,7 +51,9 @@ impl Replica {
             for entry in pending {
                 match self.validate(&entry) {
                     Ok(true) => new_count += usize::from(self.take(entry, should_gossip)),
+                    // The entry is known already, or obsolete.
                     Ok(false) => {}
+                    // The author is not known as a member.
                     Err(EntryRefusal::Stranger) => by_strangers.push(entry),
                     Err(refusal) => self.refuse(from, refusal),
                 }
@@ -134,6 +140,8 @@ impl Replica {
 
     /// Decides whether to take an entry from another node, by its shape, version, author and signature. `false` means
     /// that it is known, superseded, or void since its author's removal. An error says why it is refused.
+    ///
+    /// A key has an owner if it names a node, which alone may write it. Other keys, such as a network's, are shared.
     fn validate(&self, entry: &SignedEntry) -> Result<bool, EntryRefusal> {
         rules::shape(entry)?;
         if self.is_superseded(entry) {
@@ -146,6 +154,8 @@ impl Replica {
             check_signature(entry)?;
             return Ok(true);
         }
+
+        // Versions are Lamport timestamps. Without this bound, one entry could exhaust the clock.
         if entry.version.0 > self.clock.saturating_add(MAX_VERSION_JUMP) {
             return Err(EntryRefusal::Future);
         }
@@ -158,7 +168,8 @@ impl Replica {
         if entry.key.owner().is_some_and(|owner| owner != entry.author) {
             return Err(EntryRefusal::NotTheOwner);
         }
-        // Members pass on shared entries of removed nodes, and could write the same themselves.
+        // A removed node's shared entries and virtual IPs stay valid. Refusing the shared ones would protect nothing,
+        // since the member that passes them on could write the same itself.
         let outlives_author = entry.key.owner().is_none() || matches!(entry.key, EntryKey::Vips(..));
         if self.is_removed(&entry.author) && !outlives_author {
             return Ok(false);

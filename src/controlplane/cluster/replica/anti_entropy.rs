@@ -281,8 +281,10 @@ fn sorts_after(key: &EntryKey, other: Option<EntryKey>) -> bool {
     other.is_none_or(|other| (key.realm(), key) > (other.realm(), &other))
 }
 
-/// Returns as many entries as fit into a message. Authors with few entries come first. Otherwise, a node
-/// without room for one author's entries would get only these, in each message again.
+/// Returns as many entries as fit into one message of anti-entropy, whose bytes are shared fairly among their authors.
+///
+/// The receiver has a memory budget, and when that is full it drops entries of the author that uses most. These then
+/// differ again in each round. If they could fill the message, the entries of other authors would never arrive.
 fn batch<'a>(entries: impl Iterator<Item = &'a SignedEntry>) -> Vec<SignedEntry> {
     // An entry's rank is the bytes of its author's entries up to and including this one.
     let mut bytes_by_author: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -305,6 +307,7 @@ fn batch<'a>(entries: impl Iterator<Item = &'a SignedEntry>) -> Vec<SignedEntry>
         batch.push(entry.clone());
     }
 
+    // The rank only selects the entries. The message lists them by key, the order in which the receiver merges them.
     batch.order_by_key(|entry| entry.key);
     batch
 }

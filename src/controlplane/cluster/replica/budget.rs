@@ -140,6 +140,7 @@ impl ReplicaBudget {
     /// Keeps the memory budget current when an entry is stored (`adds`) or dropped: adds its cost to its author's usage
     /// and to the totals, or subtracts it.
     fn account_entry(&mut self, entry: &SignedEntry, adds: bool) {
+        // Live entries and tombstones have separate accounts.
         let account = BudgetAccount::of(entry);
         let cost = cost(entry);
         let author_count = self.authors.len();
@@ -225,6 +226,9 @@ impl ReplicaBudget {
 
     /// Takes entries by other nodes than `me` out of `account` until its usage is within `ceiling`, and returns them.
     /// Stops early once the entry with `new_key` is among them, since it then needs no room.
+    ///
+    /// Each member has a share of bytes for its own entries, and all else comes out of a common pool. `ceiling` limits
+    /// both the pool and the total.
     fn evict_down_to(
         &mut self,
         ceiling: BudgetBytes,
@@ -310,9 +314,12 @@ impl ReplicaBudget {
     }
 }
 
-/// Descends the admission tree from the heaviest root into the heaviest subtree, until an author outweighs each of its
-/// subtrees. Returns that author's index in `weights`, or `None` if it weighs nothing. `admitters` has pairs of a
-/// member and its admitter, children before their parent.
+/// Chooses the author that must lose an entry when the memory budget is full. In the admission tree, a member's parent
+/// is the member that has admitted it. Weighing whole subtrees means that nobody gains room by admitting fake members.
+///
+/// Descends from the heaviest root into the heaviest subtree, until an author outweighs each of its subtrees. Returns
+/// that author's index in `weights`, or `None` if it weighs nothing. `admitters` has pairs of a member and its
+/// admitter, children before their parent.
 fn heaviest_in_tree(weights: &[usize], admitters: &[(usize, usize)]) -> Option<usize> {
     debug_assert!(admitters.iter().all(|(member, admitter)| member != admitter), "the descent would never end");
 

@@ -91,7 +91,8 @@ impl Replica {
             return;
         }
 
-        // To settle a removal, this node must still know whom it has removed.
+        // Keep the decisions that this node has not settled yet. To settle one is to forget the transfers of ranges to
+        // and from the removed nodes, and only the decision says which nodes these are.
         let settled = self.settled_by(&self.me());
         let first_kept = settled.min(self.next_decision().saturating_sub(MIN_KEPT_DECISIONS));
         let floor = self.history_floor();
@@ -109,6 +110,7 @@ impl Replica {
             }
         }
 
+        // Once any decision has been dropped, the old keys for encrypting gossip go too.
         if self.history_start() > 0 {
             self.forget_old_ring_keys();
         }

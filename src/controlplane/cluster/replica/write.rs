@@ -89,6 +89,7 @@ impl Replica {
             return;
         }
 
+        // `discount` and `count` keep the digests, the indexes and the memory budget in step with the entries.
         if let Some(old) = self.entries.remove(&key) {
             self.discount(&old);
         }
@@ -96,7 +97,8 @@ impl Replica {
         self.entries.insert(entry.clone());
         self.changes.insert(key);
 
-        // A node's entry deletes by its floor, a decision by its removals, and a list of keys in place of tombstones.
+        // Some entries delete others without tombstones, and the sweeps drop those. A node's description has a floor,
+        // the version up to which its other entries are deleted. A list of keys says which are live, or deleted.
         match key {
             EntryKey::Node(node) => self.sweep(node),
             EntryKey::Decision(number) => self.apply_removal(number),
@@ -104,8 +106,11 @@ impl Replica {
                 Some(node) => self.sweep(node),
                 None => self.sweep_unowned(&entry),
             },
+            // The entry may show that virtual IPs which a removed node has left behind are out of use.
             _ => self.update_left_vips(&key),
         }
+
+        // If the entry deletes a network, the network's extensions go too.
         self.drop_orphans(&key);
         self.forget_old_tombstones();
     }

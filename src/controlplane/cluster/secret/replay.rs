@@ -72,11 +72,14 @@ struct SenderWindows {
 
 impl SenderWindows {
     /// The replay check for one sender: returns whether `counter` is new in the session `start`, and marks it as seen.
-    /// A retired session has no window left, so all counters up to its highest count as seen.
+    ///
+    /// A session is one run of the sender's daemon. The most recently heard ones are `live`, and have a replay window
+    /// each. Older ones are `retired`: only their highest counter is kept, and all up to it count as seen.
     fn is_fresh(&mut self, start: NoncePrefix, counter: u64) -> bool {
         let live = self.live.iter().position(|(s, _)| *s == start);
         let retired = self.retired.iter().position(|(s, _)| *s == start);
         let mut window = match (live, retired) {
+            // The usual case: the session is the most recent one already, so the order stays.
             (Some(0), _) => return self.live[0].1.mark(counter),
             (Some(at), _) => self.live[at].1.clone(),
             (None, Some(at)) => GossipReplayWindow::seen_below(self.retired[at].1),

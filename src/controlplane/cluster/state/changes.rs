@@ -63,6 +63,7 @@ impl ClusterState {
             self.local.replica.forget_history(&changed);
             self.review_level(&changed);
 
+            // Note whether free VNIs, subnets or addresses may have to be redistributed among the members.
             self.may_be_unbalanced |= changed.iter().any(|key| {
                 matches!(key, EntryKey::Node(_) | EntryKey::Network(_) | EntryKey::OwnedRanges(..))
                     || NodeProfile::is_key(key)
@@ -79,6 +80,8 @@ impl ClusterState {
                 self.gossip_soon(now);
             }
             self.changes.extend(&changed);
+
+            // Take the ranges that peers have handed to this node, and release those of deleted networks.
             upkeep::reconcile_ranges(&mut self.local.replica, &changed);
         }
     }

@@ -229,18 +229,21 @@ impl CloneDetector {
         local.describe(local.own.clone());
     }
 
-    /// Takes a member's answer to [`CallPurpose::Starts`]: looks for each other start that it names, since that may be
-    /// a clone, and extends the clone check so that they have time to answer.
+    /// Handles a member's answer to the question which other starts of this node it knows. A start is one run of a
+    /// daemon, and is settled once it takes part in the cluster. Another start may be a clone, a host with a copy of
+    /// this data directory. So this calls each one, and extends the clone check so that they have time to answer.
     fn starts_answered(&mut self, local: &mut ClusterContext, now: Now, member: NodeId, response: Option<RpcResponse>) {
         let others = match response {
             Some(RpcResponse::Starts(others)) => others,
+            // This node was removed from the cluster, and the entries are the proof.
             Some(RpcResponse::Removed(entries)) => {
                 local.replica.accept(local.me(), entries);
                 Vec::new()
             }
             _ => return,
         };
-        // One more than a member remembers: the start that the node's entry names.
+        // Bound the calls by the longest honest answer: the starts that a member remembers, and the one that the node's
+        // entry names.
         for other in others.iter().take(MAX_STARTS_PER_NODE + 1) {
             self.look_for_other(local, now, other.control);
         }
@@ -248,13 +251,14 @@ impl CloneDetector {
         let CloneStatus::Asking(asking) = &mut self.clone_status else { return };
         asking.heard = true;
 
-        // No datagram has been timed yet. A call to a hidden member says little: it may have waited at the relay.
+        // The timeout below needs a round-trip time, and no datagram has been timed yet, so estimate it from this call.
+        // A call to a hidden member says little: it may have waited at the relay.
         if !local.is_hidden(&member) {
             local.record_round_trip(now, member, now.saturating_sub(asking.began) / ROUND_TRIPS_PER_DIRECT_CALL);
         }
 
-        // After a mere restart, members know only the start that this disk names. Another one is probably up, and its
-        // line may be far longer than this host's.
+        // After a mere restart, members know only the start that this disk names. Any other settled start is probably a
+        // running clone, whose latency may be far higher than this host's, so wait for as long as is allowed.
         let last_start = local.replica.node(&local.me()).map(|node| node.start);
         let timeout = match others.iter().any(|other| other.settled && Some(other.number) != last_start) {
             true => CLONE_CHECK_TIMEOUT.ceiling,
@@ -288,8 +292,11 @@ impl CloneDetector {
         others
     }
 
-    /// Decides what this start does about another start of its node that is up. One that is still asking yields to a
-    /// settled start or a lower number, and asks to join as a new node. Of two settled starts, neither yields.
+    /// Decides what this daemon does when it meets `other`, a clone that runs as the same node.
+    ///
+    /// Each start of a daemon draws a random number, asks the members for clones, and is then settled: it takes part in
+    /// the cluster. A start that is still asking yields to a settled one or to a lower number, and asks to join as a
+    /// new node. Of two settled starts, neither yields, and both are `Doubled`.
     fn meet_other(&mut self, local: &mut ClusterContext, now: Now, other: DaemonStart) {
         let own = own_start(local);
         match &mut self.clone_status {
@@ -302,19 +309,21 @@ impl CloneDetector {
             }
             CloneStatus::Sole => {
                 if other.settled {
-                    // Tell the other start at once, too.
+                    // `next: now` makes this daemon call the clone at once, so that it learns of the conflict too.
                     self.clone_status =
                         CloneStatus::Doubled { other: other.control, next: now, has_met_new_start: false };
                 }
                 local.outputs.push_back(ClusterOutput::Copied { at: other.control });
             }
             CloneStatus::Doubled { other: known, has_met_new_start, .. } => {
+                // An unsettled start may be the clone after a restart, which will yield and so end the conflict.
                 *has_met_new_start = !other.settled;
                 // A hidden clone has another port after each start.
                 if other.settled {
                     *known = other.control;
                 }
             }
+            // The other start must yield, or this one has done so already.
             CloneStatus::Asking(_) | CloneStatus::Copy(_) => {}
         }
     }

@@ -295,7 +295,8 @@ impl ClusterState {
     /// Recovers from the loss of quorum: removes the members that do not answer, by this node's vote alone. Returns the
     /// removed members. Call this only if the user says that the members are lost for good.
     ///
-    /// A host that may be a copy goes on as the node afterwards, since no member is left to ask.
+    /// This also ends a clone check that is stuck: the machine-id has changed, so the data directory may be a copy, and
+    /// no member answers who could tell. The host then goes on as the node.
     pub fn recover(&mut self, now: Now) -> Result<BTreeSet<NodeId>, String> {
         self.local.check_disk()?;
         if !self.until_known(now).is_zero() {
@@ -310,10 +311,11 @@ impl ClusterState {
             return Err("all other nodes answer, so there is nothing to recover from".to_owned());
         }
 
-        // `node rm` is refused on a host that may be a copy, whatever its quorum.
+        // A host that may be a copy needs this command even if it has a quorum, since `node rm` is refused there.
         let may_be_copy = self.clone_detector.is_stuck();
         if may_be_copy && self.can_decide(now) && removed.iter().all(|id| self.profile_of(id).intermittent) {
-            // The quorum is intact, and only intermittent hosts are away, so nobody needs to be removed.
+            // The quorum is intact, and only intermittent hosts such as laptops are away, so nobody needs to be
+            // removed.
             self.clone_detector.stop_asking(now);
             return Ok(BTreeSet::new());
         }

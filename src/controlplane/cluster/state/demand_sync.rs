@@ -40,7 +40,9 @@ impl DemandSync {
     /// the next request, or at the end whether the member is known to have been given all entries.
     pub fn on_response(&mut self, machine: &mut ClusterState, now: Now, response: RpcResponse) -> DemandSyncStep {
         match machine.replica().continue_sync(self.behind, &response) {
+            // Digests differ, so descend in the hash tree.
             Some(SyncStep::Narrow(request)) => return DemandSyncStep::Ask(request),
+            // The keys up to `end` are compared, and the entries that differ must be exchanged.
             Some(SyncStep::Compared { exchange: Some((request, differing)), end, .. }) => {
                 self.behind = end;
                 if let RpcRequest::Exchange { entries, want } = &request {

@@ -37,22 +37,26 @@ impl ClusterState {
         }
     }
 
-    /// Brings the failure detector and the voters' seats in line with the members that the entries name. Returns the
-    /// new members. If this node was removed itself, it goes on alone.
+    /// Brings the failure detector and the record of the voters (`seats`) in line with the members that the entries
+    /// name. Returns the new members. If this node was removed itself, it goes on alone.
     fn review_members(&mut self, now: Now) -> Vec<NodeId> {
         if self.removed_by().is_some() {
             self.stand_alone(now);
             return Vec::new();
         }
 
+        // Drop what this node has observed of former members, such as their downtimes and replay windows.
         let members: BTreeSet<NodeId> = self.local.replica.members().into_set();
         self.forget_all_but(&members);
         self.seats.update(&self.local, now);
-        // The cluster's setup period begins with its second member.
+
+        // A new member must pass a probation before it can become a voter, except while the cluster is being set up.
+        // That period begins with the second member. Until then, its end is `Now::MAX`.
         if self.seats.setup_end == Now::MAX && members.len() > 1 {
             self.seats.setup_end = now + CLUSTER_SETUP_PERIOD;
         }
 
+        // Add new members to the failure detector, and take former ones out. `admitted` has those that it knows.
         let mut new_members = Vec::new();
         for &id in &members {
             if id != self.me() && !self.local.admitted.contains_key(&id) {
@@ -66,6 +70,7 @@ impl ClusterState {
             self.local.membership.forget(now, id);
         }
 
+        // Tell the caller to check again which nodes are up, and so whose endpoints belong in the tables.
         self.local.outputs.push_back(ClusterOutput::Visible);
         new_members
     }

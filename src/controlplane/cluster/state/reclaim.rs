@@ -103,6 +103,7 @@ impl RangeReclaim {
             return false;
         }
 
+        // Go on only if a member has confirmed since the last call (`has_news`), or if it is time to ask again.
         let is_due = now >= self.next;
         let has_news = std::mem::take(&mut self.has_news);
         if !has_news && !is_due {
@@ -118,7 +119,8 @@ impl RangeReclaim {
             return true;
         }
 
-        // Ask only members that have settled the removal, and so take no more ranges from the removed nodes.
+        // Ask only members that have applied (settled) the removal, and so take no more ranges from the removed nodes.
+        // `open` has those whose answer is still awaited.
         for to in unconfirmed {
             let is_ready = local.is_up(&to) && local.replica.settled_by(&to) >= number && !self.open.contains_key(&to);
             if is_due && is_ready && local.call(to, CallPurpose::Ranges, RpcRequest::Ranges(number)) {

@@ -30,6 +30,9 @@ impl ClusterState {
         if !is_alone {
             machine.first_answer_deadline = Some(now + FIRST_ANSWER_TIMEOUT);
         }
+
+        // While a cluster is being set up, new members can become voters without a probation. A node with a new
+        // identity (`Made`) begins that period now, and one that has restarted counts it as over.
         machine.seats.setup_end = match origin {
             // The setup period begins with the second member.
             _ if is_alone => Now::MAX,
@@ -45,7 +48,8 @@ impl ClusterState {
         match origin {
             // The data directory may be a copy, so the members are asked first whether another host runs as this node.
             IdentityOrigin::Disk { same_machine } if !is_alone => {
-                // First of all, or the original could take this start for a settled one, and stop allocating.
+                // Stay out of the cluster before anything is sent. If this host is a copy, the original could otherwise
+                // take it for an active clone, and stop allocating addresses.
                 machine.local.takes_part = false;
                 machine.after_changes(now);
                 machine.clone_detector.ask_for_starts(&mut machine.local, now, same_machine);

@@ -55,6 +55,7 @@ impl ClusterState {
     /// Runs one round of gossip: sends the queued entries to some random members. Returns whether the round has used
     /// all its datagrams, so that more entries may be waiting.
     pub(super) fn gossip(&mut self) -> bool {
+        // After a failed write to the disk, no new entries may leave this node.
         if self.local.store_failed || !self.local.replica.has_gossip() {
             return false;
         }
@@ -75,6 +76,8 @@ impl ClusterState {
                 self.local.call(*to, CallPurpose::Push, request);
             }
         }
+
+        // This node's own firewall rules go to further members, so that a new deny rule holds everywhere sooner.
         for news in &datagrams {
             self.gossip_own_rules(news, &targets);
         }

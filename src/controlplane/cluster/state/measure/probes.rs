@@ -198,12 +198,13 @@ impl PathProbes {
         has_endpoint != self.probed.contains_key(&node)
     }
 
-    /// Chooses the hosts to probe: those that share a network with this one, also by a published port, or advertise a
-    /// contested address.
+    /// Chooses the hosts whose data path is probed: those that share a network with this one, also by a published port,
+    /// and those that advertise the same VTEP address as another member (`claims`).
     fn refresh_targets(&mut self, local: &mut ClusterContext, now: Now) {
         let me = local.me();
         let mut networks: BTreeSet<Id> = local.replica.endpoint_networks(me, Id::FIRST..=Id::LAST).into_set();
-        // Every host forwards clients of published ports to this one's containers on such a network.
+        // Clients of published ports enter an ingress network at any host. So a host with a container on one gets
+        // frames from all hosts, and each host may send to the containers there.
         let is_ingress_backend = !networks.is_disjoint(&self.ingress_networks);
         networks.extend(&self.ingress_networks);
 
@@ -297,7 +298,8 @@ impl PathProbes {
             local.send(control, &answer);
         }
 
-        // The sender doubts the path. If only its direction of the data port loses, this host's probes all pass.
+        // A sender that asks for an answer by the data port doubts the path, so measure the loss here too, unless that
+        // was done recently. If only the sender's direction loses packets, this host's usual probes would all pass.
         let metered = self.timings.get(&sender).and_then(|timing| timing.metered);
         if back && metered.is_none_or(|end| now >= end + LOSS_METER_HOLD_DOWN) {
             self.start_meter(local, now, sender);
@@ -325,6 +327,7 @@ impl PathProbes {
         };
         self.record_round_trip(local, now, by, direction, rtt);
 
+        // A ping may belong to a measurement of loss (`meters`), or to a check for a closed path (`checks`).
         if ping.is_some() {
             local.outputs.push_back(ClusterOutput::Pong(nonce));
             if let Some(meter) = self.meters.get_mut(&by) {
@@ -339,6 +342,8 @@ impl PathProbes {
         if unanswered {
             self.suspect(local, now, by, PathCheck { inbound: DirectionCheck::DOUBTED, ..PathCheck::default() });
         }
+
+        // Send the next probes of path MTU discovery, and report the MTUs that it has found.
         self.drain_prober(local, now);
     }
 
