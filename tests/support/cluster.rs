@@ -65,6 +65,7 @@ const COMPARED_SOON: usize = 3;
 pub fn wait_agreement(hosts: &[&Host]) {
     let count = hosts.len();
     let agree = holds_within(CONVERGENCE_WAIT, || {
+        // `held` are the endpoints that exist. A view is what one host shows: endpoints, networks and capacity.
         let held = held(hosts);
         let first = view(hosts[0]);
         hosts.iter().all(|host| {

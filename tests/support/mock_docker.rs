@@ -33,6 +33,8 @@ impl MockDocker {
     pub fn new() -> MockDocker {
         let dir = tempfile::Builder::new().prefix("vxmesh-docker-").tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("docker.sock")).unwrap();
+
+        // A client's SO_PEERCRED names the process that has last called listen(2). `cat` keeps that child alive.
         let (fd, mut command) = (listener.as_raw_fd(), Command::new("unshare"));
         command.args(["--mount", "sh", "-c", "mount -t tmpfs run /run && echo ready && exec cat"]);
         let become_owner = move || {
@@ -42,9 +44,12 @@ impl MockDocker {
         };
         // SAFETY: the closure makes one system call, and allocates nothing.
         unsafe { command.pre_exec(become_owner) };
+
         let mut owner = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let said = BufReader::new(owner.stdout.take().unwrap()).lines().next();
         assert_eq!(said.transpose().unwrap().as_deref(), Some("ready"));
+
+        // This process answers the requests, with a thread for each connection.
         let state = Arc::<MockState>::default();
         let shared = state.clone();
         thread::spawn(move || {

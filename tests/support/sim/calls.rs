@@ -138,11 +138,12 @@ impl World {
     /// Plays the daemon's RPC server for a request that has reached `host`: authenticates both ends, passes the request
     /// to the state machine, and sends the response. Where a real connection would fail, the caller gets no answer.
     pub fn requested(&mut self, host: usize, ask: Ask) {
+        // `exchange` is an X25519 public key. `life` tells which run of the calling daemon awaits the answer.
         let Ask { from, life, exchange, expected, caller, request } = ask;
         let me = self.hosts[host].exchange();
 
-        // The call fails if the host is down, or has another key than the caller expects. But a host of a fleet that
-        // was installed anew has the token, which is all that a request to join needs.
+        // The call fails if the host is down, or has another key than the caller expects. But a host with a configured
+        // `join` list keeps the token when it is installed anew, and a request to join needs only that.
         let is_by_token = matches!(request, RpcRequest::Join { .. }) && !self.hosts[host].round.list.is_empty();
         let wrong = !is_by_token && expected.is_some_and(|expected| expected != me);
         let Some(machine) = self.hosts[host].machine().filter(|_| !wrong) else {
@@ -159,7 +160,7 @@ impl World {
             RpcRequest::Join { entries, .. } => entries.first().map(|e: &SignedEntry| e.author),
             _ => None,
         };
-        // A member joins again by a host that may not know the member. Users pass the latest token.
+        // Even a member may ask to join, at a host that does not know it. The token is assumed to be the latest.
         let joins = newcomer.is_some_and(|id| id == self.hosts[from].id());
         // A host that has become another node meanwhile has another token.
         if joins && !self.hosts[host].joined && !machine.is_waiting() {
@@ -192,7 +193,9 @@ impl World {
             return;
         }
         if leaves {
+            // The request to leave was refused, so take back its note in `leaving`.
             let waits = |l: &Leaving| l.host == host && l.to == from && l.life == life;
+
             // An earlier request of the same host may still be open, so only the latest is taken
             // back. If there is none, the removal has ended at once, and the host has its answer.
             let Some(last) = self.leaving.iter().rposition(waits) else { return };

@@ -48,7 +48,8 @@ impl Costs {
 }
 
 /// Replaces one host every three minutes, half of them without `cluster leave`, while another is always off. Each new
-/// host attaches a container. Nobody removes a node or recovers the cluster. Returns the costs at each of `marks`.
+/// host attaches a container. No user removes a node or recovers the cluster. Returns the sizes of the state and of a
+/// join after each number of replacements in `marks`.
 pub fn replacements(seed: u64, hosts: usize, marks: &[usize]) -> Result<Vec<Costs>, String> {
     let (mut world, network) = fleet(seed, hosts, "10.70.0.0/20")?;
     (0..hosts).try_for_each(|host| world.succeed(host, Command::Attach(network, None)))?;
@@ -59,6 +60,8 @@ pub fn replacements(seed: u64, hosts: usize, marks: &[usize]) -> Result<Vec<Cost
     let (mut costs, mut waited, mut all) = (Costs::default(), 0, Vec::new());
     for number in 1..=marks.iter().copied().max().unwrap_or(0) {
         let at = |why: String| format!("replacement {number}: {why}");
+
+        // Let minutes pass, and let `forget-after` remove the nodes that have been absent for too long.
         world.pause_and_forget();
 
         // Another host takes its turn at being off.

@@ -19,6 +19,7 @@ const BATCH: usize = 10;
 /// Their tombstones must go, nothing may come back with that host, and no live endpoint may be missing anywhere. Random
 /// work and faults follow, for odd seeds with one host of version 0.2.
 pub fn many_deletions(seed: u64, deletions: usize) -> Result<(), String> {
+    // All hosts join at once (`storm`), and attach endpoints to one network.
     let mut world = World::new(HOSTS, seed);
     (0..HOSTS).for_each(|host| install(&mut world, host, env!("CARGO_PKG_VERSION")));
     scenario::storm(&mut world)?;
@@ -27,6 +28,7 @@ pub fn many_deletions(seed: u64, deletions: usize) -> Result<(), String> {
     (0..HOSTS).try_for_each(|host| attach(&mut world, host))?;
     world.run(Duration::from_secs(5));
 
+    // The others attach and detach while one host is away. The underlay's faults are per thousand datagrams.
     world.kill(AWAY);
     world.network.weather = Weather { loss: 100, duplicates: 50, spikes: 20, ..Weather::default() };
     for _ in 0..deletions.div_ceil(BATCH) {
@@ -36,11 +38,14 @@ pub fn many_deletions(seed: u64, deletions: usize) -> Result<(), String> {
         }
     }
     world.run(Duration::from_secs(30));
+
     let tombstones = |m: &ClusterState| m.replica().entries().filter(|entry| entry.body.is_none()).count();
     let most = world.members().map(|(_, machine)| tombstones(machine)).max().unwrap_or(0);
     if most > AWAY * BATCH {
         return Err(format!("a host keeps {most} tombstones: {}", state(&world)));
     }
+
+    // End all faults, which brings that host back, and check each host's entries.
     let size = Size { hosts: HOSTS, trouble: Duration::from_secs(10), rounds: 1 };
     scenario::recover(&mut world, size)?;
     scenario::rest(&mut world)?;

@@ -30,6 +30,8 @@ impl World {
     pub fn work_at_random(&mut self) {
         let running: Vec<usize> = self.members().map(|(i, _)| i).collect();
         let Some(host) = self.dice.pick(&running) else { return };
+
+        // 15 % of the commands create, change or remove a service.
         if self.dice.chance(150) {
             return self.serve_at_random(host);
         }

@@ -58,8 +58,9 @@ impl World {
         }
     }
 
-    /// Plays one tick of the daemon's bootstrap, and plans the next: a waiting host polls its list, and a member
-    /// surveys it for another cluster, which it then reports or joins.
+    /// Plays one tick of the daemon's bootstrap, and plans the next. Both cases call the hosts of the configured `join`
+    /// list: a host that waits for a cluster asks who is a member (a poll), and a member looks for a second cluster (a
+    /// survey), which it then reports or joins.
     pub fn look_for_cluster(&mut self, host: usize) {
         self.after(host, LOOK_INTERVAL, What::Look);
         let now = self.now;
@@ -79,7 +80,7 @@ impl World {
                 self.poll_list(host);
             }
         } else if !h.joined {
-            // After `cluster leave`, the host has another token.
+            // After `cluster leave`, the host has another token than those of its list, so it calls none of them.
         } else if machine.should_join_other_cluster(clock) {
             self.hosts[host].joined = false;
             self.hosts[host].round.number = 0;
@@ -140,9 +141,11 @@ impl World {
         }
     }
 
-    /// Concludes a host's round of calls once none is open. After a poll of its list, the host acts on the answers as
-    /// the daemon's bootstrap does: it waits, asks a member to admit it, or founds the cluster.
+    /// Concludes a host's round of calls once all have ended. If the round has asked the configured `join` list who is
+    /// a member (a poll), the host acts on the answers as the daemon's bootstrap does: it waits, asks a member to admit
+    /// it, or founds the cluster.
     fn end_round(&mut self, host: usize) {
+        // The jitter of the pause before the next poll.
         let chance = self.dice.below(256) as u8;
         let round = &mut self.hosts[host].round;
         round.ended = self.now;

@@ -202,6 +202,8 @@ impl Host {
 
         let clock = self.clock(now);
         let mut machine = ClusterState::new(clock, start, dice.bytes(), dice.bytes());
+
+        // From this call on, the node gossips its own entries only when they are reported to be on the disk.
         machine.stored(clock, EntryVersion::default());
         machine.set_profile(clock, self.profile);
 

@@ -17,11 +17,13 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// Longer than a host remembers another cluster without a contact.
 const LASTING: Duration = Duration::from_secs(35);
 
-/// Checks for one seed that a fleet ends as one cluster, with its network, after its first hosts were installed anew.
-/// Returns whether the hosts were in several clusters, until their user followed the advice.
+/// Checks for one seed that hosts with the same `join` list and token end as one cluster, with its network, after the
+/// first ones were installed anew. Returns whether they were in several clusters, until their user followed the advice.
 pub fn run(seed: u64) -> Result<bool, String> {
     let hosts = 4 + seed as usize % 3;
     let mut world = World::new(hosts, seed);
+
+    // The `join` list has one name of one host, three such names, or one name with the addresses of three hosts.
     let list = match seed % 4 {
         0 | 1 => vec![vec![0]],
         2 => vec![vec![0], vec![1], vec![2]],
@@ -36,6 +38,7 @@ pub fn run(seed: u64) -> Result<bool, String> {
     world.command(0, Command::Create(None, None));
     wait(&mut world, "the network is not known", |w| w.jobs.is_idle() && w.agree())?;
 
+    // The hosts must form one cluster again, or all report the split and go on doing so.
     reinstall(&mut world, seed)?;
     wait(&mut world, "the hosts are in several clusters, and not all say so", is_settled)?;
     world.run(LASTING);

@@ -118,6 +118,8 @@ fn check(world: &World) -> Result<(), String> {
 pub(super) fn recover(world: &mut World, size: Size) -> Result<Duration, String> {
     world.heal();
     let step = Duration::from_millis(100);
+
+    // Wait until all commands have ended and all hosts are members. Removed hosts join again as new nodes.
     let quiet = |w: &World| {
         let settled = |h: &Host| h.joined && h.commands == 0 && !w.truth.removed.contains(&h.id());
         w.leaving.is_empty() && w.jobs.is_idle() && w.hosts.iter().all(settled)
@@ -132,18 +134,21 @@ pub(super) fn recover(world: &mut World, size: Size) -> Result<Duration, String>
         check(world)?;
         world.replace_removed();
     }
+
     let equal = world.until(step, size.patience(), World::agree);
     check(world)?;
     let Some(equal) = equal else {
         return Err(format!("tables differ after {:?}: {}", size.patience(), state(world)));
     };
+
     // A host that doubts its own health takes up to nine times as long to declare others dead.
     let patience = Duration::from_secs(60);
     if world.until(step, patience, World::see_each_other).is_none() {
         return Err(format!("not all see each other: {}", state(world)));
     }
-    // Dead nodes must be removed, or their ranges would be missing from now on.
-    // The host may have started a moment ago, and learn first which nodes answer.
+
+    // Dead nodes must be removed, or their ranges would be missing from now on. Wait first: the host that removes them
+    // may have started a moment ago, and must learn which nodes answer.
     world.run(Duration::from_secs(10));
     // An earlier removal may still be under way, and refuse the first command.
     for _ in 0..2 {
@@ -151,6 +156,8 @@ pub(super) fn recover(world: &mut World, size: Size) -> Result<Duration, String>
         world.until(step, Duration::from_secs(20), |world| world.dead_member().is_none());
     }
     check(world)?;
+
+    // If no vote could remove them, fall back on `vxmesh cluster recover`.
     if world.dead_member().is_some() {
         world.recover_cluster();
         check(world)?;

@@ -170,6 +170,7 @@ impl World {
             return self.push(at, host, true, event.what);
         }
 
+        // A slow host may fall asleep, which delays the events after this one.
         self.nod_off(host);
         match event.what {
             What::Tick => self.tick(host, event.at, event.late),

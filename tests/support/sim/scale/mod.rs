@@ -1,9 +1,9 @@
 //! Measures a cluster that is too large for a [`World`](super::world::World).
 //!
-//! Each host runs the shipped `ClusterState`, with its failure detector, gossip, anti-entropy and path probes. The hosts
-//! begin as a cluster that has converged, and share the memory of the entries that they all begin with. Every entry that
-//! is sent is checked by each receiver. One host has tables and a plan, for its memory; the others have none, and no
-//! host has a disk.
+//! Each host runs the shipped `ClusterState`, with its failure detector, gossip, anti-entropy and path probes. The
+//! hosts begin as a cluster that has converged, and share the memory of the entries that they all begin with. Every
+//! entry that is sent is checked by each receiver. One host has tables and a plan, for its memory; the others have
+//! none, and no host has a disk.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -82,9 +82,10 @@ endpoint is known everywhere (median, p99) | a host catches up with | answer to 
 }
 
 /// Measures a cluster with 100 endpoints on each host: at rest, while `attaches` endpoints come and half as many go,
-/// when a host returns that was cut off meanwhile, and when a new host joins. The memory is right only in a process that
-/// has done nothing else.
+/// when a host returns that was cut off meanwhile, and when a new host joins. The memory is right only in a process
+/// that has done nothing else.
 pub fn measure_scale(hosts: usize, attaches: usize, seed: u64) -> Result<ScaleFigures, String> {
+    // Only one host is built whole, with tables and plan, to measure its memory. The swarm runs each host's gossip.
     let mut dice = Dice::new(seed);
     let mut layout = Layout::new(hosts, &mut dice);
     let (whole, memory) = whole_host(&layout, &mut dice)?;
@@ -94,6 +95,7 @@ pub fn measure_scale(hosts: usize, attaches: usize, seed: u64) -> Result<ScaleFi
     swarm.run(IDLE);
     let idle = swarm.take_traffic();
 
+    // Attach and detach while the last host is cut off.
     let away = hosts - 1;
     swarm.cut_off(Some(away));
     let mut deleted = Vec::new();
@@ -112,6 +114,7 @@ pub fn measure_scale(hosts: usize, attaches: usize, seed: u64) -> Result<ScaleFi
     swarm.until("a new endpoint is known everywhere", |swarm| swarm.spread(away).is_some())?;
     let spread = swarm.spread(away).unwrap_or_default();
 
+    // That host returns. Then a new one joins, which gets the index `hosts`.
     swarm.cut_off(None);
     let catch_up = swarm.bytes_until_equal(away)?;
     let join = swarm.join(&layout)?;
