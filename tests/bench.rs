@@ -70,7 +70,12 @@ fn measures_and_leaves_nothing() {
     for detail in ["silence_ms", "attack_per_second"] {
         assert!(attacked[detail].as_f64().unwrap() > 0.0, "{attacked}");
     }
-    assert!(fs::read_to_string(plot).unwrap().starts_with("<svg "));
+
+    let plot = fs::read_to_string(plot).unwrap();
+    assert!(plot.starts_with("<svg "));
+    for text in [plot, report["remarks"].to_string()] {
+        assert_eq!(text.contains("This build is unoptimized"), cfg!(debug_assertions), "{text}");
+    }
 }
 
 /// Other tunnels may be missing here: each is either measured, or named in a remark.

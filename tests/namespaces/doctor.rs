@@ -65,3 +65,14 @@ fn the_doctor_names_who_has_a_port() {
     }
     assert_eq!(ports[1]["free"], true);
 }
+
+#[test]
+fn the_doctor_notes_an_unoptimized_build_and_passes_it() {
+    need!(root());
+    let ns = Netns::new("doctor");
+    let checked = ns.enter(|| Output::of(Command::new(binary()).args(["doctor", "--check"])));
+
+    assert!(checked.ok(), "{}", checked.err);
+    assert_eq!(checked.out.contains("`cargo build --release`"), cfg!(debug_assertions), "{}", checked.out);
+    assert_eq!(doctor(&ns)["unoptimized"], cfg!(debug_assertions));
+}

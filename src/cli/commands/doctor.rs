@@ -22,6 +22,7 @@ use crate::host::config::{DaemonOptions, DaemonSettings, default_ports};
 use crate::host::inspect::doctor::fallbacks::{self, FallbackFinding};
 use crate::host::inspect::doctor::ports::{self, PortFinding};
 use crate::host::inspect::doctor::{self, KernelFinding, KernelPart, rootless};
+use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 
 /// The kernel features that vxmesh cannot work without.
 const REQUIRED_KERNEL_PARTS: [KernelPart; 2] = [KernelPart::Namespaces, KernelPart::Tun];
@@ -69,6 +70,8 @@ struct DoctorReport {
     firewall: Vec<String>,
     /// If the verdict is about a daemon without root: its limits here, each with the command that lifts it.
     rootless: Option<Vec<String>>,
+    /// Whether this binary is unoptimized. That is no obstacle, and a running daemon may be another binary.
+    unoptimized: bool,
 }
 
 impl DoctorArgs {
@@ -117,6 +120,7 @@ impl DoctorReport {
             ports: daemon.ports,
             firewall: bypassed_firewall_rules,
             rootless: rootless_findings.map(|found| found.limits),
+            unoptimized: is_unoptimized(),
         };
         report.works = works(&report);
         report
@@ -274,6 +278,9 @@ fn page(report: &DoctorReport) -> String {
         let lines = limits.iter().map(|limit| format!("  {}\n", output::escape_control(limit)));
         parts.push(format!("Limits without root, and how root lifts them:\n{}", lines.collect::<String>()));
     }
+    if report.unoptimized {
+        parts.push(format!("{UNOPTIMIZED_NOTE}\n"));
+    }
     format!("{}\n{}", verdict(report), parts.join("\n"))
 }
 
@@ -387,8 +394,18 @@ mod tests {
         let obstacles = obstacles(&kernel, &ports);
         let (kernel, engines) = (kernel.into(), engines.into());
         let (fallbacks, firewall, rootless) = (Vec::new(), Vec::new(), None);
-        let report =
-            DoctorReport { works: None, obstacles, kernel, engines, failures, fallbacks, ports, firewall, rootless };
+        let report = DoctorReport {
+            works: None,
+            obstacles,
+            kernel,
+            engines,
+            failures,
+            fallbacks,
+            ports,
+            firewall,
+            rootless,
+            unoptimized: false,
+        };
         DoctorReport { works: works(&report), ..report }
     }
 
@@ -438,6 +455,13 @@ PORT       FOR          STATE
 4790/udp   containers   a-long-program- (process 4194304) has it
 ";
         assert_eq!(page, expected);
+    }
+
+    #[test]
+    fn an_unoptimized_build_adds_a_note_and_changes_nothing_else() {
+        let optimized = report(&[], &[Engine::Vxmesh]);
+        let expected = format!("{}\n{UNOPTIMIZED_NOTE}\n", plain(&optimized));
+        assert_eq!(plain(&DoctorReport { unoptimized: true, ..optimized }), expected);
     }
 
     #[test]

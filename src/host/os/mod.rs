@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | [`descriptors`], `malloc` | RLIMIT_NOFILE; returns large buffers to the kernel |
+//! | `build_profile` | whether this binary is optimized |
 //! | `cpu_wait` | how long threads wait for a core; a cgroup's CPU quota |
 //! | `static_glibc` | name resolution in a static binary |
 //! | `socket_file` | listens at unix sockets, and removes no files of others |
@@ -10,6 +11,7 @@
 //! | `proc_tables` | a process's mounts and unix sockets |
 //! | `progress`, `stderr` | a progress line on a terminal; failures and warnings |
 
+pub(crate) mod build_profile;
 pub(crate) mod cpu_wait;
 pub mod descriptors;
 #[cfg(target_env = "gnu")]

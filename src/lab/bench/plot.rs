@@ -7,6 +7,7 @@ use super::lanes::BenchLaneKind;
 use super::report::{BenchLaneResult, BenchReport, BenchRowResult};
 use super::rows::BenchTarget;
 use super::stats::three_digits;
+use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 
 /// All in pixels.
 const PLOT_WIDTH: f64 = 960.0;
@@ -104,6 +105,9 @@ fn heading(out: &mut String, report: &BenchReport) {
     let legend =
         "bar: median of the rounds; thin line: from the lowest to the highest; red mark: floor, green mark: goal";
     text(out, (PLOT_MARGIN, 62.0), "start", "#666666", legend);
+    if is_unoptimized() {
+        text(out, (PLOT_MARGIN, 78.0), "start", "#1a1a1a", UNOPTIMIZED_NOTE);
+    }
 }
 
 /// Draws a row with its title, its bars and its target.

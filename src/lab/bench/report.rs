@@ -13,6 +13,7 @@ use super::options::BenchOptions;
 use super::rows::{BenchRow, BenchTarget};
 use super::sample::BenchSample;
 use super::stats::{SampleSummary, ratios};
+use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 
 released_names!(lab_bench_report);
 
@@ -119,7 +120,7 @@ impl BenchReport {
     pub(super) fn new(options: &BenchOptions) -> BenchReport {
         let mut report = BenchReport {
             version: env!("CARGO_PKG_VERSION"),
-            build: if cfg!(debug_assertions) { "debug" } else { "release" },
+            build: if is_unoptimized() { "debug" } else { "release" },
             date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             machine: BenchMachine::here(),
             rounds: options.rounds,
@@ -128,9 +129,8 @@ impl BenchReport {
             peer_versions: BTreeMap::new(),
             rows: Vec::new(),
         };
-        if cfg!(debug_assertions) {
-            let text = "this is a debug build, whose numbers say nothing: build it with --release";
-            report.remarks.push(text.into());
+        if is_unoptimized() {
+            report.remarks.push(UNOPTIMIZED_NOTE.to_owned());
         }
         report
     }

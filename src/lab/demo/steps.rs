@@ -15,6 +15,7 @@ use super::topology::{
 use super::world::{DemoLab, counter, drops};
 use super::{outside, service};
 use crate::api::{Status, Verification, Verify};
+use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 use crate::lab::bulk::{TransferLimit, TransferResult, VerifiedTransfer};
 use crate::lab::cleanup::until;
 use crate::lab::link;
@@ -28,9 +29,6 @@ const SUPER_FRAME_THRESHOLD: f64 = 8.0 * 1448.0;
 pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> anyhow::Result<()> {
     report.text(topology::picture(&world.underlay));
     report.remark(format_args!("joined by {}", world.underlay.kind));
-    if cfg!(debug_assertions) {
-        report.featured().remark("a debug build: its figures are not representative");
-    }
 
     report.chapter("Three hosts form a cluster, and their containers share a network");
     start_daemons(world, report)?;
@@ -121,6 +119,9 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
         report.figure("one TCP stream across hosts", rate(transfer));
     }
     report.featured().check("TCP from web-1 to db-1, across hosts", across.map(shown));
+    if is_unoptimized() {
+        report.featured().remark(UNOPTIMIZED_NOTE);
+    }
     used.super_frames(report, "bytes per read of the TAP, across", &TAP_READ);
     used.super_frames(report, "bytes per send to the underlay", &UDP_SEND);
 
