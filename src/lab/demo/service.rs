@@ -61,8 +61,11 @@ fn start_backends(world: &DemoLab) -> anyhow::Result<Vec<DemoServer>> {
 fn detach_page_2_under_load(world: &DemoLab, report: &mut DemoReport, caller: &Namespace, vip: IpAddr) {
     report.command(DEMO_HOSTS[PAGE_2.host], format_args!("vxmesh detach {}", PAGE_2.name));
     let stop = AtomicBool::new(false);
+    // Connect at least once, even if the detach is over before the calling thread gets a CPU.
+    let mut is_first = times(1);
+    let goes_on = || is_first() || !stop.load(Ordering::Relaxed);
     let (detached, answers) = thread::scope(|scope| {
-        let calling = scope.spawn(|| sockets::connect_while(caller, vip, || !stop.load(Ordering::Relaxed)));
+        let calling = scope.spawn(|| sockets::connect_while(caller, vip, goes_on));
         let detached = world.detach(&PAGE_2);
         stop.store(true, Ordering::Relaxed);
         (detached, calling.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))

@@ -21,8 +21,8 @@ use crate::lab::cleanup::until;
 use crate::lab::link;
 use crate::lab::ping::PingStats;
 
-/// Eight full-sized TCP segments. A mean read or send above this proves that super-frames (TSO/GSO) pass.
-const SUPER_FRAME_THRESHOLD: f64 = 8.0 * 1448.0;
+/// How long a transfer may make no progress at all.
+const DEMO_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs all steps. Failed checks are counted. An error means that the demo cannot go on. With
 /// `keep`, nothing is detached at the end.
@@ -122,8 +122,8 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     if is_unoptimized() {
         report.featured().remark(UNOPTIMIZED_NOTE);
     }
-    used.super_frames(report, "bytes per read of the TAP, across", &TAP_READ);
-    used.super_frames(report, "bytes per send to the underlay", &UDP_SEND);
+    used.check_offload(report, "reads of the TAP use TSO", &TAP_SUPER_READS);
+    used.check_offload(report, "sends to the underlay use UDP GSO", &UDP_GSO_SENDS);
 
     let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
     let (within, used) = measured(world, &WEB_1, &WEB_2, limit)?;
@@ -131,7 +131,7 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
         report.figure("one TCP stream within a host", rate(transfer));
     }
     report.check("TCP from web-1 to web-2, same host", within.map(shown));
-    used.super_frames(report, "bytes per super-frame, same host", &TAP_SUPER_WRITE);
+    used.check_offload(report, "writes to the TAP use GSO", &TAP_SUPER_WRITES);
     Ok(())
 }
 
@@ -141,29 +141,28 @@ fn isolation(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     create(world, report, &RED, "A second network, isolated from the first")?;
     report.check("red-1 to red-2, across", answered(world.ping(&RED_1, RED_2.ips[0], 3)?));
 
-    let drop_counters = check_no_route_by_gateway(world, report)?;
-    check_no_arp_reply_on_link(world, report, &drop_counters)?;
+    check_no_route_by_gateway(world, report)?;
+    check_no_arp_reply_on_link(world, report)?;
     check_forged_vxlan_is_dropped(world, report)
 }
 
-/// Pings web-1 through red's gateway, which has no route to blue. Returns the status of red-1's daemon afterwards.
-fn check_no_route_by_gateway(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<Status> {
+/// Pings web-1 through red's gateway, which has no route to blue.
+fn check_no_route_by_gateway(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let before = world.status_at(&RED_1)?;
     let pings = world.ping(&RED_1, WEB_1.ips[0], 3)?;
-    let after = world.status_at(&RED_1)?;
-    let saw = unanswered(pings).and_then(|_| dropped(&before, &after, DropReason::NoRoute));
+    let saw = unanswered(pings).and_then(|_| await_drop(world, &RED_1, &before, DropReason::NoRoute));
     report.featured().check("red-1 to web-1 by its gateway: refused", saw);
-    Ok(after)
+    Ok(())
 }
 
-/// Gives red-1 an on-link route to blue, so that it asks for web-1 by ARP. Drops are counted from `before`.
-fn check_no_arp_reply_on_link(world: &DemoLab, report: &mut DemoReport, before: &Status) -> anyhow::Result<()> {
+/// Gives red-1 an on-link route to blue, so that it asks for web-1 by ARP.
+fn check_no_arp_reply_on_link(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
+    let before = world.status_at(&RED_1)?;
     let blue = BLUE.subnets[0];
     link::add_link_route(world.sandbox(&RED_1)?, "eth0", blue)?;
     report.command("red-1", format_args!("ip route add {blue} dev eth0"));
     let pings = world.ping(&RED_1, WEB_1.ips[0], 1)?;
-    let after = world.status_at(&RED_1)?;
-    let saw = unanswered(pings).and_then(|_| dropped(before, &after, DropReason::UnknownNeighbour));
+    let saw = unanswered(pings).and_then(|_| await_drop(world, &RED_1, &before, DropReason::UnknownNeighbour));
     report.check("red-1 to web-1 on-link: no ARP reply", saw);
     Ok(())
 }
@@ -172,10 +171,8 @@ fn check_no_arp_reply_on_link(world: &DemoLab, report: &mut DemoReport, before: 
 fn check_forged_vxlan_is_dropped(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let before = world.status_at(&WEB_1)?;
     forge(world)?;
-    let saw = until(Duration::from_secs(2), || {
-        world.status_at(&WEB_1).and_then(|now| dropped(&before, &now, DropReason::Stranger)).ok()
-    });
-    report.check("VXLAN from an unknown VTEP: dropped", saw.context("the daemon has not counted it"));
+    let saw = await_drop(world, &WEB_1, &before, DropReason::Stranger);
+    report.check("VXLAN from an unknown VTEP: dropped", saw);
     Ok(())
 }
 
@@ -236,7 +233,7 @@ fn verify_gold(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
 /// and starts it again. The transfer must go on with every byte intact, and the report shows its longest pause.
 fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("A daemon killed under a running transfer, and started again");
-    let until_stopped = TransferLimit { bytes: u64::MAX, time: Duration::from_secs(30) };
+    let until_stopped = TransferLimit { bytes: u64::MAX, time: Duration::MAX };
     let transfer = world.bulk(&WEB_1, &DB_1, DB_1.ips[0], until_stopped)?;
     await_bytes(&transfer, 32 << 20)?;
 
@@ -264,10 +261,14 @@ fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until more than `mark` bytes of a transfer have arrived.
+/// Waits until more than `mark` bytes of a transfer have arrived, however slowly. Fails only if the transfer stalls.
 fn await_bytes(transfer: &VerifiedTransfer, mark: u64) -> anyhow::Result<()> {
-    until(Duration::from_secs(15), || (transfer.received() > mark).then_some(()))
-        .with_context(|| format!("nothing moved past {}", size(mark as f64)))
+    let mut received = transfer.received();
+    while received <= mark {
+        let progress = until(DEMO_STALL_TIMEOUT, || Some(transfer.received()).filter(|now| *now > received));
+        received = progress.with_context(|| format!("nothing moved past {}", size(received as f64)))?;
+    }
+    Ok(())
 }
 
 /// The demo's last step: removes all containers, the service and the networks, ends the daemons, and checks that
@@ -305,17 +306,20 @@ fn teardown(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// A mean value from the counters, which shows whether a fast path was used.
-struct CounterMean {
-    sum: &'static str,
+/// Two counters that rise only when several TCP segments pass in one piece.
+struct OffloadCounters {
+    bytes: &'static str,
     count: &'static str,
-    path: &'static str,
+    /// The offloads that make them rise, as `status` names them.
+    needs: &'static [&'static str],
 }
 
-const TAP_READ: CounterMean = CounterMean { sum: "tap_read_bytes", count: "tap_reads", path: "tap" };
-const TAP_SUPER_WRITE: CounterMean =
-    CounterMean { sum: "tap_super_write_bytes", count: "tap_super_writes", path: "tap" };
-const UDP_SEND: CounterMean = CounterMean { sum: "udp_send_bytes", count: "udp_sends", path: "udp-gso" };
+const TAP_SUPER_READS: OffloadCounters =
+    OffloadCounters { bytes: "tap_super_read_bytes", count: "tap_super_reads", needs: &["tap"] };
+const TAP_SUPER_WRITES: OffloadCounters =
+    OffloadCounters { bytes: "tap_super_write_bytes", count: "tap_super_writes", needs: &["tap"] };
+const UDP_GSO_SENDS: OffloadCounters =
+    OffloadCounters { bytes: "udp_gso_send_bytes", count: "udp_gso_sends", needs: &["tap", "udp-gso"] };
 
 /// The counters of the sender's daemon before and after a transfer.
 struct CounterDelta {
@@ -324,26 +328,21 @@ struct CounterDelta {
 }
 
 impl CounterDelta {
-    /// Checks that super-frames passed, unless that offload is off.
-    fn super_frames(&self, report: &mut DemoReport, what: &str, mean: &CounterMean) {
-        if let Some(slow) = self.after.offload.iter().find(|o| o.name == mean.path && !o.active) {
-            return report.remark(format_args!("{what}: not checked, since {}", slow.reason));
+    /// Checks that an offload was used, unless the daemon says that it is off. The mean size is shown, but not judged:
+    /// TCP sizes its super-frames by the rate, so they shrink to two segments while the daemons wait for a CPU.
+    fn check_offload(&self, report: &mut DemoReport, what: &str, counters: &OffloadCounters) {
+        if let Some(off) = self.after.offload.iter().find(|o| !o.active && counters.needs.contains(&o.name.as_str())) {
+            return report.remark(format_args!("{what}: not checked, since {}", off.reason));
         }
-        let saw = self.mean(mean).and_then(|mean| {
-            ensure!(mean > SUPER_FRAME_THRESHOLD, "{} only: segments, no super-frames", size(mean));
-            Ok(size(mean))
-        });
-        if let Ok(mean) = &saw {
-            report.figure(what, mean);
-        }
-        report.check(what, saw);
+        report.check(what, self.offload_use(counters));
     }
 
-    fn mean(&self, mean: &CounterMean) -> anyhow::Result<f64> {
-        let sum = self.growth(mean.sum)?;
-        let count = self.growth(mean.count)?;
-        ensure!(count > 0, "{} did not rise", mean.count);
-        Ok(sum as f64 / count as f64)
+    /// How often an offload was used, and for how many bytes each time. It is an error if it never was.
+    fn offload_use(&self, counters: &OffloadCounters) -> anyhow::Result<String> {
+        let bytes = self.growth(counters.bytes)?;
+        let count = self.growth(counters.count)?;
+        ensure!(count > 0, "never: {} did not rise", counters.count);
+        Ok(format!("{count} times, {} on average", size(bytes as f64 / count as f64)))
     }
 
     fn growth(&self, name: &str) -> anyhow::Result<u64> {
@@ -394,10 +393,12 @@ fn unanswered(pings: PingStats) -> anyhow::Result<PingStats> {
     if pings.answered.is_empty() { Ok(pings) } else { Err(anyhow!("{pings}")) }
 }
 
-/// How often a reason was counted between two statuses; an error if it was not.
-fn dropped(before: &Status, after: &Status, reason: DropReason) -> anyhow::Result<String> {
-    let frames = drops(after, reason).saturating_sub(drops(before, reason));
-    ensure!(frames > 0, "no drop was counted as {}", reason.name());
+/// Waits until a container's host has counted more drops for a reason than `before`, and says how many.
+fn await_drop(world: &DemoLab, at: &DemoContainer, before: &Status, reason: DropReason) -> anyhow::Result<String> {
+    let earlier = drops(before, reason);
+    let after = world.host_of(at).await_status(|status| drops(status, reason) > earlier);
+    let after = after.with_context(|| format!("no drop was counted as {}", reason.name()))?;
+    let frames = drops(&after, reason) - earlier;
     Ok(format!("dropped as {}: {frames}", reason.name()))
 }
 
