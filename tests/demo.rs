@@ -61,6 +61,42 @@ fn is_empty(directory: &TempDir) -> bool {
     fs::read_dir(directory.path()).unwrap().next().is_none()
 }
 
+/// Only a path can be too long for a line.
+fn assert_fits_80_columns(text: &str) {
+    assert_eq!(text.lines().find(|line| line.chars().count() > 80 && !line.contains(" /")), None);
+}
+
+/// Checks the output without `--verbose`: one screen with each event of the story, and then the next command.
+fn assert_is_the_story(text: &str) {
+    assert!(text.lines().count() <= 60, "{text}");
+    assert_fits_80_columns(text);
+    assert_eq!(text.contains("This build is unoptimized"), cfg!(debug_assertions), "{text}");
+
+    let mut rest = text;
+    for event in [
+        "3 hosts are up",
+        "✓ orders finds db",
+        "✓ all three servers answer",
+        "web sees the customer's IP",
+        "vxmesh policy allow mailer db:80 mail.example:80",
+        "✓ mailer is refused at backup",
+        "✓ mailer connects to mail.example",
+        "vxmesh explain mailer backup:80",
+        "policy   failed",
+        "kill -9",
+        "✓ the transfer completes",
+        "in the web UI:",
+    ] {
+        rest = rest.split_once(event).unwrap_or_else(|| panic!("{event:?} in\n{text}")).1;
+    }
+
+    // The next command works as printed, although vxmesh is not installed.
+    let next = rest.trim().trim_start_matches("sudo ");
+    assert!(next.ends_with(" demo --keep"), "{text}");
+    let typed = Command::new("sh").args(["-c", &format!("{next} --help")]).output().unwrap();
+    assert!(typed.status.success(), "{next}: {typed:?}");
+}
+
 #[test]
 fn passes_and_leaves_nothing() {
     need!(root());
@@ -70,14 +106,13 @@ fn passes_and_leaves_nothing() {
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
     assert!(text.contains(" checks passed, 0 failed"), "{text}");
-    assert!(text.contains("✓ web-2 is refused at db-2"), "{text}");
+    assert_is_the_story(&text);
     assert!(!text.contains('\x1b'), "colours in a pipe");
-    assert_eq!(text.lines().find(|line| line.chars().count() > 80), None);
     no_process_is_left(directory.path());
     assert!(is_empty(&directory));
 }
 
-/// Runs the demo on a terminal, and returns what stays on the screen, without colours.
+/// Runs the demo on a terminal, and returns its output, without colours.
 fn on_a_terminal(arguments: &str) -> String {
     let directory = TempDir::new().unwrap();
     let line = format!("'{}' demo {arguments}", env!("CARGO_BIN_EXE_vxmesh"));
@@ -86,8 +121,7 @@ fn on_a_terminal(arguments: &str) -> String {
     let output = script.env("TMPDIR", directory.path()).env("NO_COLOR", "1").output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{text}");
-    // The progress line is erased before a line is printed.
-    text.lines().map(|line| line.rsplit("\x1b[2K").next().unwrap()).collect::<Vec<_>>().join("\n")
+    text.replace("\r\n", "\n")
 }
 
 #[test]
@@ -96,12 +130,8 @@ fn a_terminal_gets_one_screen_and_the_next_command_unless_verbose() {
     need!(tool("script"));
     daemons::record_root();
     let [short, full] = ["", "--verbose"].map(on_a_terminal);
-    assert!(short.lines().count() <= 60, "{short}");
-    for shown in ["policy allow web-2 db-1:80 pypi.example:80", "✓ web-2 connects to pypi.example", "vxmesh explain"]
-    {
-        assert!(short.contains(shown), "{shown:?} in\n{short}");
-    }
-    assert!(short.ends_with(" demo --keep"), "{short}");
+    assert_is_the_story(&short);
+    assert_fits_80_columns(&full);
 
     let passed = |text: &str| {
         text.split_once(" checks passed, 0 failed").unwrap().0.rsplit(' ').next().unwrap().parse::<usize>()
@@ -117,7 +147,7 @@ fn a_signal_takes_everything_down() {
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
         let directory = TempDir::new().unwrap();
         let mut child = demo(&directory).spawn().unwrap();
-        read_up_to(&mut child, "3. ");
+        read_up_to(&mut child, "2. ");
         kill(Pid::from_raw(child.id() as i32), signal).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(130));
         no_process_is_left(directory.path());
@@ -131,7 +161,7 @@ fn even_sigkill_leaves_no_process() {
     daemons::record_root();
     let directory = TempDir::new().unwrap();
     let mut child = demo(&directory).spawn().unwrap();
-    read_up_to(&mut child, "3. ");
+    read_up_to(&mut child, "2. ");
     child.kill().unwrap();
     child.wait().unwrap();
     no_process_is_left(directory.path());
@@ -145,18 +175,17 @@ fn keep_stays_with_traffic_and_a_web_ui_until_it_is_interrupted() {
     let mut child = demo(&directory).arg("--keep").spawn().unwrap();
     let out = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     let lines: Vec<String> = out.take_while(|line| !line.starts_with("Press Ctrl-C")).collect();
-    // Only a path can be too long for a line.
-    assert_eq!(lines.iter().find(|line| line.chars().count() > 80 && line.split_whitespace().count() > 3), None);
+    assert_fits_80_columns(&lines.join("\n"));
     let text = lines.join("\n").replace("\\\n", "");
     let command = text.lines().find(|line| line.ends_with(" ui")).unwrap_or_else(|| panic!("{text}"));
     let command = format!("exec {}", command.trim().trim_start_matches("sudo "));
     let mut ui = Command::new("sh").args(["-c", &command]).stdout(Stdio::piped()).spawn().unwrap();
     let url = BufReader::new(ui.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    let ping = text.lines().find(|line| line.ends_with(" ping db-1")).unwrap_or_else(|| panic!("{text}"));
+    let ping = text.lines().find(|line| line.ends_with(" ping db")).unwrap_or_else(|| panic!("{text}"));
     let ping = format!("{} -c 1 -w 10", ping.trim().trim_start_matches("sudo "));
     let pinged = Command::new("sh").args(["-c", &ping]).output().unwrap();
     // No step of the demo has these calls.
-    let wanted = [("web-2", "db-1"), ("db-1", "db-2")];
+    let wanted = [("mailer", "db"), ("db", "backup")];
     let start = Instant::now();
     let mut is_shown = false;
     while !is_shown && start.elapsed() < Duration::from_secs(30) {

@@ -1,14 +1,12 @@
 //! `vxmesh demo`: options of the demo in [`crate::lab::demo`].
 
-use std::io::{self, IsTerminal};
-
 use clap::{ArgAction, Args};
 
 use crate::lab::demo::{self, DemoDetail};
 
 /// Show what vxmesh does, on this machine, in half a minute
 ///
-/// Makes three hosts with a real daemon each and twelve containers, all of them
+/// Runs a small shop: three hosts with a real daemon each and twelve containers, all of them
 /// network namespaces without a name: nothing outside of them is touched, and
 /// nothing is left behind, also after Ctrl-C. Needs root, or user namespaces
 /// and a /dev/net/tun that this user may open.
@@ -22,14 +20,13 @@ pub(in crate::cli) struct DemoArgs {
     /// Leave the lab up with steady traffic until Ctrl-C, and print the command that opens its web UI
     #[arg(long)]
     keep: bool,
-    /// Show every command and check, as in a pipe; repeat to log to stderr too
+    /// Show every command and check; repeat to log to stderr too
     #[arg(short, long, action = ArgAction::Count)]
     verbose: u8,
 }
 
 impl DemoArgs {
     pub(in crate::cli) fn run(self) -> anyhow::Result<()> {
-        let is_short = self.verbose == 0 && io::stdout().is_terminal();
-        demo::run_with(self.keep, if is_short { DemoDetail::Short } else { DemoDetail::Full })
+        demo::run_with(self.keep, if self.verbose == 0 { DemoDetail::Story } else { DemoDetail::Full })
     }
 }

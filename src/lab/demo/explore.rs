@@ -8,13 +8,13 @@ use vxmesh_controlplane::tables::shell_word;
 
 use super::dns;
 use super::report::DemoReport;
-use super::topology::{self, DB_1, DemoContainer, WEB_1};
+use super::topology::{self, DB, DemoContainer, ORDERS};
 use super::world::DemoLab;
 use crate::lab::privilege::LabPrivilege;
 
 /// Prints the command to type after a demo whose lab is gone.
 pub(super) fn suggest_keep(report: &DemoReport, privilege: LabPrivilege) {
-    report.text("\n`--verbose` shows every check. Next, keep the lab up and open its web UI:");
+    report.text("Next, keep the shop running and look at it in the web UI:");
     report.paste(&[&format!("{}{}", sudo(privilege), program()), "demo --keep"]);
 }
 
@@ -22,17 +22,17 @@ pub(super) fn suggest_keep(report: &DemoReport, privilege: LabPrivilege) {
 pub(super) fn print(world: &DemoLab, report: &DemoReport, privilege: LabPrivilege) {
     let program = format!("{}{}", sudo(privilege), program());
     let socket = quoted(&world.hosts[0].socket());
-    report.text("\nThe lab is up, and its containers call each other. From another terminal,");
+    report.text("\nThe shop is up, and its containers call each other. From another terminal,");
     report.text("watch them in the web UI:");
     report.paste(&[&program, &format!("--socket {socket} ui")]);
     report.text("Any other verb works too, also with host-b or host-c in the path:");
     report.paste(&[&program, &format!("--socket {socket} top")]);
 
-    report.text(format_args!("To run a program in {}, or in the namespace of another container:", WEB_1.name));
+    report.text(format_args!("To run a program in {}, or in the namespace of another container:", ORDERS.name));
     print_nsenter(world, report, privilege);
     for pair in topology::containers().chunks(2) {
         let cells: String =
-            pair.iter().map(|role| format!("   {:7} {:24}", role.name, netns_path(world, role))).collect();
+            pair.iter().map(|role| format!("   {:8} {:24}", role.name, netns_path(world, role))).collect();
         report.text(cells.trim_end());
     }
 
@@ -46,16 +46,16 @@ fn print_nsenter(world: &DemoLab, report: &DemoReport, privilege: LabPrivilege) 
         LabPrivilege::UserNamespace => format!(" --preserve-credentials --user=/proc/{}/ns/user", std::process::id()),
     };
     let nsenter = format!("{}nsenter{user}", sudo(privilege));
-    let net = format!("--net={}", netns_path(world, &WEB_1));
+    let net = format!("--net={}", netns_path(world, &ORDERS));
 
     match dns::mount_namespace(&world.directory) {
         Ok(mounts) => {
             // The descriptor stays open until the process exits.
             let mount = format!("--mount=/proc/{}/fd/{}", std::process::id(), mounts.into_raw_fd());
-            report.paste(&[&nsenter, &mount, &net, &format!("ping {}", DB_1.name)]);
+            report.paste(&[&nsenter, &mount, &net, &format!("ping {}", DB.name)]);
         }
         Err(error) => {
-            report.paste(&[&nsenter, &net, &format!("ping {}", DB_1.ips[0])]);
+            report.paste(&[&nsenter, &net, &format!("ping {}", DB.ips[0])]);
             report.text(format_args!("Names do not work there: cannot mount a resolv.conf: {error}"));
         }
     }

@@ -1,10 +1,10 @@
-//! `vxmesh demo`: a guided end-to-end run on one machine, with real daemons.
+//! `vxmesh demo`: the story of a small shop, as an end-to-end run on one machine with real daemons.
 //!
 //! | module | what it has |
 //! | --- | --- |
 //! | `topology` | the hosts, networks and containers |
 //! | `world` | creates and changes the hosts and containers |
-//! | `steps` | the steps |
+//! | `steps` | the chapters of the story, and most of their steps |
 //! | `network` | the step that creates a network; it runs once for each |
 //! | `service` | the load-balancing step; `sockets` has TCP servers and a client |
 //! | `outside` | the step with egress and published ports |
@@ -79,10 +79,7 @@ pub(crate) fn run_with(keep: bool, detail: DemoDetail) -> anyhow::Result<()> {
     report.check("the lab's directory and processes", saw);
     report.summary();
     report.verdict()?;
-    // In the full output, the count stays the last line, for scripts.
-    if detail == DemoDetail::Short {
-        explore::suggest_keep(&report, privilege);
-    }
+    explore::suggest_keep(&report, privilege);
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! The demo step that creates a network and attaches its containers.
 
 use super::report::{DemoReport, time};
-use super::topology::{self, BLUE, DEMO_HOSTS, DemoContainer, DemoNetwork, WEB_1, ip_flags};
+use super::topology::{self, BACKEND, DB, DEMO_HOSTS, DemoContainer, DemoNetwork, WEB_2, ip_flags};
 use super::world::DemoLab;
 
 /// Makes a network, attaches its containers, and waits until all hosts know.
@@ -17,12 +17,10 @@ pub(super) fn create(
         create_service(world, report, segment, name)?;
     }
 
-    let containers: Vec<_> =
-        topology::containers().into_iter().filter(|role| role.network.name == segment.name).collect();
-    for container in &containers {
+    for container in topology::containers_on(segment) {
         attach(world, report, container)?;
     }
-    for container in &containers {
+    for container in topology::containers_on(segment) {
         let known = world.await_known(container).map(time);
         report.check(format_args!("all hosts know where {} is", container.name), known);
     }
@@ -34,10 +32,9 @@ fn create_network(world: &DemoLab, report: &mut DemoReport, segment: &DemoNetwor
     let first = &world.hosts[0];
     let subnets: String = segment.subnets.iter().map(|subnet| format!(" --subnet {subnet}")).collect();
     let options = if segment.encrypted { " --opt encrypted" } else { "" };
-    report.featured_if(segment.name == BLUE.name || segment.encrypted).command(
-        &first.name,
-        format_args!("vxmesh network create {} --vni {}{subnets}{options}", segment.name, segment.vni),
-    );
+    report
+        .featured_if(segment.name == BACKEND.name)
+        .command(&first.name, format_args!("vxmesh network create {}{subnets}{options}", segment.name));
 
     let networks_before = world.hosts[1].status()?.networks;
     let network = world.create_network(first, segment)?;
@@ -66,7 +63,7 @@ fn create_service(world: &DemoLab, report: &mut DemoReport, segment: &DemoNetwor
 
 fn attach(world: &DemoLab, report: &mut DemoReport, container: &DemoContainer) -> anyhow::Result<()> {
     let service = container.service().map(|name| format!(" --service {name}")).unwrap_or_default();
-    report.featured_if(container.name == WEB_1.name).command(
+    report.featured_if([DB.name, WEB_2.name].contains(&container.name)).command(
         DEMO_HOSTS[container.host],
         format_args!(
             "vxmesh attach {} --netns {} {}{}",

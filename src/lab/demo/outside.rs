@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 
 use super::report::DemoReport;
 use super::sockets::{self, DEMO_SERVER_PORT, DemoServer};
-use super::topology::{DB_1, DEMO_HOSTS, GREEN, PAGE_1, PAGE_2, PAGE_3, WEB_1};
+use super::topology::{DB, DEMO_HOSTS, ORDERS, WEB_1, WEB_2, WEB_3, WEBSITE};
 use super::world::DemoLab;
 use crate::api::{Protocol, Published, Service, ServiceUpdate};
 use crate::host::sandbox::netns::Namespace;
@@ -24,7 +24,7 @@ const DEMO_PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Egress, published ports, and access from the host");
     let Some(outside) = world.outside() else {
-        report.remark("left out: all hosts share one namespace, so there is no external host");
+        report.featured().remark("left out: all hosts share one namespace, so there is no external host");
         return Ok(());
     };
 
@@ -37,8 +37,8 @@ pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<(
 /// Checks that egress comes from the address of the container's host. Returns the external server, still running.
 fn check_egress(world: &DemoLab, report: &mut DemoReport, outside: &UnderlaySite) -> anyhow::Result<DemoServer> {
     let server = start_address_echo(&outside.namespace, outside.vtep)?;
-    let host_ip = world.host_of(&WEB_1).site.vtep;
-    report.check("web-1 egress: the server sees host-a", sees(world.sandbox(&WEB_1)?, outside.vtep, host_ip));
+    let host_ip = world.host_of(&ORDERS).site.vtep;
+    report.check("orders egress: the server sees host-a", sees(world.sandbox(&ORDERS)?, outside.vtep, host_ip));
     Ok(server)
 }
 
@@ -46,14 +46,16 @@ fn check_egress(world: &DemoLab, report: &mut DemoReport, outside: &UnderlaySite
 /// Returns the service's backends, still running.
 fn check_ingress(world: &DemoLab, report: &mut DemoReport, outside: &UnderlaySite) -> anyhow::Result<Vec<DemoServer>> {
     let mut backends = Vec::new();
-    for page in [&PAGE_1, &PAGE_2, &PAGE_3] {
-        backends.push(start_address_echo(world.sandbox(page)?, page.ips[0])?);
+    for web in [&WEB_1, &WEB_2, &WEB_3] {
+        backends.push(start_address_echo(world.sandbox(web)?, web.ips[0])?);
     }
     for host in &world.hosts {
         let called = until(DEMO_PUBLISH_TIMEOUT, || sees(&outside.namespace, host.site.vtep, outside.vtep).ok());
-        // The demo's short output shows only the featured check, for one of the hosts.
-        report.featured_if(host.name == DEMO_HOSTS[2]).check(
-            format_args!("ingress at {} keeps the client's IP", host.name),
+        // The story shows one host, and not the one at which the port was published.
+        let is_featured = host.name == DEMO_HOSTS[2];
+        report.featured_if(is_featured).command("customer", format_args!("nc {} {DEMO_SERVER_PORT}", host.site.vtep));
+        report.featured_if(is_featured).check(
+            format_args!("via {}, web sees the customer's IP", host.name),
             called.context("the backend does not see the client's address"),
         );
     }
@@ -62,11 +64,11 @@ fn check_ingress(world: &DemoLab, report: &mut DemoReport, outside: &UnderlaySit
 
 /// Checks that a container sees the host's own programs as coming from its network's gateway.
 fn check_access_from_host(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let _server = start_address_echo(world.sandbox(&DB_1)?, DB_1.ips[0])?;
-    let gateway = DB_1.network.gateways[0];
+    let _server = start_address_echo(world.sandbox(&DB)?, DB.ips[0])?;
+    let gateway = DB.network.gateways[0];
     report.check(
-        "host-a to db-1, which sees its gateway",
-        sees(&world.host_of(&WEB_1).site.namespace, DB_1.ips[0], gateway),
+        "host-a to db, which sees its gateway",
+        sees(&world.host_of(&ORDERS).site.namespace, DB.ips[0], gateway),
     );
     Ok(())
 }
@@ -77,7 +79,7 @@ fn start_address_echo(namespace: &Namespace, ip: IpAddr) -> io::Result<DemoServe
 }
 
 fn publish(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let name = GREEN.service.unwrap_or_default();
+    let name = WEBSITE.service.unwrap_or_default();
     report.featured().command(
         DEMO_HOSTS[0],
         format_args!("vxmesh service update {name} --publish-add {DEMO_SERVER_PORT}:{DEMO_SERVER_PORT}"),

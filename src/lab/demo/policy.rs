@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 
 use super::report::{DemoReport, time};
 use super::sockets::{self, DEMO_SERVER_PORT, DemoServer};
-use super::topology::{DB_1, DB_2, DEMO_HOSTS, DemoContainer, WEB_2};
+use super::topology::{BACKUP, DB, DEMO_HOSTS, DemoContainer, MAILER};
 use super::world::DemoLab;
 use crate::api::{
     Action, Direction, Explain, Explanation, PolicyChange, PolicyChanged, PolicyCheck, PolicyDecision, RuleSpec,
@@ -17,55 +17,55 @@ use crate::api::{
 use crate::host::sandbox::netns::Namespace;
 
 /// The lab's own resolver gives both domains the address of the host outside the cluster.
-const ALLOWED_DOMAIN: &str = "pypi.example";
+const ALLOWED_DOMAIN: &str = "mail.example";
 const OTHER_DOMAIN: &str = "evil.example";
 
-/// The demo's step about policy: restricts the container web-2 to db-1 and one domain, checks that other destinations
+/// The demo's step about policy: restricts the container mailer to db and one domain, checks that other destinations
 /// are refused and that vxmesh says why, and removes the rules again.
 pub(super) fn play(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    report.step("Policy: web-2 may reach db-1 and one domain, and nothing else");
-    let _servers = [start_server(world, &DB_1)?, start_server(world, &DB_2)?];
+    report.step("Policy: mailer may reach db and one domain, and nothing else");
+    let _servers = [start_server(world, &DB)?, start_server(world, &BACKUP)?];
 
-    allow_db_1_and_domain(world, report)?;
-    report.check("web-2 connects to db-1", connects(world, DB_1.ips[0]));
-    report.check("web-2 is refused at db-2", is_refused(world, DB_2.ips[0]));
+    allow_db_and_domain(world, report)?;
+    report.check("mailer connects to db", connects(world, DB.ips[0]));
+    report.featured().check("mailer is refused at backup", is_refused(world, BACKUP.ips[0]));
     check_domains(world, report)?;
 
-    let forbidden = format!("{}:{DEMO_SERVER_PORT}", DB_2.name);
+    let forbidden = format!("{}:{DEMO_SERVER_PORT}", BACKUP.name);
     explain(world, report, &forbidden)?;
     show_policy_check(world, report, forbidden)?;
 
     remove_all_rules(world, report)?;
-    report.check("without rules, web-2 connects to db-2", connects(world, DB_2.ips[0]));
+    report.check("without rules, mailer connects to backup", connects(world, BACKUP.ips[0]));
     Ok(())
 }
 
-/// Gives web-2 its two egress rules through the API, and prints the equivalent command.
-fn allow_db_1_and_domain(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let [allowed, domain] = [DB_1.name, ALLOWED_DOMAIN].map(|name| format!("{name}:{DEMO_SERVER_PORT}"));
-    let host = DEMO_HOSTS[WEB_2.host];
-    report.featured().command(host, format_args!("vxmesh policy allow {} {allowed} {domain}", WEB_2.name));
+/// Gives mailer its two egress rules through the API, and prints the equivalent command.
+fn allow_db_and_domain(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
+    let [allowed, domain] = [DB.name, ALLOWED_DOMAIN].map(|name| format!("{name}:{DEMO_SERVER_PORT}"));
+    let host = DEMO_HOSTS[MAILER.host];
+    report.featured().command(host, format_args!("vxmesh policy allow {} {allowed} {domain}", MAILER.name));
 
     let add = [allowed, domain].map(|target| RuleSpec::new(Action::Allow, Direction::Egress, target)).into();
-    let change = PolicyChange { subject: Some(WEB_2.name.to_owned()), add, ..Default::default() };
-    let _: PolicyChanged = world.host_of(&WEB_2).api.post("/v1/policy", &change)?;
+    let change = PolicyChange { subject: Some(MAILER.name.to_owned()), add, ..Default::default() };
+    let _: PolicyChanged = world.host_of(&MAILER).api.post("/v1/policy", &change)?;
     Ok(())
 }
 
-/// Asks the daemon whether web-2 may reach `forbidden`, and shows its reason. It is an error if web-2 may.
+/// Asks the daemon whether mailer may reach `forbidden`, and shows its reason. It is an error if mailer may.
 fn show_policy_check(world: &DemoLab, report: &DemoReport, forbidden: String) -> anyhow::Result<()> {
-    report.command(DEMO_HOSTS[WEB_2.host], format_args!("vxmesh policy check {} {forbidden}", WEB_2.name));
-    let check = PolicyCheck { subject: WEB_2.name.to_owned(), target: forbidden, ..PolicyCheck::default() };
-    let decision: PolicyDecision = world.host_of(&WEB_2).api.post("/v1/policy/check", &check)?;
+    report.command(DEMO_HOSTS[MAILER.host], format_args!("vxmesh policy check {} {forbidden}", MAILER.name));
+    let check = PolicyCheck { subject: MAILER.name.to_owned(), target: forbidden, ..PolicyCheck::default() };
+    let decision: PolicyDecision = world.host_of(&MAILER).api.post("/v1/policy/check", &check)?;
     ensure!(!decision.allowed, "{}", decision.reason);
     report.remark(decision.reason);
     Ok(())
 }
 
 fn remove_all_rules(world: &DemoLab, report: &DemoReport) -> anyhow::Result<()> {
-    report.command(DEMO_HOSTS[WEB_2.host], format_args!("vxmesh policy rm {} --all", WEB_2.name));
-    let replace_with_none = PolicyChange { subject: Some(WEB_2.name.to_owned()), replace: true, ..Default::default() };
-    let _: PolicyChanged = world.host_of(&WEB_2).api.post("/v1/policy", &replace_with_none)?;
+    report.command(DEMO_HOSTS[MAILER.host], format_args!("vxmesh policy rm {} --all", MAILER.name));
+    let replace_with_none = PolicyChange { subject: Some(MAILER.name.to_owned()), replace: true, ..Default::default() };
+    let _: PolicyChanged = world.host_of(&MAILER).api.post("/v1/policy", &replace_with_none)?;
     Ok(())
 }
 
@@ -88,36 +88,38 @@ fn check_domains(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()>
         return Ok(());
     };
     let _server = DemoServer::start_http(&outside.namespace, outside.vtep)?;
-    let sandbox = world.sandbox(&WEB_2)?;
-    report.featured().check(format_args!("web-2 connects to {ALLOWED_DOMAIN}"), fetch_allowed_domain(sandbox));
+    let sandbox = world.sandbox(&MAILER)?;
+    report.featured().check(format_args!("mailer connects to {ALLOWED_DOMAIN}"), fetch_allowed_domain(sandbox));
 
     let refused = match sockets::resolve(sandbox, OTHER_DOMAIN) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok("no address"),
         Err(e) => Err(e.into()),
         Ok(ip) => Err(anyhow!("it resolves to {ip}")),
     };
-    report.featured().check(format_args!("web-2 cannot resolve {OTHER_DOMAIN}"), refused);
+    report.check(format_args!("mailer cannot resolve {OTHER_DOMAIN}"), refused);
     Ok(())
 }
 
-/// Shows the steps from web-2 to a destination that the rules refuse.
+/// Shows the steps from mailer to a destination that the rules refuse.
 fn explain(world: &DemoLab, report: &mut DemoReport, to: &str) -> anyhow::Result<()> {
-    let host = world.host_of(&WEB_2);
-    report.featured().command(&host.name, format_args!("vxmesh explain {} {to}", WEB_2.name));
-    let told: Explanation = host.api.post("/v1/explain", &Explain { from: WEB_2.name.into(), to: to.into() })?;
-    for step in &told.steps {
-        report.featured().row(&format!("{:9}{:9}", step.step, step.result.name()), &step.found);
+    let host = world.host_of(&MAILER);
+    report.featured().command(&host.name, format_args!("vxmesh explain {} {to}", MAILER.name));
+    let told: Explanation = host.api.post("/v1/explain", &Explain { from: MAILER.name.into(), to: to.into() })?;
+    for (index, step) in told.steps.iter().enumerate() {
+        // Some steps are repeated for the IPv6 address, which adds nothing to the story.
+        let is_repeated = told.steps[..index].iter().any(|earlier| earlier.step == step.step);
+        report.featured_if(!is_repeated).row(&format!("{:9}{:9}", step.step, step.result.name()), &step.found);
     }
     let cause = told.steps.iter().find(|step| step.result == StepResult::Failed).map(|step| step.step.as_str());
     report.check("explain blames the rules", cause.filter(|step| *step == "policy").context("it does not"));
     Ok(())
 }
 
-/// Connects once from web-2, and returns how long the server's answer, or the error, has taken.
+/// Connects once from mailer, and returns how long the server's answer, or the error, has taken.
 fn call(world: &DemoLab, to: IpAddr) -> anyhow::Result<(std::io::Result<()>, Duration)> {
     let start = Instant::now();
     let mut first = true;
-    let answers = sockets::connect_while(world.sandbox(&WEB_2)?, to, move || std::mem::take(&mut first));
+    let answers = sockets::connect_while(world.sandbox(&MAILER)?, to, move || std::mem::take(&mut first));
     Ok((answers.map(drop), start.elapsed()))
 }
 

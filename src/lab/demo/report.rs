@@ -1,7 +1,7 @@
 //! The demo's output: steps, commands, checks and a summary.
 //!
-//! The full output has all of them. The short one groups the steps into chapters, and shows only what is
-//! [featured](DemoReport::featured), and what has failed. Both run and count the same checks.
+//! The story has the chapters, what is featured in them, and what has failed. The full output adds all other steps,
+//! commands and checks. Both run and count the same checks.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -11,8 +11,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anstyle::{AnsiColor, Style};
-
-use crate::host::os::progress::ProgressLine;
 
 const TITLE: Style = Style::new().bold();
 const DIM: Style = Style::new().dimmed();
@@ -30,7 +28,7 @@ const CHECK_RESULT_COLUMN: usize = CHECK_NAME_WIDTH + 6;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DemoDetail {
     /// About one screen, for a person who wants to see what vxmesh does.
-    Short,
+    Story,
     /// Every command and check.
     Full,
 }
@@ -40,14 +38,12 @@ pub(crate) enum DemoDetail {
 pub(super) struct DemoReport {
     detail: DemoDetail,
     start: Instant,
-    /// The number of titles so far.
-    titles: usize,
-    /// Whether the short output shows the next item.
+    /// The number of chapters so far.
+    chapters: usize,
+    /// Whether the story shows the next item.
     is_featured: Cell<bool>,
-    progress: Option<ProgressLine>,
     passed: usize,
     failed: usize,
-    figures: Vec<(String, String)>,
     silent: Arc<AtomicBool>,
 }
 
@@ -56,12 +52,10 @@ impl DemoReport {
         DemoReport {
             detail,
             start: Instant::now(),
-            titles: 0,
+            chapters: 0,
             is_featured: Cell::new(false),
-            progress: if detail == DemoDetail::Short { Some(ProgressLine::new()) } else { None },
             passed: 0,
             failed: 0,
-            figures: Vec::new(),
             silent: Arc::default(),
         }
     }
@@ -71,16 +65,15 @@ impl DemoReport {
         self.silent.clone()
     }
 
-    /// Prints lines without formatting, also in the short output.
+    /// Prints lines without formatting, also in the story.
     pub(super) fn text(&self, text: impl Display) {
         if !self.silent.load(Ordering::Relaxed) {
-            self.progress.inspect(|progress| progress.clear());
             let mut out = anstream::stdout().lock();
             let _: io::Result<()> = writeln!(out, "{text}").and_then(|()| out.flush());
         }
     }
 
-    /// Makes the next command, remark or check part of the short output.
+    /// Makes the next command, remark or check part of the story.
     pub(super) fn featured(&mut self) -> &mut DemoReport {
         self.featured_if(true)
     }
@@ -90,33 +83,22 @@ impl DemoReport {
         self
     }
 
-    /// Prints a command, a remark or a check, unless the short output leaves it out.
+    /// Prints a command, a remark or a check, unless the story leaves it out.
     fn item(&self, text: impl Display) {
         if self.is_featured.take() || self.detail == DemoDetail::Full {
             self.text(text);
-        } else if let Some(progress) = self.progress.filter(|_| !self.silent.load(Ordering::Relaxed)) {
-            progress.show(&format!("   … {} checks passed", self.passed));
         }
     }
 
-    /// Starts the next chapter of the short output.
+    /// Starts the next chapter of the story.
     pub(super) fn chapter(&mut self, title: &str) {
-        if self.detail == DemoDetail::Short {
-            self.title(title);
-        }
+        self.chapters += 1;
+        self.text(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.chapters));
     }
 
-    /// Starts the next step of the full output.
-    pub(super) fn step(&mut self, title: &str) {
-        if self.detail == DemoDetail::Full {
-            self.title(title);
-        }
-    }
-
-    fn title(&mut self, title: &str) {
-        self.titles += 1;
-        let title = wrap(title.split(' '), 4, "\n    ");
-        self.text(format_args!("\n{TITLE}{}. {title}{TITLE:#}", self.titles));
+    /// Starts a step within a chapter. Only the full output has its title.
+    pub(super) fn step(&self, title: &str) {
+        self.item(format_args!("\n   {TITLE}{title}{TITLE:#}"));
     }
 
     /// Shows the command that would do the same.
@@ -164,24 +146,13 @@ impl DemoReport {
         }
     }
 
-    /// A number that the summary repeats.
-    pub(super) fn figure(&mut self, name: &str, value: impl Display) {
-        self.figures.push((name.to_owned(), value.to_string()));
-    }
-
-    /// Prints the figures, and how many checks passed.
+    /// Prints how many checks passed.
     pub(super) fn summary(&self) {
         let seconds = self.start.elapsed().as_secs_f64();
-        self.text("");
-        if self.detail == DemoDetail::Full {
-            self.text(format_args!("{TITLE}Summary{TITLE:#}"));
-            for (name, value) in &self.figures {
-                self.text(format_args!("   {name:CHECK_NAME_WIDTH$}   {value}"));
-            }
-        }
+        let hint = if self.detail == DemoDetail::Story { " (--verbose lists them)" } else { "" };
         let (style, mark) = if self.failed == 0 { (GOOD, "✓") } else { (BAD, "✗") };
         self.text(format_args!(
-            "   {style}{mark} {} checks passed, {} failed{style:#}, in {seconds:.1} s",
+            "\n{style}{mark} {} checks passed, {} failed{style:#}, in {seconds:.1} s{hint}",
             self.passed, self.failed
         ));
     }

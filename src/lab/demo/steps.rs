@@ -10,11 +10,12 @@ use vxmesh_datapath::wire::vxlan;
 use super::network::create;
 use super::report::{DemoReport, size, time};
 use super::topology::{
-    self, BLUE, DB_1, DB_2, DEMO_HOSTS, DemoContainer, GOLD, GOLD_1, GOLD_2, GREEN, RED, RED_1, RED_2, WEB_1, WEB_2,
+    self, BACKEND, BACKUP, CHAT, CHECKOUT, DB, DEMO_HOSTS, DEMO_NETWORKS, DemoContainer, LEDGER, MAILER, OFFICE,
+    ORDERS, PAYMENTS, WEBSITE, WIKI,
 };
 use super::world::{DemoLab, counter, drops};
-use super::{outside, service};
-use crate::api::{Status, Verification, Verify};
+use super::{outside, service, sockets};
+use crate::api::{Network, Status, Verification, Verify};
 use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 use crate::lab::bulk::{TransferLimit, TransferResult, VerifiedTransfer};
 use crate::lab::cleanup::until;
@@ -27,28 +28,32 @@ const DEMO_STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Runs all steps. Failed checks are counted. An error means that the demo cannot go on. With
 /// `keep`, nothing is detached at the end.
 pub(super) fn play(world: &mut DemoLab, report: &mut DemoReport, keep: bool) -> anyhow::Result<()> {
-    report.text(topology::picture(&world.underlay));
-    report.remark(format_args!("joined by {}", world.underlay.kind));
+    report.text("A small shop on three hosts, all made of namespaces on this machine:");
+    report.text(topology::overview());
+    report.remark(format_args!("joined by {}, MTU {}", world.underlay.kind, world.underlay.mtu));
 
-    report.chapter("Three hosts form a cluster, and their containers share a network");
+    report.chapter("Three hosts join, without a central server");
     start_daemons(world, report)?;
     join(world, report)?;
-    create(world, report, &BLUE, "One network on all hosts, four containers on it")?;
+
+    report.chapter("Containers find each other by name, on networks that span the hosts");
+    create(world, report, &BACKEND, "One network on all hosts, four containers on it")?;
+    check_name(world, report)?;
     pings(world, report)?;
     bulk(world, report)?;
-
-    report.chapter("Networks are isolated from each other, and can be encrypted");
     isolation(world, report)?;
     encryption(world, report)?;
 
-    report.chapter("A service balances its load, and publishes a port on every host");
+    report.chapter("A service balances the load over three web servers");
     service::play(world, report)?;
+
+    report.chapter("A published port is open on every host, and sees the real client");
     outside::play(world, report)?;
 
-    report.chapter("Rules allow containers and domains, and explain shows why a call fails");
+    report.chapter("A rule confines the mailer, and explain says why a connection fails");
     super::policy::play(world, report)?;
 
-    report.chapter("A transfer survives a crash of the daemon");
+    report.chapter("A daemon is killed while orders sends to db, and the connection survives");
     crash(world, report)?;
     if !keep {
         teardown(world, report)?;
@@ -76,9 +81,7 @@ fn join(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.command(&first.name, "vxmesh cluster token");
     for host in others {
         let at = first.site.vtep;
-        report
-            .featured_if(host.name == DEMO_HOSTS[1])
-            .command(&host.name, format_args!("vxmesh cluster join --token … {at}"));
+        report.featured().command(&host.name, format_args!("vxmesh cluster join --token … {at}"));
         let start = Instant::now();
         let joined = host.join(first).map(|()| time(start.elapsed()));
         report.check(format_args!("{} is a member", host.name), joined);
@@ -86,17 +89,28 @@ fn join(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
 
     let all = world.hosts.len();
     for host in &world.hosts {
-        let start = Instant::now();
-        let met = host.await_status(|s| s.cluster.up == all).map(|_| time(start.elapsed()));
-        report.check(format_args!("{} sees all {all} up", host.name), met);
+        let met = host.await_status(|s| s.cluster.up == all).map(|s| format!("{} hosts are up", s.cluster.up));
+        report.featured_if(host.name == first.name).check(format_args!("{} sees the whole cluster", host.name), met);
     }
+    Ok(())
+}
+
+/// Checks that the name of a container on another host resolves to its address.
+fn check_name(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
+    report.featured().command(ORDERS.name, format_args!("dig +short {}", DB.name));
+    let saw = match sockets::resolve(world.sandbox(&ORDERS)?, DB.name) {
+        Ok(ip) if ip == DB.ips[0] => Ok(ip),
+        Ok(ip) => Err(anyhow!("it resolves to {ip}")),
+        Err(error) => Err(error.into()),
+    };
+    report.featured().check("orders finds db", saw);
     Ok(())
 }
 
 fn pings(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Ping, within a host and across hosts");
-    report.command("web-1", format_args!("ping {}", DB_1.ips[0]));
-    for (from, to) in [(&WEB_1, &WEB_2), (&WEB_1, &DB_1), (&DB_2, &WEB_2)] {
+    report.command("orders", format_args!("ping {}", DB.ips[0]));
+    for (from, to) in [(&ORDERS, &MAILER), (&ORDERS, &DB), (&BACKUP, &MAILER)] {
         let how = if from.host == to.host { "same host" } else { "across" };
         for ip in to.ips {
             let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
@@ -104,9 +118,9 @@ fn pings(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
             report.check(format_args!("{} to {}, {how}, {family}", from.name, to.name), answered(pings));
         }
     }
-    for gateway in BLUE.gateways {
-        let pings = world.ping(&DB_1, *gateway, 5)?;
-        report.check(format_args!("db-1 to its gateway {gateway}"), answered(pings));
+    for gateway in BACKEND.gateways {
+        let pings = world.ping(&DB, *gateway, 5)?;
+        report.check(format_args!("db to its gateway {gateway}"), answered(pings));
     }
     Ok(())
 }
@@ -114,11 +128,8 @@ fn pings(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
 fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("Bulk TCP, every byte checked");
     let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(3) };
-    let (across, used) = measured(world, &WEB_1, &DB_1, limit)?;
-    if let Ok(transfer) = &across {
-        report.figure("one TCP stream across hosts", rate(transfer));
-    }
-    report.featured().check("TCP from web-1 to db-1, across hosts", across.map(shown));
+    let (across, used) = measured(world, &ORDERS, &DB, limit)?;
+    report.featured().check("TCP from orders to db, across hosts", across.map(shown));
     if is_unoptimized() {
         report.featured().remark(UNOPTIMIZED_NOTE);
     }
@@ -126,90 +137,84 @@ fn bulk(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     used.check_offload(report, "sends to the underlay use UDP GSO", &UDP_GSO_SENDS);
 
     let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
-    let (within, used) = measured(world, &WEB_1, &WEB_2, limit)?;
-    if let Ok(transfer) = &within {
-        report.figure("one TCP stream within a host", rate(transfer));
-    }
-    report.check("TCP from web-1 to web-2, same host", within.map(shown));
+    let (within, used) = measured(world, &ORDERS, &MAILER, limit)?;
+    report.check("TCP from orders to mailer, same host", within.map(shown));
     used.check_offload(report, "writes to the TAP use GSO", &TAP_SUPER_WRITES);
     Ok(())
 }
 
-/// The demo's step about isolation: creates a second network, red, and tries three ways into the first one, blue, which
-/// has the container web-1. Each must fail, and the daemon must count the drop with the right reason.
+/// The demo's step about isolation: creates the network office, and tries three ways to the container orders on the
+/// network backend. Each must fail, and the daemon must count the drop with the right reason.
 fn isolation(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    create(world, report, &RED, "A second network, isolated from the first")?;
-    report.check("red-1 to red-2, across", answered(world.ping(&RED_1, RED_2.ips[0], 3)?));
+    create(world, report, &OFFICE, "A second network, isolated from the first")?;
+    report.check("wiki to chat, across", answered(world.ping(&WIKI, CHAT.ips[0], 3)?));
 
     check_no_route_by_gateway(world, report)?;
     check_no_arp_reply_on_link(world, report)?;
     check_forged_vxlan_is_dropped(world, report)
 }
 
-/// Pings web-1 through red's gateway, which has no route to blue.
+/// Pings orders through office's gateway, which has no route to backend.
 fn check_no_route_by_gateway(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let before = world.status_at(&RED_1)?;
-    let pings = world.ping(&RED_1, WEB_1.ips[0], 3)?;
-    let saw = unanswered(pings).and_then(|_| await_drop(world, &RED_1, &before, DropReason::NoRoute));
-    report.featured().check("red-1 to web-1 by its gateway: refused", saw);
+    let before = world.status_at(&WIKI)?;
+    let pings = world.ping(&WIKI, ORDERS.ips[0], 3)?;
+    let saw = unanswered(pings).and_then(|_| await_drop(world, &WIKI, &before, DropReason::NoRoute));
+    report.featured().check("the office's wiki cannot reach orders", saw);
     Ok(())
 }
 
-/// Gives red-1 an on-link route to blue, so that it asks for web-1 by ARP.
+/// Gives wiki an on-link route to backend, so that it asks for orders by ARP.
 fn check_no_arp_reply_on_link(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let before = world.status_at(&RED_1)?;
-    let blue = BLUE.subnets[0];
-    link::add_link_route(world.sandbox(&RED_1)?, "eth0", blue)?;
-    report.command("red-1", format_args!("ip route add {blue} dev eth0"));
-    let pings = world.ping(&RED_1, WEB_1.ips[0], 1)?;
-    let saw = unanswered(pings).and_then(|_| await_drop(world, &RED_1, &before, DropReason::UnknownNeighbour));
-    report.check("red-1 to web-1 on-link: no ARP reply", saw);
+    let before = world.status_at(&WIKI)?;
+    let subnet = BACKEND.subnets[0];
+    link::add_link_route(world.sandbox(&WIKI)?, "eth0", subnet)?;
+    report.command("wiki", format_args!("ip route add {subnet} dev eth0"));
+    let pings = world.ping(&WIKI, ORDERS.ips[0], 1)?;
+    let saw = unanswered(pings).and_then(|_| await_drop(world, &WIKI, &before, DropReason::UnknownNeighbour));
+    report.check("wiki to orders on-link: no ARP reply", saw);
     Ok(())
 }
 
-/// Sends a VXLAN packet with blue's VNI on the underlay, from an address that is no known VTEP.
+/// Sends a VXLAN packet with backend's VNI on the underlay, from an address that is no known VTEP.
 fn check_forged_vxlan_is_dropped(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let before = world.status_at(&WEB_1)?;
+    let before = world.status_at(&ORDERS)?;
     forge(world)?;
-    let saw = await_drop(world, &WEB_1, &before, DropReason::Stranger);
+    let saw = await_drop(world, &ORDERS, &before, DropReason::Stranger);
     report.check("VXLAN from an unknown VTEP: dropped", saw);
     Ok(())
 }
 
-/// The demo's step about encryption: creates the encrypted network gold, with a container on each of two hosts. It
+/// The demo's step about encryption: creates the encrypted network payments, with a container on each of two hosts. It
 /// checks that the hosts agree on keys, that pings and TCP get across, and that the checks of `network verify` pass.
 fn encryption(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    create(world, report, &GOLD, "An encrypted network, and what the underlay sees of it")?;
-    check_gold_keys(world, report);
-    report.check("gold-1 to gold-2, across", answered(world.ping(&GOLD_1, GOLD_2.ips[0], 5)?));
+    create(world, report, &PAYMENTS, "An encrypted network, and what the underlay sees of it")?;
+    check_keys(world, report);
+    report.check("checkout to ledger, across", answered(world.ping(&CHECKOUT, LEDGER.ips[0], 5)?));
 
     // Measure one TCP stream across the hosts, for at most 1 GiB or two seconds.
     let limit = TransferLimit { bytes: 1 << 30, time: Duration::from_secs(2) };
-    let (across, _) = measured(world, &GOLD_1, &GOLD_2, limit)?;
-    if let Ok(transfer) = &across {
-        report.figure("one TCP stream across hosts, encrypted", rate(transfer));
-    }
-    report.featured().check("TCP from gold-1 to gold-2, encrypted", across.map(shown));
+    let (across, _) = measured(world, &CHECKOUT, &LEDGER, limit)?;
+    report.featured().check("TCP from checkout to ledger, encrypted", across.map(shown));
 
-    verify_gold(world, report)
+    verify_encryption(world, report)
 }
 
-/// Checks that gold-1's host finishes a handshake, and then that it has keys for every other host of gold.
-fn check_gold_keys(world: &DemoLab, report: &mut DemoReport) {
-    let host = world.host_of(&GOLD_1);
+/// Checks that checkout's host finishes a handshake, and then that it has keys for every other host of payments.
+fn check_keys(world: &DemoLab, report: &mut DemoReport) {
+    let host = world.host_of(&CHECKOUT);
     // A session is `wanted` if both hosts have containers on an encrypted network, and has a cipher after its
     // handshake.
     let sessions = host.await_status(|status| {
         status.encrypted.sessions.iter().any(|session| session.wanted && session.cipher.is_some())
     });
-    let what = format_args!("{} has a session with {}", host.name, DEMO_HOSTS[GOLD_2.host]);
+    let what = format_args!("{} has a session with {}", host.name, DEMO_HOSTS[LEDGER.host]);
     report.check(what, sessions.map(|_| "keys by Noise IK, over UDP 4789"));
 
     // `unreachable` lists the network's hosts with which there is no session yet.
     let all_reachable =
-        host.await_status(|s| s.encrypted.networks.iter().any(|n| n.name == GOLD.name && n.unreachable.is_empty()));
+        host.await_status(|s| s.encrypted.networks.iter().any(|n| n.name == PAYMENTS.name && n.unreachable.is_empty()));
     report.check(
-        format_args!("{} has keys with {}", host.name, DEMO_HOSTS[GOLD_2.host]),
+        format_args!("{} has keys with {}", host.name, DEMO_HOSTS[LEDGER.host]),
         all_reachable.map(|s| {
             let cipher = s.encrypted.sessions.iter().find_map(|session| session.cipher.clone());
             cipher.unwrap_or_default()
@@ -217,11 +222,11 @@ fn check_gold_keys(world: &DemoLab, report: &mut DemoReport) {
     );
 }
 
-/// Runs `network verify` for gold at gold-1's host, and reports each of its checks.
-fn verify_gold(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
-    let host = world.host_of(&GOLD_1);
-    report.command(&host.name, format_args!("vxmesh network verify {}", GOLD.name));
-    let found: Verification = host.api.post(&format!("/v1/networks/{}/verify", GOLD.name), &Verify::default())?;
+/// Runs `network verify` for payments at checkout's host, and reports each of its checks.
+fn verify_encryption(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
+    let host = world.host_of(&CHECKOUT);
+    report.command(&host.name, format_args!("vxmesh network verify {}", PAYMENTS.name));
+    let found: Verification = host.api.post(&format!("/v1/networks/{}/verify", PAYMENTS.name), &Verify::default())?;
     for check in found.peers.into_iter().flat_map(|peer| peer.checks) {
         let saw = if check.passed { Ok(check.found) } else { Err(anyhow!(check.found)) };
         report.check(check.name, saw);
@@ -234,10 +239,10 @@ fn verify_gold(world: &DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
 fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     report.step("A daemon killed under a running transfer, and started again");
     let until_stopped = TransferLimit { bytes: u64::MAX, time: Duration::MAX };
-    let transfer = world.bulk(&WEB_1, &DB_1, DB_1.ips[0], until_stopped)?;
+    let transfer = world.bulk(&ORDERS, &DB, DB.ips[0], until_stopped)?;
     await_bytes(&transfer, 32 << 20)?;
 
-    let host = &mut world.hosts[WEB_1.host];
+    let host = &mut world.hosts[ORDERS.host];
     report.featured().command(&host.name, format_args!("kill -9 {}", host.pid().unwrap_or_default()));
     host.kill()?;
     let bytes_at_kill = transfer.received();
@@ -250,14 +255,11 @@ fn crash(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> {
     let resumed = await_bytes(&transfer, bytes_at_kill + (32 << 20));
     transfer.stop();
     let done = resumed.and_then(|()| Ok(transfer.finish()?));
-    if let Ok(transfer) = &done {
-        report.figure("longest pause over a kill -9", time(transfer.longest_pause));
-    }
     report.featured().check(
         "the transfer completes, every byte right",
         done.map(|t| format!("{}, longest pause {}", size(t.bytes as f64), time(t.longest_pause))),
     );
-    report.check("web-1 to db-1, across, IPv6", answered(world.ping(&WEB_1, DB_1.ips[1], 3)?));
+    report.check("orders to db, across, IPv6", answered(world.ping(&ORDERS, DB.ips[1], 3)?));
     Ok(())
 }
 
@@ -282,12 +284,12 @@ fn teardown(world: &mut DemoLab, report: &mut DemoReport) -> anyhow::Result<()> 
     }
 
     let first = &world.hosts[0];
-    if let Some(name) = GREEN.service {
+    if let Some(name) = WEBSITE.service {
         report.command(DEMO_HOSTS[0], format_args!("vxmesh service rm {name}"));
         first.api.delete(&format!("/v1/services/{name}"))?;
     }
 
-    for network in [&BLUE, &RED, &GOLD, &GREEN] {
+    for network in DEMO_NETWORKS {
         report.command(DEMO_HOSTS[0], format_args!("vxmesh network rm {}", network.name));
         // A network in use cannot be removed, so wait until this host has learned of the other hosts' detaches.
         first.await_status(|status| status.remote_endpoints == 0)?;
@@ -364,10 +366,10 @@ fn measured(
     Ok((transfer, CounterDelta { before, after: world.status_at(from)? }))
 }
 
-/// Sends host-a a VXLAN packet with blue's VNI, from an address that is not a known VTEP.
+/// Sends host-a a VXLAN packet with backend's VNI, from an address that is not a known VTEP.
 fn forge(world: &DemoLab) -> anyhow::Result<()> {
-    let target = &world.host_of(&WEB_1).site;
-    let source = &world.host_of(&DB_1).site;
+    let target = &world.host_of(&ORDERS).site;
+    let source = &world.host_of(&DB).site;
     let stranger = match source.vtep {
         std::net::IpAddr::V4(ip) => {
             let [a, b, c, _] = ip.octets();
@@ -377,10 +379,10 @@ fn forge(world: &DemoLab) -> anyhow::Result<()> {
     };
     source.add_address(stranger, 32)?;
     let socket = source.namespace.run_io(|| UdpSocket::bind((stranger, 0)))?;
-    let vni = vxlan::Vni::new(BLUE.vni).context("a VNI has 24 bits")?;
-    let mut datagram = vxlan::header(vni).to_vec();
+    let network: Network = world.host_of(&ORDERS).api.get(&format!("/v1/networks/{}", BACKEND.name))?;
+    let mut datagram = vxlan::header(network.vni).to_vec();
     datagram.resize(vxlan::LEN + 60, 0);
-    let port = world.status_at(&WEB_1)?.underlay.port;
+    let port = world.status_at(&ORDERS)?.underlay.port;
     socket.send_to(&datagram, (target.vtep, port))?;
     Ok(())
 }

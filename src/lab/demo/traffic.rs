@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::sockets::{self, DemoServer};
-use super::topology::{CALLER, DB_1, DB_2, GOLD_1, GOLD_2, GREEN, PAGE_1, PAGE_2, PAGE_3, RED_2, WEB_1, WEB_2};
+use super::topology::{BACKUP, CHAT, CHECKOUT, DB, LEDGER, MAILER, ORDERS, PROXY, WEB_1, WEB_2, WEB_3, WEBSITE};
 use super::world::DemoLab;
 use crate::host::sandbox::netns::Namespace;
 
@@ -17,24 +17,24 @@ const DEMO_CALL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) fn start(world: &DemoLab) -> anyhow::Result<Vec<DemoServer>> {
     let mut servers = Vec::new();
     // Each server answers every connection with this many kilobytes.
-    for (server, kilobytes) in [(&PAGE_1, 40), (&PAGE_2, 40), (&PAGE_3, 40), (&DB_1, 60), (&DB_2, 400), (&GOLD_2, 30)] {
+    for (server, kilobytes) in [(&WEB_1, 40), (&WEB_2, 40), (&WEB_3, 40), (&DB, 60), (&BACKUP, 400), (&LEDGER, 30)] {
         servers.push(DemoServer::start(world.sandbox(server)?, server.ips[0], move |_| "x".repeat(kilobytes * 1000))?);
     }
 
-    // Calls between containers. red-2 is on another network than db-1, so its calls fail.
-    for (client, server) in [(&WEB_1, &DB_1), (&WEB_2, &DB_1), (&DB_1, &DB_2), (&GOLD_1, &GOLD_2), (&RED_2, &DB_1)] {
+    // Calls between containers. chat is on another network than db, so its calls fail.
+    for (client, server) in [(&ORDERS, &DB), (&MAILER, &DB), (&DB, &BACKUP), (&CHECKOUT, &LEDGER), (&CHAT, &DB)] {
         keep_calling(world.sandbox(client)?, server.ips[0])?;
     }
 
     // Calls to the service's virtual IP.
-    let caller = world.sandbox(&CALLER)?;
-    let vip = sockets::resolve(caller, GREEN.service.unwrap_or_default())?;
-    keep_calling(caller, vip)?;
+    let proxy = world.sandbox(&PROXY)?;
+    let vip = sockets::resolve(proxy, WEBSITE.service.unwrap_or_default())?;
+    keep_calling(proxy, vip)?;
 
-    // Egress from web-1, and ingress at every host.
+    // Egress from orders, and ingress at every host.
     if let Some(outside) = world.outside() {
         servers.push(DemoServer::start(&outside.namespace, outside.vtep, |_| "x".repeat(10_000))?);
-        keep_calling(world.sandbox(&WEB_1)?, outside.vtep)?;
+        keep_calling(world.sandbox(&ORDERS)?, outside.vtep)?;
         for host in &world.hosts {
             keep_calling(&outside.namespace, host.site.vtep)?;
         }

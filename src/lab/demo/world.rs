@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use vxmesh_datapath::core::stats::drops::DropReason;
-use vxmesh_datapath::wire::vxlan::Vni;
 
 use super::dns;
 use super::topology::{self, DEMO_HOSTS, DemoContainer, DemoNetwork};
@@ -90,7 +89,6 @@ impl DemoLab {
         let mut create = NetworkCreate {
             name: segment.name.to_owned(),
             subnets: segment.subnets.to_vec(),
-            vni: Vni::new(segment.vni),
             ..NetworkCreate::default()
         };
         if segment.encrypted {
