@@ -209,7 +209,7 @@ impl RunArgs {
         // The command may run once its network interface (the endpoint) has the rules, and a thread collects refusals.
         let client = &daemon.client;
         let endpoint = self.attach(client, &daemon.netns_path, &command_net.rules.specs)?;
-        let follower = command_net.start_proxies_and_refusal_follower(&namespace, client, &endpoint, self.learn)?;
+        let follower = command_net.start_network_services(&namespace, client, &endpoint, self.learn)?;
         let status = init.run()?;
         // The end of the init also ends the processes that the command has left behind.
         drop(init);

@@ -143,7 +143,7 @@ impl CommandNetwork {
     /// Call this when the command's interface (`endpoint`) has its rules, and before the command starts.
     ///
     /// `is_learning` stands for `--learn`.
-    pub(super) fn start_proxies_and_refusal_follower(
+    pub(super) fn start_network_services(
         &mut self,
         namespace: &Namespace,
         client: &Client,
