@@ -5,7 +5,7 @@
 //! | `sh` | runs on `host-a` |
 //! | `sh host-b` | runs on `host-b` |
 //! | `sh retry` | runs on `host-a` again and again, until it succeeds with the `text` after it |
-//! | `sh fails` | the same, until it ends with status 1 |
+//! | `sh fails`, `sh fails 6` | the same, until it ends with status 1, or with curl's 6 for an unknown name |
 //! | `sh engine`, `ini engine` | `tests/engines/pages/` uses the block |
 //! | `sh not-run` | does not run; [`NOT_RUN`] counts these blocks |
 //! | `ini`, `json`, `plain`, `powershell` | does not run |
@@ -350,7 +350,7 @@ pages_after_the_guide! {
 
 #[test]
 fn each_page_with_commands_has_a_test() {
-    let runs = |block: &Block| matches!(block.kind, Kind::Commands(_) | Kind::Retried | Kind::Failing);
+    let runs = |block: &Block| matches!(block.kind, Kind::Commands(_) | Kind::Retried | Kind::Failing(_));
     for page in pages().iter().filter(|page| page.blocks.iter().any(runs)) {
         let name = page.name.as_str();
         assert!(OWN_TEST.contains(&name) || AFTER_THE_GUIDE.contains(&name), "add {name} to pages_after_the_guide!");

@@ -72,9 +72,9 @@ impl Hosts {
         while let Some(block) = blocks.next() {
             let done = match block.kind {
                 Kind::Commands(host) => self.hosts[host].run(&block.text).map(|printed| output = printed),
-                Kind::Retried | Kind::Failing => {
+                Kind::Retried | Kind::Failing(_) => {
                     let shown = blocks.next_if(|next| next.kind == Kind::Output);
-                    let status = u8::from(block.kind == Kind::Failing);
+                    let status = if let Kind::Failing(status) = block.kind { status } else { 0 };
                     self.hosts[0].retry(&block.text, status, shown.map_or("", |next| &next.text))
                 }
                 Kind::Output => {

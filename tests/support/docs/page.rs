@@ -11,8 +11,8 @@ pub enum Kind {
     /// Commands for `host-a` that wait for something, such as a server's start. They are repeated
     /// until they succeed, with the expected output.
     Retried,
-    /// The same for commands that show a failure, and end with status 1.
-    Failing,
+    /// The same for commands that show a failure, and end with this status.
+    Failing(u8),
     /// Commands for a container engine or a virtual machine, or its configuration. A test in
     /// `tests/engines/` uses the block.
     Engine,
@@ -79,7 +79,8 @@ fn kind(fence: &str) -> Option<Kind> {
         "sh" => Kind::Commands(0),
         "sh host-b" => Kind::Commands(1),
         "sh retry" => Kind::Retried,
-        "sh fails" => Kind::Failing,
+        "sh fails" => Kind::Failing(1),
+        "sh fails 6" => Kind::Failing(6),
         "sh engine" | "ini engine" => Kind::Engine,
         "sh not-run" | "ini" | "json" | "plain" | "powershell" | "yaml" => Kind::NotRun,
         "text" => Kind::Output,
