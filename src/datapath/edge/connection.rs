@@ -122,6 +122,7 @@ impl ProxyConnection {
         now: Instant,
         tools: &mut RelayBuffers,
     ) -> ProxyOutcome {
+        // Relaying below also reads the other socket, whose own waiting event could then miss TCP urgent data.
         self.guard_urgent_data_of_other_socket(inside);
 
         let ready = if inside { self.inner.as_mut() } else { Some(&mut self.outer) };

@@ -250,7 +250,8 @@ impl UdpProxy {
     }
 
     /// Finds the flow of a datagram from outside. A new client of a published port gets a flow, which is reported to
-    /// the daemon. `None` if the datagram has no flow and gets none.
+    /// the daemon. `None` if the datagram has no flow and gets none. A new flow may be gone again, if a quota has
+    /// refused it.
     fn flow_from(
         &mut self,
         port: u32,

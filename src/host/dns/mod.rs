@@ -412,6 +412,7 @@ impl DnsServer {
         let sockets = match intercepted {
             Some(sockets) => sockets,
             None => namespace.run(|| EngineDnsSockets::open(stored, closed)).inspect_err(|_| {
+                // The sandbox has no sockets after all, so a later attempt may open them.
                 self.early().remove(&identity);
             })?,
         };
@@ -422,8 +423,8 @@ impl DnsServer {
         let mut paused = self.paused.subscribe();
         let serving = sockets.serve(self.service.clone(), redirect.clone());
         let server = DnsServerTask::start(runtime, async move {
-            // A sandbox is paused until its labels are read. They may bring rules, which would not allow the addresses
-            // of an answer that was given before them.
+            // Queries wait until the container's labels are read. They may bring rules by name, which learn their
+            // addresses from DNS answers, and would miss an earlier one.
             if paused.wait_for(|paused| !paused.contains(&identity)).await.is_ok() {
                 serving.await;
             }

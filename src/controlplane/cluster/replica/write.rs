@@ -255,6 +255,9 @@ impl Replica {
     /// Garbage-collects this node's tombstones by raising its floor. The floor is a version in the node's description:
     /// all its other entries up to that version count as deleted, and need no tombstones. So it can rise only over
     /// tombstones that are older than all live entries.
+    ///
+    /// If live entries are in the way, that takes two batches of tombstones: after the first, the live entries get new
+    /// versions, and after the second, the floor rises over the first.
     fn raise_floor(&mut self) {
         let me = self.me();
         let Some(mut node) = self.node(&me).cloned() else { return };

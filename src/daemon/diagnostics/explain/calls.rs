@@ -149,6 +149,7 @@ impl CallJudge<'_> {
             return Some(CallFinding::inconclusive(format!("cannot call {to} from {client}: {why}")));
         }
 
+        // `call.client` is the socket's local address. It is missing if connect(2) has failed at once.
         let has_socket = call.client.is_some();
         let remedy = match &call.plan.path {
             // The client of an `Ingress` call is this host. That it has no route says nothing about the published port.
@@ -159,6 +160,7 @@ impl CallJudge<'_> {
                 let found = format!("{client} has no route to {}", to.ip());
                 return Some(CallFinding::failed(found, "look at `ip route` there".to_owned()));
             }
+            // `call.at_client` has what was seen at the client's TAP, if that was watched.
             CallPath::Tap | CallPath::Ingress(_) => return self.at_client_tap(call, call.at_client.as_ref()?),
             CallPath::Loopback => format!("see whether lo is up in {client}, and look at its firewall"),
             CallPath::Foreign(interface) => {
