@@ -44,10 +44,9 @@ pub(super) fn open(
     port_states: &[PublishedPortState],
     own_addresses: &[InterfaceAddress],
 ) {
-    // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
-    let bindings = shared.lock().node.tables.called(port_states, own_addresses);
-
     let mut state = shared.lock();
+    // Build the table for hairpin NAT: where a container's connection to a host's published port leads.
+    let bindings = state.node.tables.called(port_states, own_addresses);
     let rules = deny_list(shared, &state, own_addresses.iter().map(|(_, ip)| *ip).collect());
     let replica = state.node.machine.replica();
     let nodes = replica.members().filter_map(|id| Some((id.0, replica.node(&id)?.vtep)));
