@@ -40,6 +40,7 @@ use super::status::metrics;
 use crate::host::config::ciphers::CipherRanking;
 use crate::host::config::{DaemonOptions, OffloadMode};
 use crate::host::error::{Error, blocking, failed};
+use crate::host::os::build_profile::{UNOPTIMIZED_NOTE, is_unoptimized};
 use crate::host::os::descriptors;
 use crate::host::privsep::confinement;
 use crate::host::process::fd_store::{FdKey, FdStore, PreviousHolder};
@@ -450,5 +451,8 @@ fn announce_ready(control: &Control) {
         socket = %control.options.socket.display(),
         "ready"
     );
+    if is_unoptimized() {
+        tracing::info!("{UNOPTIMIZED_NOTE}");
+    }
     notify("READY=1");
 }
