@@ -2,8 +2,8 @@
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -127,13 +127,21 @@ fn fill(stream: &mut TcpStream, chunk: &mut [u8]) -> io::Result<usize> {
     Ok(len)
 }
 
-/// Fills `out` with bytes that show any loss, duplication or move: splitmix64 of the position. `at`
-/// is a multiple of 8.
-pub fn pattern(at: u64, out: &mut [u8]) {
-    for (word, position) in out.chunks_mut(8).zip(at / 8..) {
-        let mut z = position.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z ^= z >> 27;
-        word.copy_from_slice(&z.to_le_bytes()[..word.len()]);
+/// Fills `out` with the bytes of a stream from the position `at` on. They show any loss, duplication or move.
+pub fn pattern(mut at: u64, mut out: &mut [u8]) {
+    /// A prime, so that no buffer's size is a multiple of the period.
+    const WORDS: u64 = 65_521;
+    /// Copying is as fast without optimization, while computing each word would take most of a test's time.
+    static PERIOD: LazyLock<Vec<u8>> = LazyLock::new(|| (0..WORDS).flat_map(splitmix64).collect());
+
+    while !out.is_empty() {
+        let start = (at % PERIOD.len() as u64) as usize;
+        at += out.write(&PERIOD[start..]).unwrap() as u64;
     }
+}
+
+fn splitmix64(position: u64) -> [u8; 8] {
+    let mut z = position.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    (z ^ (z >> 27)).to_le_bytes()
 }
