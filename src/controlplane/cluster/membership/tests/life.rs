@@ -47,6 +47,7 @@ fn a_host_that_knows_nobody_is_found_by_those_that_know_its_earlier_self() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_host_that_was_cut_off_comes_back_by_itself() {
     for seed in 0..8 {
         let mut sim = Sim::settled(10, seed);
@@ -66,6 +67,7 @@ fn a_host_that_was_cut_off_comes_back_by_itself() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_host_that_slept_does_not_bury_the_others() {
     let mut sim = Sim::settled(10, 3);
     // The host does not run for ten minutes, and then all its timers are due at once.

@@ -67,6 +67,7 @@ fn a_node_is_given_up_after_five_silent_minutes() {
 
 /// A host that has just started does not know for how long others have been silent.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn silence_counts_from_the_start_of_the_host_that_hears_nothing() {
     let mut mesh = Mesh::new(3);
     mesh.cut.insert(2);

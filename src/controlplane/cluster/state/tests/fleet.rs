@@ -144,6 +144,7 @@ fn a_range_that_moves_between_absent_members_is_not_reclaimed() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn the_longest_serving_member_takes_the_seat_of_a_lost_voter() {
     let mut mesh = fleet(3);
     (0..3).for_each(|_| _ = add_host(&mut mesh));
@@ -172,6 +173,7 @@ fn a_voter_that_leaves_beside_a_dead_one_does_not_end_the_quorum() {
 
 /// Host 2 is captured, and has made up the later hosts.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_voter_gains_no_vote_by_falling_silent() {
     let mut mesh = fleet(3);
     mesh.now += 24 * HOUR;
@@ -199,6 +201,7 @@ fn a_seat_stays_vacant_for_an_hour() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn departed_nodes_are_forgotten_and_stay_out() {
     let mut mesh = fleet(5);
     mesh.hosts[3].publish_network(mesh.now, &network(1));
@@ -251,6 +254,7 @@ fn a_member_that_is_off_holds_the_history_and_catches_up() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn the_history_waits_for_the_level_and_survives_false_floors() {
     let mut mesh = fleet(3);
     mesh.hosts[2].describe(NodeBody { program: "0.2.0".into(), ..node(2) });
@@ -274,6 +278,7 @@ fn the_history_waits_for_the_level_and_survives_false_floors() {
 
 /// Host 3 starts from a backup that is older than the floor.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_member_that_cannot_catch_up_knows_it() {
     let mut mesh = fleet(4);
     let backup: Vec<SignedEntry> = mesh.hosts[3].replica().entries().cloned().collect();

@@ -48,6 +48,7 @@ fn a_member_that_answers_is_asked_though_nobody_has_told_where_it_is() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_new_member_gets_the_tables_at_once_although_most_members_have_just_stopped() {
     const HOSTS: usize = 24;
     let mut mesh = Mesh::new(HOSTS);

@@ -216,6 +216,7 @@ fn a_host_that_missed_two_keys_comes_back() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn islands_whose_keys_differ_find_each_other_soon() {
     for seed in 0..4 {
         let mut mesh = Mesh::seeded(6, 10 * seed);

@@ -159,6 +159,7 @@ fn paths_of_published_ports_are_probed_from_hosts_without_a_container() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_host_sends_few_probes_however_many_others_there_are() {
     let mut mesh = mesh(12);
     mesh.probes = 0;

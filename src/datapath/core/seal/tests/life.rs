@@ -21,6 +21,7 @@ fn a_session_comes_up_at_once() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn handshakes_that_cross_settle_on_one_session() {
     for backend in BACKENDS {
         let mut crossed = 0;
