@@ -117,7 +117,8 @@ fn a_new_host_waits_for_its_vpn() {
         assert!(!early.ok() && early.err.contains(words), "{early:?}");
         fabric.cable(&host.ns, "wg0", 1420);
         host.ns.address("10.99.0.2/24", "wg0");
-        wait_over(&host, words);
+        // For a moment, the cause was that wg0 has no address.
+        wait_over(&host, "other hosts cannot reach this one");
         let boxes = connect(&member, &host);
         all_ping(&boxes.each_ref());
         assert_eq!(mtu(&boxes[1]), 1370);

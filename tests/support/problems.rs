@@ -21,7 +21,8 @@ pub fn wait_named(host: &Host, words: &str) {
     assert!(!host.vx(&["status", "--check"]).ok());
 }
 
-/// Waits until the host has no problem, and the log says that the named one is over.
+/// Waits until the host has no problem, and the log says that the named one is over. That line has the problem's last
+/// wording, so `words` must hold at each step of the repair.
 pub fn wait_over(host: &Host, words: &str) {
     let begin = Instant::now();
     wait_until("status is ok", || host.vx(&["status", "--check"]).ok());
