@@ -11,6 +11,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until `condition` holds, and panics with `what` if it never does. Polls back off from 10 to 250 ms.
+#[track_caller]
 pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
     assert!(holds_within(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
 }
@@ -21,6 +22,7 @@ pub fn holds_within(limit: Duration, mut condition: impl FnMut() -> bool) -> boo
 }
 
 /// As [`wait_until`], every 10 ms: for a state that is soon over, or a condition that itself sends or measures traffic.
+#[track_caller]
 pub fn wait_until_no_backoff(what: &str, condition: impl FnMut() -> bool) {
     assert!(holds_within_no_backoff(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
 }
