@@ -198,3 +198,17 @@ fn a_far_host_delays_only_the_notice_of_its_own_death() {
         }
     }
 }
+
+#[test]
+fn a_far_relay_does_not_worsen_local_health() {
+    const DEAD: usize = 2;
+    const FAR: usize = 3;
+    for mut world in worlds() {
+        world.network.far.insert(FAR, Duration::from_millis(500));
+        world.run(seconds(30));
+
+        world.kill(DEAD);
+        let worsened = world.until(STEP, seconds(5), |world| world.hosts[0].machine().unwrap().health() > 0);
+        assert_eq!(worsened, None);
+    }
+}

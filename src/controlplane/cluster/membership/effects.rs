@@ -53,7 +53,7 @@ impl Membership {
             }
             N::DataSent(header) => self.sent(now, &header),
             N::DataReceived(header) => self.heard(now, &header),
-            N::ProbeFailed(_, peer) => self.probe_failed(peer),
+            N::ProbeFailed(_, peer) => self.probe_failed(now, peer),
             // These tell of foca's own state, and not of a peer.
             N::Active | N::Idle | N::Defunct => {}
         }
@@ -90,7 +90,7 @@ impl Membership {
             Message::Ping(number) => self.probe = Some(SwimProbe::new(now, header.dst, number)),
             Message::PingReq { probe_number, .. } => {
                 if let Some(probe) = &mut self.probe {
-                    probe.relayed_by(header.dst.id);
+                    probe.relayed_by(header.dst.id, now + self.timers.rto(&header.dst.id));
                     self.send_message(header.dst, Message::Ping(probe_number), Vec::new());
                 }
             }
@@ -117,9 +117,9 @@ impl Membership {
         }
     }
 
-    fn probe_failed(&mut self, peer: SwimPeer) {
+    fn probe_failed(&mut self, now: Now, peer: SwimPeer) {
         if let Some(probe) = self.probe.take() {
-            self.health.worse(probe.health_penalty(|id| self.timers.suspects(id)));
+            self.health.worse(probe.health_penalty(now, |id| self.timers.suspects(id)));
         }
         if let Some(suspect) = self.record(&peer.id).cloned()
             && suspect.state() == State::Suspect

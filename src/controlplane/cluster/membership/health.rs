@@ -43,10 +43,17 @@ pub(super) struct SwimProbe {
     /// `None` once the ack has been timed.
     sent: Option<Now>,
     pub(super) answered: bool,
-    /// The members asked for an indirect probe (ping-req), and whether each has answered the ping that went along with
-    /// the request. This answer stands for Lifeguard's nack: if relays answer while the peer does not, the fault is not
-    /// on this node.
-    relays: BTreeMap<NodeId, bool>,
+    /// The members asked for an indirect probe (ping-req).
+    relays: BTreeMap<NodeId, RelayAck>,
+}
+
+/// A relay's answer to the ping that goes along with a ping-req. It stands for Lifeguard's nack: if relays answer while
+/// the peer does not, the fault is not on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RelayAck {
+    /// Expected by then, to judge by the relay's round trips.
+    Due(Now),
+    Received,
 }
 
 impl SwimProbe {
@@ -60,8 +67,8 @@ impl SwimProbe {
         Some(now.saturating_sub(sent))
     }
 
-    pub(super) fn relayed_by(&mut self, relay: NodeId) {
-        self.relays.insert(relay, false);
+    pub(super) fn relayed_by(&mut self, relay: NodeId, ack_due: Now) {
+        self.relays.insert(relay, RelayAck::Due(ack_due));
     }
 
     /// Records an answer. Returns whether the peer itself has answered for the first time.
@@ -69,8 +76,8 @@ impl SwimProbe {
         if number != self.number {
             return false;
         }
-        if let Some(heard) = self.relays.get_mut(&from.id) {
-            *heard = true;
+        if let Some(ack) = self.relays.get_mut(&from.id) {
+            *ack = RelayAck::Received;
         }
         let first = *from == self.peer && !self.answered;
         self.answered |= first;
@@ -79,10 +86,18 @@ impl SwimProbe {
 
     /// Returns how much a failed probe worsens this node's health: the number of relays that did not answer,
     /// or 1 if there were none. Suspects do not count, because their silence is nothing new.
-    pub(super) fn health_penalty(&self, suspected: impl Fn(&NodeId) -> bool) -> usize {
+    pub(super) fn health_penalty(&self, now: Now, suspected: impl Fn(&NodeId) -> bool) -> usize {
         if self.relays.is_empty() {
             return usize::from(!suspected(&self.peer.id));
         }
-        self.relays.iter().filter(|(id, heard)| !**heard && !suspected(id)).count()
+
+        // The probe of a near peer ends before a far relay can answer. But if no relay has answered, the long round
+        // trips may be this node's own fault.
+        let has_any_ack = self.relays.values().any(|ack| *ack == RelayAck::Received);
+        let silent = self.relays.iter().filter(|(_, ack)| match ack {
+            RelayAck::Due(due) => *due <= now || !has_any_ack,
+            RelayAck::Received => false,
+        });
+        silent.filter(|(id, _)| !suspected(id)).count()
     }
 }

@@ -82,7 +82,7 @@ impl SwimTimers {
         self.timers.insert(kind, (due, timer));
     }
 
-    fn rto(&self, id: &NodeId) -> Duration {
+    pub(super) fn rto(&self, id: &NodeId) -> Duration {
         self.rtos.get(id).copied().unwrap_or_default()
     }
 
