@@ -94,8 +94,6 @@ impl LossTally {
 pub(super) struct LossMeter {
     /// The latest last.
     probes: VecDeque<LossProbe>,
-    /// Whether a probe of the path MTU has gone unanswered. Without that, large probes are not worth their bytes.
-    pub(super) suspects_size: bool,
     /// Large probes would tell nothing new then, and add to the loss on a full line.
     loses_short_probes: bool,
     pub(super) next_probe: Now,
@@ -110,7 +108,7 @@ impl LossMeter {
     /// Every second probe is large, for as long as the size may be the cause.
     pub(super) fn next_size(&self) -> LossProbeSize {
         let follows_short = self.probes.back().is_some_and(|probe| probe.size == LossProbeSize::Shortest);
-        match follows_short && self.suspects_size && !self.loses_short_probes {
+        match follows_short && !self.loses_short_probes {
             true => LossProbeSize::PathMtu,
             false => LossProbeSize::Shortest,
         }

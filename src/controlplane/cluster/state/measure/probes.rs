@@ -259,12 +259,9 @@ impl PathProbes {
             send_probe(local, (&probe.to, vtep), ProbeDirection::Data, probe.size, probe.nonce);
             if self.prober.is_overdue(probe.to) {
                 self.start_meter(local, now, probe.to);
-                if let Some(meter) = self.meters.get_mut(&probe.to) {
-                    meter.suspects_size = true;
-                    // Repeat the retry, so that loss is less often taken for a smaller path MTU.
-                    if self.prober.confirmed(probe.to) == Some(probe.size) {
-                        send_probe(local, (&probe.to, vtep), ProbeDirection::Data, probe.size, probe.nonce);
-                    }
+                // Repeat the retry, so that loss is less often taken for a smaller path MTU.
+                if self.meters.contains_key(&probe.to) && self.prober.confirmed(probe.to) == Some(probe.size) {
+                    send_probe(local, (&probe.to, vtep), ProbeDirection::Data, probe.size, probe.nonce);
                 }
                 self.suspect(local, now, probe.to, PathCheck::default());
             }
