@@ -1,14 +1,17 @@
 //! Endpoints that come back when their container starts again.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::one_host;
 use support::netns::{Netns, Output};
 use support::problems::{wait_named, wait_over};
-use support::{root, wait_until};
+use support::slow_disk::Disk;
+use support::{http, root, tool, wait_until};
 
 /// A container with a named namespace, which can start again.
 fn start(container: &Netns) {
@@ -50,6 +53,33 @@ fn a_named_container_has_its_endpoint_back() {
     wait_until("the endpoint goes with the container", || host.endpoints().is_empty());
     host.ok(&format!("detach {}", container.name()));
     host.ok(&format!("attach red --netns {} --ip 10.1.0.7", other.name()));
+}
+
+#[test]
+fn a_container_that_starts_during_its_detach_stays_detached() {
+    need!(root());
+    need!(tool("cc"));
+    let (disk, fabric) = (Disk::new(), Fabric::new());
+    let host = disk.host(&fabric);
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let container = Netns::new("box");
+    host.attach("red", &container, "--follow");
+    end(&container);
+    wait_until("the endpoint goes with the container", || host.endpoints().is_empty());
+
+    let path = format!("/v1/endpoints/{}", container.name());
+    disk.hold();
+    let mut detach = http::connect(&host.socket());
+    write!(detach, "DELETE {path} HTTP/1.1\r\nHost: v\r\nConnection: close\r\n\r\n").unwrap();
+    disk.wait_reached();
+    start(&container);
+    wait_until("the reattach has begun", || !host.endpoints().is_empty());
+    disk.release();
+
+    assert_eq!(http::answer(detach).unwrap().status, 204);
+    wait_until("the reattach is undone", || host.endpoints().is_empty());
+    assert!(!container.has_interface("eth0"));
+    assert_eq!(host.api("DELETE", &path, &serde_json::Value::Null).status, 404);
 }
 
 #[test]

@@ -36,14 +36,22 @@ use crate::host::sandbox::restarted;
 #[derive(Clone, Copy)]
 enum AttachOrigin {
     Client { pid: Option<i32> },
-    Reattacher,
+    Reattacher { predecessor: Id },
 }
 
 impl AttachOrigin {
     fn client_pid(self) -> Option<i32> {
         match self {
             AttachOrigin::Client { pid } => pid,
-            AttachOrigin::Reattacher => None,
+            AttachOrigin::Reattacher { .. } => None,
+        }
+    }
+
+    /// The endpoint that the container had before its restart.
+    fn predecessor(self) -> Option<Id> {
+        match self {
+            AttachOrigin::Client { .. } => None,
+            AttachOrigin::Reattacher { predecessor } => Some(predecessor),
         }
     }
 
@@ -52,7 +60,7 @@ impl AttachOrigin {
     fn resolv_conf_path(self, request: &api::Attach) -> Result<Option<PathBuf>, Error> {
         match self {
             AttachOrigin::Client { .. } => dns::resolv_conf_path(request),
-            AttachOrigin::Reattacher => Ok(dns::followed_resolv_conf_path(request)),
+            AttachOrigin::Reattacher { .. } => Ok(dns::followed_resolv_conf_path(request)),
         }
     }
 }
@@ -73,8 +81,8 @@ impl Control {
     }
 
     /// Replays the request of a followed container that has restarted.
-    pub(in crate::daemon) fn reattach(&self, whole: api::AttachWithPolicy) -> Result<api::Endpoint, Error> {
-        self.attach_for(AttachOrigin::Reattacher, whole)
+    pub(in crate::daemon) fn reattach(&self, predecessor: Id, whole: api::AttachWithPolicy) -> Result<(), Error> {
+        self.attach_for(AttachOrigin::Reattacher { predecessor }, whole).map(drop)
     }
 
     /// Attaches a container to a network: reserves an endpoint, creates its TAP in the container's network namespace
@@ -100,11 +108,19 @@ impl Control {
         let setup = self.setup(&endpoint, &attachment);
         let tap = namespace.run(|| self.create_tap(&setup, attachment.kind, &request));
         // A VM that was restored from a snapshot keeps its old addresses, which its TAP must translate.
-        self.commit_attach(&endpoint, &with_policy, tap.map(|tap| tap.for_guest(&attachment, &endpoint)))?;
-
+        let tap = tap.map(|tap| tap.for_guest(&attachment, &endpoint));
+        let tap = self.commit_attach(&endpoint, &with_policy, tap)?;
         let rule_warnings = self.notes_on_specs(&with_policy.rules);
-        if request.follow {
-            self.follow_or_detach(with_policy, &endpoint, &attachment.ifname, cgroup)?;
+
+        // A detach waits until the TAP is plugged, and must find the reattacher's record then.
+        let followed = match request.follow {
+            true => self.follow(origin, with_policy, &endpoint, &attachment.ifname, cgroup),
+            false => Ok(()),
+        };
+        self.plug(&endpoint, tap);
+        if let Err(e) = followed {
+            self.detach_local(&endpoint.id)?;
+            return Err(e);
         }
 
         // Set up routes, DNS and published ports before the caller gets its answer.
@@ -120,10 +136,10 @@ impl Control {
         Ok(shown)
     }
 
-    /// Hands the request for a new endpoint to the reattacher, which repeats it when the container restarts. If that
-    /// fails, so does the attach: the endpoint is removed again.
-    fn follow_or_detach(
+    /// Hands the request for a new endpoint to the reattacher, which repeats it when the container restarts.
+    fn follow(
         &self,
+        origin: AttachOrigin,
         mut request: api::AttachWithPolicy,
         endpoint: &EndpointRecord,
         ifname: &str,
@@ -134,11 +150,7 @@ impl Control {
         // After a restore from a backup, the endpoint may have taken over the aliases and service of its predecessor.
         self.add_inherited(&endpoint.id, &mut request);
 
-        if let Err(e) = self.reattacher.add(endpoint, request, cgroup) {
-            self.detach_local(&endpoint.id)?;
-            return Err(e);
-        }
-        Ok(())
+        self.reattacher.add(endpoint, request, cgroup, origin.predecessor())
     }
 
     /// Reserves an endpoint for the interface `given_ifname`, or else for one with a free name. Returns this host's
@@ -372,14 +384,14 @@ impl Control {
         Ok(opened)
     }
 
-    /// Commits an attach: publishes the endpoint with the labels and rules of `request`, and only then hands its TAP to
-    /// the data plane. Rolls the reservation back if `opened` is an error.
+    /// Commits an attach: publishes the endpoint with the labels and rules of `request`. Returns its TAP, which the
+    /// caller must [plug](Self::plug). Rolls the reservation back if `opened` is an error.
     pub(super) fn commit_attach(
         &self,
         endpoint: &EndpointRecord,
         request: &api::AttachWithPolicy,
         opened: Result<OpenedTap, Error>,
-    ) -> Result<(), Error> {
+    ) -> Result<Tap, Error> {
         let published = opened.and_then(|OpenedTap { tap, index, reason }| {
             self.change(|state| {
                 let rules = state.node.resolve_rules(&request.rules)?;
@@ -401,14 +413,11 @@ impl Control {
             self.forget(endpoint);
             return Err(failed(format!("cannot make the TAP of {} persistent", endpoint.name))(e));
         }
-
-        self.plug(endpoint, tap);
-        tracing::info!(endpoint = endpoint.name, addresses = ?endpoint.addresses, "attached");
-        Ok(())
+        Ok(tap)
     }
 
-    /// Gives an endpoint's TAP to the data plane.
-    fn plug(&self, endpoint: &EndpointRecord, tap: Tap) {
+    /// Completes an attach: gives the endpoint's TAP to the data plane.
+    pub(super) fn plug(&self, endpoint: &EndpointRecord, tap: Tap) {
         self.fd_store.keep_tap(&endpoint.id, &tap);
 
         let mut state = self.lock();
@@ -416,6 +425,9 @@ impl Control {
         // Publish the plan first, so that it applies to frames that the container has already sent.
         self.publish(&mut state);
         self.serve_tap(&state, port, endpoint, tap);
+        drop(state);
+
+        tracing::info!(endpoint = endpoint.name, addresses = ?endpoint.addresses, "attached");
     }
 
     /// Lets a worker serve an endpoint's TAP, within the endpoint's limits.
@@ -485,14 +497,10 @@ impl Control {
                 });
             };
 
-            // An endpoint has a TAP in the data plane, or waits in `unopened` for one. With neither, another request is
-            // working on it.
+            check_not_busy(&state, id)?;
             let tap = self.unplug(&mut state, id);
-            if tap.is_none() && state.unopened.remove(id).is_none() {
-                return Err(Error::conflict(format!(
-                    "endpoint {} is being attached or detached just now: try again",
-                    endpoint.name
-                )));
+            if tap.is_none() {
+                state.unopened.remove(id);
             }
             (state.node.attachments.get(id).cloned(), endpoint, tap)
         };
@@ -510,6 +518,17 @@ impl Control {
         tracing::info!(endpoint = endpoint.name, "detached");
         Ok(())
     }
+}
+
+/// Fails while another request attaches or detaches an endpoint. At all other times, the endpoint has a TAP in the data
+/// plane, or waits in `unopened` for one.
+pub(super) fn check_not_busy(state: &DaemonState, id: &Id) -> Result<(), Error> {
+    let tables = &state.node.tables;
+    let Some(endpoint) = tables.get_endpoint(id) else { return Ok(()) };
+    if tables.port(id).is_some() || state.unopened.contains_key(id) {
+        return Ok(());
+    }
+    Err(Error::conflict(format!("endpoint {} is being attached or detached just now: try again", endpoint.name)))
 }
 
 /// Adds a default route for each address family in the endpoint's sandbox, unless that or the interface is gone.

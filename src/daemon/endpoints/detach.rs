@@ -13,6 +13,7 @@ use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
 use vxmesh_controlplane::tables::{EndpointLocation, EndpointRecord, Id, Refusal, shell_word};
 use vxmesh_datapath::core::Now;
 
+use super::attach::check_not_busy;
 use crate::daemon::Control;
 use crate::daemon::components::drain::drain_timeout;
 use crate::daemon::shared::state::DaemonState;
@@ -102,14 +103,21 @@ impl Control {
     fn detach_with_retry(&self, id: &Id) -> Result<(), Error> {
         let end = Instant::now() + DETACH_TIMEOUT;
         loop {
-            match self.detach_local(id) {
+            match self.detach_for_good(id) {
                 Err(Error::Refused(Refusal::Conflict(_))) if Instant::now() < end => {
                     std::thread::sleep(DETACH_POLL_INTERVAL)
                 }
-                // An attach with `--follow` may have completed meanwhile.
-                done => return done.and_then(|()| self.reattacher.forget(id)),
+                done => return done,
             }
         }
+    }
+
+    /// The order matters. An attach that still runs may yet store a record for the reattacher, which brings back any
+    /// container that has a record and no endpoint.
+    fn detach_for_good(&self, id: &Id) -> Result<(), Error> {
+        check_not_busy(&self.lock(), id)?;
+        self.reattacher.forget(id)?;
+        self.detach_local(id)
     }
 
     /// Finds the endpoints that a detach of `reference`, a name or id, is to remove, and whether each is on this host

@@ -217,7 +217,8 @@ impl Control {
         let setup = self.setup(&endpoint, &attachment);
         let policy = api::AttachWithPolicy { rules: plug.rules.clone(), ..Default::default() };
         let tap = self.own.run(|| self.create_movable_tap(&setup));
-        self.commit_attach(&endpoint, &policy, tap)?;
+        let tap = self.commit_attach(&endpoint, &policy, tap)?;
+        self.plug(&endpoint, tap);
         self.log_notes_on_specs(&plug.rules);
         self.edge.reconcile();
 

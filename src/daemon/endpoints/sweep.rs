@@ -39,7 +39,7 @@ impl Control {
 
         for (id, container) in self.reattacher.away() {
             let attached = self.reattacher.find(&id, &container).and_then(|request| match request {
-                Some(request) => self.reattach(request).and_then(|_| self.reattacher.forget(&id)),
+                Some(request) => self.reattach(id, request),
                 None => Ok(()),
             });
             self.reattacher.set_refused(&id, attached.err());

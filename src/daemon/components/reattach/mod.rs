@@ -20,7 +20,7 @@ use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
 use crate::host::sandbox::restarted;
-use crate::host::storage::store;
+use crate::host::storage::store::{self, StoreTransaction};
 
 /// The containers that were attached with `--follow`.
 #[derive(Debug)]
@@ -60,12 +60,14 @@ impl Reattacher {
         locked(&self.all).contains_key(id)
     }
 
-    /// Stores the request, pinned to the endpoint's name, addresses and MAC.
+    /// Stores the request, pinned to the endpoint's name, addresses and MAC. After a restart of the container, it
+    /// replaces the record of `predecessor`, and fails if a detach has deleted that meanwhile.
     pub(in crate::daemon) fn add(
         &self,
         endpoint: &EndpointRecord,
         whole: api::AttachWithPolicy,
         cgroup: Option<PathBuf>,
+        predecessor: Option<Id>,
     ) -> Result<(), Error> {
         let request = api::Attach {
             network: endpoint.network.to_string(),
@@ -76,20 +78,26 @@ impl Reattacher {
             ..whole.endpoint.clone()
         };
         let followed = ReattachRecord::new(api::AttachWithPolicy { endpoint: request, ..whole }, cgroup);
-        self.store(&endpoint.id, Some(&followed), None)?;
-        locked(&self.all).insert(endpoint.id, followed);
-        Ok(())
-    }
 
-    /// Stores or deletes a record, and deletes the copy of an earlier one.
-    fn store(&self, id: &Id, followed: Option<&ReattachRecord>, earlier: Option<Id>) -> Result<(), Error> {
+        let _turn = locked(&self.writing);
+        let replaced = predecessor.and_then(|id| Some((id, locked(&self.all).get(&id)?.copied_from)));
+        if predecessor.is_some() && replaced.is_none() {
+            return Err(Error::conflict(format!("{} was detached while it restarted", endpoint.name)));
+        }
+
         self.shared.store.commit(|changes| {
-            if let Some(earlier) = earlier {
-                changes.delete(store::FOLLOWED_POLICY, &earlier.to_string())?;
+            if let Some((id, earlier)) = replaced {
+                write_record(changes, &id, None, earlier)?;
             }
-            changes.set(store::FOLLOWED_POLICY, id, followed.filter(|followed| followed.has_policy()))?;
-            changes.set(store::FOLLOWED, id, followed)
-        })
+            write_record(changes, &endpoint.id, Some(&followed), None)
+        })?;
+
+        let mut all = locked(&self.all);
+        if let Some(id) = predecessor {
+            all.remove(&id);
+        }
+        all.insert(endpoint.id, followed);
+        Ok(())
     }
 
     /// Changes a record, if it exists. The new labels and rules count even if the disk refuses them.
@@ -109,7 +117,7 @@ impl Reattacher {
         }
 
         let obsolete_copy = if followed.copied_from.is_none() { before.copied_from } else { None };
-        let stored = self.store(id, Some(&followed), obsolete_copy);
+        let stored = self.shared.store.commit(|changes| write_record(changes, id, Some(&followed), obsolete_copy));
         locked(&self.all).entry(*id).and_modify(|known| known.is_unsaved = stored.is_err());
         stored
     }
@@ -118,7 +126,7 @@ impl Reattacher {
     pub(in crate::daemon) fn forget(&self, id: &Id) -> Result<(), Error> {
         let Some(earlier) = locked(&self.all).get(id).map(|known| known.copied_from) else { return Ok(()) };
         let _turn = locked(&self.writing);
-        self.store(id, None, earlier)?;
+        self.shared.store.commit(|changes| write_record(changes, id, None, earlier))?;
         let followed = locked(&self.all).remove(id);
         if let Some(followed) = followed {
             self.set_reserved(&followed, false);
@@ -201,6 +209,20 @@ impl Reattacher {
             }
         }
     }
+}
+
+/// Stores or deletes a record, and deletes the copy of an earlier one.
+fn write_record(
+    changes: &StoreTransaction<'_>,
+    id: &Id,
+    followed: Option<&ReattachRecord>,
+    earlier: Option<Id>,
+) -> Result<(), Error> {
+    if let Some(earlier) = earlier {
+        changes.delete(store::FOLLOWED_POLICY, &earlier.to_string())?;
+    }
+    changes.set(store::FOLLOWED_POLICY, id, followed.filter(|followed| followed.has_policy()))?;
+    changes.set(store::FOLLOWED, id, followed)
 }
 
 /// Gives the policy in `copy` back to a container that version 0.2 has reattached without it. That container's record
