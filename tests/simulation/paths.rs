@@ -200,15 +200,21 @@ fn a_far_host_delays_only_the_notice_of_its_own_death() {
 }
 
 #[test]
-fn a_far_relay_does_not_worsen_local_health() {
+fn a_far_relay_does_not_stretch_the_suspicion_of_a_near_host() {
     const DEAD: usize = 2;
     const FAR: usize = 3;
     for mut world in worlds() {
         world.network.far.insert(FAR, Duration::from_millis(500));
         world.run(seconds(30));
 
+        let id = world.hosts[DEAD].id();
         world.kill(DEAD);
-        let worsened = world.until(STEP, seconds(5), |world| world.hosts[0].machine().unwrap().health() > 0);
-        assert_eq!(worsened, None);
+        let noticed = world.until(STEP, seconds(5), |world| {
+            let prober = world.hosts[0].machine().unwrap();
+            let is_down = !prober.is_up(&id);
+            assert!(is_down || prober.health() == 0);
+            is_down
+        });
+        assert!(noticed.is_some());
     }
 }
