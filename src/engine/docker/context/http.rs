@@ -69,15 +69,16 @@ impl ResponseHead {
         let mut words = lines(head).next()?.split(|byte| *byte == b' ');
         let fields = HeadFields::parse(head, words.next()?)?;
         let status = decimal(words.next()?)?;
+        let is_interim = matches!(status, 100 | 102..200);
 
         let body = match status {
             101 => BodyFraming::UntilClose,
-            100..200 | 204 | 304 => BodyFraming::Ended,
-            _ if method == b"HEAD" => BodyFraming::Ended,
+            204 | 304 => BodyFraming::Ended,
+            _ if is_interim || method == b"HEAD" => BodyFraming::Ended,
             // Without `Upgrade` in the request, dockerd hijacks a connection with a 200 that has no length.
             _ => fields.framing(BodyFraming::UntilClose)?,
         };
-        Some(ResponseHead { is_interim: status < 200 && status != 101, keeps_alive: fields.keeps_alive(), body })
+        Some(ResponseHead { is_interim, keeps_alive: fields.keeps_alive(), body })
     }
 }
 
