@@ -17,6 +17,7 @@ fn lab() -> (Fabric, [Host; 3]) {
     let hosts: [Host; 3] = fabric.cluster();
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &hosts.each_ref());
+    wait_until("all vote", || hosts[0].nodes().iter().all(|node| node.votes));
     (fabric, hosts)
 }
 
@@ -312,7 +313,6 @@ fn a_cluster_is_recovered_by_the_last_that_is_left() {
     refused(&hosts[0].vx(&["cluster", "recover"]), &["nothing to recover"]);
     let [second, third] = [&hosts[1], &hosts[2]].map(|h| h.ns.name().to_owned());
     let says = |host: &Host, words: &str| host.status().problems.iter().any(|p| p.what.contains(words));
-    wait_until("all vote", || hosts[0].nodes().iter().all(|node| node.votes));
     hosts[2].kill_9();
     wait_until("status warns one loss ahead", || says(&hosts[0], &format!("can remove hosts: bring back {third}")));
     assert!(says(&hosts[0], &format!("`vxmesh node rm {third}`")));
