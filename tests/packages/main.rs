@@ -129,6 +129,11 @@ fn the_package_of_0_5_is_upgraded_and_downgraded_under_connections() {
     upgrade_released("0.5");
 }
 
+#[test]
+fn the_package_of_0_6_is_upgraded_and_downgraded_under_connections() {
+    upgrade_released("0.6");
+}
+
 fn upgrade_released(version: &str) {
     need!(support::root());
     need!(support::tool("dpkg-deb"));

@@ -13,7 +13,7 @@
 #![allow(clippy::all, reason = "it is generated, and frozen")]
 
 // A new release needs a function below.
-const _: () = assert!(crate::RELEASED.len() == 5);
+const _: () = assert!(crate::RELEASED.len() == 6);
 
 fn any<T>() -> T {
     unreachable!()
@@ -37,4 +37,8 @@ async fn written_against_0_4() {
 
 async fn written_against_0_5() {
     include!("0.5/library")
+}
+
+async fn written_against_0_6() {
+    include!("0.6/library")
 }

@@ -51,7 +51,7 @@ use support::host::Host;
 support::ignore_without_root!();
 
 /// All released versions, each a directory beside this file.
-const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5"];
+const RELEASED: &[&str] = &["0.1", "0.2", "0.3", "0.4", "0.5", "0.6"];
 
 /// Returns today's version without its last number.
 fn release() -> &'static str {
@@ -84,9 +84,10 @@ use released;
 macro_rules! for_each_release {
     ($($test:ident),+ $(,)?) => {
         // A new release needs a test below.
-        const _: () = assert!($crate::RELEASED.len() == 5);
+        const _: () = assert!($crate::RELEASED.len() == 6);
         $($crate::for_releases!(
-            $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5"
+            $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5",
+            with_0_6 = "0.6"
         );)+
     };
 }

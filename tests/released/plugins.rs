@@ -15,7 +15,7 @@ use support::netns::Netns;
 use support::root;
 
 /// Calls a plug-in, and returns its answer.
-fn call(link: &str, arguments: &[&str], variables: &[(&str, &str)], request: &Value) -> Value {
+pub(crate) fn call(link: &str, arguments: &[&str], variables: &[(&str, &str)], request: &Value) -> Value {
     let directory = tempfile::tempdir().unwrap();
     let plugin = directory.path().join(link);
     std::fs::create_dir_all(plugin.parent().unwrap()).unwrap();

@@ -19,13 +19,13 @@ use vxmesh_controlplane::cluster::replica::Replica;
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 
 use crate::tables::{LIVE, compare};
-use crate::{RELEASED, recorded};
+use crate::{RELEASED, plugins, recorded};
 use support::fabric::Fabric;
 use support::host::{AUTOMATIC, Host, binary, with_mount};
 use support::lab::{UNDERLAY, wait_members};
 use support::netns::{Netns, Output};
 use support::problems::wait_named;
-use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, wait_until};
+use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within, root, tool, wait_until};
 
 /// A followed container that did not run when the state was recorded, and its address.
 const AWAY: (&str, &str) = ("away", "10.72.0.99");
@@ -33,7 +33,7 @@ const AWAY: (&str, &str) = ("away", "10.72.0.99");
 const ABSENT_HOSTS: [&str; 2] = ["h2", "h3"];
 /// The releases whose states have what was new in them, and tests of their own. The others are as
 /// `tests/released/record` leaves them.
-const WITH_OWN_TESTS: [&str; 3] = ["0.3", "0.4", "0.5"];
+const WITH_OWN_TESTS: [&str; 4] = ["0.3", "0.4", "0.5", "0.6"];
 type Records<'a> = TableDefinition<'a, &'static str, &'static [u8]>;
 
 /// The unpacked files of a recorded host.
@@ -47,8 +47,8 @@ struct Files {
 }
 
 impl Files {
-    /// Returns the two hosts of a recorded cluster.
-    fn of(version: &str) -> [Files; 2] {
+    /// Returns the recorded hosts of a cluster.
+    fn of(version: &str) -> Vec<Files> {
         let dir = Arc::new(tempfile::Builder::new().prefix("vxmesh-released-").tempdir().unwrap());
         let mut tar = Command::new("tar");
         // Root gets the recorded owners and modes, which a daemon with `--user` has set.
@@ -68,9 +68,12 @@ impl Files {
             _archive: dir.clone(),
         };
         match version {
-            "0.3" | "0.4" => [files("h1", "data", Some("expected")), files("h4", "hidden", Some("expected-hidden"))],
-            "0.5" => [files("h1", "data", Some("expected")), files("h3", "backup", None)],
-            _ => [files("north", "north/data", Some("north")), files("south", "south/data", Some("south"))],
+            "0.3" | "0.4" => {
+                vec![files("h1", "data", Some("expected")), files("h4", "hidden", Some("expected-hidden"))]
+            }
+            "0.5" => vec![files("h1", "data", Some("expected")), files("h3", "backup", None)],
+            "0.6" => vec![files("h2", "data", Some("expected"))],
+            _ => vec![files("north", "north/data", Some("north")), files("south", "south/data", Some("south"))],
         }
     }
 
@@ -110,7 +113,9 @@ fn entries(database: &Database) -> BTreeMap<EntryKey, SignedEntry> {
 /// The entries that no list shows, such as ranges and votes, must be there too.
 #[test]
 fn no_rule_refuses_a_recorded_entry() {
-    for (version, files) in RELEASED.iter().flat_map(|version| Files::of(version).map(|files| (version, files))) {
+    for (version, files) in
+        RELEASED.iter().flat_map(|version| Files::of(version).into_iter().map(move |files| (version, files)))
+    {
         let (host, database) = (files.name, database(&files.data));
         let entries = entries(&database);
         assert!(entries.len() > 20, "{version} {host}: only {} entries", entries.len());
@@ -226,17 +231,17 @@ fn without_absent(mut list: Value) -> Value {
     list
 }
 
-/// Two daemons of today on the recorded states of a release.
-struct Restored {
-    hosts: [Host; 2],
-    containers: [Containers; 2],
-    files: [Files; 2],
+/// Today's daemons on the recorded states of a release.
+struct Restored<const N: usize> {
+    hosts: [Host; N],
+    containers: [Containers; N],
+    files: Vec<Files>,
 }
 
-impl Restored {
+impl<const N: usize> Restored<N> {
     /// Starts each host in its namespace, with its address to advertise and more arguments.
-    fn start(files: [Files; 2], program: &Path, places: [(Netns, IpAddr, &[&str]); 2]) -> Restored {
-        let containers = [0, 1].map(|i| Containers::restore(&files[i], &places[i].0));
+    fn start(files: Vec<Files>, program: &Path, places: [(Netns, IpAddr, &[&str]); N]) -> Self {
+        let containers: [_; N] = std::array::from_fn(|i| Containers::restore(&files[i], &places[i].0));
         // This container starts later.
         if let Some(away) = containers[0].find(AWAY.0) {
             places[0].0.run(&format!("ip netns del {}", away.name()));
@@ -255,8 +260,8 @@ impl Restored {
 
     /// The hosts whose output was recorded.
     fn hosts_with_output(&self) -> impl Iterator<Item = (&Host, &Containers, &Files)> {
-        let hosts = [0, 1].map(|i| (&self.hosts[i], &self.containers[i], &self.files[i]));
-        hosts.into_iter().filter(|(_, _, files)| files.printed.is_some())
+        let hosts = (0..N).map(|i| (&self.hosts[i], &self.containers[i], &self.files[i]));
+        hosts.filter(|(_, _, files)| files.printed.is_some())
     }
 
     /// Waits until each host prints what it printed then, but for the `ignored` fields. `lists` has the name of each
@@ -358,7 +363,7 @@ fn plug_as_recorded(fabric: &Fabric, number: u8) -> Netns {
 
 /// Starts the public and the hidden host of 0.3 or 0.4, each with more arguments, and waits until both print what they
 /// printed then.
-fn restore_public_and_hidden(version: &str, fabric: &Fabric, program: &Path, arguments: [&[&str]; 2]) -> Restored {
+fn restore_public_and_hidden(version: &str, fabric: &Fabric, program: &Path, arguments: [&[&str]; 2]) -> Restored<2> {
     let [public, hidden] = [1, 4].map(|number| plug_as_recorded(fabric, number));
     hidden.ip("route add default via 192.0.2.250");
     let places = [(public, recorded_vtep(1), arguments[0]), (hidden, AUTOMATIC, arguments[1])];
@@ -500,7 +505,7 @@ fn a_host_and_a_backup_of_0_5_go_on_whole() {
 /// Without daemons, because the report's author withdraws it as soon as it runs again.
 #[test]
 fn a_report_of_0_5_about_another_cluster_is_read() {
-    let [first, _] = Files::of("0.5");
+    let first = Files::of("0.5").remove(0);
     let report = entries(&database(&first.data)).into_values().find_map(|entry| match (entry.key, entry.body) {
         (EntryKey::Extension(key), Some(EntryBody::Extension(bytes))) if key.kind == OtherClusterReport::KIND => {
             Some(bytes)
@@ -510,4 +515,56 @@ fn a_report_of_0_5_about_another_cluster_is_read() {
 
     let report: OtherClusterReport = postcard::from_bytes(&report.unwrap()).unwrap();
     assert_eq!(report.control, (recorded_vtep(4), 7946).into());
+}
+
+/// The state of 0.6 has a host that is root again after `--user nobody`. It has equal edits of one rule, an IPv6 subnet
+/// from a range that it does not own, and the rules of a stopped container on both networks that this has left.
+#[test]
+fn a_host_of_0_6_goes_on_whole() {
+    need!(can_change_machine_id());
+    let fabric = Fabric::new();
+    let (_dir, program) = with_machine_id(6);
+    let place = (plug_as_recorded(&fabric, 2), recorded_vtep(2), &[][..]);
+    let cluster = Restored::start(Files::of("0.6"), &program, [place]);
+
+    cluster.wait_same_output();
+    let [host] = &cluster.hosts;
+    assert!(!host.log().contains("cannot re"), "{}", host.log());
+
+    // The container had already left `green` when one of its rules was removed.
+    let job = Netns::new("job");
+    let (id, netns) = ("d0".repeat(32), job.path().display().to_string());
+    let variables = [
+        ("CNI_COMMAND", "ADD"),
+        ("CNI_CONTAINERID", &id),
+        ("CNI_NETNS", &netns),
+        ("CNI_IFNAME", "eth0"),
+        ("CNI_ARGS", "K8S_POD_NAME=job"),
+    ];
+    let config = json!({
+        "cniVersion": "1.0.0", "name": "green", "type": "vxmesh-cni", "network": "green", "socket": host.socket(),
+    });
+    plugins::call("vxmesh-cni", &[], &variables, &config);
+    let rules = host.ok("policy ls container:job");
+    assert!(rules.contains("parked.example:443") && !rules.contains("dropped.example"), "{rules}");
+}
+
+/// The file has a preset, a wildcard and comments, and the two targets that 0.6 has learned.
+#[test]
+fn an_allow_file_of_0_6_opens_what_it_has_learned() {
+    need!(root());
+    need!(tool("bash"));
+    let files = Files::of("0.6").remove(0);
+    let allow_file = files.data.with_file_name("allow.txt");
+    let fabric = Fabric::new();
+    let [host, outside] = [2, 250].map(|number| plug_as_recorded(&fabric, number));
+    let listen = |(ns, port): (&Netns, u16)| ns.bind(|| TcpListener::bind(("0.0.0.0", port)));
+    let _servers = [(&host, 8000), (&outside, 8000), (&outside, 8001)].map(listen);
+
+    let script = "for to in 127.0.0.1/8000 192.0.2.250/800{0,1}; do true </dev/tcp/$to && echo $to; done";
+    let mut run = Command::new(binary());
+    run.args(["run", "--allow-file"]).arg(allow_file).args(["--", "bash", "-c", script]);
+    let output = host.enter(|| Output::of(&mut run));
+
+    assert_eq!(output.out.trim(), "127.0.0.1/8000\n192.0.2.250/8000", "{output:?}");
 }

@@ -190,7 +190,17 @@ mod long {
     #[test]
     #[ignore = "tests/long runs it"]
     fn no_lookup_and_no_connection_fails_over_an_upgrade_from_0_5_and_back_under_load() {
-        let released = released!("0.5");
+        upgrade_and_downgrade_under_load("0.5");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn no_lookup_and_no_connection_fails_over_an_upgrade_from_0_6_and_back_under_load() {
+        upgrade_and_downgrade_under_load("0.6");
+    }
+
+    fn upgrade_and_downgrade_under_load(version: &str) {
+        let released = released!(version);
         let mut lab = RestartLab::start(&released, "", &[3, 1]);
         assert_no_failure(&lab.restart_in_turn(&[binary().as_ref(), &released]));
     }

@@ -12,6 +12,9 @@ use transfer::ExecTransfer;
 
 /// Prints the pid of the context process.
 const FIND_PROCESS: &str = "pgrep --full '^vxmesh hold --listener'";
+/// These choose the program of the next daemon on a [`host_with_release`].
+const USE_RELEASED: &str = "ln -s /run/released /run/bin/vxmesh";
+const USE_TODAYS: &str = "rm /run/bin/vxmesh";
 
 /// A host with dockerd, the daemon, and the running container `idle`. It has the later Docker, if there is one.
 fn host_with_container() -> Host {
@@ -19,6 +22,23 @@ fn host_with_container() -> Host {
     host.start_vxmesh();
     host.run("docker run --detach --name idle --network none busybox sleep 3000");
     host
+}
+
+/// As [`host_with_container`], with the daemon of a release. Fails if that cannot be built here.
+fn host_with_release(version: &str) -> Result<Host, String> {
+    let released = support::released_program(version)?;
+    let host = Host::start(&Underlay::new(), 2);
+    std::fs::copy(released, host.file("/run/released")).unwrap();
+    host.run(USE_RELEASED);
+    host.start_vxmesh();
+    host.run("docker run --detach --name idle --network none busybox sleep 3000");
+    Ok(host)
+}
+
+fn restart_after(host: &Host, command: &str) {
+    host.stop_vxmesh();
+    host.run(command);
+    host.start_vxmesh();
 }
 
 /// Starts a container that mounts the context's socket. Returns a command that lists the networks through that mount.
@@ -58,32 +78,21 @@ fn exec_outlives_the_daemon_in_a_confined_process() {
 #[test]
 fn a_mounted_socket_outlives_the_upgrade_from_0_5_and_the_way_back() {
     need!(engines::can_run());
-    let released = match support::released_program("0.5") {
-        Ok(program) => program,
+    let host = match host_with_release("0.5") {
+        Ok(host) => host,
         Err(why) => return support::skip(&why),
     };
-    let host = Host::start(&Underlay::new(), 2);
-    std::fs::copy(released, host.file("/run/released")).unwrap();
-    let use_released = "ln -s /run/released /run/bin/vxmesh";
-    let restart_after = |change| {
-        host.stop_vxmesh();
-        host.run(change);
-        host.start_vxmesh();
-    };
-    host.run(use_released);
-    host.start_vxmesh();
-    host.run("docker run --detach --name idle --network none busybox sleep 3000");
     let ask = mount_socket(&host);
     let holder = host.run(FIND_PROCESS);
 
-    restart_after("rm /run/bin/vxmesh");
+    restart_after(&host, USE_TODAYS);
     host.run(&ask);
     eventually(&host, &format!("! kill -0 {holder}"));
     let process = host.run(FIND_PROCESS);
 
     let mut transfer = ExecTransfer::start(&host);
     let mut kept_alive = compare::pinged_connection(&host);
-    transfer.send_during(1, || restart_after(use_released));
+    transfer.send_during(1, || restart_after(&host, USE_RELEASED));
     host.run(&ask);
     let networks = compare::last_exchange(&mut kept_alive, "GET /networks HTTP/1.0\r\n\r\n");
     assert!(networks.contains(r#""Name":"bridge""#), "{networks}");
@@ -93,8 +102,25 @@ fn a_mounted_socket_outlives_the_upgrade_from_0_5_and_the_way_back() {
         ask_mount(&host, "tool", "/_ping")
     ));
 
-    transfer.send_during(1, || restart_after("rm /run/bin/vxmesh"));
+    transfer.send_during(1, || restart_after(&host, USE_TODAYS));
     transfer.finish();
     host.run(&ask);
     assert_eq!(host.run(FIND_PROCESS), process);
+}
+
+#[test]
+fn streams_and_a_mounted_socket_outlive_the_upgrade_from_0_6_and_the_way_back() {
+    need!(engines::can_run());
+    let host = match host_with_release("0.6") {
+        Ok(host) => host,
+        Err(why) => return support::skip(&why),
+    };
+    let ask = mount_socket(&host);
+    let mut transfer = ExecTransfer::start(&host);
+
+    for change in [USE_TODAYS, USE_RELEASED] {
+        transfer.send_during(1, || restart_after(&host, change));
+        host.run(&ask);
+    }
+    transfer.finish();
 }
