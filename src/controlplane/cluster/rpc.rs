@@ -23,6 +23,18 @@ released_names!(cluster_rpc);
 /// several rounds.
 pub const MAX_RPC_MESSAGE_LEN: usize = 4 << 20;
 
+// Hosts recognize these four refusals by their text, so it is frozen.
+
+/// The refusal of a member of another cluster.
+pub const OTHER_CLUSTER: &str = "it has the same token as this host, but is in another cluster";
+/// The refusal of a node whose admission no longer counts. Versions before 0.5 also give it to other clusters.
+pub const ADMITTER_REMOVED: &str =
+    "the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, and join again";
+/// How a member's refusal begins if its call back has failed. The newcomer may know the cause better.
+pub const UNREACHED: &str = "it cannot reach the advertised address";
+/// A part of the refusals of another address family, also of those of version 0.3.
+pub const ONE_FAMILY: &str = "the hosts of a cluster need addresses of one family";
+
 /// The realms that differ between two nodes, and the keys in them. A long list is sent in parts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncSummaries {

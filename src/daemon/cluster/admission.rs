@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use vxmesh_controlplane::cluster::entry::{NodeBody, NodeId};
-use vxmesh_controlplane::cluster::rpc::RpcResponse;
+use vxmesh_controlplane::cluster::rpc::{ONE_FAMILY, RpcResponse, UNREACHED};
 use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::release::Release;
 
@@ -18,12 +18,6 @@ use crate::daemon::shared::peer_query::UnderlayAnswer;
 
 /// How long the member tries to connect to a newcomer: time for two SYNs, and far less than the newcomer waits.
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How a member's refusal begins if its call back has failed. The newcomer may know the cause better.
-pub(super) const UNREACHED: &str = "it cannot reach the advertised address";
-
-/// A part of the refusals of another address family, also of those of version 0.3.
-pub(super) const ONE_FAMILY: &str = "the hosts of a cluster need addresses of one family";
 
 /// On the member `own`: fails if it cannot reach the address that a newcomer advertises, who connects from `source`.
 pub(super) async fn check_newcomer(

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 
 use vxmesh_controlplane::cluster::entry::{IpamResource, SignedEntry};
-use vxmesh_controlplane::cluster::rpc::{RpcRequest, RpcResponse};
+use vxmesh_controlplane::cluster::rpc::{ONE_FAMILY, RpcRequest, RpcResponse, UNREACHED};
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 use vxmesh_controlplane::cluster::secret::token::JoinToken;
 use vxmesh_controlplane::cluster::state::ClusterState;
@@ -341,7 +341,7 @@ impl Control {
         }
         match response {
             Ok(RpcResponse::Entries(entries)) => Ok(JoinAnswer::Admitted(entries)),
-            Ok(RpcResponse::Refused(why)) if self.options.behind_nat && why.contains(admission::ONE_FAMILY) => {
+            Ok(RpcResponse::Refused(why)) if self.options.behind_nat && why.contains(ONE_FAMILY) => {
                 Ok(JoinAnswer::OtherFamily)
             }
             Ok(RpcResponse::Refused(why)) => Err(not_admitted(host, &self.explain_refusal(at, seen_at, why))),
@@ -360,14 +360,14 @@ impl Control {
     /// The reason of the member at `at` for its refusal, or a better one: this host may know why the member cannot
     /// reach it. `seen_at` is the source address that the member has seen. Blocks.
     fn explain_refusal(&self, at: SocketAddr, seen_at: Option<IpAddr>, why: String) -> String {
-        if !why.starts_with(admission::UNREACHED) {
+        if !why.starts_with(UNREACHED) {
             return why;
         }
 
         let own = self.lock().node.machine.own().clone();
         let nat = seen_at.and_then(|seen| Some((self.translated_address(at, seen)?, seen)));
         match (self.pending_address_change(), nat) {
-            (Some(pending), _) => format!("{} {}, and {pending}", admission::UNREACHED, own.vtep),
+            (Some(pending), _) => format!("{UNREACHED} {}, and {pending}", own.vtep),
             (None, Some((local, seen))) => {
                 format!("it {}", causes::translated(&own, local, seen, &self.options.config_file))
             }

@@ -5,7 +5,7 @@ use vxmesh_controlplane::cluster::entry::{EntryKey, EntryVersion, IpamResource, 
 use vxmesh_controlplane::cluster::membership::{self, SwimPeer};
 use vxmesh_controlplane::cluster::owned::{NumberRange, RangeRequest};
 use vxmesh_controlplane::cluster::rpc::{
-    BucketSummaries, DaemonStart, RpcRequest as Request, RpcResponse as Response, SyncSummaries,
+    self, BucketSummaries, DaemonStart, RpcRequest as Request, RpcResponse as Response, SyncSummaries,
 };
 use vxmesh_controlplane::cluster::state::{DiskReport, GossipPacket as Packet, ReportedBackend};
 use vxmesh_datapath::core::balance::BackendHealth;
@@ -28,6 +28,7 @@ pub(super) fn samples() -> Vec<Sample> {
     });
     all.extend(requests());
     all.extend(responses());
+    all.extend(compared_refusals());
     let range = NumberRange { first: 4096, last: 5000 };
     all.extend(each!(RangeRequest { Exactly: RangeRequest::Exactly(range), Within: RangeRequest::Within(range, 3) }));
     all.extend(liveness());
@@ -96,6 +97,17 @@ fn responses() -> Vec<Sample> {
         Answer: Response::Answer("{}".to_owned()),
         Routes: Response::Routes(vec!["192.168.1.0/24".parse().unwrap()]),
     })
+}
+
+/// The texts that a joining host looks for in a member's refusal.
+fn compared_refusals() -> [Sample; 4] {
+    let texts = [
+        ("OTHER_CLUSTER", rpc::OTHER_CLUSTER),
+        ("ADMITTER_REMOVED", rpc::ADMITTER_REMOVED),
+        ("UNREACHED", rpc::UNREACHED),
+        ("ONE_FAMILY", rpc::ONE_FAMILY),
+    ];
+    texts.map(|(name, text)| Sample::postcard(name, text.to_owned()))
 }
 
 fn started() -> DaemonStart {

@@ -3,12 +3,11 @@
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
 
-use super::other_clusters::{ADMITTER_REMOVED, OTHER_CLUSTER};
 use super::{ClusterState, reclaim};
 use crate::cluster::entry::{EntryBody, EntryKey, IpamResource, MemberBody, NodeBody, NodeId, SignedEntry};
 use crate::cluster::extensions::NodeProfile;
 use crate::cluster::owned::{OwnedRanges, RangeRequest};
-use crate::cluster::rpc::{RpcRequest, RpcResponse};
+use crate::cluster::rpc::{ADMITTER_REMOVED, OTHER_CLUSTER, RpcRequest, RpcResponse};
 use crate::cluster::voting::RemovalReason;
 
 impl ClusterState {

@@ -18,14 +18,8 @@ use vxmesh_datapath::core::hidden::is_candidate;
 use super::ClusterState;
 use crate::cluster::entry::{EntryBody, EntryKey, NodeId, Realm, SignedEntry};
 use crate::cluster::extensions::OtherClusterReport;
-use crate::cluster::rpc::RpcResponse;
+use crate::cluster::rpc::{ADMITTER_REMOVED, OTHER_CLUSTER, RpcResponse};
 use crate::compact::CollectBTree;
-
-/// The refusal of a member of another cluster. Hosts compare the text, so it is frozen.
-pub(super) const OTHER_CLUSTER: &str = "it has the same token as this host, but is in another cluster";
-/// The refusal of a node whose admission no longer counts. Versions before 0.5 also give it to other clusters.
-pub(super) const ADMITTER_REMOVED: &str =
-    "the node that has admitted this host was removed: run `vxmesh cluster leave --force` here, and join again";
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(20);
 /// While this node is alone or cut off, or knows of another cluster.
