@@ -58,6 +58,7 @@ impl Control {
             state.journal.rewrite_all_entries();
             state.node.rebuild_tables(control.now());
             state.node.release_incomplete();
+            state.restore_served();
             Ok(())
         })?;
         Ok(control)

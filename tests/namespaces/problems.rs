@@ -59,6 +59,29 @@ fn a_service_without_containers_is_a_problem_only_after_its_first_one() {
 }
 
 #[test]
+fn a_service_that_has_lost_its_container_stays_a_problem_over_a_restart_until_it_is_removed() {
+    need!(root());
+    let mut host = one_host();
+    let is_down = |host: &Host, name: &str| host.metrics().contains(&format!("service_down{{service=\"{name}\"}} 1"));
+    host.ok("network create red --subnet 10.9.0.0/24");
+    host.ok("service create shop --network red");
+    host.ok("service create planned --network red");
+    let container = Netns::new("box");
+    host.attach("red", &container, "--service shop");
+    assert!(!is_down(&host, "shop"));
+    host.ok(&format!("detach {}", container.name()));
+
+    host.terminate();
+    host.restart();
+    wait_named(&host, "no endpoint of service shop");
+    assert!(is_down(&host, "shop") && !is_down(&host, "planned"));
+
+    host.ok("service rm shop");
+    host.ok("service create shop --network red");
+    assert!(!is_down(&host, "shop"), "the namesake is a new service");
+}
+
+#[test]
 fn a_data_directory_that_others_can_write_to_is_a_problem() {
     need!(root());
     let host = one_host();

@@ -86,12 +86,12 @@ impl Files {
     }
 }
 
-fn database(data: &Path) -> Database {
+pub(crate) fn database(data: &Path) -> Database {
     Database::open(data.join("state.redb")).unwrap()
 }
 
 /// Returns a table of JSON records.
-fn records(database: &Database, table: &str) -> Vec<(String, Value)> {
+pub(crate) fn records(database: &Database, table: &str) -> Vec<(String, Value)> {
     let table = database.begin_read().unwrap().open_table(Records::new(table)).unwrap();
     let record = |(key, value): (redb::AccessGuard<'_, &str>, redb::AccessGuard<'_, &[u8]>)| {
         (key.value().to_owned(), serde_json::from_slice(value.value()).unwrap())

@@ -183,7 +183,11 @@ impl DaemonShared {
         let _turn = locked(&self.writer.turn);
         let batch = {
             let state = &mut *self.lock();
-            if needed(&state.journal) { state.journal.take_batch(&state.node, &state.cluster) } else { None }
+            if needed(&state.journal) {
+                state.journal.take_batch(&state.node, &state.cluster, &state.served)
+            } else {
+                None
+            }
         };
         let Some(batch) = batch else { return };
 

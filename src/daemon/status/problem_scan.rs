@@ -16,7 +16,7 @@ impl Control {
         self.supervisor.check();
         let changes = {
             let mut state = self.lock();
-            state.served = service::view::served(&state, self.now());
+            state.update_served(self.now());
             let found = find(self, &state);
             state.problems.on_scan(found, Instant::now())
         };

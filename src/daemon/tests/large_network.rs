@@ -14,7 +14,6 @@ use vxmesh_datapath::core::plan::{BackendHealth, PortId};
 use vxmesh_datapath::wire::mac::Mac;
 
 use super::options;
-use crate::daemon::commands::service;
 use crate::daemon::shared::state::{ClusterRuntime, StoredIdentity};
 use crate::daemon::status::problem_scan;
 use crate::daemon::{Control, lifecycle};
@@ -101,8 +100,8 @@ impl Watcher {
         }
         control.edge.reconcile();
         control.update_reachability();
-        let state = control.lock();
-        service::view::served(&state, control.now());
+        let mut state = control.lock();
+        state.update_served(control.now());
         problem_scan::present(control, &state);
     }
 

@@ -53,6 +53,8 @@ pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_po
 pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
 /// The cluster's tag, and the hosts that `vxmesh cluster join` was given for it, under `hosts`.
 pub(crate) const JOIN_HOSTS: StoreTable = TableDefinition::new("join_hosts");
+/// The id of each service that has had a backend, by that id.
+pub(crate) const SERVED_SERVICES: StoreTable = TableDefinition::new("served_services");
 /// This host's identity, under `self`.
 pub const NODE: StoreTable = TableDefinition::new("node");
 /// The format of the state, under `state`, the first version that reads the format, under `reader`, and the number of
@@ -244,7 +246,7 @@ impl StoreTransaction<'_> {
         for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, ENGINE_STATE, FOLLOWED, NODE] {
             self.0.open_table(table).map_err(write_error)?;
         }
-        for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS] {
+        for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS, SERVED_SERVICES] {
             self.0.open_table(table).map_err(write_error)?;
         }
         self.0.open_table(ENTRIES).map_err(write_error)?;

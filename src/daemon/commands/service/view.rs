@@ -1,15 +1,14 @@
 //! The API view of services and their backends, and their problems.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use vxmesh_controlplane::cluster::entry::{EndpointBody, NodeId};
-use vxmesh_controlplane::compact::{CollectBTree, OrderBy};
+use vxmesh_controlplane::compact::OrderBy;
 use vxmesh_controlplane::peer_state::PeerFault;
 use vxmesh_controlplane::tables::{
     EndpointLocation, EndpointRecord, Id, Mode, Probe, ServiceMembership, ServiceRecord, listed,
 };
-use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::balance::BackendHealth;
 use vxmesh_datapath::core::release::Release;
 
@@ -338,22 +337,6 @@ pub(in crate::daemon) fn all_warnings(control: &Control, state: &DaemonState) ->
     problems
 }
 
-/// The services that have, or ever had, an endpoint on any node, even one that is down.
-pub(in crate::daemon) fn served(state: &DaemonState, now: Now) -> BTreeSet<Id> {
-    let tables = &state.node.tables;
-    let away = state.node.machine.endpoints_away(now);
-    let mut served: BTreeSet<Id> = away.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).into_set();
-    for service in tables.services() {
-        if tables.backends_of(&service.id).any(|backend| tables.is_made(backend)) {
-            served.insert(service.id);
-        }
-    }
-
-    served.extend(&state.served);
-    served.retain(|id| state.node.tables.get_service(id).is_some());
-    served
-}
-
 /// Whether a service has no usable backend, and that is a problem. It is none while a new service waits for its first
 /// endpoint, or all endpoints for their first health check, nor if its engine wants no task to run.
 pub(in crate::daemon) fn is_idle(state: &DaemonState, service: &ServiceRecord) -> bool {
@@ -363,7 +346,7 @@ pub(in crate::daemon) fn is_idle(state: &DaemonState, service: &ServiceRecord) -
 
     let mut backends = state.node.tables.backends_of(&service.id).peekable();
     if backends.peek().is_none() {
-        return state.served.contains(&service.id);
+        return state.has_had_backend(&service.id);
     }
     !backends.all(is_starting)
 }

@@ -47,6 +47,8 @@ pub(in crate::daemon) struct Journal {
     own: u64,
     /// Records that are not on the disk.
     changes: node::DirtyRecords,
+    /// Services that have had their first backend, or were removed after that.
+    served: BTreeSet<Id>,
     /// Whether to replace all entries on the disk.
     rewrite_all: bool,
     /// The identity that the current change has replaced.
@@ -74,6 +76,11 @@ impl Journal {
         self.changes.vteps.extend(changes.vteps);
         self.changes.departed.extend(changes.departed);
         self.changes.endpoint_owners.extend(changes.endpoint_owners);
+    }
+
+    /// Queues the services that have entered or left `DaemonState::served`. No caller waits for them.
+    pub(super) fn add_served(&mut self, changed: impl Iterator<Item = Id>) {
+        self.served.extend(changed);
     }
 
     /// The number of the last change made by this host, not by another.
@@ -128,6 +135,7 @@ impl Journal {
     /// Marks a refused batch as unwritten.
     pub(in crate::daemon) fn mark_unsaved(&mut self, batch: JournalBatch) {
         self.rewrite_all |= batch.rewrite_all.is_some();
+        self.add_served(batch.served.into_iter().map(|(id, _)| id));
         self.add(node::DirtyRecords {
             entries: batch.entries.into_iter().map(|(key, _)| key).into_set(),
             attachments: batch.attachments.into_iter().map(|(id, _)| id).into_set(),
@@ -138,9 +146,14 @@ impl Journal {
     }
 
     /// Collects the records for the next write to disk, and marks them as no longer pending. The journal has only the
-    /// keys of changed records, so their present values are read from `node`. Returns `None` if there is nothing to
-    /// write.
-    pub(in crate::daemon) fn take_batch(&mut self, node: &NodeState, cluster: &ClusterRuntime) -> Option<JournalBatch> {
+    /// keys of changed records, so their present values are read from `node` and `served`. Returns `None` if there is
+    /// nothing to write.
+    pub(in crate::daemon) fn take_batch(
+        &mut self,
+        node: &NodeState,
+        cluster: &ClusterRuntime,
+        served: &BTreeSet<Id>,
+    ) -> Option<JournalBatch> {
         let replica = node.machine.replica();
         let changes = std::mem::take(&mut self.changes);
         let is_rewrite = std::mem::take(&mut self.rewrite_all);
@@ -168,6 +181,7 @@ impl Journal {
             // For each network, the VTEPs that were added by hand.
             vteps: changes.vteps.into_iter().map(|id| (id, node.tables.foreign(&id))).collect(),
             endpoint_owners: changes.endpoint_owners.into_iter().map(|id| (id, node.endpoint_owners.of(&id))).collect(),
+            served: std::mem::take(&mut self.served).into_iter().map(|id| (id, served.contains(&id))).collect(),
         };
         if batch.is_empty() { None } else { Some(batch) }
     }
@@ -188,6 +202,7 @@ pub(in crate::daemon) struct JournalBatch {
     departed: Vec<(Id, Option<DepartedEndpoint>)>,
     vteps: Vec<(Id, BTreeSet<IpAddr>)>,
     endpoint_owners: Vec<(Id, Vec<EndpointOwner>)>,
+    served: Vec<(Id, bool)>,
 }
 
 impl JournalBatch {
@@ -197,7 +212,7 @@ impl JournalBatch {
 
     fn is_empty(&self) -> bool {
         let records = self.attachments.len() + self.departed.len() + self.vteps.len() + self.endpoint_owners.len();
-        self.rewrite_all.is_none() && self.entries.is_empty() && records == 0
+        self.rewrite_all.is_none() && self.entries.is_empty() && self.served.is_empty() && records == 0
     }
 
     /// Adds this batch to a transaction of the store, which the caller commits. A key without a value is deleted.
@@ -228,6 +243,13 @@ impl JournalBatch {
         // several.
         for (id, owners) in &self.endpoint_owners {
             changes.set(store::ENDPOINT_OWNERS, id, Some(owners).filter(|owners| owners.len() > 1))?;
+        }
+
+        for (id, is_served) in &self.served {
+            match is_served {
+                true => changes.put(store::SERVED_SERVICES, &id.to_string(), id)?,
+                false => changes.delete(store::SERVED_SERVICES, &id.to_string())?,
+            }
         }
         Ok(())
     }

@@ -113,8 +113,8 @@ pub(in crate::daemon) struct DaemonState {
     /// Why the last attempt to join the configured cluster has failed.
     pub(in crate::daemon) bootstrap_failure: Option<String>,
     pub(in crate::daemon) problems: ProblemRegistry,
-    /// Services that have had an endpoint since this daemon's start. A new service waits for its first one.
-    pub(in crate::daemon) served: BTreeSet<Id>,
+    /// Services that have had a backend, as far as this host has seen. A new service waits for its first one.
+    pub(super) served: BTreeSet<Id>,
     /// Containers that lost their endpoints while this host was away.
     pub(in crate::daemon) cut_off: Vec<CutOffContainer>,
     /// Endpoints whose interfaces are still to be opened, and why the last attempt has failed.
@@ -154,6 +154,7 @@ impl DaemonState {
         node: NodeState,
         cluster: ClusterRuntime,
         engine_ports: EnginePorts,
+        served: BTreeSet<Id>,
     ) -> DaemonState {
         DaemonState {
             underlay,
@@ -164,7 +165,7 @@ impl DaemonState {
             started_at: None,
             bootstrap_failure: None,
             problems: ProblemRegistry::default(),
-            served: BTreeSet::new(),
+            served,
             unopened: BTreeMap::new(),
             userspace_stacks: BTreeMap::new(),
             released: 0,
@@ -177,6 +178,40 @@ impl DaemonState {
             cut_off: Vec::new(),
             journal: Journal::default(),
         }
+    }
+
+    pub(in crate::daemon) fn has_had_backend(&self, service: &Id) -> bool {
+        self.served.contains(service)
+    }
+
+    /// Remembers the services that have a backend on any node, even one that is down, and forgets removed services.
+    pub(in crate::daemon) fn update_served(&mut self, now: Now) {
+        let tables = &self.node.tables;
+        let away = self.node.machine.endpoints_away(now);
+        let mut with_backend: Vec<Id> = away.filter_map(|(.., body)| Some(body.service.as_ref()?.service)).collect();
+        for service in tables.services() {
+            // An attach that has not made its interface yet may still fail.
+            if tables.backends_of(&service.id).any(|backend| tables.is_made(backend)) {
+                with_backend.push(service.id);
+            }
+        }
+        self.add_served(with_backend);
+    }
+
+    /// Remembers the services of the endpoints that the last daemon has left, before those without a container are
+    /// released. That daemon may not have stored them: it lost power first, or was of a version before 0.7.
+    pub(in crate::daemon) fn restore_served(&mut self) {
+        let memberships = self.node.tables.endpoints().filter_map(|endpoint| endpoint.service.as_ref());
+        let with_backend = memberships.map(|membership| membership.service).collect();
+        self.add_served(with_backend);
+    }
+
+    /// Also drops the services that no longer exist, and queues the difference for the disk.
+    fn add_served(&mut self, services: Vec<Id>) {
+        let all = self.served.iter().copied().chain(services);
+        let served: BTreeSet<Id> = all.filter(|id| self.node.tables.get_service(id).is_some()).into_set();
+        self.journal.add_served(served.symmetric_difference(&self.served).copied());
+        self.served = served;
     }
 
     /// Whether the container's addresses, routes and sockets are out of the kernel's sight.
@@ -277,7 +312,8 @@ impl DaemonShared {
         node.departed = store.all(store::DEPARTED)?.into_iter().map(|(_, record)| record).into_map();
         node.endpoint_owners.restore(store.all(store::ENDPOINT_OWNERS)?.into_iter().map(|(_, record)| record));
         let engine_ports = if options.docker.is_some() { EnginePorts::load(&store)? } else { EnginePorts::default() };
-        let state = DaemonState::new(&options, underlay, node, cluster, engine_ports);
+        let served = store.all(store::SERVED_SERVICES)?.into_iter().map(|(_, id): (_, Id)| id).into_set();
+        let state = DaemonState::new(&options, underlay, node, cluster, engine_ports, served);
 
         Ok(DaemonShared {
             options,

@@ -105,7 +105,7 @@ impl Control {
     fn services_down(&self) -> BTreeSet<String> {
         let mut state = self.lock();
         // A backend that a scrape has shown counts, even if it ends before the next scan for problems.
-        state.served = service::view::served(&state, self.now());
+        state.update_served(self.now());
 
         let down = state.node.tables.shown_services().filter(|record| service::view::is_idle(&state, record));
         down.map(|record| record.id.to_string()).into_set()
