@@ -173,7 +173,7 @@ pub struct NodeDetails {
     /// What daemons of all versions show.
     #[serde(flatten)]
     pub node: Node,
-    /// The loss on the data path in the last half minute. Absent without loss, and before version 0.5.
+    /// The loss on the data path, as last measured. Absent without loss, and before version 0.5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<ProbeLoss>,
     /// Whether the node is intermittent and does not answer, which is no fault. `state` is then `down` or `unknown`.

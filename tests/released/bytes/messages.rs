@@ -25,6 +25,7 @@ pub(super) fn samples() -> Vec<Sample> {
             stored: EntryVersion(300),
             backends: vec![ReportedBackend { id_prefix: [7; 8], health: BackendHealth::Unhealthy }],
         }),
+        LossReport: Packet::LossReport { percent: 20 },
     });
     all.extend(requests());
     all.extend(responses());

@@ -74,6 +74,8 @@ pub struct Network {
     pub tcp_closed: BTreeSet<(usize, usize)>,
     /// One-way links that lose so many datagrams of a thousand. Connections retransmit, and pass.
     pub lossy: BTreeMap<(usize, usize), u32>,
+    /// One-way links with bit errors, which lose so many full packets of a thousand, and shorter ones in proportion.
+    pub bad_cables: BTreeMap<(usize, usize), u32>,
     /// Longer IP packets are lost.
     pub mtu: Option<usize>,
     /// Added to the latency of each packet.
@@ -86,6 +88,7 @@ pub struct Network {
 
 const LATENCY: Duration = Duration::from_micros(300);
 const IP_AND_UDP_HEADERS: usize = 28;
+const FULL_DATAGRAM_LEN: u32 = 1472;
 const LARGE_DATAGRAM_LEN: usize = 1000;
 
 impl Network {
@@ -109,6 +112,7 @@ impl Network {
         now.subsec_nanos() < burst.subsec_nanos()
             || (large_loss > 0 && len >= LARGE_DATAGRAM_LEN && dice.chance(large_loss))
             || self.lossy.get(&link).is_some_and(|permille| dice.chance(*permille))
+            || self.bad_cables.get(&link).is_some_and(|permille| dice.chance(permille * len as u32 / FULL_DATAGRAM_LEN))
     }
 
     /// Returns the copies of a datagram that arrive, each with its delay.

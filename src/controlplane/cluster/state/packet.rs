@@ -31,6 +31,11 @@ pub enum GossipPacket {
     SyncWanted,
     /// What the sender cannot tell by entries, since these wait for its disk. From version 0.5 on.
     DiskReport(DiskReport),
+    /// The sender measures lasting loss on its path to the receiver. From version 0.7 on.
+    LossReport {
+        /// 0 says that the loss has ended.
+        percent: u8,
+    },
 }
 
 /// Replaces the sender's last report. The default one says that all is well again.

@@ -166,6 +166,7 @@ impl ClusterState {
             }
             GossipPacket::SyncWanted => self.sync_watch.watch(now, sender),
             GossipPacket::DiskReport(report) => self.disk_reports.on_report(&mut self.local, now, sender, report),
+            GossipPacket::LossReport { percent } => self.probes.on_loss_report(now, sender, percent),
         }
     }
 

@@ -14,8 +14,12 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::hidden::{LINK_GOSSIP_OVERHEAD, relay_overhead};
 use vxmesh_datapath::core::pmtu::{self, PathStatus, PmtuProber};
+use vxmesh_datapath::core::release::Release;
 
-use super::loss::{LOSS_PROBE_INTERVAL, LossMeter, LossProbeSize, PathLoss};
+use super::loss::{
+    LOSS_PROBE_INTERVAL, LOSS_REPORT_LIFETIME, LossMeter, LossPause, LossProbeSize, MeterVerdict, PathLoss,
+    ReportedLoss,
+};
 use super::path_check::{DataPathState, DirectionCheck, PathCheck, ProbeDirection};
 use super::queueing::{QueueingDetector, RaisedRtt};
 use super::rtt::PROBE_TIMEOUT;
@@ -89,6 +93,8 @@ pub(in crate::cluster::state) struct PathProbes {
     checks: BTreeMap<NodeId, PathCheck>,
     /// The paths that have lost probes lately.
     meters: BTreeMap<NodeId, LossMeter>,
+    loss_pauses: BTreeMap<NodeId, LossPause>,
+    reported_losses: BTreeMap<NodeId, ReportedLoss>,
     /// Members that advertise another member's VTEP address, each with the holder.
     pub(in crate::cluster::state) claims: BTreeMap<NodeId, NodeId>,
     /// Those of `claims` that have answered their last sync at the contested address.
@@ -115,6 +121,8 @@ impl PathProbes {
             timings: BTreeMap::new(),
             checks: BTreeMap::new(),
             meters: BTreeMap::new(),
+            loss_pauses: BTreeMap::new(),
+            reported_losses: BTreeMap::new(),
             claims: BTreeMap::new(),
             answering_rivals: BTreeSet::new(),
             ingress_networks: BTreeSet::new(),
@@ -126,6 +134,10 @@ impl PathProbes {
 
     /// Sends the probes that are due.
     pub(in crate::cluster::state) fn tick(&mut self, local: &mut ClusterContext, now: Now) {
+        // These need no timer of their own: while any path is probed, the rounds of checks bring a tick soon enough.
+        self.loss_pauses.retain(|_, pause| now < pause.until);
+        self.reported_losses.retain(|_, report| now < report.until);
+
         if self.next_survey.is_some_and(|at| at <= now) {
             self.next_survey = None;
             self.refresh_targets(local, now);
@@ -151,7 +163,9 @@ impl PathProbes {
     fn start_meter(&mut self, local: &ClusterContext, now: Now, id: NodeId) {
         let is_silent = self.checks.get(&id).is_some_and(|check| check.outbound.fails() || check.inbound.fails());
         if !is_silent && self.is_checkable(local, &id) && self.meters.len() < MAX_LOSS_METERS {
-            self.meters.entry(id).or_insert_with(|| LossMeter::new(now));
+            let is_paused = self.loss_pauses.contains_key(&id);
+            let meter = if is_paused { LossMeter::spot_check(now) } else { LossMeter::new(now) };
+            self.meters.entry(id).or_insert(meter);
         }
     }
 
@@ -159,7 +173,18 @@ impl PathProbes {
     fn run_meters(&mut self, local: &mut ClusterContext, now: Now) {
         let due: Vec<_> = self.meters.extract_if(.., |_, meter| meter.next_probe <= now).collect();
         for (id, mut meter) in due {
-            if !meter.evaluate(now, local.timeout_for(&id, PROBE_TIMEOUT)) {
+            let verdict = meter.evaluate(now, local.timeout_for(&id, PROBE_TIMEOUT));
+            if let Some(percent) = meter.take_report(now, verdict) {
+                local.send_since(Release::WITH_LOSS_REPORTS, &id, &GossipPacket::LossReport { percent });
+            }
+
+            if let MeterVerdict::Pause(pause) = verdict {
+                // A running pause is not extended: only a whole measurement finds loss that is just above the limit.
+                self.loss_pauses.entry(id).or_insert(pause).percent = pause.percent;
+            } else if meter.loss.is_lasting {
+                self.loss_pauses.remove(&id);
+            }
+            if !matches!(verdict, MeterVerdict::Continue) {
                 self.timings.entry(id).or_default().metered = Some(now);
                 continue;
             }
@@ -174,6 +199,25 @@ impl PathProbes {
             meter.on_sent(now, nonce, size);
             meter.next_probe = now + local.jittered(LOSS_PROBE_INTERVAL);
             self.meters.insert(id, meter);
+        }
+    }
+
+    pub(in crate::cluster::state) fn on_loss_report(&mut self, now: Now, sender: NodeId, percent: u8) {
+        if percent == 0 {
+            self.reported_losses.remove(&sender);
+        } else if self.probed.contains_key(&sender) {
+            let report = ReportedLoss { until: now + LOSS_REPORT_LIFETIME, percent: percent.min(100) };
+            self.reported_losses.insert(sender, report);
+        }
+    }
+
+    /// The loss on the path to a member: lasting loss that either host measures, or else this host's latest figure.
+    fn loss(&self, id: &NodeId) -> PathLoss {
+        let measured = self.meters.get(id).map_or(PathLoss::default(), |meter| meter.loss);
+        match (self.reported_losses.get(id), self.loss_pauses.get(id)) {
+            (Some(report), _) if !measured.is_lasting => PathLoss { percent: report.percent, is_lasting: true },
+            (_, Some(pause)) if measured.percent == 0 => PathLoss { percent: pause.percent, is_lasting: false },
+            _ => measured,
         }
     }
 
@@ -237,6 +281,8 @@ impl PathProbes {
             }
             self.prober.forget(*id);
             self.meters.remove(id);
+            self.loss_pauses.remove(id);
+            self.reported_losses.remove(id);
             self.checks.remove(id);
             // A host that was set up anew may have taken over the address.
             if !self.probed.values().any(|other| other == vtep) {
@@ -287,6 +333,7 @@ impl PathProbes {
         let Some(node) = local.replica.node(&sender) else { return };
         let vtep = node.vtep;
         let control = node.control;
+        let sends_loss_reports = Release::of(&node.program) >= Release::WITH_LOSS_REPORTS;
         let unanswered = self.checks.get(&sender).is_some_and(|check| check.outbound.is_doubted());
         let answer = GossipPacket::ProbeSeen { nonce, unanswered };
         if back {
@@ -298,7 +345,9 @@ impl PathProbes {
         // A sender that asks for an answer by the data port doubts the path, so measure the loss here too, unless that
         // was done recently. If only the sender's direction loses packets, this host's usual probes would all pass.
         let metered = self.timings.get(&sender).and_then(|timing| timing.metered);
-        if back && metered.is_none_or(|end| now >= end + LOSS_METER_HOLD_DOWN) {
+        // During a pause, one host's spot check is enough, if that host will report what it finds.
+        let awaits_report = sends_loss_reports && self.loss_pauses.contains_key(&sender);
+        if back && !awaits_report && metered.is_none_or(|end| now >= end + LOSS_METER_HOLD_DOWN) {
             self.start_meter(local, now, sender);
         }
     }
@@ -487,7 +536,7 @@ impl PathProbes {
             is_heard,
             closed_since: check.filter(|check| check.is_closed()).map(|check| check.since),
             is_narrow: self.prober.is_narrow(*id),
-            loss: self.meters.get(id).map_or(PathLoss::default(), |meter| meter.loss),
+            loss: self.loss(id),
             is_slow: is_heard && standing.round_trip().is_some() && local.round_trips.is_slow(id),
         })
     }
