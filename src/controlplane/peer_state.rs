@@ -29,6 +29,9 @@ pub enum PeerFault {
 }
 
 impl PeerState {
+    /// See [`PeerState::is_gone`].
+    pub(crate) const GONE: PeerState = PeerState::Lost(PeerFault::Silent);
+
     /// The rule for ports, names, aliases and backends: a candidate on a host that is down counts only if nothing else
     /// could answer. `rival` is the state of another candidate for the same client.
     pub fn yields_to(self, rival: PeerState) -> bool {
@@ -54,9 +57,9 @@ impl PeerState {
         matches!(self, PeerState::Lost(_))
     }
 
-    /// Whether the node's containers have lost their names too. Behind a closed port, they are known to run.
+    /// Whether the node's containers have no addresses in DNS. Behind a closed port, they are known to run.
     pub(crate) fn is_gone(self) -> bool {
-        self == PeerState::Lost(PeerFault::Silent)
+        self == PeerState::GONE
     }
 }
 

@@ -42,7 +42,8 @@ impl EndpointNames {
         EndpointNames { addresses: CowMap::new(seed), pointers: RankedMap::new(seed) }
     }
 
-    /// If two endpoints claim an address, its name is that of the lower `rank`.
+    /// If two endpoints claim an address, its name is that of the lower `rank`. An endpoint whose `host` is gone only
+    /// reserves its names, and has no reverse records.
     pub(crate) fn add(&mut self, host: PeerState, rank: u32, endpoint: ZoneEndpoint<'_>) {
         let own: Arc<str> = endpoint.name.into();
         for name in endpoint.names() {
@@ -50,8 +51,10 @@ impl EndpointNames {
             let all = others.chain(endpoint.addresses.iter().map(|ip| (*ip, host))).collect();
             self.addresses.insert(if name == *own { own.clone() } else { name.into() }, all);
         }
-        for ip in endpoint.addresses {
-            self.pointers.claim(*ip, rank, own.clone());
+        if !host.is_gone() {
+            for ip in endpoint.addresses {
+                self.pointers.claim(*ip, rank, own.clone());
+            }
         }
     }
 
@@ -68,8 +71,10 @@ impl EndpointNames {
                 self.addresses.insert(name.into(), left.into());
             }
         }
-        for ip in endpoint.addresses {
-            self.pointers.withdraw(*ip, rank, endpoint.name.into());
+        if !host.is_gone() {
+            for ip in endpoint.addresses {
+                self.pointers.withdraw(*ip, rank, endpoint.name.into());
+            }
         }
     }
 

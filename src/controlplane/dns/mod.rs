@@ -9,7 +9,8 @@
 //! 1. A response, or less than a header: no answer, so that two servers never loop.
 //! 2. Another opcode: NOTIMP. QDCOUNT other than 1: FORMERR. Another class, or a zone transfer: REFUSED.
 //! 3. The name or alias of an endpoint or a service on one of the client's networks, with or without `.network`:
-//!    its addresses, shuffled. NODATA for other types, and HINFO for ANY (RFC 8482).
+//!    its addresses, shuffled. NODATA for other types, and HINFO for ANY (RFC 8482). NXDOMAIN if all its holders are
+//!    endpoints whose hosts are gone.
 //! 4. `tasks.` and a service's name or alias: the addresses of the endpoints that take new flows. With `all.`:
 //!    those of all running ones, also before they are healthy.
 //! 5. `_port._proto.` and a name of a service with that port: SRV (RFC 2782) to `service.network`, or to each
@@ -144,6 +145,7 @@ fn lookup<'a>(view: &'a DnsView, name: &Name, kind: RecordType) -> Option<DnsLoo
 fn named<'a>(view: &'a DnsView, key: &str, kind: RecordType) -> Option<DnsLookup<'a>> {
     if let Some(found) = view.find(key) {
         return Some(match kind {
+            _ if found.is_only_reserved() => DnsLookup::NoName,
             RecordType::A | RecordType::AAAA => {
                 let wants_ipv4 = kind == RecordType::A;
                 let addresses: Vec<IpAddr> = found.addresses().filter(|ip| ip.is_ipv4() == wants_ipv4).collect();

@@ -96,32 +96,19 @@ impl FoundName<'_> {
             self.services.offers.iter().flat_map(|offer| {
                 offer.targets.iter().flat_map(|target| &target.addresses).map(|ip| (*ip, offer.state))
             });
-        of_services.chain(self.endpoints.iter().copied())
-    }
-
-    /// The best state among the hosts behind the addresses. `None` if there are none.
-    fn best_state(self) -> Option<PeerState> {
-        self.candidates().map(|(_, state)| state).min()
+        of_services.chain(self.endpoints.iter().copied().filter(|(_, host)| !host.is_gone()))
     }
 
     /// The addresses for a client, of both families.
     pub(super) fn addresses(self) -> impl Iterator<Item = IpAddr> {
-        let best = self.best_state().unwrap_or(PeerState::Sound);
+        let best = self.candidates().map(|(_, state)| state).min().unwrap_or(PeerState::Sound);
         self.candidates().filter(move |(_, state)| !state.yields_to(best)).map(|(ip, _)| ip)
     }
-}
 
-/// The first of a name's meanings, unless its hosts are down and a later one could answer.
-fn choose_meaning<'a>(mut meanings: impl Iterator<Item = FoundName<'a>>) -> Option<FoundName<'a>> {
-    let mut chosen = meanings.next()?;
-    // A service without addresses keeps its name, unless it has lost them with its hosts.
-    while let Some(state) = chosen.best_state().or_else(|| chosen.services.offers.iter().map(|o| o.state).max())
-        && state.is_down()
-        && let Some(rival) = meanings.find(|rival| rival.best_state().is_some_and(|rival| state.yields_to(rival)))
-    {
-        chosen = rival;
+    /// Whether only containers whose hosts are gone have the name.
+    pub(super) fn is_only_reserved(self) -> bool {
+        self.services.offers.is_empty() && self.endpoints.iter().all(|(_, host)| host.is_gone())
     }
-    Some(chosen)
 }
 
 static NO_SERVICE: NameRecords = NameRecords { offers: Vec::new(), exclusive: false };
@@ -213,11 +200,12 @@ impl DnsZone {
         }
     }
 
-    /// As [`DnsZone::find`], if the name has addresses. A task's hostname is often its service's alias, but the task
-    /// must get no clients before it is healthy.
+    /// As [`DnsZone::find`], if the name has addresses, or has lost them with a host. A task's hostname is often its
+    /// service's alias, but the task must get no clients before it is healthy.
     fn find_addresses(&self, name: &str) -> Option<FoundName<'_>> {
+        let is_unused = |offer: &Arc<SrvSet>| offer.targets.is_empty() && !offer.state.is_down();
         match self.names.get(name) {
-            Some(services) if services.offers.iter().all(|offer| offer.targets.is_empty()) => None,
+            Some(services) if services.offers.iter().all(is_unused) => None,
             Some(services) => Some(FoundName { services, endpoints: &[] }),
             None => self.find(name),
         }
@@ -365,7 +353,8 @@ impl DnsView {
     }
 
     /// Finds `name` or `name.network`. If several networks have the name, only one network's addresses are returned,
-    /// chosen in the order of the networks' names. The same name on two networks may belong to different things.
+    /// chosen in the order of the networks' names. The same name on two networks may belong to different things, so the
+    /// state of a host never changes that choice.
     pub(super) fn find(&self, name: &str) -> Option<FoundName<'_>> {
         if let Some(found) = self.find_exact(name) {
             return Some(found);
@@ -374,7 +363,7 @@ impl DnsView {
         let service = name.strip_prefix("all.")?;
         let plain = self.answering_zones().filter_map(|zone| zone.running.get(service));
         let qualified = self.answering_zones().filter_map(|zone| zone.running.get(inside(service, &zone.name)?));
-        choose_meaning(plain.chain(qualified).map(|services| FoundName { services, endpoints: &[] }))
+        plain.chain(qualified).next().map(|services| FoundName { services, endpoints: &[] })
     }
 
     fn answering_zones(&self) -> impl Iterator<Item = &Arc<DnsZone>> {
@@ -394,7 +383,7 @@ impl DnsView {
         let full_name = self.domain.as_ref().filter(|_| !name.contains('.')).map(|domain| format!("{name}.{domain}"));
         let in_domain = self.answering_zones().filter_map(|zone| self.find_in(zone, full_name.as_ref()?, may_defer));
 
-        choose_meaning(service.into_iter().chain(in_domain).chain(plain).chain(qualified))
+        service.into_iter().chain(in_domain).chain(plain).chain(qualified).next()
     }
 
     fn find_in<'a>(&self, zone: &'a DnsZone, name: &str, may_defer: bool) -> Option<FoundName<'a>> {
@@ -408,7 +397,8 @@ impl DnsView {
     }
 
     fn is_on_ingress(&self, name: &str) -> bool {
-        self.zones.iter().any(|zone| zone.role == ZoneRole::Ingress && zone.find(name).is_some())
+        let ingress = self.zones.iter().filter(|zone| zone.role == ZoneRole::Ingress);
+        ingress.filter_map(|zone| zone.find(name)).any(|found| !found.is_only_reserved())
     }
 
     /// Whether a network of the cluster has or had `name`, also as `tasks.name` or `name.network`.

@@ -166,6 +166,7 @@ impl NodeState {
         for id in endpoints.iter().chain(self.remote_nodes.keys()) {
             self.tables.remove_endpoint(id);
         }
+        self.tables.release_absent_endpoints(|_| true);
 
         let services: Vec<Id> = self.tables.services().map(|service| service.id).collect();
         for id in &services {
@@ -257,7 +258,8 @@ impl NodeState {
         // The new record reflects whether its node is reachable right now. If that node's other records reflect an
         // older state, the next `show_nodes` must rebuild them.
         self.invalidate_shown_presence(now, owner.node);
-        let Some(endpoint) = self.record(now, owner, id) else { return self.drop_endpoint_record(&id) };
+        let Some(holder) = self.holder(now, owner.node, id) else { return self.put_absent_record(owner, id) };
+        let Some(endpoint) = self.record(owner, id, holder) else { return self.drop_endpoint_record(&id) };
 
         if endpoint.holder == EndpointLocation::Here {
             self.remote_nodes.remove(&id);
@@ -273,6 +275,19 @@ impl NodeState {
         self.stale |= self.tables.put_endpoint(endpoint);
         let labels = EndpointLabels::read(&self.machine, owner.node, owner.network, id);
         self.stale |= self.tables.put_labels(id, labels);
+    }
+
+    /// Takes an endpoint out of the data plane. One of another member keeps its names and ports.
+    fn put_absent_record(&mut self, owner: EndpointOwner, id: Id) {
+        let replica = self.machine.replica();
+        let is_other_member = owner.node != replica.me() && replica.is_member(&owner.node);
+        let node = replica.node(&owner.node).filter(|_| is_other_member);
+        let Some(endpoint) = node.and_then(|node| self.record(owner, id, EndpointLocation::Vtep(node.vtep))) else {
+            return self.drop_endpoint_record(&id);
+        };
+
+        self.remote_nodes.remove(&id);
+        self.stale |= self.tables.put_absent_endpoint(endpoint);
     }
 
     fn drop_endpoint_record(&mut self, id: &Id) {
@@ -291,12 +306,11 @@ impl NodeState {
         }
     }
 
-    /// The record of an owner's entry. `None` if the entry is gone, or has no [`NodeState::holder`].
-    fn record(&self, now: Now, owner: EndpointOwner, id: Id) -> Option<EndpointRecord> {
+    /// The record of an owner's entry. `None` if the entry is gone.
+    fn record(&self, owner: EndpointOwner, id: Id, holder: EndpointLocation) -> Option<EndpointRecord> {
         let machine = &self.machine;
         let EndpointOwner { node, network } = owner;
         let body: &EndpointBody = machine.replica().content(&owner.key(id))?;
-        let holder = self.holder(now, node, id)?;
         let mut endpoint = records::endpoint(machine, (node, network, id), body, holder);
         if let Some((membership, health)) = endpoint.service.as_mut().zip(machine.reported_health(&owner.key(id))) {
             membership.standing = health;
@@ -349,6 +363,8 @@ impl NodeState {
         for (id, _) in self.remote_nodes.extract_if(.., |_, node| !replica.is_member(node)) {
             self.stale |= self.tables.remove_endpoint(&id);
         }
+        let is_orphaned = |id: &Id| !self.endpoint_owners.of(id).iter().any(|owner| replica.is_member(&owner.node));
+        self.stale |= self.tables.release_absent_endpoints(is_orphaned);
     }
 
     /// The endpoint with this name, id or unambiguous prefix of an id. The name of a container on a host that does not

@@ -8,6 +8,7 @@ use vxmesh_datapath::core::plan::{self, PortId};
 
 use super::lookups::{LookupChange, change_hairpin_clients};
 use super::{EndpointRecord, Id, LocalUnderlay, NetworkRecord, Refusal, ServiceRecord, Tables};
+use crate::peer_state::PeerState;
 
 impl Tables {
     /// Adds a network from the cluster's tables, or updates its record.
@@ -59,6 +60,21 @@ impl Tables {
         }
     }
 
+    /// As [`Tables::change_lookups`], for an absent endpoint.
+    pub(super) fn change_reservation(&mut self, id: &Id, change: LookupChange) {
+        let Some(endpoint) = self.absent.get(id) else { return };
+        self.cache.touch_endpoint(Some(endpoint));
+        if let Some(lookups) = self.cache.lookups.get_mut(&endpoint.network) {
+            lookups.change_names(change, endpoint, PeerState::GONE);
+        }
+    }
+
+    /// Returns whether the endpoint was absent.
+    fn remove_reservation(&mut self, id: &Id) -> bool {
+        self.change_reservation(id, LookupChange::Remove);
+        self.absent.remove(id)
+    }
+
     /// Removes an [unused](Tables::check_unused) network and its foreign VTEPs.
     pub fn remove_network(&mut self, id: &Id) {
         self.foreign.remove(id);
@@ -77,12 +93,16 @@ impl Tables {
         if self.endpoints.get(&id) == Some(&endpoint) {
             return false;
         }
+        self.remove_reservation(&id);
         self.change_endpoint(&id, |tables| tables.endpoints.insert(endpoint));
         true
     }
 
     /// Removes an endpoint's record. Returns whether there was one.
     pub fn remove_endpoint(&mut self, endpoint: &Id) -> bool {
+        if self.remove_reservation(endpoint) {
+            return true;
+        }
         self.change_endpoint(endpoint, |tables| {
             tables.ports.remove(endpoint);
             tables.vms.remove(endpoint);

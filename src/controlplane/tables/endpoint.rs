@@ -61,7 +61,7 @@ impl EndpointRecord {
         let EndpointLocation::Vtep(vtep) = self.holder else { return PeerState::Sound };
         match states.get(&vtep) {
             // Programs that were written for 0.2 set no states, only this field.
-            None if self.silent => PeerState::Lost(PeerFault::Silent),
+            None if self.silent => PeerState::GONE,
             None | Some(PeerState::Presumed) => PeerState::Sound,
             Some(state) if state.fault() == Some(PeerFault::NoSession) && !self.network.is_encrypted() => {
                 PeerState::Sound

@@ -29,8 +29,8 @@ pub(super) struct NetworkLookups {
 }
 
 impl NetworkLookups {
-    /// Adds an endpoint to the network's forwarding table and DNS names, or removes it. It has no names if its `host`
-    /// is gone. `port` is the TAP of a local endpoint. Without one, it is still being attached, and in neither table.
+    /// Adds an endpoint to the network's forwarding table and DNS names, or removes it. `port` is the TAP of a local
+    /// endpoint. Without one, it is still being attached, and in neither table.
     pub(super) fn change(
         &mut self,
         change: LookupChange,
@@ -44,27 +44,24 @@ impl NetworkLookups {
             (EndpointLocation::Here, None) => return,
         };
 
-        let EndpointRecord { name, aliases, addresses, allowed, .. } = endpoint;
-
         // If several endpoints claim one address or MAC, the lowest rank wins.
-        let rank = rank(endpoint);
+        let EndpointRecord { addresses, allowed, .. } = endpoint;
         let neighbor = Neighbor { mac: endpoint.mac, target };
-        let planned = PlannedEndpoint { rank, neighbor, addresses, allowed };
-        let named = ZoneEndpoint { name, aliases, addresses };
+        let planned = PlannedEndpoint { rank: rank(endpoint), neighbor, addresses, allowed };
 
         match change {
-            LookupChange::Add => {
-                self.forwarding.add(planned);
-                if !host.is_gone() {
-                    self.names.add(host, rank, named);
-                }
-            }
-            LookupChange::Remove => {
-                self.forwarding.remove(planned);
-                if !host.is_gone() {
-                    self.names.remove(host, rank, named);
-                }
-            }
+            LookupChange::Add => self.forwarding.add(planned),
+            LookupChange::Remove => self.forwarding.remove(planned),
+        }
+        self.change_names(change, endpoint, host);
+    }
+
+    pub(super) fn change_names(&mut self, change: LookupChange, endpoint: &EndpointRecord, host: PeerState) {
+        let EndpointRecord { name, aliases, addresses, .. } = endpoint;
+        let named = ZoneEndpoint { name, aliases, addresses };
+        match change {
+            LookupChange::Add => self.names.add(host, rank(endpoint), named),
+            LookupChange::Remove => self.names.remove(host, rank(endpoint), named),
         }
     }
 }

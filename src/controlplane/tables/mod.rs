@@ -26,13 +26,14 @@
 //! | `frozen` | the records' form in entries |
 //! | `underlay`, `index`, `lookups`, `cache`, `policy_state` | the parts of the state |
 //! | `state`, `reference`, `case_conflicts` | [`Tables`] and its lookups |
-//! | `change`, `isolation`, `known_names`, `mtu`, `drained`, `peer_states` | mutations |
+//! | `change`, `absent`, `isolation`, `known_names`, `mtu`, `drained`, `peer_states` | mutations |
 //! | `vips`, `published`, `policy_plan`, `projection` | virtual IPs, listening ports, the plan and the DNS zones |
 //! | `policy`, `peer_names` | rules and labels, and the names in rules |
 //! | `check` | validation of users' requests |
 //!
 //! [`plan`]: vxmesh_datapath::core::plan
 
+mod absent;
 mod cache;
 mod case_conflicts;
 mod change;

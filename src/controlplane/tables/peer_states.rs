@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use vxmesh_datapath::core::plan::BackendHealth;
+
 use super::lookups::LookupChange;
 use super::{EndpointLocation, EndpointRecord, Id, ServiceRecord, Tables};
 use crate::compact::CollectBTree;
@@ -42,6 +44,17 @@ impl Tables {
         let states = || self.ready_backends(service, network).filter(|b| is_meant(b)).map(|b| self.host_state(b));
         // A service may have thousands of backends, and nearly always the first is sound.
         states().find(|state| *state == PeerState::Sound).or_else(|| states().min())
+    }
+
+    /// For a service without a ready backend on a network: the state of a host that has gone down with a healthy one.
+    /// Weights do not count, because Swarm takes them from the tasks of a dead host.
+    pub(super) fn outage_of_backends(&self, service: &ServiceRecord, network: Id) -> Option<PeerState> {
+        let backends = self.endpoints.of_service(&service.id).chain(self.absent.of_service(&service.id));
+        let healthy = backends.filter(|backend| {
+            let is_ready = backend.service.as_ref().is_some_and(|it| it.standing == BackendHealth::Ready);
+            backend.network == network && is_ready && !self.is_drained(backend)
+        });
+        healthy.map(|backend| self.host_state(backend)).filter(|state| state.is_down()).min()
     }
 
     /// Whether a backend's host lets it take new flows. `best` is from [`Tables::best_backend_state`].

@@ -14,6 +14,7 @@ use super::lookups::{LookupChange, NetworkLookups, change_hairpin_clients};
 use super::{Id, NetworkRecord, Tables};
 use crate::compact::{CollectBTree, OrderBy};
 use crate::dns::{DnsZone, EndpointNames, ZoneEndpoint};
+use crate::peer_state::PeerState;
 
 impl Tables {
     /// Makes the plan from the tables. Networks that have not changed since the last plan are
@@ -76,6 +77,9 @@ impl Tables {
             for endpoint in self.endpoints.of_network(*id) {
                 let port = self.ports.get(&endpoint.id).copied();
                 lookups.change(LookupChange::Add, endpoint, port, endpoint.host_state(&self.peer_states));
+            }
+            for endpoint in self.absent.of_network(*id) {
+                lookups.change_names(LookupChange::Add, endpoint, PeerState::GONE);
             }
             lookups
         })

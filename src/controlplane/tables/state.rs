@@ -25,6 +25,8 @@ pub struct Tables {
     pub(super) underlay: LocalUnderlay,
     pub(super) networks: BTreeMap<Id, NetworkRecord>,
     pub(super) endpoints: EndpointIndex,
+    /// Endpoints that only reserve their names and ports: see the module `absent`. None of them is in `endpoints`.
+    pub(super) absent: EndpointIndex,
     /// Foreign VTEPs by network.
     pub(super) foreign: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// Local endpoints that have a TAP.
@@ -67,6 +69,7 @@ impl Tables {
             underlay,
             networks: BTreeMap::new(),
             endpoints: EndpointIndex::new(seed),
+            absent: EndpointIndex::new(seed),
             foreign: BTreeMap::new(),
             ports: BTreeMap::new(),
             vms: BTreeSet::new(),
@@ -204,6 +207,10 @@ impl Tables {
 
     /// The state of an endpoint's host, as far as it concerns the endpoint's network.
     pub fn host_state(&self, endpoint: &EndpointRecord) -> PeerState {
+        // The VTEP of an absent endpoint may be a new host's by now.
+        if endpoint.silent && self.absent.get(&endpoint.id).is_some() {
+            return PeerState::GONE;
+        }
         endpoint.host_state(&self.peer_states)
     }
 

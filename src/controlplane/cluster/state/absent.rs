@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | five minutes | keep their flows, since the host may only have paused |
 //! | a day | prevent the removal of their network |
-//! | any time | keep their addresses, until the node is removed |
+//! | any time | keep their addresses, names and ports, until the node is removed |
 
 use std::time::Duration;
 

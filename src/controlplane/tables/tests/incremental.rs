@@ -89,8 +89,9 @@ fn tables_that_follow_changes_equal_those_that_are_built_anew() {
     let mut tables = with_services(2);
     for step in 0..300 {
         let endpoint = random_endpoint(step);
-        match step % 3 {
-            0 => tables.remove_endpoint(&endpoint.id),
+        match step % 6 {
+            0 | 3 => tables.remove_endpoint(&endpoint.id),
+            1 => tables.put_absent_endpoint(endpoint),
             _ => tables.put_endpoint(endpoint),
         };
         tables.set_peer_states(random_peer_states(step / 4));
@@ -98,6 +99,7 @@ fn tables_that_follow_changes_equal_those_that_are_built_anew() {
         let mut anew = with_services(2);
         anew.set_peer_states(random_peer_states(step / 4));
         tables.endpoints.values().for_each(|endpoint| _ = anew.put_endpoint(endpoint.clone()));
+        tables.absent.values().for_each(|endpoint| _ = anew.put_absent_endpoint(endpoint.clone()));
         assert_eq!(answers(&mut tables), answers(&mut anew), "step {step}");
     }
 }

@@ -1,9 +1,12 @@
 //! What the state of a host moves to other hosts.
 
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
 use vxmesh_datapath::core::balance::BackendHealth;
 
 use super::services::{of, put, resolve, service, vip};
 use super::*;
+use crate::dns::{DnsTransport, DnsVerdict, DnsView, answer, stub};
 
 const FIRST_HOST: &str = "192.0.2.2";
 const SECOND_HOST: &str = "192.0.2.3";
@@ -92,13 +95,62 @@ fn an_alias_of_two_services_leaves_only_a_host_that_is_down() {
 }
 
 #[test]
-fn a_name_on_two_networks_leaves_only_a_host_that_is_down() {
-    for (name, usual) in [("c11", "10.1.0.11"), ("shop", "10.1.0.100")] {
+fn a_name_passes_to_another_network_only_when_its_owner_is_detached() {
+    let mut tables = two_networks();
+    let own = remote(1, 11, "db", &["10.1.0.11"], FIRST_HOST);
+    tables.put_endpoint(own.clone());
+    tables.put_endpoint(remote(5, 12, "db", &["10.5.0.12"], SECOND_HOST));
+
+    for state in [PeerState::Unheard, PeerState::Doubted(PeerFault::Silent), PeerState::Lost(PeerFault::PathClosed)] {
+        tables.set_peer_states([(ip(FIRST_HOST), state)].into());
+        assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.11")]), "{state:?}");
+    }
+    tables.set_peer_states([(ip(FIRST_HOST), PeerState::GONE)].into());
+    assert_eq!(resolve(&mut tables, "db"), None);
+
+    // A new host has got the address of the dead one.
+    tables.put_absent_endpoint(own);
+    tables.set_peer_states([(ip(FIRST_HOST), PeerState::Sound)].into());
+    assert_eq!(resolve(&mut tables, "db"), None);
+
+    tables.put_endpoint(remote(1, 13, "db", &["10.1.0.13"], SECOND_HOST));
+    assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.13")]), "a replacement takes the name over");
+
+    tables.remove_endpoint(&id(13));
+    tables.remove_endpoint(&id(11));
+    assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.5.0.12")]));
+}
+
+/// The RCODE and the number of records that a container of Docker gets. After REFUSED, Docker's resolver is asked.
+fn answer_in_docker(tables: &mut Tables, name: &str) -> (ResponseCode, usize) {
+    let view = DnsView::new(tables.zones().into_values().collect(), tables.subnets()).of_engine();
+    let query = stub::query(1, name, RecordType::A).unwrap();
+    let DnsVerdict::Answer(reply) = answer(&view, DnsTransport::Tcp, &query, 0) else { panic!("{name} is forwarded") };
+    (ResponseCode::from_low(reply[3] & 0xf), reply[7].into())
+}
+
+#[test]
+fn the_names_of_a_lost_host_go_neither_to_dockers_resolver_nor_to_another_network() {
+    for allocator in [AddressAllocator::Vxmesh, AddressAllocator::Engine] {
         let mut tables = two_networks();
-        put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
-        tables.put_endpoint(backend(1, 11, "10.1.0.11", FIRST_HOST, 2));
-        tables.put_endpoint(remote(5, 12, name, &["10.5.0.12"], SECOND_HOST));
-        assert_moves(tables, |tables| resolve(tables, name).unwrap(), &[usual], "10.5.0.12");
+        for network in [id(1), id(5)] {
+            tables.put_network(NetworkRecord { allocator, ..tables.get_network(&network).unwrap().clone() });
+        }
+        put(&mut tables, ServiceRecord { aliases: vec!["db".into()], ..service(2, "shop") }, &["10.1.0.100"]);
+        let task = backend(1, 11, "10.1.0.11", FIRST_HOST, 2);
+        tables.put_endpoint(remote(5, 12, "db", &["10.5.0.12"], SECOND_HOST));
+        tables.set_peer_states([(ip(FIRST_HOST), PeerState::GONE)].into());
+
+        for put_task in [Tables::put_endpoint, Tables::put_absent_endpoint] {
+            put_task(&mut tables, task.clone());
+            for name in ["db", "shop", "tasks.shop"] {
+                assert_eq!(answer_in_docker(&mut tables, name), (ResponseCode::NoError, 0), "{name}, {allocator:?}");
+            }
+            assert_eq!(answer_in_docker(&mut tables, "c11"), (ResponseCode::NXDomain, 0), "{allocator:?}");
+        }
+
+        tables.remove_endpoint(&task.id);
+        assert_eq!(answer_in_docker(&mut tables, "c11"), (ResponseCode::Refused, 0));
     }
 }
 
