@@ -1,5 +1,7 @@
 //! The verdict on another node, and the rule that chooses between containers on several nodes.
 
+use vxmesh_datapath::core::plan::HostOutage;
+
 /// Whether a node's containers will answer this host's clients, the best first.
 /// [`NodeState::peer_state`](crate::node::NodeState::peer_state) decides it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -11,8 +13,10 @@ pub enum PeerState {
     Lossy,
     /// This daemon has just started, and the node is late with its first answer.
     Unheard,
-    /// Down, but it may only have stalled. Clients that have nothing else wait for it, as on any network.
+    /// Down, but it may only have stalled. New flows go to a replica, and established ones wait.
     Doubted(PeerFault),
+    /// Down for longer than a stall, so UDP sessions go to a replica too. Clients without one still wait.
+    Failed(PeerFault),
     /// Down for so long that clients are refused.
     Lost(PeerFault),
 }
@@ -36,21 +40,46 @@ impl PeerState {
     /// could answer. `rival` is the state of another candidate for the same client.
     pub fn yields_to(self, rival: PeerState) -> bool {
         match self {
-            PeerState::Doubted(_) => !rival.is_down(),
+            PeerState::Doubted(_) | PeerState::Failed(_) => !rival.is_down(),
             PeerState::Lost(_) => !rival.is_lost(),
             _ => false,
         }
     }
 
+    /// The state as far as it concerns the node's containers on a network.
+    pub(crate) fn on_network(self, is_encrypted: bool) -> PeerState {
+        let is_unaffected = self.fault() == Some(PeerFault::NoSession) && !is_encrypted;
+        if self == PeerState::Presumed || is_unaffected { PeerState::Sound } else { self }
+    }
+
     pub fn fault(self) -> Option<PeerFault> {
         match self {
-            PeerState::Doubted(fault) | PeerState::Lost(fault) => Some(fault),
+            PeerState::Doubted(fault) | PeerState::Failed(fault) | PeerState::Lost(fault) => Some(fault),
             _ => None,
         }
     }
 
     pub fn is_down(self) -> bool {
         self.fault().is_some()
+    }
+
+    /// Whether the node has been down for longer than a stall.
+    pub fn has_failed(self) -> bool {
+        matches!(self, PeerState::Failed(_) | PeerState::Lost(_))
+    }
+
+    /// The state for a choice that ends established connections, which a stall must not do.
+    pub(crate) fn ignoring_stalls(self) -> PeerState {
+        if self.has_failed() { self } else { PeerState::Sound }
+    }
+
+    /// What the data plane needs to know of the state.
+    pub(crate) fn outage(self) -> Option<HostOutage> {
+        match self {
+            PeerState::Sound | PeerState::Presumed | PeerState::Lossy => None,
+            PeerState::Unheard | PeerState::Doubted(_) => Some(HostOutage::Stalled),
+            PeerState::Failed(_) | PeerState::Lost(_) => Some(HostOutage::Failed),
+        }
     }
 
     pub fn is_lost(self) -> bool {

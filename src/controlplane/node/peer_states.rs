@@ -7,23 +7,24 @@ use vxmesh_datapath::core::Now;
 
 use super::NodeState;
 use crate::cluster::entry::NodeId;
+use crate::cluster::state::ProbeDirection;
 use crate::compact::CollectBTree;
 use crate::peer_state::{PeerFault, PeerState};
 
 /// How long a needed session may be missing within a LAN. A lost handshake is retransmitted after a second.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long a node that is down may only have stalled, as in a VM's snapshot or a change of Wi-Fi cells.
-const STALL_LIMIT: Duration = Duration::from_secs(30);
+/// How long a node's answers may be overdue before it counts as failed: a stall of 6 s, as in a VM's snapshot, a second
+/// until the next probe, and time for its answer.
+const STALL_LIMIT: Duration = Duration::from_millis(7500);
+/// How long clients wait for a node that is down if it has no replica.
+const OUTAGE_LIMIT: Duration = Duration::from_secs(30);
 
 impl NodeState {
     /// Decides whether the containers of another member will answer this host's clients. The tables, `status`, `node
     /// ls` and `explain` all use this verdict.
     pub fn peer_state(&self, now: Now, id: &NodeId) -> PeerState {
         let machine = &self.machine;
-
-        // A faulty member may only have stalled, so it is `Doubted` at first, and `Lost` after `STALL_LIMIT`.
-        let has_waited = self.faulty_since.get(id).is_some_and(|since| now >= *since + STALL_LIMIT);
-        let down = if has_waited { PeerState::Lost } else { PeerState::Doubted };
+        let down = |fault| self.state_with_fault(now, id, fault);
 
         if !machine.is_up(id) {
             return match machine.down_since(id) {
@@ -33,7 +34,7 @@ impl NodeState {
                 None if machine.is_unheard(now, id) => PeerState::Unheard,
                 None if machine.is_visible(now, id) => PeerState::Presumed,
                 // It has had the startup grace period, and may be long dead.
-                None => PeerState::Lost(PeerFault::Silent),
+                None => PeerState::GONE,
             };
         }
 
@@ -51,6 +52,40 @@ impl NodeState {
         }
     }
 
+    /// The state of a member that is down, by how long that has lasted.
+    fn state_with_fault(&self, now: Now, id: &NodeId, fault: PeerFault) -> PeerState {
+        // A stall is timed by this host's own probes. The failure detector is seconds late at both of its ends, and
+        // also believes what other members say.
+        let unanswered_since = match fault {
+            PeerFault::NoSession => self.no_session_since.get(id).copied(),
+            PeerFault::PathClosed | PeerFault::Silent => self.machine.unanswered_since(id),
+        };
+
+        if self.faulty_since.get(id).is_some_and(|since| now >= *since + OUTAGE_LIMIT) {
+            PeerState::Lost(fault)
+        } else if unanswered_since.is_some_and(|since| now >= since + STALL_LIMIT) {
+            PeerState::Failed(fault)
+        } else {
+            PeerState::Doubted(fault)
+        }
+    }
+
+    /// Probes the members whose outage is being timed. Returns whether there are any.
+    fn probe_stalled_peers(&mut self, now: Now) -> bool {
+        let machine = &self.machine;
+        let needs_probe = |id: &NodeId| match self.peer_state(now, id) {
+            PeerState::Doubted(_) => true,
+            // Only an answer stops the clock. Otherwise the next stall would count from a probe lost long ago.
+            state => !state.is_down() && machine.unanswered_since(id).is_some(),
+        };
+        let stalled: Vec<NodeId> = machine.data_peers().filter(needs_probe).collect();
+
+        for id in &stalled {
+            self.machine.send_ping(now, id, ProbeDirection::Echo, 0);
+        }
+        !stalled.is_empty()
+    }
+
     /// Takes the nodes with which the data plane needs an encrypted session and has none, and updates the tables. Call
     /// this once a second. Returns whether the tables or the cluster's state machine have work to do.
     pub fn update_reachability(&mut self, now: Now, without_session: &BTreeSet<NodeId>) -> bool {
@@ -61,7 +96,8 @@ impl NodeState {
         self.no_session_since = waiting.map(|id| (*id, *self.no_session_since.get(id).unwrap_or(&now))).into_map();
 
         self.apply_peer_states(now);
-        self.stale || surveys
+        let has_probed = self.probe_stalled_peers(now);
+        self.stale || surveys || has_probed
     }
 
     pub(super) fn apply_peer_states(&mut self, now: Now) {

@@ -62,11 +62,8 @@ impl EndpointRecord {
         match states.get(&vtep) {
             // Programs that were written for 0.2 set no states, only this field.
             None if self.silent => PeerState::GONE,
-            None | Some(PeerState::Presumed) => PeerState::Sound,
-            Some(state) if state.fault() == Some(PeerFault::NoSession) && !self.network.is_encrypted() => {
-                PeerState::Sound
-            }
-            Some(state) => *state,
+            None => PeerState::Sound,
+            Some(state) => state.on_network(self.network.is_encrypted()),
         }
     }
 

@@ -163,6 +163,10 @@ impl EndpointIndex {
         self.networks.get(&network).into_iter().flat_map(|on| on.vteps.keys().copied())
     }
 
+    pub(super) fn has_vtep(&self, network: Id, vtep: IpAddr) -> bool {
+        self.networks.get(&network).is_some_and(|on| on.has_vtep(vtep))
+    }
+
     pub(super) fn networks_at(&self, vtep: IpAddr) -> impl Iterator<Item = &Id> {
         self.networks.iter().filter(move |(_, network)| network.has_vtep(vtep)).map(|(id, _)| id)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use vxmesh_datapath::core::plan::BackendHealth;
+use vxmesh_datapath::core::plan::{BackendHealth, HostOutage};
 
 use super::lookups::LookupChange;
 use super::{EndpointLocation, EndpointRecord, Id, ServiceRecord, Tables};
@@ -32,6 +32,19 @@ impl Tables {
             self.change_lookups(&endpoint.id, LookupChange::Add);
         }
         !changed.is_empty()
+    }
+
+    /// The hosts with endpoints of a network that do not answer, by VTEP.
+    pub(super) fn outages(&self, network: Id) -> BTreeMap<IpAddr, HostOutage> {
+        let mut outages = BTreeMap::new();
+        for (vtep, state) in &self.peer_states {
+            if let Some(outage) = state.on_network(network.is_encrypted()).outage()
+                && self.endpoints.has_vtep(network, *vtep)
+            {
+                outages.insert(*vtep, outage);
+            }
+        }
+        outages
     }
 
     /// The best state among the hosts of those ready backends on a network that `is_meant`. `None` if there are none.

@@ -197,6 +197,7 @@ impl Tables {
             // A hidden host sends no plain VXLAN, and takes none.
             foreign: self.foreign(&network.id).into_iter().filter(|_| !self.hidden.is_own).collect(),
             narrow: self.low_path_mtus(network),
+            outages: self.outages(network.id),
             // The exit is the configuration of egress, which is missing until the edge process is ready.
             exit: self.egress.clone().filter(|_| !network.internal),
             awaits_exit: self.egress.is_none() && !network.internal,

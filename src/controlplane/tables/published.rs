@@ -116,7 +116,7 @@ impl Tables {
         all
     }
 
-    /// The UDP sockets that are closed, or lead to another container, while their containers' hosts are down.
+    /// The UDP sockets that are closed while their containers' hosts are down.
     pub fn suspended_udp_bindings(
         &self,
         port_states: &[PublishedPortState],
@@ -124,10 +124,8 @@ impl Tables {
     ) -> Vec<(ListenSocket, IngressTarget)> {
         let mut all = Vec::new();
         for of_owner in port_states.chunk_by(|a, b| a.owner == b.owner) {
-            let mut idle = of_owner
-                .iter()
-                .filter(|state| state.port.protocol == Protocol::Udp && (is_idle(state) || is_shared(state)))
-                .peekable();
+            let mut idle =
+                of_owner.iter().filter(|state| state.port.protocol == Protocol::Udp && is_idle(state)).peekable();
             let Some((network, targets)) = idle.peek().and_then(|state| self.unreachable_targets(&state.owner)) else {
                 continue;
             };
@@ -177,10 +175,10 @@ impl Tables {
             (PortPublisher::Service(service), PublishMode::Ingress) => {
                 let vips = self.vips(&service.id, &network.id).copied();
                 let vips = vips.filter(|ip| ready.contains(&(service.id, *ip))).collect();
-                // Outside clients can use the virtual IP of either family, so leave out one whose backends' hosts are
-                // in a worse state.
+                // Outside clients can use the virtual IP of either family, so leave out one whose backends' hosts have
+                // failed.
                 let state_of = |vip: &IpAddr| self.best_backend_state(service, network.id, |b| b.has_family_of(*vip));
-                let (serving, _) = split_yielding(vips, state_of);
+                let (serving, _) = split_yielding(vips, |vip| state_of(vip).map(PeerState::ignoring_stalls));
                 serving
             }
             (PortPublisher::Service(service), PublishMode::Host) => {
@@ -263,7 +261,7 @@ impl Tables {
         let networks = service.networks.iter().filter_map(|id| self.networks.get(id));
         let open = networks.filter(|network| !network.internal).map(|network| network.id);
         let state_of = |network: &Id| self.best_backend_state(service, *network, |backend| backend.default_route);
-        let (serving, _) = split_yielding(open.collect(), state_of);
+        let (serving, _) = split_yielding(open.collect(), |network| state_of(network).map(PeerState::ignoring_stalls));
         // Unlike `max_by_key`, this takes the first of equals.
         serving.into_iter().min_by_key(|network| Reverse(self.count_default_routes(service, *network)))
     }

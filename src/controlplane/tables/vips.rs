@@ -203,7 +203,7 @@ impl Tables {
 
             let standing = match membership.standing {
                 // As after a failed health check, UDP flows move, and connections stay.
-                _ if has_live_backend && self.host_state(endpoint).is_down() => BackendHealth::Unhealthy,
+                _ if has_live_backend && self.host_state(endpoint).has_failed() => BackendHealth::Unhealthy,
                 _ if !self.is_in_rotation(endpoint, best) => BackendHealth::Silent,
                 BackendHealth::Ready if self.is_drained(endpoint) => BackendHealth::Draining,
                 standing => standing,

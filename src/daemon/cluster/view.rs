@@ -80,7 +80,7 @@ pub(super) fn liveness(state: &DaemonState, now: Now, id: NodeId) -> api::NodeSt
     }
     match state.node.peer_state(now, &id) {
         PeerState::Presumed | PeerState::Unheard => api::NodeState::Unknown,
-        PeerState::Doubted(PeerFault::Silent) | PeerState::Lost(PeerFault::Silent) => match machine.down_since(&id) {
+        peer if peer.fault() == Some(PeerFault::Silent) => match machine.down_since(&id) {
             Some(since) => api::NodeState::Down { seconds: now.saturating_sub(since).as_secs() },
             None => api::NodeState::Unknown,
         },

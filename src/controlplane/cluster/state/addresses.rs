@@ -172,6 +172,11 @@ impl ClusterState {
         self.probes.data_path(&self.local, id)
     }
 
+    /// Since when no probe has made the round trip to a member by the data port. `None` if none is outstanding.
+    pub(crate) fn unanswered_since(&self, id: &NodeId) -> Option<Now> {
+        self.probes.unanswered_since(id)
+    }
+
     /// Sends a probe to a member, in an IP packet of `size` bytes or the shortest possible. Returns the probe's nonce,
     /// which [`ClusterOutput::Pong`] repeats after an answer.
     pub fn send_ping(&mut self, now: Now, to: &NodeId, direction: ProbeDirection, size: u16) -> Option<u64> {

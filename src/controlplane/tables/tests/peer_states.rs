@@ -32,9 +32,22 @@ fn port_targets(tables: &mut Tables) -> Vec<IpAddr> {
     Vec::from_iter(BTreeSet::from_iter(sockets.map(|(_, target)| target.to.ip())))
 }
 
+/// From which state of a host on its clients go elsewhere.
+#[derive(Clone, Copy, PartialEq)]
+enum MovesAfter {
+    Stall,
+    Failure,
+}
+
 /// Checks that clients get `moved` if the first host is down and the second is not, and `usual` otherwise.
 #[track_caller]
-fn assert_moves(mut tables: Tables, ask: impl Fn(&mut Tables) -> Vec<IpAddr>, usual: &[&str], moved: &str) {
+fn assert_moves(
+    mut tables: Tables,
+    after: MovesAfter,
+    ask: impl Fn(&mut Tables) -> Vec<IpAddr>,
+    usual: &[&str],
+    moved: &str,
+) {
     use PeerFault::*;
     use PeerState::*;
     for (first, second, moves) in [
@@ -44,8 +57,10 @@ fn assert_moves(mut tables: Tables, ask: impl Fn(&mut Tables) -> Vec<IpAddr>, us
         // The networks are not encrypted.
         (Doubted(NoSession), Sound, false),
         (Doubted(Silent), Doubted(PathClosed), false),
-        (Doubted(Silent), Sound, true),
-        (Doubted(PathClosed), Lossy, true),
+        (Doubted(Silent), Sound, after == MovesAfter::Stall),
+        (Doubted(PathClosed), Lossy, after == MovesAfter::Stall),
+        (Failed(Silent), Failed(PathClosed), false),
+        (Failed(Silent), Sound, true),
         (Lost(PathClosed), Sound, true),
         (Lost(Silent), Doubted(Silent), true),
         (Presumed, Sound, false),
@@ -63,7 +78,7 @@ fn a_port_of_two_containers_leaves_only_a_host_that_is_down() {
         let published = vec![Published::tcp(80, 80)];
         tables.put_endpoint(EndpointRecord { published, ..remote(1, n, &format!("c{n}"), &[address], host) });
     }
-    assert_moves(tables, port_targets, &["10.1.0.11"], "10.1.0.12");
+    assert_moves(tables, MovesAfter::Stall, port_targets, &["10.1.0.11"], "10.1.0.12");
 }
 
 #[test]
@@ -79,7 +94,7 @@ fn a_services_port_takes_the_family_and_the_network_of_a_live_backend() {
         tables.put_vips(&id(2), &id(5), [ip("10.5.0.100")].into());
         tables.put_endpoint(backend(1, 11, "10.1.0.11", FIRST_HOST, 2));
         tables.put_endpoint(backend(network, 12, address, SECOND_HOST, 2));
-        assert_moves(tables, port_targets, usual, moved);
+        assert_moves(tables, MovesAfter::Failure, port_targets, usual, moved);
     }
 }
 
@@ -91,7 +106,8 @@ fn an_alias_of_two_services_leaves_only_a_host_that_is_down() {
         put(&mut tables, version, &[&format!("10.1.0.10{n}")]);
         tables.put_endpoint(backend(1, 10 + n, &format!("10.1.0.1{n}"), host, n));
     }
-    assert_moves(tables, |tables| resolve(tables, "api").unwrap(), &["10.1.0.102", "10.1.0.103"], "10.1.0.103");
+    let ask = |tables: &mut Tables| resolve(tables, "api").unwrap();
+    assert_moves(tables, MovesAfter::Stall, ask, &["10.1.0.102", "10.1.0.103"], "10.1.0.103");
 }
 
 #[test]
@@ -156,15 +172,18 @@ fn the_names_of_a_lost_host_go_neither_to_dockers_resolver_nor_to_another_networ
 
 /// The balancer moves the UDP flows of an unhealthy backend, and keeps those that a silent one has answered.
 #[test]
-fn udp_flows_leave_only_a_host_that_is_down_and_only_for_a_live_one() {
+fn udp_flows_leave_only_a_host_that_has_failed_and_only_for_a_live_one() {
     let mut tables = two_networks();
     put(&mut tables, service(2, "shop"), &["10.1.0.100"]);
     tables.put_endpoint(backend(1, 11, "10.1.0.11", FIRST_HOST, 2));
     tables.put_endpoint(backend(1, 12, "10.1.0.12", SECOND_HOST, 2));
 
     let doubted = PeerState::Doubted(PeerFault::Silent);
+    let failed = PeerState::Failed(PeerFault::Silent);
     for (first, second, standing) in [
-        (doubted, PeerState::Sound, BackendHealth::Unhealthy),
+        (doubted, PeerState::Sound, BackendHealth::Silent),
+        (failed, PeerState::Sound, BackendHealth::Unhealthy),
+        (failed, doubted, BackendHealth::Ready),
         (doubted, PeerState::Unheard, BackendHealth::Silent),
         (doubted, doubted, BackendHealth::Ready),
         (PeerState::Unheard, PeerState::Sound, BackendHealth::Silent),

@@ -131,7 +131,7 @@ impl RunningEdge {
         let mut wanted = wanted_ports(shared, port_states);
         self.close_if_local_address_changed(shared);
         failed.retain(|binding, _| wanted.contains_key(binding));
-        self.close_if_target_has_yielded(shared, &suspended, &wanted);
+        self.close_if_family_changed(shared, &wanted);
         self.linger(suspended, &mut wanted);
         // The ports that exceed the edge's limit on open files move from `wanted` to `failed`.
         if let Some(room) = self.port_room.get() {
@@ -175,24 +175,16 @@ impl RunningEdge {
         }
     }
 
-    /// Closes the UDP sockets that pass from a container whose host is down to another one, to bind them anew.
-    /// The edge forgets their clients with them. Otherwise a client with one socket would stay with the dead container.
-    fn close_if_target_has_yielded(
-        &mut self,
-        shared: &DaemonShared,
-        suspended: &[(ListenSocket, IngressTarget)],
-        wanted: &BTreeMap<ListenSocket, IngressTarget>,
-    ) {
+    /// Closes the sockets whose target now has another address family, as when a port passes to a replica without IPv6.
+    /// They are then bound again, because the edge process takes the family only together with a socket.
+    fn close_if_family_changed(&mut self, shared: &DaemonShared, wanted: &BTreeMap<ListenSocket, IngressTarget>) {
         let plan = shared.plan.load();
-        for (socket, down) in suspended {
-            if let Some(&listener) = self.bindings.get(socket)
-                && plan.ingress_target(listener) == Some(*down)
-                && wanted.get(socket).is_some_and(|next| next != down)
-                && order(&self.socket, &EdgeOrder::Unlisten { listener }, None)
-            {
-                self.bindings.remove(socket);
-            }
-        }
+        let control = &self.socket;
+        self.bindings.retain(|binding, &mut listener| {
+            let targets = plan.ingress_target(listener).zip(wanted.get(binding));
+            let has_changed = targets.is_some_and(|(old, new)| old.to.is_ipv6() != new.to.is_ipv6());
+            !has_changed || !order(control, &EdgeOrder::Unlisten { listener }, None)
+        });
     }
 
     /// The ports from which containers' UDP may leave. Listeners from `first_new` on are left out: an order to send

@@ -273,10 +273,14 @@ impl ConntrackEntry {
         matches!(self.protocol, protocol::TCP | protocol::SCTP)
     }
 
+    pub(super) fn has_had_reply(&self) -> bool {
+        !self.state.is_opening()
+    }
+
     /// Whether the backend has replied. For UDP, only recent replies count.
     pub(super) fn is_answered(&self, now: Now) -> bool {
         let recent = seconds(now).saturating_sub(self.heard) <= UDP_REPLY_TIMEOUT_SECS;
-        !self.state.is_opening() && (recent || self.has_connection())
+        self.has_had_reply() && (recent || self.has_connection())
     }
 
     /// Whether the client asks in vain, and has no connection to lose. `is_syn`: it has just sent its SYN again.

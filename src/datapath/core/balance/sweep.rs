@@ -11,7 +11,7 @@ use super::flow::ConntrackEntry;
 use super::reset;
 use super::slab::FlowIndex;
 use crate::core::Now;
-use crate::core::plan::{BackendHealth, ForwardTarget, IngressTarget, NetworkPlan, Plan, Vip, VipBackend};
+use crate::core::plan::{BackendHealth, ForwardTarget, HostOutage, IngressTarget, NetworkPlan, Plan, Vip, VipBackend};
 use crate::wire::frame::tcp::{ACK, RST};
 use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
@@ -64,7 +64,7 @@ impl Balancer {
     pub(super) fn fate(&self, network: Option<&NetworkPlan>, flow: &ConntrackEntry, now: Now, again: bool) -> FlowFate {
         let there = network.is_some_and(|network| network.neighbor(flow.backend()).is_some());
         if !flow.has_service() && there {
-            let is_stuck = flow.is_waiting(again) && network.is_some_and(|network| has_port_moved(network, flow));
+            let is_stuck = flow.is_waiting(again) && network.is_some_and(|network| follows_port(network, flow));
             return if is_stuck { FlowFate::Forget } else { FlowFate::Keep(0) };
         }
 
@@ -72,6 +72,7 @@ impl Balancer {
         let backend = vip.filter(|_| there).and_then(|vip| vip.backend(flow.backend()));
         let unanswered = flow.state.is_opening();
         match (vip, backend) {
+            (Some(vip), Some(backend)) if outlasts_stall(network, flow, backend) => FlowFate::Keep(vip.version),
             (Some(vip), Some(backend)) => fate_with_backend(flow, vip, backend, now, again),
             _ if flow.version == 0 && self.grace.is_some_and(|end| now < end) => FlowFate::Wait,
             (Some(vip), None) if unanswered && !vip.is_down() => FlowFate::Forget,
@@ -279,9 +280,17 @@ fn published_target(network: &NetworkPlan, flow: &ConntrackEntry) -> Option<Ingr
     network.exit.as_ref()?.binding(called, flow.protocol)
 }
 
-/// Whether the published port of a flow leads to another container now, as after the death of the first one's host.
-fn has_port_moved(network: &NetworkPlan, flow: &ConntrackEntry) -> bool {
-    published_target(network, flow).is_some_and(|target| target.to.ip() != flow.backend())
+/// Whether a flow follows its published port to another container, as after the death of the first one's host.
+fn follows_port(network: &NetworkPlan, flow: &ConntrackEntry) -> bool {
+    let Some(target) = published_target(network, flow) else { return false };
+    network.may_move_flow(flow.backend(), target.to.ip(), flow.has_had_reply())
+}
+
+/// Whether a flow waits for a backend whose host has stalled, however old its last reply is.
+fn outlasts_stall(network: Option<&NetworkPlan>, flow: &ConntrackEntry, backend: &VipBackend) -> bool {
+    backend.standing == BackendHealth::Silent
+        && flow.has_had_reply()
+        && network.and_then(|network| network.outage_at(backend.ip)) == Some(HostOutage::Stalled)
 }
 
 /// Decides the fate of a flow whose backend still belongs to the virtual IP.

@@ -91,6 +91,14 @@ pub(super) fn client_of(flow_key: &FlowKey) -> ExternalClientKey {
     (flow_key.vni, flow_key.protocol, flow_key.outside)
 }
 
+/// What decides whether an external UDP client follows its published port to another container.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UdpClient {
+    /// The number of the port's socket in the edge process.
+    pub(crate) listener: u32,
+    pub(crate) has_had_reply: bool,
+}
+
 #[derive(Debug)]
 struct NatEntry {
     flow_key: FlowKey,
@@ -98,6 +106,7 @@ struct NatEntry {
     /// The sequence number of the last ICMP echo request.
     sequence: u16,
     tcp: ProxiedTcp,
+    udp_client: Option<UdpClient>,
 }
 
 /// A bounded table of flows.
@@ -242,6 +251,21 @@ impl NatTable {
         self.entries.get_mut(&flow).filter(|entry| is_live(entry)).map(|entry| &mut entry.tcp)
     }
 
+    /// `None` unless an external client has begun the flow, by UDP.
+    #[inline]
+    pub(crate) fn udp_client(&mut self, flow: EdgeFlowId) -> Option<&mut UdpClient> {
+        if flow.direction() == NatDirection::Egress {
+            return None;
+        }
+        self.entries.get_mut(&flow)?.udp_client.as_mut()
+    }
+
+    pub(crate) fn set_udp_client(&mut self, flow: EdgeFlowId, client: UdpClient) {
+        if let Some(entry) = self.entries.get_mut(&flow) {
+            entry.udp_client = Some(client);
+        }
+    }
+
     /// Records the sequence number of an echo request, for the quote in a later ICMP error.
     pub fn asked(&mut self, flow: EdgeFlowId, sequence: u16) {
         if let Some(entry) = self.entries.get_mut(&flow) {
@@ -294,7 +318,8 @@ impl NatTable {
             self.remove(before);
         }
 
-        self.entries.insert(flow, NatEntry { flow_key, phase, sequence: 0, tcp: ProxiedTcp::default() });
+        let entry = NatEntry { flow_key, phase, sequence: 0, tcp: ProxiedTcp::default(), udp_client: None };
+        self.entries.insert(flow, entry);
         self.by_ends.insert(flow_key, flow);
         if let Some(keys) = self.shared_keys(flow, &flow_key) {
             keys.insert(flow_key);

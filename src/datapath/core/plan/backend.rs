@@ -50,13 +50,13 @@ pub enum BackendHealth {
     Starting,
     /// The endpoint takes flows.
     Ready,
-    /// The endpoint has failed its health checks, or its host is down and another's is up: it takes no new flows, and
-    /// keeps only its connections.
+    /// The endpoint has failed its health checks, or its host has failed and another's is up: it takes no new flows,
+    /// and keeps only its connections.
     Unhealthy,
     /// The endpoint is about to be detached: it takes no new flows, and keeps its old ones.
     Draining,
     /// The endpoint's host is unresponsive or unreachable, and may soon be back: the endpoint takes no new flows,
-    /// and keeps its connections. Datagram flows stay for 30 seconds after the last reply.
+    /// and keeps its connections. Datagram flows stay over a stall, and then for 30 seconds after the last reply.
     Silent,
 }
 
@@ -65,6 +65,15 @@ impl BackendHealth {
     pub fn is_usable(self, weight: u16) -> bool {
         self == BackendHealth::Ready && weight > 0
     }
+}
+
+/// How long another host has been unreachable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HostOutage {
+    /// For a few seconds. UDP flows that have had a reply wait for it, because their server may have a session.
+    Stalled,
+    /// For longer. They move to a replica.
+    Failed,
 }
 
 /// A backend's address, of the same family as the virtual IP.

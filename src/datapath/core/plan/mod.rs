@@ -46,7 +46,7 @@ use crate::wire::mac::Mac;
 use crate::wire::vxlan::Vni;
 
 pub use self::allowed::{AddressHolders, AllowedAddressTable};
-pub use self::backend::{BackendHealth, Scheduler, VipBackend};
+pub use self::backend::{BackendHealth, HostOutage, Scheduler, VipBackend};
 pub use self::deny_list::EgressDenyList;
 pub use self::endpoints::{ForwardingTables, PlannedEndpoint};
 pub use self::policy::{EndpointTags, NetworkTags, PlannedPolicy};
@@ -349,6 +349,8 @@ pub struct NetworkPlanSpec {
     /// VTEPs with a path MTU below `mtu`, each with the largest inner IP packet that reaches it, in
     /// bytes. Entries of `mtu` or more have no effect.
     pub narrow: Vec<(IpAddr, u16)>,
+    /// The hosts with endpoints of the network that do not answer, by VTEP.
+    pub outages: BTreeMap<IpAddr, HostOutage>,
     /// The virtual IPs of the network's services.
     pub vips: Vec<Arc<Vip>>,
     /// `None` if the network has no egress.
@@ -395,6 +397,8 @@ pub struct NetworkPlan {
     pub published: PublishedPorts,
     /// Inner path MTUs below `mtu`, sorted by VTEP. Nearly always empty.
     narrow: Vec<(IpAddr, u16)>,
+    /// By VTEP. Nearly always empty.
+    outages: BTreeMap<IpAddr, HostOutage>,
     /// `members`, for lookups.
     is_member: CowMap<IpAddr, u32>,
     /// The static FDB, from the cluster's tables.
@@ -470,6 +474,7 @@ impl NetworkPlan {
             awaits_exit: spec.awaits_exit,
             published: spec.published,
             narrow,
+            outages: spec.outages,
             is_member,
             fdb,
             neighbors,
@@ -635,6 +640,23 @@ impl NetworkPlan {
     /// Whether clients also reach this endpoint by other addresses than its own.
     pub fn is_server(&self, ip: IpAddr) -> bool {
         self.servers.contains_key(&ip)
+    }
+
+    /// The outage of the host of the endpoint with this address, if it has one.
+    #[inline]
+    pub(crate) fn outage_at(&self, ip: IpAddr) -> Option<HostOutage> {
+        if self.outages.is_empty() {
+            return None;
+        }
+        let ForwardTarget::Vtep(vtep) = self.neighbor(ip)?.target else { return None };
+        self.outages.get(&vtep).copied()
+    }
+
+    /// Whether a flow leaves the container `server` for `target`, to which its published port leads now. One that
+    /// `has_had_reply` only leaves a host that has failed, and only for one that answers.
+    pub(crate) fn may_move_flow(&self, server: IpAddr, target: IpAddr, has_had_reply: bool) -> bool {
+        let is_failover = || self.outage_at(server) == Some(HostOutage::Failed) && self.outage_at(target).is_none();
+        target != server && (!has_had_reply || is_failover())
     }
 
     /// The largest inner IP packet that reaches a VTEP, in bytes.

@@ -43,6 +43,7 @@ fn spec() -> NetworkPlanSpec {
         ],
         foreign: ["192.0.2.9", "2001:db8::1", "192.0.2.8", "192.0.2.9"].map(ip).to_vec(),
         narrow: Vec::new(),
+        outages: Default::default(),
         vips: Vec::new(),
         exit: None,
         awaits_exit: false,

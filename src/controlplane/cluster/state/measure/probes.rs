@@ -55,6 +55,8 @@ struct PathTiming {
     queueing: QueueingDetector,
     /// The last round trip that began at the data port.
     data_rtt: Option<Duration>,
+    /// When the first [`ProbeDirection::Echo`] was sent since one was last answered.
+    unanswered_since: Option<Now>,
     /// The unanswered pings, the latest last.
     pings: VecDeque<PendingPing>,
     /// When the last measurement of loss has ended.
@@ -410,6 +412,9 @@ impl PathProbes {
         if sent_by_data_port {
             timing.data_rtt = Some(rtt);
         }
+        if direction == ProbeDirection::Echo {
+            timing.unanswered_since = None;
+        }
 
         let is_late = rtt >= local.timeout_for(&peer, PROBE_TIMEOUT);
         local.record_round_trip(now, peer, rtt);
@@ -434,8 +439,13 @@ impl PathProbes {
         let vtep = local.replica.node(to)?.vtep;
         let nonce = local.rng.next_u64();
 
+        let timing = self.timings.entry(*to).or_default();
+        if direction == ProbeDirection::Echo {
+            timing.unanswered_since.get_or_insert(now);
+        }
+
         // Forget the expired pings, and at least the oldest one if there are too many.
-        let pings = &mut self.timings.entry(*to).or_default().pings;
+        let pings = &mut timing.pings;
         let expired = pings.partition_point(|ping| ping.sent + PING_LIFETIME < now);
         let surplus = usize::from(pings.len() >= MAX_PENDING_PINGS);
         pings.drain(..expired.max(surplus));
@@ -509,6 +519,10 @@ impl PathProbes {
 
     pub(in crate::cluster::state) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
         self.timings.get(id)?.queueing.raised
+    }
+
+    pub(in crate::cluster::state) fn unanswered_since(&self, id: &NodeId) -> Option<Now> {
+        self.timings.get(id)?.unanswered_since
     }
 
     pub(in crate::cluster::state) fn is_undecided(&self, id: &NodeId) -> bool {

@@ -7,7 +7,7 @@ use crate::core::balance::TransportPacket;
 use crate::core::conntrack::{FlowKey, TcpSegment};
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::message::{EdgeOrder, IngressMapping};
-use crate::core::plan::{ForwardTarget, PortId};
+use crate::core::plan::{ForwardTarget, NetworkPlan, PortId};
 use crate::core::stats::drops::DropReason;
 use crate::core::switch::arrival::{FrameContext, FrameVerdict};
 use crate::wire::frame::View;
@@ -39,6 +39,11 @@ impl Nat<'_> {
         let Some(network) = plan.network(flow_key.vni) else {
             return FrameVerdict::Drop(DropReason::NoEndpoint);
         };
+        if network.outage_at(flow_key.inside.ip()).is_some() && self.follows_port(flow, network, &flow_key) {
+            // The client's next datagram begins a new flow.
+            self.outside.end_flows(vec![flow], now);
+            return FrameVerdict::Drop(DropReason::BackendGone);
+        }
 
         let has_partial_checksum = is_partial(offload, view);
         translate(frame, view, has_partial_checksum, Side::Source, flow_key.outside);
@@ -69,6 +74,15 @@ impl Nat<'_> {
             translate_reply_for_edge(&mut self.inside.replies.frame, &flow_key, flow);
         }
         verdict
+    }
+
+    /// Whether an external UDP client follows its published port away from a container whose host is down. A client
+    /// with one socket would otherwise keep its flow to that container alive for good.
+    #[cold]
+    fn follows_port(&mut self, flow: EdgeFlowId, network: &NetworkPlan, flow_key: &FlowKey) -> bool {
+        let Some(client) = self.outside.flows.udp_client(flow) else { return false };
+        let Some(target) = self.plan.ingress_target(client.listener) else { return false };
+        network.may_move_flow(flow_key.inside.ip(), target.to.ip(), client.has_had_reply)
     }
 
     /// Reports the backend to which `frame` goes, if that may be news: an external client gets its backend with its

@@ -7,7 +7,7 @@ use super::packet::to_edge;
 use super::state::Nat;
 use crate::core::balance::{GeneratedFrame, TransportPacket};
 use crate::core::conntrack::FlowKey;
-use crate::core::edge::flows::NatFlowPhase;
+use crate::core::edge::flows::{NatFlowPhase, UdpClient};
 use crate::core::edge::message::{EchoMessage, EdgeFlowOrigin, EdgeOrder, EdgeReport, EgressFailure, IngressMapping};
 use crate::core::edge::{EdgeFlowId, FIRST_INGRESS_FLOW};
 use crate::core::frames::envelope::DEFAULT_HOP_LIMIT;
@@ -94,7 +94,9 @@ impl Nat<'_> {
                 self.restore_egress_flow(flow, flow_key);
             }
             // A client of a published port keeps the backend that an earlier daemon has chosen for it.
-            EdgeFlowOrigin::Client { placed: Some(mapping), udp, .. } => self.restore_ingress_flow(flow, mapping, udp),
+            EdgeFlowOrigin::Client { placed: Some(mapping), listener, udp, .. } => {
+                self.restore_ingress_flow(flow, listener, mapping, udp)
+            }
             // This one has no backend yet, because it has connected while no daemon ran.
             EdgeFlowOrigin::Client { listener, client, .. } => self.admit_client(flow, listener, client),
         }
@@ -121,6 +123,8 @@ impl Nat<'_> {
         let free_key = self.free_ingress_key(flow_key);
         if !self.outside.flows.open_ingress(flow, free_key) {
             self.outside.orders.push(EdgeOrder::End { flow });
+        } else if udp {
+            self.outside.flows.set_udp_client(flow, UdpClient { listener, has_had_reply: false });
         }
     }
 
@@ -137,12 +141,16 @@ impl Nat<'_> {
     }
 
     /// Restores the flow of an external client that was connected before this daemon started.
-    fn restore_ingress_flow(&mut self, flow: EdgeFlowId, at: IngressMapping, udp: bool) {
+    fn restore_ingress_flow(&mut self, flow: EdgeFlowId, listener: u32, at: IngressMapping, udp: bool) {
         let IngressMapping { client, service, backend } = at;
         let Some(vni) = Vni::new(service.vni) else { return };
         let protocol = if udp { protocol::UDP } else { protocol::TCP };
         let flow_key = FlowKey { vni, protocol, inside: service.at, outside: client };
         self.outside.flows.insert(flow, flow_key, NatFlowPhase::Open);
+        if udp {
+            // Replies before the restart are unknown. Taking a session for a one-way flow would be the worse error.
+            self.outside.flows.set_udp_client(flow, UdpClient { listener, has_had_reply: true });
+        }
         if backend != service.at.ip() {
             self.inside.balancer.adopt(vni, protocol, (client, service.at), backend, self.now);
         }

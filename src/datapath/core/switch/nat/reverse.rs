@@ -99,6 +99,11 @@ impl Nat<'_> {
         if let Some(verdict) = segment.and_then(|segment| self.withhold(flow, &segment)) {
             return verdict;
         }
+        if segment.is_none()
+            && let Some(client) = self.outside.flows.udp_client(flow)
+        {
+            client.has_had_reply = true;
+        }
         to_edge(arrival, frame, egress, flow);
         FrameVerdict::To(ForwardTarget::Port(egress.port))
     }

@@ -129,7 +129,7 @@ impl NatState {
         self.end_flows(stranded, now);
     }
 
-    fn end_flows(&mut self, flows: Vec<EdgeFlowId>, now: Now) {
+    pub(super) fn end_flows(&mut self, flows: Vec<EdgeFlowId>, now: Now) {
         for flow in flows {
             self.flows.end(flow, now);
             self.orders.push(EdgeOrder::End { flow });

@@ -130,6 +130,7 @@ fn spec() -> NetworkPlanSpec {
         remotes: vec![far(remote(), member()), far(remote2(), member2())],
         foreign: Vec::new(),
         narrow: Vec::new(),
+        outages: Default::default(),
         vips: Vec::new(),
         exit: None,
         awaits_exit: false,
