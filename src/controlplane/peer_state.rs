@@ -36,14 +36,19 @@ impl PeerState {
     /// See [`PeerState::is_gone`].
     pub(crate) const GONE: PeerState = PeerState::Lost(PeerFault::Silent);
 
-    /// The rule for ports, names, aliases and backends: a candidate on a host that is down counts only if nothing else
-    /// could answer. `rival` is the state of another candidate for the same client.
-    pub fn yields_to(self, rival: PeerState) -> bool {
+    /// The rule among replicas: new clients go to those whose hosts have the lowest number. It must never choose
+    /// between things that only share a name or a port.
+    pub(crate) fn preference(self) -> u8 {
         match self {
-            PeerState::Doubted(_) | PeerState::Failed(_) => !rival.is_down(),
-            PeerState::Lost(_) => !rival.is_lost(),
-            _ => false,
+            PeerState::Sound | PeerState::Presumed | PeerState::Lossy | PeerState::Unheard => 0,
+            PeerState::Doubted(_) | PeerState::Failed(_) => 1,
+            PeerState::Lost(_) => 2,
         }
+    }
+
+    /// Whether a container leaves its new clients to a replica whose host is in the state `rival`.
+    pub fn yields_to(self, rival: PeerState) -> bool {
+        self.preference() > rival.preference()
     }
 
     /// The state as far as it concerns the node's containers on a network.

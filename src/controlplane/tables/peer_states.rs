@@ -59,15 +59,24 @@ impl Tables {
         states().find(|state| *state == PeerState::Sound).or_else(|| states().min())
     }
 
-    /// For a service without a ready backend on a network: the state of a host that has gone down with a healthy one.
-    /// Weights do not count, because Swarm takes them from the tasks of a dead host.
-    pub(super) fn outage_of_backends(&self, service: &ServiceRecord, network: Id) -> Option<PeerState> {
+    /// The best state among the hosts of a service's ready backends on a network. Without any, it is sound, unless a
+    /// host has gone down with a healthy backend.
+    pub(super) fn service_state(&self, service: &ServiceRecord, network: Id) -> PeerState {
+        if let Some(best) = self.best_backend_state(service, network, |_| true) {
+            return best;
+        }
+
+        // Weights do not count here, because Swarm takes them from the tasks of a dead host.
         let backends = self.endpoints.of_service(&service.id).chain(self.absent.of_service(&service.id));
         let healthy = backends.filter(|backend| {
             let is_ready = backend.service.as_ref().is_some_and(|it| it.standing == BackendHealth::Ready);
             backend.network == network && is_ready && !self.is_drained(backend)
         });
-        healthy.map(|backend| self.host_state(backend)).filter(|state| state.is_down()).min()
+        healthy
+            .map(|backend| self.host_state(backend))
+            .filter(|state| state.is_down())
+            .min()
+            .unwrap_or(PeerState::Sound)
     }
 
     /// Whether a backend's host lets it take new flows. `best` is from [`Tables::best_backend_state`].

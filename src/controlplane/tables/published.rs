@@ -1,5 +1,6 @@
 //! Ingress through published ports: the sockets that each host listens on, and their forwarding targets.
 
+mod claims;
 mod conflicts;
 mod host_mode;
 mod local;
@@ -9,9 +10,10 @@ mod sockets;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
+use claims::PortClaim;
 pub use local::LocalPorts;
 use owner::PortPublisher;
 pub use sockets::{InterfaceAddress, ListenSocket, PortClosedReason, PublishedPortState};
@@ -20,7 +22,9 @@ use sockets::{bind_addresses, bindings, sockets_with_targets};
 use vxmesh_datapath::core::plan::{IngressTarget, PublishedPorts};
 
 use super::cache::{PublishedCache, PublishedTargets};
-use super::{EndpointLocation, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, ServiceRecord, Tables};
+use super::{
+    EndpointLocation, EndpointRecord, Id, NetworkRecord, Protocol, PublishMode, Published, ServiceRecord, Tables,
+};
 use crate::compact::{CollectBTree, OrderBy};
 use crate::peer_state::{PeerState, split_yielding};
 
@@ -33,35 +37,32 @@ impl Tables {
         // A container on several networks has the same ports on each of its endpoints, and only one of those serves
         // them. `standby` maps each of the others to the network of the active one.
         let standby = self.standby_endpoints();
-        let mut owners: Vec<PortPublisher<'_>> = self.publishers().collect();
-        // Of two owners of one port, `resolve_conflicts` chooses the first: the older one, unless its host is down.
+        let mut owners: Vec<PortPublisher<'_>> = self.port_owners().collect();
         owners.order_by_key(|owner| owner.age());
-        let (serving, yielding) = split_yielding(owners, |owner| self.publisher_state(*owner));
 
-        let mut port_states = Vec::new();
-        for owner in serving.into_iter().chain(yielding) {
+        let mut claims = Vec::new();
+        for owner in owners {
             let served_on = standby.get(owner.id()).copied();
-            for port_state in self.port_states_of(owner, served_on, &ready, own) {
-                port_states.push((owner, port_state));
+            let host = self.publisher_state(owner);
+            for state in self.port_states_of(owner, served_on, &ready, own) {
+                claims.push(PortClaim { owner, host, state });
             }
         }
-
-        conflicts::resolve_conflicts(&mut port_states);
-        port_states.into_iter().map(|(_, port_state)| port_state).collect()
+        self.resolve_claims(claims)
     }
 
-    /// The best state among the hosts to which an owner's ports lead. `None` if it has no ready container.
-    fn publisher_state(&self, owner: PortPublisher<'_>) -> Option<PeerState> {
+    /// The best state among the hosts to which an owner's ports lead.
+    fn publisher_state(&self, owner: PortPublisher<'_>) -> PeerState {
         match owner {
-            PortPublisher::Endpoint(endpoint) => Some(self.host_state(endpoint)),
-            PortPublisher::Service(service) => {
-                self.best_backend_state(service, self.ingress_network_of(owner)?.id, |_| true)
-            }
+            PortPublisher::Endpoint(endpoint) => self.host_state(endpoint),
+            PortPublisher::Service(service) => self
+                .ingress_network_of(owner)
+                .map_or(PeerState::Sound, |network| self.service_state(service, network.id)),
         }
     }
 
     /// Returns for each published port of `owner`, a service or an endpoint, where this host listens and forwards to,
-    /// or why the port is closed. Conflicts with other owners are not considered.
+    /// or why the port is closed. Conflicts with other owners are not considered, nor whether its hosts are lost.
     ///
     /// `served_on` is the network of another endpoint of the same container, if that one serves the ports. `ready` has
     /// the virtual IPs with a ready backend, and `own` this host's addresses.
@@ -151,8 +152,8 @@ impl Tables {
     }
 
     /// Returns the addresses to which this host forwards the clients of those published ports of `owner` that have
-    /// `mode`: a service's virtual IPs, or a container's addresses. Empty if nothing can serve them. `network` is the
-    /// one by which outside clients enter, and `ready` has the virtual IPs with a ready backend.
+    /// `mode`: a service's virtual IPs, or a container's addresses. Empty if it has no ready container. `network` is
+    /// the one by which outside clients enter, and `ready` has the virtual IPs with a ready backend.
     fn targets(
         &self,
         owner: PortPublisher<'_>,
@@ -168,12 +169,15 @@ impl Tables {
         match (owner, mode) {
             (PortPublisher::Endpoint(endpoint), _) => {
                 // Only the routing mesh (ingress mode) forwards to a container on another host.
-                let is_routable = mode == PublishMode::Ingress && !self.host_state(endpoint).is_lost();
+                let is_routable = mode == PublishMode::Ingress;
                 let is_local = self.port(&endpoint.id).is_some();
                 if is_routable || is_local { endpoint.addresses.clone() } else { Vec::new() }
             }
             (PortPublisher::Service(service), PublishMode::Ingress) => {
                 let vips = self.vips(&service.id, &network.id).copied();
+                if self.service_state(service, network.id).is_lost() {
+                    return vips.collect();
+                }
                 let vips = vips.filter(|ip| ready.contains(&(service.id, *ip))).collect();
                 // Outside clients can use the virtual IP of either family, so leave out one whose backends' hosts have
                 // failed.
@@ -239,6 +243,16 @@ impl Tables {
         for state in port_states {
             for (socket, target) in self.remote_hairpin_targets(state).unwrap_or_default() {
                 hairpins.insert(socket.called_at(socket.at.ip()), target);
+            }
+        }
+
+        // The address of a lost host must not fall to the entry for all hosts, which leads to another container.
+        // Without such an entry, its clients take egress, as to any server outside.
+        for state in port_states {
+            for (socket, target) in self.lost_hairpin_targets(state).unwrap_or_default() {
+                if hairpins.contains_key(&socket.called_at(unspecified_like(socket.at.ip()))) {
+                    hairpins.entry(socket.called_at(socket.at.ip())).or_insert(target);
+                }
             }
         }
         hairpins
@@ -377,16 +391,46 @@ impl Tables {
             return None;
         }
         let endpoint = self.endpoints.get(&port_state.owner)?;
+        self.sockets_at_own_host(endpoint, &port_state.port, &endpoint.addresses)
+    }
+
+    /// The hairpin targets for the port of a container whose host is lost.
+    fn lost_hairpin_targets(&self, port_state: &PublishedPortState) -> Option<Vec<(ListenSocket, IngressTarget)>> {
+        if !is_idle(port_state) {
+            return None;
+        }
+        let id = &port_state.owner;
+        let endpoint = self.endpoints.get(id).or_else(|| self.absent.get(id))?;
+
+        // A new host may have got the lost one's address.
+        let is_at_own_vtep = endpoint.holder == EndpointLocation::Vtep(self.underlay.vtep);
+        if is_at_own_vtep || !endpoint.host_state(&self.peer_states).is_lost() {
+            return None;
+        }
+
+        // And Swarm hands out the addresses of a dead host's containers again. The port then leads nowhere.
+        let mut addresses = endpoint.addresses.clone();
+        for ip in &mut addresses {
+            let has_other_holder = self.endpoint_at(&endpoint.network, *ip).is_some_and(|holder| holder.id != *id);
+            if has_other_holder {
+                *ip = unspecified_like(*ip);
+            }
+        }
+        self.sockets_at_own_host(endpoint, &port_state.port, &addresses)
+    }
+
+    /// The sockets of a remote container's port at its host's VTEP, each leading to one of `targets`.
+    fn sockets_at_own_host(
+        &self,
+        endpoint: &EndpointRecord,
+        port: &Published,
+        targets: &[IpAddr],
+    ) -> Option<Vec<(ListenSocket, IngressTarget)>> {
         let EndpointLocation::Vtep(vtep) = endpoint.holder else { return None };
-        // The address of a host that is down leads to the same container as this host's own.
-        if is_shared(port_state) && self.host_state(endpoint).is_down() {
+        if port.bind.as_ref().is_some_and(|bind| !bind.covers(vtep)) {
             return None;
         }
-        let network = self.network_of(endpoint)?;
-        if port_state.port.bind.as_ref().is_some_and(|bind| !bind.covers(vtep)) {
-            return None;
-        }
-        Some(sockets_with_targets(network, &port_state.port, &[vtep], &endpoint.addresses))
+        Some(sockets_with_targets(self.network_of(endpoint)?, port, &[vtep], targets))
     }
 }
 
@@ -394,8 +438,8 @@ fn is_idle(state: &PublishedPortState) -> bool {
     state.bindings == Err(PortClosedReason::Idle)
 }
 
-fn is_shared(state: &PublishedPortState) -> bool {
-    matches!(state.bindings, Err(PortClosedReason::Shared(_)))
+fn unspecified_like(ip: IpAddr) -> IpAddr {
+    if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
 }
 
 fn has_port_of_mode(owner: PortPublisher<'_>, mode: PublishMode) -> bool {

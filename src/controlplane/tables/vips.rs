@@ -89,7 +89,7 @@ impl Tables {
             tasks: ready,
             preferred: self.tasks(network, service, |backend| preferred.contains_key(&backend.id)),
             running,
-            tasks_state: best.or_else(|| self.outage_of_backends(service, network.id)).unwrap_or(PeerState::Sound),
+            tasks_state: self.service_state(service, network.id),
             running_state,
             ports: service.published.iter().map(|port| (port.target, port.protocol)).collect(),
         };

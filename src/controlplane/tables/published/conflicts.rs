@@ -1,65 +1,11 @@
-//! Resolves conflicts between services and containers that publish the same port, and allocates port numbers.
+//! Checks new published ports for conflicts, and allocates port numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use super::owner::PortPublisher;
 use super::siblings::repeats_ports;
-use super::sockets::{ListenSocket, PortClosedReason, PublishedPortState};
 use crate::compact::CollectBTree;
 use crate::tables::{AUTO_PORT_RANGE, Id, Protocol, Published, Refusal, Tables};
-
-/// The owner of each listening socket, by protocol (`true` for UDP), port and address.
-#[derive(Default)]
-struct SocketOwners<'a>(BTreeMap<(bool, u16, IpAddr), PortPublisher<'a>>);
-
-impl<'a> SocketOwners<'a> {
-    fn add(&mut self, owner: PortPublisher<'a>, port_state: &PublishedPortState) {
-        let bindings = port_state.bindings.iter().flatten();
-        let keys = bindings.map(|(ListenSocket { at, udp }, _)| (*udp, at.port(), at.ip()));
-        self.0.extend(keys.map(|key| (key, owner)));
-    }
-
-    /// The owner of a socket that conflicts with those of `port_state`.
-    fn conflicting_owner(&self, port_state: &PublishedPortState) -> Option<PortPublisher<'a>> {
-        let mut bindings = port_state.bindings.iter().flatten();
-        bindings.find_map(|(binding, _)| self.beside(binding))
-    }
-
-    fn beside(&self, ListenSocket { at, udp }: &ListenSocket) -> Option<PortPublisher<'a>> {
-        let ip = at.ip();
-        let first = IpAddr::from([0; 4]);
-        let last = IpAddr::from([0xff; 16]);
-        let mut same_port = self.0.range((*udp, at.port(), first)..=(*udp, at.port(), last));
-        same_port.find(|((.., other), _)| bind_addresses_clash(ip, *other)).map(|(_, owner)| *owner)
-    }
-}
-
-fn bind_addresses_clash(a: IpAddr, b: IpAddr) -> bool {
-    a.is_ipv4() == b.is_ipv4() && (a == b || a.is_unspecified() || b.is_unspecified())
-}
-
-/// Closes the ports that lose a conflict on this host. `port_states` come with their owners, the preferred first.
-///
-/// Containers on several hosts may publish one port. Each host forwards it to its own container, or else to the
-/// first. Both sides of a partition may also have published the same service port. Then the first owner wins.
-pub(super) fn resolve_conflicts(port_states: &mut [(PortPublisher<'_>, PublishedPortState)]) {
-    let mut local = SocketOwners::default();
-    for (owner, port_state) in port_states.iter().filter(|(owner, _)| owner.is_here()) {
-        local.add(*owner, port_state);
-    }
-
-    let mut earlier = SocketOwners::default();
-    for (owner, port_state) in port_states {
-        let local_winner = local.conflicting_owner(port_state).filter(|_| owner.is_elsewhere());
-        if let Some(winner) = local_winner.or_else(|| earlier.conflicting_owner(port_state)) {
-            let is_shared = owner.is_elsewhere() && winner.is_endpoint();
-            let reason = if is_shared { PortClosedReason::Shared } else { PortClosedReason::Taken };
-            port_state.bindings = Err(reason(winner.name()));
-        }
-        earlier.add(*owner, port_state);
-    }
-}
 
 /// Published ports with their owners, by protocol and number: only ports with the same ones can clash.
 type PortsByNumber<'a> = BTreeMap<(Protocol, Option<u16>), Vec<(Option<PortPublisher<'a>>, &'a Published)>>;
@@ -186,7 +132,7 @@ impl Tables {
         if ports.iter().all(|port| port.published.is_some()) {
             return Ok(());
         }
-        let all = self.publishers().flat_map(|owner| owner.published()).chain(ports.iter());
+        let all = self.port_owners().flat_map(|owner| owner.published()).chain(ports.iter());
         let mut taken: BTreeSet<(Protocol, u16)> =
             all.filter_map(|port| Some((port.protocol, port.published?))).into_set();
         let mut numbers = BTreeMap::new();

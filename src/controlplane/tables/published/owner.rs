@@ -59,4 +59,9 @@ impl Tables {
         let endpoints = self.endpoints.publishers().map(PortPublisher::Endpoint);
         services.chain(endpoints).filter(|owner| !owner.published().is_empty())
     }
+
+    /// The publishers, and the absent endpoints that still reserve their ports.
+    pub(super) fn port_owners(&self) -> impl Iterator<Item = PortPublisher<'_>> {
+        self.publishers().chain(self.absent.publishers().map(PortPublisher::Endpoint))
+    }
 }

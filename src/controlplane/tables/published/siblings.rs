@@ -42,10 +42,17 @@ impl Tables {
         standby
     }
 
+    /// Whether the container of `endpoint` publishes its ports on `network`, by this endpoint or by another.
+    pub(super) fn publishes_on(&self, endpoint: &EndpointRecord, network: Id) -> bool {
+        let mut others = self.endpoints.publishers().filter(|it| it.network == network && it.holder == endpoint.holder);
+        endpoint.network == network
+            || others.any(|other| repeats_ports(other, endpoint.container.as_deref(), &endpoint.published))
+    }
+
     /// The endpoints that publish ports, each with its network, by their container's id in its engine.
     fn publishers_by_container(&self) -> BTreeMap<&str, Vec<(&EndpointRecord, &NetworkRecord)>> {
         let mut containers: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-        for owner in self.publishers() {
+        for owner in self.port_owners() {
             if let PortPublisher::Endpoint(endpoint) = owner
                 && let Some((container, network)) = endpoint.container.as_deref().zip(self.network_of(endpoint))
             {

@@ -193,3 +193,83 @@ fn udp_flows_leave_only_a_host_that_has_failed_and_only_for_a_live_one() {
         assert_eq!(vip(&mut tables, "10.1.0.100").unwrap().backends[0].standing, standing, "{first:?}, {second:?}");
     }
 }
+
+/// The container `n` at 10.NETWORK.0.N, which publishes port 80. A lower number is older.
+fn publisher(network: u8, n: u8, host: &str) -> EndpointRecord {
+    let endpoint = remote(network, n, &format!("c{n}"), &[&format!("10.{network}.0.{n}")], host);
+    EndpointRecord { published: vec![Published::tcp(80, 80)], created: format!("{n}"), ..endpoint }
+}
+
+/// Where a container's connection to port 80 of a host leads, unless it takes the entry for all hosts.
+fn target_at(tables: &mut Tables, host: &str) -> Option<IpAddr> {
+    let states = tables.published_port_states(&[]);
+    let hairpins = tables.called(&states, &[]);
+    hairpins.get(&((ip(host), 80).into(), Protocol::Tcp.number())).map(|target| target.to.ip())
+}
+
+#[test]
+fn a_port_passes_to_another_network_only_when_its_owner_is_detached() {
+    let mut tables = two_networks();
+    tables.put_endpoint(publisher(1, 11, FIRST_HOST));
+    tables.put_endpoint(publisher(5, 12, SECOND_HOST));
+
+    for state in [PeerState::Doubted(PeerFault::Silent), PeerState::Failed(PeerFault::PathClosed)] {
+        tables.set_peer_states([(ip(FIRST_HOST), state)].into());
+        assert_eq!(port_targets(&mut tables), [ip("10.1.0.11")], "{state:?}");
+    }
+    tables.set_peer_states([(ip(FIRST_HOST), PeerState::GONE)].into());
+    assert!(port_targets(&mut tables).is_empty());
+    tables.put_absent_endpoint(publisher(1, 11, FIRST_HOST));
+    assert!(port_targets(&mut tables).is_empty());
+    assert_eq!(target_at(&mut tables, SECOND_HOST), Some(ip("10.5.0.12")));
+
+    tables.put_endpoint(publisher(1, 13, "192.0.2.4"));
+    assert_eq!(port_targets(&mut tables), [ip("10.1.0.13")], "a replacement takes the port over");
+
+    tables.remove_endpoint(&id(13));
+    tables.remove_endpoint(&id(11));
+    assert_eq!(port_targets(&mut tables), [ip("10.5.0.12")]);
+}
+
+#[test]
+fn a_hosts_address_leads_to_its_own_container_until_another_host_has_the_address() {
+    let mut tables = web();
+    tables.put_endpoint(publisher(1, 11, FIRST_HOST));
+    tables.put_endpoint(publisher(1, 12, SECOND_HOST));
+
+    for state in [PeerState::Doubted(PeerFault::Silent), PeerState::Lost(PeerFault::PathClosed), PeerState::GONE] {
+        tables.set_peer_states([(ip(FIRST_HOST), state)].into());
+        assert_eq!(target_at(&mut tables, FIRST_HOST), Some(ip("10.1.0.11")), "{state:?}");
+    }
+    tables.put_absent_endpoint(publisher(1, 11, FIRST_HOST));
+    assert_eq!(target_at(&mut tables, FIRST_HOST), Some(ip("10.1.0.11")));
+
+    tables.put_endpoint(remote(1, 13, "unrelated", &["10.1.0.11"], SECOND_HOST));
+    assert_eq!(target_at(&mut tables, FIRST_HOST), Some(ip("0.0.0.0")));
+
+    tables.set_peer_states([(ip(FIRST_HOST), PeerState::Sound)].into());
+    assert_eq!(target_at(&mut tables, FIRST_HOST), None);
+}
+
+#[test]
+fn a_replica_with_its_default_route_on_another_network_gets_the_port_after_a_failure() {
+    let mut tables = two_networks();
+    tables.put_endpoint(publisher(1, 11, FIRST_HOST));
+    for (network, n) in [(1, 12), (5, 13)] {
+        let container = Some("replica".to_owned());
+        tables.put_endpoint(EndpointRecord { container, default_route: n == 13, ..publisher(network, n, SECOND_HOST) });
+    }
+    assert_moves(tables, MovesAfter::Failure, port_targets, &["10.1.0.11"], "10.5.0.13");
+}
+
+#[test]
+fn a_new_service_gets_the_port_of_a_container_whose_host_is_long_dead() {
+    let mut tables = two_networks();
+    tables.put_absent_endpoint(publisher(5, 11, FIRST_HOST));
+
+    let mut published = vec![Published::tcp(80, 80)];
+    tables.assign_ports(&id(2), &mut published).unwrap();
+    put(&mut tables, ServiceRecord { published, ..service(2, "shop") }, &["10.1.0.100"]);
+    tables.put_endpoint(backend(1, 12, "10.1.0.12", SECOND_HOST, 2));
+    assert_eq!(port_targets(&mut tables), [ip("10.1.0.100")]);
+}
