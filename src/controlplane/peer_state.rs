@@ -40,9 +40,11 @@ impl PeerState {
     /// between things that only share a name or a port.
     pub(crate) fn preference(self) -> u8 {
         match self {
-            PeerState::Sound | PeerState::Presumed | PeerState::Lossy | PeerState::Unheard => 0,
-            PeerState::Doubted(_) | PeerState::Failed(_) => 1,
-            PeerState::Lost(_) => 2,
+            PeerState::Sound | PeerState::Presumed | PeerState::Lossy => 0,
+            // Replicas are interchangeable, so a restart need not risk clients on a host that may be long dead.
+            PeerState::Unheard => 1,
+            PeerState::Doubted(_) | PeerState::Failed(_) => 2,
+            PeerState::Lost(_) => 3,
         }
     }
 

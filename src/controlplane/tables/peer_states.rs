@@ -81,11 +81,8 @@ impl Tables {
 
     /// Whether a backend's host lets it take new flows. `best` is from [`Tables::best_backend_state`].
     pub(super) fn is_in_rotation(&self, backend: &EndpointRecord, best: Option<PeerState>) -> bool {
-        match self.host_state(backend) {
-            // Backends are interchangeable, so a restart need not risk clients on a host that may be long dead.
-            PeerState::Unheard => best == Some(PeerState::Unheard),
-            state => !state.is_lost() && best.is_none_or(|best| !state.yields_to(best)),
-        }
+        let state = self.host_state(backend);
+        !state.is_lost() && best.is_none_or(|best| !state.yields_to(best))
     }
 
     /// The backends that get all new flows on a network, while the others are only a fallback: the local ones with

@@ -53,7 +53,8 @@ fn assert_moves(
     for (first, second, moves) in [
         (Sound, Sound, false),
         (Lossy, Sound, false),
-        (Unheard, Sound, false),
+        (Unheard, Unheard, false),
+        (Unheard, Sound, after == MovesAfter::Stall),
         // The networks are not encrypted.
         (Doubted(NoSession), Sound, false),
         (Doubted(Silent), Doubted(PathClosed), false),

@@ -349,8 +349,7 @@ fn a_doubted_host_keeps_its_flows_and_names_while_there_is_no_other() {
 
         tables.put_endpoint(backend(12, "10.1.0.12", "192.0.2.3"));
         assert_eq!(tasks_in_use(&mut tables), [ip("10.1.0.12")]);
-        let sharing = if silent { vec![ip("10.1.0.12")] } else { vec![ip("10.1.0.11"), ip("10.1.0.12")] };
-        assert_eq!(resolve(&mut tables, "db"), Some(sharing));
+        assert_eq!(resolve(&mut tables, "db"), Some(vec![ip("10.1.0.12")]));
         assert_eq!(resolve(&mut tables, "c11"), Some(vec![ip("10.1.0.11")]));
 
         tables.remove_endpoint(&id(12));
