@@ -17,8 +17,22 @@ impl Membership {
             self.timers.add(now, self.health, timer, after);
         }
         while let Some((to, bytes)) = self.effects.to_send() {
-            self.outputs.push_back(SwimOutput::Datagram { to, bytes: bytes.to_vec() });
+            let bytes = self.without_forgotten_deaths(&bytes);
+            self.outputs.push_back(SwimOutput::Datagram { to, bytes });
         }
+    }
+
+    /// Takes the deaths that [`Membership::rejoined`] has forgotten out of a datagram. foca keeps them in its backlog,
+    /// so a node that was cut off would tell each healthy member that the others are dead, and be believed.
+    fn without_forgotten_deaths(&self, bytes: &[u8]) -> Vec<u8> {
+        if self.seeds.is_empty() {
+            return bytes.to_vec();
+        }
+        let Some(mut packet) = SwimPacket::decode(bytes) else { return bytes.to_vec() };
+
+        let is_forgotten = |id| self.seeds.contains_key(&id) && self.record(&id).is_none();
+        packet.news.retain(|member| member.state() != State::Down || !is_forgotten(member.id().id));
+        packet.encode()
     }
 
     /// Applies a notification of foca, the SWIM library: keeps the set of live members current, tells the cluster who

@@ -21,7 +21,7 @@
 //!   such that all nodes together contact a lost member about once a period, however large the cluster. For a
 //!   few periods after a member has come back, the node contacts a lost one in any case. When a lost member
 //!   learns of its own death, it takes the next [generation](SwimPeer::generation), and is up again. The member
-//!   was probably cut off itself, and therefore forgets which nodes it had declared dead.
+//!   was probably cut off itself, and therefore forgets which nodes it had declared dead, and tells nobody of them.
 //!
 //! The caller decides which nodes *belong* to the cluster ([`Membership::admit`]). Updates about others are dropped
 //! before foca sees them, so the number of members bounds the memory. Members trust each other about liveness: a member
