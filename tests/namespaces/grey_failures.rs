@@ -1,12 +1,14 @@
 //! Partial faults on real daemons: what users see of them. `tests/simulation/partial` has the times and the orders.
 
 use std::net::{IpAddr, UdpSocket};
+use std::time::SystemTime;
 
+use humantime::format_rfc3339_seconds;
 use serde_json::Value;
 use vxmesh::api::NodeDetails;
 
-use support::cluster::{container, wait_down};
-use support::dns::{can, data};
+use support::cluster::{container, wait_agreement, wait_down};
+use support::dns::{can, code, data, wait_name};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
@@ -140,6 +142,49 @@ fn udp_clients_with_one_socket_move_from_a_dead_host_to_a_replacement() {
         [first.ip().to_string()],
         "they have moved before the host was given up"
     );
+}
+
+#[test]
+fn a_dead_host_keeps_its_names_and_ports_from_another_network_until_it_is_removed() {
+    need!(can());
+    let fabric = Fabric::new();
+    let mut hosts = fabric.cluster::<3>();
+    create_shop(&hosts, "");
+    hosts[0].ok("network create web --subnet 10.2.0.0/24");
+    hosts[0].ok("service create other --network web --alias db");
+    wait_agreement(&hosts.each_ref());
+    wait_until("all hosts vote", || hosts.iter().all(|host| host.nodes().iter().all(|node| node.votes)));
+
+    let own = Page::start_with(&hosts[1], "red", "--alias db --service shop --publish 5432:80");
+    // The older container has the port, and ages are counted in seconds.
+    wait_until("a second has begun", || format_rfc3339_seconds(SystemTime::now()).to_string() > own.endpoint.created);
+    let namesake = Page::start_with(&hosts[2], "web", "--service other --publish 5432:80");
+    let app = container(&hosts[0], "red", "");
+    hosts[0].ok(&format!("attach web --netns {}", app.name()));
+    wait_agreement(&hosts.each_ref());
+    wait_name(&app.ns, "db", &own.ip().to_string());
+
+    // A daemon that has just started gives up on a host sooner.
+    hosts[1].kill_9();
+    fabric.cut(&[2]);
+    hosts[0].terminate();
+    hosts[0].restart();
+    assert!(holds_within(CONVERGENCE_WAIT, || code(&app.ns, "db") == "NXDOMAIN"));
+
+    let remedy = format!("`vxmesh node rm {}`", hosts[1].ns.name());
+    let from_app = ["db:80".to_owned(), "shop:80".to_owned(), format!("{}:5432", Fabric::vtep(1))];
+    let questions = from_app.map(|to| format!("{} {to}", app.name()));
+    for question in questions.iter().chain([&format!("--from-outside {}:5432", hosts[0].ns.name())]) {
+        let explained = hosts[0].try_line(&format!("explain {question} --format json"));
+        assert!(!explained.ok() && explained.out.contains(&remedy), "{question}: {explained:?}");
+    }
+
+    hosts[0].ok(&format!("node rm {}", hosts[1].ns.name()));
+    wait_name(&app.ns, "db", &data(&app.ns, "other")[0]);
+    wait_until("the port leads to the namesake", || {
+        let explained = hosts[0].try_line(&format!("explain {}", questions[2]));
+        explained.ok() && explained.out.contains(namesake.name())
+    });
 }
 
 #[test]

@@ -59,6 +59,13 @@ pub(crate) enum ZoneRole {
     Ingress,
 }
 
+impl ZoneRole {
+    /// Sorts the networks of an engine's container. As in Docker's resolver, Swarm's internal networks come last.
+    pub(crate) fn order_in_engine(self, is_internal: bool) -> Option<bool> {
+        if self == ZoneRole::Swarm { Some(is_internal) } else { None }
+    }
+}
+
 /// All names of one network. Immutable.
 #[derive(Debug)]
 pub struct DnsZone {
@@ -305,8 +312,7 @@ impl DnsView {
 
     /// The view of a container whose engine has a resolver. After REFUSED, the caller asks that one.
     pub fn of_engine(mut self) -> DnsView {
-        // As in Docker's resolver, which asks a container's internal networks last.
-        self.zones.order_by_key(|zone| if zone.role == ZoneRole::Swarm { Some(zone.internal) } else { None });
+        self.zones.order_by_key(|zone| zone.role.order_in_engine(zone.internal));
         DnsView { place: DnsClientKind::Engine, defers_to_swarm: true, ..self }
     }
 

@@ -41,6 +41,13 @@ impl Tables {
         }
     }
 
+    /// Sorts a container's networks as its DNS view does: if several have a name, the lowest one answers.
+    pub fn lookup_order(&self, network: &NetworkRecord, is_of_engine: bool) -> impl Ord + use<> {
+        let role = self.zone_role(network);
+        let in_engine = role.order_in_engine(network.internal).filter(|_| is_of_engine);
+        (role == ZoneRole::Ingress, in_engine, network.name.to_ascii_lowercase())
+    }
+
     /// Whether a network's zone has the names of a service and its endpoints. The names in an ingress zone are hidden
     /// from Docker's resolver, which must still answer for a service that is on another driver's network too.
     pub(super) fn is_in_zone(&self, network: &NetworkRecord, service: &ServiceRecord) -> bool {

@@ -9,6 +9,7 @@
 //! | `attempt`, `route`, `backends`, `publishers` | what to call, and which containers may get it |
 //! | `survey`, `hosts`, `paths` | make the calls; each host's part; ping the hosts |
 //! | `servers`, `interface`, `listener`, `policy`, `calls` | judge the observations, without I/O |
+//! | `owners` | the dead host that still holds a name or a port |
 //! | `steps` | collects the results |
 
 mod attempt;
@@ -20,6 +21,7 @@ mod interface;
 mod listener;
 mod lookup;
 mod name;
+mod owners;
 mod paths;
 mod policy;
 mod publishers;

@@ -7,6 +7,7 @@ use vxmesh_controlplane::tables::{EndpointRecord, Id, NetworkRecord, Protocol, S
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::policy::RefusalCause;
 
+use super::owners::silent_host_of_service;
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
 use crate::api::Destination;
@@ -38,17 +39,27 @@ pub(super) fn diagnose(
     let name = to.host.as_str();
     let bare = bare_name(name);
 
+    // The tables omit the containers of nodes that do not answer.
+    let on_silent_nodes: Vec<_> = node.endpoints_of_silent_nodes(now).map(|(_, endpoint)| endpoint).collect();
+    let endpoints = endpoints_named(tables, &on_silent_nodes, bare);
     let services = services_named(tables, bare);
-    if let Some((service, network)) = services.iter().find(|(_, network)| source.is_on(network)) {
+
+    // The name may have a healthy namesake on a later network, which is not the one that DNS has chosen.
+    let of_services = services.iter().map(|(_, network)| *network);
+    let networks = of_services.chain(endpoints.iter().map(|(_, network)| *network));
+    let chosen = networks
+        .filter(|network| source.is_on(network))
+        .min_by_key(|network| tables.lookup_order(network, source.attachment.engine));
+    let is_chosen = |network: &NetworkRecord| chosen.is_some_and(|chosen| chosen.id == network.id);
+
+    if let Some((service, network)) = services.iter().find(|(_, network)| is_chosen(network)) {
         let found = format!("{name} has no address now; it is service {} on {}", service.name, network.name);
         steps.impaired(StepKind::Name, found);
+        steps.record_silent_owner(silent_host_of_service(node, now, &service.id));
         return Ok(UnresolvedTarget::Service { service: service.id, network: network.id });
     }
 
-    // The tables omit the containers of nodes that do not answer. Such a container is `Away`, at its last address.
-    let on_silent_nodes: Vec<_> = node.endpoints_of_silent_nodes(now).map(|(_, endpoint)| endpoint).collect();
-    let endpoints = endpoints_named(tables, &on_silent_nodes, bare);
-    if let Some((endpoint, network)) = endpoints.iter().find(|(_, network)| source.is_on(network))
+    if let Some((endpoint, network)) = endpoints.iter().find(|(_, network)| is_chosen(network))
         && let Some(ip) = endpoint.addresses.first()
     {
         steps.impaired(StepKind::Name, format!("{name} has no address now; it was {ip} on {}", network.name));

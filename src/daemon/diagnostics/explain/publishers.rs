@@ -9,6 +9,7 @@ use vxmesh_datapath::core::probe::MAX_PROBE_TARGETS;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::backends;
+use super::owners::{silent_host_of_port, silent_host_of_service};
 use super::route::TraceTarget;
 use super::steps::{StepFailed, StepKind, StepLog};
 use crate::api::{self, StepResult};
@@ -41,6 +42,7 @@ pub(super) fn find(
     for service in tables.services() {
         let Some(published) = find_port(&service.published, port, protocol) else { continue };
         steps.ok(StepKind::Route, format!("service {} publishes {published}", service.name));
+        steps.record_silent_owner(silent_host_of_service(&state.node, control.now(), &service.id));
 
         let of_service = backends::of_service(control, &state, service);
         let networks = listed(service.networks.iter().filter_map(|id| Some(&tables.get_network(id)?.name)));
@@ -59,6 +61,7 @@ pub(super) fn find(
         steps.ok(StepKind::Route, format!("{} publishes {published}", endpoint.name));
         behind_port.endpoints.push((endpoint.clone(), published.target));
     }
+    steps.record_silent_owner(silent_host_of_port(&state.node, control.now(), port, protocol));
 
     if behind_port.of_services.is_empty() && behind_port.endpoints.is_empty() {
         return Err(report_unpublished(steps, tables, port, protocol));

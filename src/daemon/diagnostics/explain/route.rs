@@ -11,6 +11,7 @@ use vxmesh_datapath::core::plan::{Egress, EgressDenyList, Plan};
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::name::other_network;
+use super::owners::{silent_host_of, silent_host_of_port, silent_host_of_service};
 use super::source::TraceSource;
 use super::steps::{StepFailed, StepKind, StepLog};
 
@@ -128,6 +129,18 @@ impl RouteLookup<'_> {
         }
 
         let is_allowed = self.source.addresses().any(|from| egress.rules.allow_from(from, to, protocol.number()));
+
+        // A published port has no binding while its container's host is lost. `allow-egress` would not bring it back.
+        let is_to_host = egress.hosts.contains(&ip) || egress.rules.own.contains(&ip);
+        if is_to_host && let Some(host) = silent_host_of_port(self.node, self.now, to.port(), protocol) {
+            let found =
+                format!("port {}/{protocol} belongs to a container on {host}, which does not answer", to.port());
+            steps.record_silent_owner(Some(host));
+            if !is_allowed {
+                return Err(steps.fail_with_remedy(StepKind::Route, found, "start its daemon"));
+            }
+        }
+
         if !is_allowed {
             let problem = closed_address_problem(&steps.here, &egress.rules, to);
             return Err(steps.fail(StepKind::Route, format!("{ip} is closed to containers"), problem));
@@ -159,11 +172,13 @@ impl RouteLookup<'_> {
 
         if let Some(service) = self.node.tables.vip_holders(&network.id).get(&ip) {
             steps.ok(StepKind::Route, format!("{via}{ip} is the virtual IP of {} on {name}", service.name));
+            steps.record_silent_owner(silent_host_of_service(self.node, self.now, &service.id));
             return Ok(NextHop::Service(ServiceOnNetwork { service: service.id, network: network.id }, to));
         }
 
         if let Some(endpoint) = self.endpoint_at(network, ip) {
             steps.ok(StepKind::Route, format!("{via}{ip} is {} on {name}", endpoint.name));
+            steps.record_silent_owner(silent_host_of(self.node, self.now, |silent| silent.id == endpoint.id));
             return Ok(NextHop::Container(TraceTarget::new(self.node, &endpoint, to)));
         }
 

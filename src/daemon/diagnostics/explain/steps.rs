@@ -1,6 +1,7 @@
 //! Collects the findings of an explanation, and puts them into the order in which a packet meets them.
 
 use vxmesh_controlplane::compact::OrderBy;
+use vxmesh_controlplane::tables::shell_word;
 
 use crate::api::{Explanation, Step, StepResult};
 
@@ -83,11 +84,18 @@ pub(super) struct StepLog {
     /// This host's name.
     pub(super) here: String,
     findings: Vec<Finding>,
+    /// The host that has the destination, if it does not answer.
+    silent_owner: Option<String>,
 }
 
 impl StepLog {
     pub(super) fn new(here: &str) -> StepLog {
-        StepLog { here: here.to_owned(), findings: Vec::new() }
+        StepLog { here: here.to_owned(), findings: Vec::new(), silent_owner: None }
+    }
+
+    /// Records a host that has the destination and does not answer. If a step fails, the problem names the first one.
+    pub(super) fn record_silent_owner(&mut self, host: Option<String>) {
+        self.silent_owner = self.silent_owner.take().or(host);
     }
 
     /// Adds what `node` has found.
@@ -141,6 +149,7 @@ impl StepLog {
 
     pub(super) fn append(&mut self, mut other: StepLog) {
         self.findings.append(&mut other.findings);
+        self.record_silent_owner(other.silent_owner);
     }
 
     /// The rows with this result.
@@ -190,6 +199,7 @@ impl StepLog {
     /// A long run of rows with the same step and result is cut short with "and N more", if `may_fold` accepts its first
     /// row.
     fn finish(self, may_fold: fn(&Step) -> bool) -> Explanation {
+        let has_failures = self.has_failures();
         let mut findings = without_duplicates(self.findings);
         findings.order_by_key(|finding| (rank(&finding.row), severity(finding.row.result)));
 
@@ -208,7 +218,12 @@ impl StepLog {
 
         // Show the problem of the first failed row that has one, or else that of any row.
         let failures = findings.iter().filter(|finding| finding.row.result == StepResult::Failed);
-        let problem = failures.chain(&findings).find_map(|finding| finding.problem.clone());
+        let mut problem = failures.chain(&findings).find_map(|finding| finding.problem.clone());
+        if has_failures && let (Some(problem), Some(host)) = (&mut problem, &self.silent_owner) {
+            let word = shell_word(host);
+            *problem +=
+                &format!("; if host {host} is gone for good, `vxmesh node rm {word}` releases its names and ports");
+        }
         Explanation { steps, problem }
     }
 }

@@ -1,0 +1,26 @@
+//! Finds the host that holds on to a destination although it does not answer. Its names and ports pass to no other
+//! network until it is removed, so a failed explanation must name it.
+
+use vxmesh_controlplane::node::NodeState;
+use vxmesh_controlplane::tables::{EndpointRecord, Id, Protocol};
+use vxmesh_datapath::core::Now;
+
+/// The name of a silent host with a container that `is_meant`.
+pub(super) fn silent_host_of(node: &NodeState, now: Now, is_meant: impl Fn(&EndpointRecord) -> bool) -> Option<String> {
+    node.endpoints_of_silent_nodes(now).find(|(_, endpoint)| is_meant(endpoint)).map(|(host, _)| host)
+}
+
+/// A silent host with a backend of the service, if no other host has one.
+pub(super) fn silent_host_of_service(node: &NodeState, now: Now, service: &Id) -> Option<String> {
+    if node.tables.backends_of(service).next().is_some() {
+        return None;
+    }
+    silent_host_of(node, now, |endpoint| endpoint.service.as_ref().is_some_and(|it| it.service == *service))
+}
+
+/// A silent host with a container that publishes the port.
+pub(super) fn silent_host_of_port(node: &NodeState, now: Now, port: u16, protocol: Protocol) -> Option<String> {
+    silent_host_of(node, now, |endpoint| {
+        endpoint.published.iter().any(|it| it.published == Some(port) && it.protocol == protocol)
+    })
+}
