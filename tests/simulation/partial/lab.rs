@@ -180,7 +180,8 @@ impl PartialLab {
     }
 }
 
-fn open_interfaces(node: &mut NodeState) {
+/// Gives the endpoints of a node the TAPs that the daemon would.
+pub(crate) fn open_interfaces(node: &mut NodeState) {
     let ids = node.tables.endpoints_here().map(|endpoint| endpoint.id);
     let unbound: Vec<Id> = ids.filter(|id| node.tables.port(id).is_none()).collect();
     for id in unbound {

@@ -3,6 +3,8 @@
 mod lab;
 mod seeded;
 
+pub(crate) use lab::open_interfaces;
+
 use std::time::Duration;
 
 use vxmesh_datapath::core::balance::BackendHealth;
