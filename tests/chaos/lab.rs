@@ -159,6 +159,7 @@ impl ChaosLab {
                 self.change_address(host);
                 self.route_from_lan(model);
             }
+            ChaosOperation::CutBriefly { host } => self.cut_briefly(host),
             ChaosOperation::Break { fault, .. } => self.begin(fault),
             ChaosOperation::Heal { fault: InjectedFault::Stopped(host) } => self.start(host),
             ChaosOperation::Heal { .. } => self.fabric.heal(),
@@ -166,6 +167,15 @@ impl ChaosLab {
             ChaosOperation::Hang { stall: Stall::Engine } => self.docker.set_stopped(true),
             ChaosOperation::Resume { stall, once_named } => self.resume(stall, once_named),
         }
+    }
+
+    /// Cuts a host off until another one counts it as down.
+    fn cut_briefly(&mut self, host: usize) {
+        self.begin(InjectedFault::Isolated(host));
+        let observer = &self.hosts[(host + 1) % HOSTS];
+        let is_noticed = || observer.nodes().iter().any(|node| matches!(node.state, api::NodeState::Down { .. }));
+        assert!(holds_within(CONVERGENCE_WAIT, is_noticed), "h{host} does not count as down");
+        self.fabric.heal();
     }
 
     /// The release of the container's endpoint then waits for the disk.

@@ -21,6 +21,8 @@ use crate::status::excuses;
 
 /// Without another backend, a UDP flow to a host that counts as down is kept for 30 s after the last answer.
 const MAX_UDP_SILENCE: Duration = Duration::from_secs(15);
+/// With another backend, a UDP flow must outlast an outage of this length.
+const LONGEST_STALL: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Speaker {
@@ -45,6 +47,8 @@ struct LastingConnection {
     opened: SystemTime,
     opened_in_step: usize,
     spoken: Instant,
+    /// Since when the backend is out of reach, for a UDP flow that has another one.
+    stalled: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -65,11 +69,25 @@ impl LastingConnections {
                 *saves = [saves[1], latest];
             }
         }
-        for connection in std::mem::take(&mut self.connections) {
+        for mut connection in std::mem::take(&mut self.connections) {
+            if connection.may_move(operation, model) {
+                connection.stalled.get_or_insert_with(Instant::now);
+            }
             match self.demand(&connection, operation, model) {
                 Some(ExpectedFate::GoesOn) => self.connections.push(connection),
                 Some(ExpectedFate::Ends) => self.ended.push(connection),
                 None => {}
+            }
+        }
+    }
+
+    /// Lets go of the UDP flows whose backends were out of reach for longer than a stall. All others must stay with
+    /// theirs. Call this when the lab has done an operation.
+    pub(crate) fn time_stalls(&mut self, model: &ChaosModel) {
+        self.connections.retain(|c| c.stalled.is_none_or(|since| since.elapsed() <= LONGEST_STALL));
+        if model.outage.is_none() {
+            for connection in &mut self.connections {
+                connection.stalled = None;
             }
         }
     }
@@ -90,9 +108,6 @@ impl LastingConnections {
             let is_denied = matches!(operation, ChaosOperation::Deny { .. });
             return ends.filter(|_| is_denied || (is_detached && is_served));
         }
-        if connection.may_move(operation, model) {
-            return None;
-        }
 
         match operation {
             ChaosOperation::ChangeAddress { host } => {
@@ -102,7 +117,8 @@ impl LastingConnections {
                 }
                 let calls_lan = way.called_host().is_some() || way.to == PathTarget::Direct(ChaosParty::Lan);
                 let has_address = way.called_host() == Some(host) || (is_client && calls_lan);
-                (!has_address).then_some(ExpectedFate::GoesOn)
+                // The lab cannot tell when the other hosts have learned the new address, which ends the outage.
+                (!has_address && connection.stalled.is_none()).then_some(ExpectedFate::GoesOn)
             }
             ChaosOperation::Restart { host, how: RestartKind::Kill9, .. } => {
                 let is_there = model.entries(way).contains(&host) || model.host_of(end.server) == Some(host);
@@ -174,6 +190,7 @@ impl LastingConnections {
                 opened,
                 opened_in_step: step,
                 spoken,
+                stalled: None,
             }))
         };
         let mut failures = Vec::new();
@@ -211,7 +228,8 @@ impl fmt::Display for LastingConnection {
 }
 
 impl LastingConnection {
-    /// Whether this is a UDP flow that may go to another backend, because its own one's host may count as down.
+    /// Whether this is a UDP flow that has another backend, and is parted from its own by the model's outage or by
+    /// the operation.
     fn may_move(&self, operation: ChaosOperation, model: &ChaosModel) -> bool {
         let has_other_backend = matches!(model.expect(&self.way), Some(PathExpectation::Open(all)) if all.len() > 1);
         if self.way.protocol != PathProtocol::Udp || !has_other_backend {
@@ -219,13 +237,16 @@ impl LastingConnection {
         }
 
         let Some(backend_host) = model.host_of(self.end.server) else { return false };
-        let is_away = match operation {
-            // On a busy machine, these take longer than the other hosts wait.
+        let is_interrupted = |entry| match operation {
             ChaosOperation::Restart { host, .. } | ChaosOperation::ChangeAddress { host } => host == backend_host,
+            ChaosOperation::CutBriefly { host } => host == backend_host || host == entry,
             _ => false,
         };
         let is_cut_off_from = |entry| model.outage.is_some_and(|outage| outage.fault.separates(entry, backend_host));
-        model.entries(&self.way).into_iter().any(|entry| entry != backend_host && (is_away || is_cut_off_from(entry)))
+        model
+            .entries(&self.way)
+            .into_iter()
+            .any(|entry| entry != backend_host && (is_interrupted(entry) || is_cut_off_from(entry)))
     }
 
     async fn meets(&mut self, demand: ExpectedFate, prober: PathProber<'_>) -> Result<(), String> {
@@ -237,7 +258,7 @@ impl LastingConnection {
             };
         }
         // Bytes that are sent into a cut would come after TCP's backoff, long after the cut is over.
-        if !excuses(prober.model, &self.way, &[self.end.server]).is_empty() {
+        if self.stalled.is_some() || !excuses(prober.model, &self.way, &[self.end.server]).is_empty() {
             return Ok(());
         }
         let second = if self.first == Speaker::Client { Speaker::Server } else { Speaker::Client };

@@ -33,6 +33,7 @@ pub(crate) enum ChaosOperation {
     RemoveRules { container: usize, at: usize },
     Restart { host: usize, how: RestartKind, workers: u8, keys: DaemonKeys },
     ChangeAddress { host: usize },
+    CutBriefly { host: usize },
     Break { fault: InjectedFault, writer: usize },
     Heal { fault: InjectedFault },
     Hang { stall: Stall },
@@ -368,7 +369,8 @@ impl ChaosOperation {
             ChaosOperation::Heal { .. } => *outage = None,
             ChaosOperation::Hang { stall: begun } => *stall = Some(begun),
             ChaosOperation::Resume { .. } => *stall = None,
-            ChaosOperation::SetScheduler { .. }
+            ChaosOperation::CutBriefly { .. }
+            | ChaosOperation::SetScheduler { .. }
             | ChaosOperation::Restart { .. }
             | ChaosOperation::ChangeAddress { .. } => {}
         }

@@ -14,7 +14,7 @@ use crate::dice::ChaosRng;
 use crate::explain::{self, ExplainedPaths};
 use crate::lab::ChaosLab;
 use crate::lasting::LastingConnections;
-use crate::model::{ChaosModel, PathExpectation, TrafficPath};
+use crate::model::{ChaosModel, HOSTS, PathExpectation, TrafficPath};
 use crate::operations::{ChaosOperation, ChaosScript};
 use crate::probes::{self, MAX_ATTEMPTS, PathProber};
 use crate::sockets::{EchoServers, ProbeToken};
@@ -23,7 +23,10 @@ use support::{CONVERGENCE_WAIT, holds_within};
 
 /// Runs the steps of a seed, and panics at the first one that breaks an invariant.
 pub(crate) fn seed(seed: u64, steps: usize, explained: ExplainedPaths) {
-    script(seed, steps, &ChaosScript::new(seed, steps), explained);
+    // A seed's own faults last for a whole step or more, which is rarely as short as a stall.
+    let mut seeded = ChaosScript::new(seed, steps);
+    seeded.steps.insert(0, ChaosOperation::CutBriefly { host: seed as usize % HOSTS });
+    script(seed, steps, &seeded, explained);
 }
 
 /// As [`seed`], with any steps.
@@ -85,6 +88,7 @@ impl ChaosRun {
             operation.apply(model);
             checks.lasting.prepare(operation, lab, model);
             lab.perform(operation, model);
+            checks.lasting.time_stalls(model);
         }
         // The next step shows the same.
         let is_brief =
