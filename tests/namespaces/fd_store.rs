@@ -207,6 +207,27 @@ fn nothing_is_held_of_containers_that_have_gone() {
     assert_eq!(attach_and_detach(&host), without_containers);
 }
 
+/// A daemon in a container often may open 1,024 files, and cannot raise that.
+#[test]
+fn a_container_takes_six_open_files_also_after_a_restart() {
+    need!(root());
+    // The first containers also start the edge process.
+    let (mut host, [_app, db]) = host_with_two_containers("");
+    let open_files = |host: &Host| fs::read_dir(format!("/proc/{}/fd", host.pid())).unwrap().count();
+    let before = open_files(&host);
+
+    let more: Vec<Container> = (0..20).map(|_| container(&host, "red", "")).collect();
+    // Jobs may not yet have opened their files for the first containers.
+    let limit = before + 6 * more.len() + 10;
+    wait_until("each container takes six files", || open_files(&host) <= limit);
+
+    restart_around(&mut host, Signal::SIGTERM, || ());
+    for client in &more {
+        assert_eq!(answer_at(&ask_once(&client.ns, db.name())).unwrap(), db.ip);
+    }
+    wait_until("each restored container takes six files", || open_files(&host) <= limit);
+}
+
 #[test]
 fn a_holder_that_ends_or_hangs_is_replaced() {
     need!(root());

@@ -5,7 +5,6 @@
 //! thus the same state as losing it, and peers never see a placeholder.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::time::sleep;
 use vxmesh_controlplane::cluster::entry::NodeId;
 use vxmesh_controlplane::tables;
 use vxmesh_datapath::core::hidden::is_hidden;
+use vxmesh_datapath::sys::fd_passing::SharedFd;
 
 use crate::daemon::Control;
 use crate::daemon::cluster::driver::{self, ControlSockets};
@@ -321,9 +321,9 @@ impl Control {
 
     /// Gives the fd store the sockets that receive VXLAN.
     pub(super) fn keep_vxlan_sockets(&self) {
-        let receivers = self.dataplane.receivers();
+        let receivers = self.dataplane.receivers().into_iter().map(|socket| socket as SharedFd);
         let keys = (0..).map(|shard| FdKey::underlay(self.own.id(), shard));
-        let descriptors: Vec<_> = keys.zip(receivers.iter().map(AsFd::as_fd)).collect();
+        let descriptors: Vec<_> = keys.zip(receivers).collect();
         self.fd_store.keep(&descriptors);
     }
 

@@ -6,7 +6,6 @@ pub(super) mod jobs;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -191,7 +190,7 @@ async fn run_until_signal(
 /// Call this only after the store is open and the ports are bound. Otherwise, in a loop of failing starts, it would
 /// keep sockets open in which frames and DNS queries wait in vain.
 fn start_own_holder(control: &Arc<Control>) -> Result<(), Error> {
-    control.fd_store.start_holder(&control.options.data_dir, control.store.lock_file().as_fd());
+    control.fd_store.start_holder(&control.options.data_dir, control.store.lock_file());
     control.keep_vxlan_sockets();
     jobs::start_holder_job(control)
 }

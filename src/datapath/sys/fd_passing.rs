@@ -1,8 +1,10 @@
 //! Messages with descriptors over unix sockets (SCM_RIGHTS).
 
+use std::fmt::Debug;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::sync::Arc;
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixCredentials};
 use nix::unistd::{Pid, close};
@@ -11,6 +13,15 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
     recvmsg, sendmsg,
 };
+
+/// A descriptor with several owners, which closes when the last one drops it. Unlike a duplicate, a clone does not
+/// count against RLIMIT_NOFILE.
+pub type SharedFd = Arc<dyn Descriptor>;
+
+/// A file or a socket of any type.
+pub trait Descriptor: AsFd + Debug + Send + Sync {}
+
+impl<T: AsFd + Debug + Send + Sync> Descriptor for T {}
 
 /// Room for the kernel's limit, SCM_MAX_FD (unix(7)).
 const ANCILLARY_SPACE: usize = rustix::cmsg_space!(ScmRights(253));

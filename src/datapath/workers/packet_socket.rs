@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
 
 use nix::net::if_::if_nametoindex;
 use socket2::{Domain, Protocol, SockAddr, SockFilter, Socket, Type};
@@ -30,14 +31,14 @@ const MAX_UFO_FRAME_LEN: usize = View::L3 + 40 + 65_535;
 /// The daemon's end of a VM's TAP.
 #[derive(Debug)]
 pub(super) struct PacketSocket {
-    pub(super) socket: Socket,
+    pub(super) socket: Arc<Socket>,
     /// The unread fragments of one datagram.
     fragments: RefCell<VecDeque<Vec<u8>>>,
 }
 
 impl From<OwnedFd> for PacketSocket {
     fn from(socket: OwnedFd) -> PacketSocket {
-        PacketSocket { socket: socket.into(), fragments: RefCell::default() }
+        PacketSocket { socket: Arc::new(socket.into()), fragments: RefCell::default() }
     }
 }
 
@@ -50,7 +51,7 @@ impl PacketSocket {
             return Ok(vnet::LEN + fragment.as_slice().read(frame)?);
         }
         self.socket.peek(&mut [MaybeUninit::uninit(); vnet::LEN])?;
-        (&self.socket).read(slot)
+        self.socket.as_ref().read(slot)
     }
 
     /// Frames that the socket has queued and dropped since the last call: reading PACKET_STATISTICS resets it.
@@ -75,7 +76,7 @@ impl PacketSocket {
     pub(super) fn fragment_datagram(&self, mtu: u16) -> io::Result<bool> {
         let mut frame = vec![0; MAX_UFO_FRAME_LEN];
         set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 0)?;
-        let length = (&self.socket).read(&mut frame);
+        let length = self.socket.as_ref().read(&mut frame);
         set(&self.socket, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
         // The VM's path MTU (`gso_size`) is lost with the header.
         let mtu = mtu.min(SMALLEST_MTU_V6);

@@ -10,6 +10,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Arc;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
@@ -20,6 +21,7 @@ use super::queue_limit::TapQueueLimit;
 use crate::core::Now;
 use crate::core::frames::guest_nat::GuestNat;
 use crate::core::tap_kind::TapKind;
+use crate::sys::fd_passing::SharedFd;
 use crate::wire::vnet;
 
 /// An open TAP. Reads and writes never block.
@@ -35,8 +37,8 @@ pub struct Tap {
 
 #[derive(Debug)]
 enum TapDevice {
-    Fast(File),
-    Plain(File),
+    Fast(Arc<File>),
+    Plain(Arc<File>),
     Machine(Box<packet_socket::PacketSocket>),
 }
 
@@ -78,8 +80,8 @@ impl Tap {
         // `Fast` and `Threaded` have virtio-net headers and offloads, and `Plain` has neither. `Machine` is the TAP of
         // a VM: the VMM has it open, so the daemon uses a packet socket on the interface.
         let opened = match kind {
-            TapKind::Fast | TapKind::Threaded => open_fast(name, kind).map(TapDevice::Fast),
-            TapKind::Plain => open_plain(name).map(TapDevice::Plain),
+            TapKind::Fast | TapKind::Threaded => open_fast(name, kind).map(Arc::new).map(TapDevice::Fast),
+            TapKind::Plain => open_plain(name).map(Arc::new).map(TapDevice::Plain),
             TapKind::Machine => packet_socket::open(name).map(|socket| TapDevice::Machine(Box::new(socket))),
         };
         let device = opened.map_err(|e| explain(name, kind, &e))?;
@@ -103,8 +105,8 @@ impl Tap {
         let device = match kind {
             TapKind::Machine => TapDevice::Machine(Box::new(file.into())),
             _ if has_virtio_header(&file).ok()? == (kind == TapKind::Plain) => return None,
-            TapKind::Fast | TapKind::Threaded => TapDevice::Fast(file.into()),
-            TapKind::Plain => TapDevice::Plain(file.into()),
+            TapKind::Fast | TapKind::Threaded => TapDevice::Fast(Arc::new(file.into())),
+            TapKind::Plain => TapDevice::Plain(Arc::new(file.into())),
         };
         device.set_offloads().ok()?;
 
@@ -169,6 +171,14 @@ impl Tap {
         check(unsafe { libc::ioctl(self.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(yes)) })
     }
 
+    /// The TAP's descriptor, which stays open for as long as the TAP or the result lives.
+    pub fn share(&self) -> SharedFd {
+        match &self.device {
+            TapDevice::Fast(file) | TapDevice::Plain(file) => file.clone(),
+            TapDevice::Machine(end) => end.socket.clone(),
+        }
+    }
+
     pub fn kind(&self) -> TapKind {
         self.kind
     }
@@ -182,7 +192,7 @@ impl Tap {
             return Tap::copy(&frame, slot);
         }
         match &self.device {
-            TapDevice::Fast(file) => Ok((&*file).read(slot)?.saturating_sub(Tap::HEADROOM)),
+            TapDevice::Fast(file) => Ok(file.as_ref().read(slot)?.saturating_sub(Tap::HEADROOM)),
             TapDevice::Machine(end) => {
                 let length = end.read(slot)?.saturating_sub(Tap::HEADROOM);
                 if let (Some(guest), Some((header, frame))) = (&self.guest, slot.split_first_chunk_mut()) {
@@ -193,7 +203,7 @@ impl Tap {
             TapDevice::Plain(file) => {
                 let (header, frame) = slot.split_at_mut(Tap::HEADROOM);
                 header.fill(0);
-                (&*file).read(frame)
+                file.as_ref().read(frame)
             }
         }
     }
@@ -251,14 +261,14 @@ impl Tap {
                     let mut both = [0; vnet::LEN + TAP_WRITE_COPYBREAK];
                     both[..vnet::LEN].copy_from_slice(header);
                     both[vnet::LEN..][..frame.len()].copy_from_slice(frame);
-                    (&*file).write(&both[..vnet::LEN + frame.len()])?
+                    file.as_ref().write(&both[..vnet::LEN + frame.len()])?
                 }
-                _ => (&*file).write_vectored(header_and_frame)?,
+                _ => file.as_ref().write_vectored(header_and_frame)?,
             },
             TapDevice::Machine(end) => end.socket.send_vectored(header_and_frame)?,
             TapDevice::Plain(file) => match header_and_frame {
-                [_, frame] => (&*file).write(frame)?,
-                [_, iov @ ..] => (&*file).write(&concat(iov))?,
+                [_, frame] => file.as_ref().write(frame)?,
+                [_, iov @ ..] => file.as_ref().write(&concat(iov))?,
                 [] => 0,
             },
         };

@@ -92,7 +92,7 @@ impl BridgeWatch {
         let ports = match &self.ipv6 {
             Some((_, ports)) => *ports,
             None => {
-                let (sockets, ports) = self.bridges.namespace.run(DnsSockets::open_ipv6)?;
+                let (sockets, ports) = self.bridges.namespace.run(|| DnsSockets::open_ipv6(&self.runtime))?;
                 let serving = sockets.serve(self.service.clone(), self.client.clone());
                 self.ipv6 = Some((DnsServerTask::start(&self.runtime, serving), ports));
                 ports

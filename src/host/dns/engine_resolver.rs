@@ -8,7 +8,6 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, UdpSocket};
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
@@ -53,10 +53,10 @@ const ENGINE_PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub(crate) struct EngineDnsSockets {
     /// Receives queries from the sandbox's processes.
-    clients: std::net::UdpSocket,
+    clients: Arc<UdpSocket>,
     /// Sends queries to the engine's resolver.
-    engine: std::net::UdpSocket,
-    tcp: std::net::TcpListener,
+    engine: UdpSocket,
+    tcp: Arc<TcpListener>,
     ports: ResolverPorts,
     /// Whether the engine's port is closed.
     closed: bool,
@@ -72,24 +72,26 @@ struct EngineQuery {
 impl EngineDnsSockets {
     /// Takes the previous daemon's sockets, or else opens new ones, and closes the engine's port if `closed`. Call this
     /// on a thread in the sandbox's namespace.
-    pub(super) fn open(stored: StoredSockets<'_>, closed: bool) -> Result<EngineDnsSockets, Error> {
-        let sockets = EngineDnsSockets::bind(stored.claim_pair(DnsFd::EngineUdp, DnsFd::EngineTcp), closed)?;
+    pub(super) fn open(runtime: &Handle, stored: StoredSockets<'_>, closed: bool) -> Result<EngineDnsSockets, Error> {
+        let sockets = EngineDnsSockets::bind(runtime, stored.claim_pair(DnsFd::EngineUdp, DnsFd::EngineTcp), closed)?;
         engine_port::install(sockets.ports, closed)?;
         Ok(sockets)
     }
 
     /// As [`EngineDnsSockets::open`] with a closed port, in a namespace that the engine is still setting up.
-    pub(super) fn open_early() -> Result<EngineDnsSockets, Error> {
+    pub(super) fn open_early(runtime: &Handle) -> Result<EngineDnsSockets, Error> {
         Netlink::open()?.set_up("lo")?;
-        let sockets = EngineDnsSockets::bind(None, true)?;
+        let sockets = EngineDnsSockets::bind(runtime, None, true)?;
         engine_port::install_by_nftables(sockets.ports)?;
         Ok(sockets)
     }
 
     fn bind(
+        runtime: &Handle,
         inherited: Option<(std::net::UdpSocket, std::net::TcpListener)>,
         closed: bool,
     ) -> Result<EngineDnsSockets, Error> {
+        let _inside = runtime.enter();
         EngineDnsSockets::try_bind(inherited, closed).map_err(failed("cannot open DNS sockets in the container"))
     }
 
@@ -110,12 +112,15 @@ impl EngineDnsSockets {
         tcp.set_nonblocking(true)?;
 
         let ports = [clients.local_addr()?.port(), tcp.local_addr()?.port()];
+        let clients = Arc::new(UdpSocket::from_std(clients)?);
+        let engine = UdpSocket::from_std(engine)?;
+        let tcp = Arc::new(TcpListener::from_std(tcp)?);
         Ok(EngineDnsSockets { clients, engine, tcp, ports, closed })
     }
 
     /// Keeps the sockets at which queries arrive for the next daemon.
     pub(super) fn keep(&self, stored: StoredSockets<'_>) {
-        stored.keep(&[(DnsFd::EngineUdp, self.clients.as_fd()), (DnsFd::EngineTcp, self.tcp.as_fd())]);
+        stored.keep(&[(DnsFd::EngineUdp, self.clients.clone()), (DnsFd::EngineTcp, self.tcp.clone())]);
     }
 
     /// The firewall rules that lead to these sockets.
@@ -125,11 +130,7 @@ impl EngineDnsSockets {
 
     /// Serves the sockets. Call this on the runtime.
     pub(super) async fn serve(self, service: Arc<DnsResponder>, redirect: Arc<EngineRedirect>) {
-        let sockets =
-            (UdpSocket::from_std(self.clients), UdpSocket::from_std(self.engine), TcpListener::from_std(self.tcp));
-        let (Ok(clients), Ok(engine), Ok(tcp)) = sockets else {
-            return tracing::warn!("cannot register a container's DNS sockets with epoll");
-        };
+        let EngineDnsSockets { clients, engine, tcp, .. } = self;
         let client = DnsClient::Sandbox(redirect.identity);
         let relay = EngineRelay { service, redirect, client, opening: Mutex::new(()) };
         tokio::join!(

@@ -389,7 +389,7 @@ impl DnsServer {
         }
 
         let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
-        let sockets = namespace.run(|| sockets::DnsSockets::open(stored))?;
+        let sockets = namespace.run(|| sockets::DnsSockets::open(runtime, stored))?;
         let serving = sockets.serve(self.service.clone(), DnsClient::Sandbox(identity));
         Ok((DnsServerTask::start(runtime, serving), None))
     }
@@ -411,7 +411,7 @@ impl DnsServer {
         let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
         let sockets = match intercepted {
             Some(sockets) => sockets,
-            None => namespace.run(|| EngineDnsSockets::open(stored, closed)).inspect_err(|_| {
+            None => namespace.run(|| EngineDnsSockets::open(runtime, stored, closed)).inspect_err(|_| {
                 // The sandbox has no sockets after all, so a later attempt may open them.
                 self.early().remove(&identity);
             })?,
@@ -441,8 +441,9 @@ impl DnsServer {
     ) -> Result<DnsServerTask, Error> {
         // The sockets come last: once the fd store has them, they must be served.
         let stored = StoredSockets { store: &self.fd_store, sandbox: identity };
-        let (events, sockets) = namespace
-            .run(|| Ok((KernelEvents::open(runtime, KernelEvents::ADDRESSES)?, sockets::DnsSockets::open(stored)?)))?;
+        let (events, sockets) = namespace.run(|| {
+            Ok((KernelEvents::open(runtime, KernelEvents::ADDRESSES)?, sockets::DnsSockets::open(runtime, stored)?))
+        })?;
 
         let service = self.service.clone();
         let client = DnsClient::Sandbox(identity);
@@ -464,9 +465,9 @@ impl DnsServer {
 
     /// Takes the queries of a sandbox that its engine is still setting up. They wait until [`DnsServer::serve`].
     /// Without nftables, that call does the work, and the container's process may be faster.
-    pub(crate) fn intercept(&self, namespace: &Namespace) {
+    pub(crate) fn intercept(&self, runtime: &Handle, namespace: &Namespace) {
         if let Entry::Vacant(vacant) = self.early().entry(namespace.id()) {
-            match namespace.run(EngineDnsSockets::open_early) {
+            match namespace.run(|| EngineDnsSockets::open_early(runtime)) {
                 Ok(sockets) => drop(vacant.insert(Some(sockets))),
                 Err(e) => tracing::warn!("a container's first queries may pass its rules, and open no address: {e}"),
             }

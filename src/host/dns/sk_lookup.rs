@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::sync::Arc;
 
 use socket2::{Domain, Protocol, Socket, Type};
 use vxmesh_datapath::core::frames::envelope::{DEFAULT_HOP_LIMIT, FrameEnvelope};
@@ -40,7 +41,7 @@ const SK_PASS: i32 = 1;
 /// The redirection in one namespace, until all copies of `link` are closed.
 #[derive(Debug)]
 pub(super) struct SkLookupRedirect {
-    pub(super) link: OwnedFd,
+    pub(super) link: Arc<OwnedFd>,
     sender: Socket,
 }
 
@@ -58,7 +59,7 @@ impl SkLookupRedirect {
         // IPPROTO_RAW implies IP_HDRINCL: we write the IP header (raw(7)).
         let sender = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
         sender.set_nonblocking(true)?;
-        Ok(SkLookupRedirect { link, sender })
+        Ok(SkLookupRedirect { link: Arc::new(link), sender })
     }
 
     /// Sends an answer from port 53.

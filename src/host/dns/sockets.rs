@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, yield_now};
 use tokio::time::{sleep, timeout};
 use vxmesh_controlplane::dns::{DnsTransport, DnsVerdict, MAX_DNS_QUERY_LEN, MAX_DNS_UDP_LEN};
+use vxmesh_datapath::sys::fd_passing::SharedFd;
 use vxmesh_datapath::workers::fallback::KernelFeature;
 
 use super::address::{RESOLVER_IP, RESOLVER_PORT};
@@ -51,7 +51,7 @@ pub(crate) struct DnsSockets {
 impl DnsSockets {
     /// Takes the previous daemon's sockets, or else opens new ones, and keeps them for the next daemon. Call this on a
     /// thread in the sandbox's namespace.
-    pub(super) fn open(stored: StoredSockets<'_>) -> Result<DnsSockets, Error> {
+    pub(super) fn open(runtime: &Handle, stored: StoredSockets<'_>) -> Result<RegisteredDnsSockets, Error> {
         let inherited = stored.claim_pair(DnsFd::Udp, DnsFd::Tcp);
         let inherited = inherited.map(|(udp, tcp)| DnsSockets { udp, tcp, redirect: None });
         let sockets = match (inherited, stored.claim(DnsFd::SkLookupLink)) {
@@ -62,11 +62,8 @@ impl DnsSockets {
             (inherited, _) => DnsSockets::open_new(inherited.filter(DnsSockets::has_resolver_port))?,
         };
 
-        let mut descriptors = vec![(DnsFd::Udp, sockets.udp.as_fd()), (DnsFd::Tcp, sockets.tcp.as_fd())];
-        if let Some(redirect) = &sockets.redirect {
-            descriptors.push((DnsFd::SkLookupLink, redirect.link.as_fd()));
-        }
-        stored.keep(&descriptors);
+        let sockets = sockets.register(runtime)?;
+        sockets.keep(stored);
         Ok(sockets)
     }
 
@@ -92,8 +89,9 @@ impl DnsSockets {
     }
 
     /// Opens sockets at ::1, and returns their ports for UDP and TCP. Call this on a thread in the sandbox's namespace.
-    pub(super) fn open_ipv6() -> Result<(DnsSockets, [u16; 2]), Error> {
-        DnsSockets::bind_ipv6().map_err(failed("cannot serve DNS at ::1"))
+    pub(super) fn open_ipv6(runtime: &Handle) -> Result<(RegisteredDnsSockets, [u16; 2]), Error> {
+        let (sockets, ports) = DnsSockets::bind_ipv6().map_err(failed("cannot serve DNS at ::1"))?;
+        Ok((sockets.register(runtime)?, ports))
     }
 
     fn bind_ipv6() -> io::Result<(DnsSockets, [u16; 2])> {
@@ -102,20 +100,12 @@ impl DnsSockets {
         Ok((sockets, ports))
     }
 
-    /// Serves the sockets. Call this on the runtime.
-    pub(crate) async fn serve(self, service: Arc<DnsResponder>, client: DnsClient) {
-        let udp = UdpSocket::from_std(self.udp);
-        let tcp = TcpListener::from_std(self.tcp);
-        match (udp, tcp) {
-            (Ok(udp), Ok(tcp)) => {
-                let clients = DnsUdpSocket { socket: udp, redirect: self.redirect };
-                let service = &*service;
-                let client = &client;
-                let answer = |query: Vec<u8>| async move { service.resolve(client, DnsTransport::Tcp, &query).await };
-                tokio::join!(serve_udp(service, client, &clients), connections(service, &tcp, answer));
-            }
-            (Err(e), _) | (_, Err(e)) => tracing::warn!("cannot register the DNS sockets with epoll: {e}"),
-        }
+    fn register(self, runtime: &Handle) -> Result<RegisteredDnsSockets, Error> {
+        let _inside = runtime.enter();
+        let udp = UdpSocket::from_std(self.udp).map_err(failed("cannot register the DNS socket with epoll"))?;
+        let tcp = TcpListener::from_std(self.tcp).map_err(failed("cannot register the DNS listener with epoll"))?;
+        let udp = DnsUdpSocket { socket: Arc::new(udp), redirect: self.redirect };
+        Ok(RegisteredDnsSockets { udp, tcp: Arc::new(tcp) })
     }
 
     fn bind(port: u16) -> io::Result<DnsSockets> {
@@ -131,9 +121,33 @@ impl DnsSockets {
     }
 }
 
+/// [`DnsSockets`] that are registered with the runtime. Their task and the fd store share them.
+pub(super) struct RegisteredDnsSockets {
+    udp: DnsUdpSocket,
+    tcp: Arc<TcpListener>,
+}
+
+impl RegisteredDnsSockets {
+    fn keep(&self, stored: StoredSockets<'_>) {
+        let mut descriptors: Vec<(DnsFd, SharedFd)> =
+            vec![(DnsFd::Udp, self.udp.socket.clone()), (DnsFd::Tcp, self.tcp.clone())];
+        if let Some(redirect) = &self.udp.redirect {
+            descriptors.push((DnsFd::SkLookupLink, redirect.link.clone()));
+        }
+        stored.keep(&descriptors);
+    }
+
+    pub(super) async fn serve(self, service: Arc<DnsResponder>, client: DnsClient) {
+        let service = &*service;
+        let client = &client;
+        let answer = |query: Vec<u8>| async move { service.resolve(client, DnsTransport::Tcp, &query).await };
+        tokio::join!(serve_udp(service, client, &self.udp), connections(service, &self.tcp, answer));
+    }
+}
+
 /// Clients that ask over UDP.
 struct DnsUdpSocket {
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     redirect: Option<SkLookupRedirect>,
 }
 

@@ -1,9 +1,10 @@
 //! A sandbox's DNS sockets in the fd store, where queries wait while the daemon restarts.
 
 use std::net::{TcpListener, UdpSocket};
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use vxmesh_controlplane::node::NamespaceId;
+use vxmesh_datapath::sys::fd_passing::SharedFd;
 
 use crate::host::process::fd_store::{DnsFd, FdKey, FdStore};
 
@@ -24,8 +25,9 @@ impl StoredSockets<'_> {
         Some((udp.into(), tcp.into()))
     }
 
-    pub(super) fn keep(self, descriptors: &[(DnsFd, BorrowedFd<'_>)]) {
-        let keyed: Vec<_> = descriptors.iter().map(|(kind, fd)| (FdKey::dns(self.sandbox, *kind), *fd)).collect();
+    pub(super) fn keep(self, descriptors: &[(DnsFd, SharedFd)]) {
+        let keyed: Vec<_> =
+            descriptors.iter().map(|(kind, fd)| (FdKey::dns(self.sandbox, *kind), fd.clone())).collect();
         self.store.keep(&keyed);
     }
 

@@ -7,7 +7,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -87,7 +87,7 @@ pub struct Store {
     /// finished one that was damaged since, and silently goes back to the one before.
     last_commit: File,
     has_lost_commit: bool,
-    lock: File,
+    lock: Arc<File>,
 }
 
 pub(crate) const LOCK_FILE: &str = "lock";
@@ -115,7 +115,13 @@ impl Store {
 
         let counter = dir.join(LAST_COMMIT_FILE);
         let last_commit = open_private(&counter).map_err(failed(format!("cannot open {}", counter.display())))?;
-        let mut store = Store { path, database: Mutex::new(Some(database)), last_commit, has_lost_commit: false, lock };
+        let mut store = Store {
+            path,
+            database: Mutex::new(Some(database)),
+            last_commit,
+            has_lost_commit: false,
+            lock: Arc::new(lock),
+        };
 
         // Commits are numbered, and each one's number is kept both in the database and in the file `last_commit`. Read
         // the file first, since `prepare_tables` makes a commit of its own.
@@ -144,8 +150,8 @@ impl Store {
     }
 
     /// The data directory stays locked for as long as any process has a copy of this descriptor.
-    pub(crate) fn lock_file(&self) -> &File {
-        &self.lock
+    pub(crate) fn lock_file(&self) -> Arc<File> {
+        self.lock.clone()
     }
 
     /// Whether the last change before this start was finished, and is gone.

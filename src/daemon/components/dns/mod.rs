@@ -117,11 +117,11 @@ impl ContainerDns {
         attachment: &Attachment,
         until: Instant,
     ) -> Option<Intercepted<'_>> {
-        let DaemonShared { dns, own, .. } = &*self.shared;
+        let DaemonShared { dns, own, runtime, .. } = &*self.shared;
         // Labels that are still unknown may have such rules.
         while (dns.confines(endpoint) || attachment.labels == EngineLabels::Awaited) && Instant::now() < until {
             if let Some(namespace) = netns::of_engine(attachment).ok()?.filter(|found| found.id() != own.id()) {
-                dns.intercept(&namespace);
+                dns.intercept(runtime, &namespace);
                 return Some(Intercepted { dns, sandbox: attachment.sandbox.clone(), identity: namespace.id() });
             }
             thread::sleep(SANDBOX_POLL_INTERVAL);

@@ -54,7 +54,7 @@ pub(super) fn send_descriptors(peer: impl AsFd, descriptors: &[(FdKey, BorrowedF
 }
 
 /// Sends any number of descriptors.
-pub(super) fn send_all(peer: impl AsFd, held: &HeldDescriptors) -> io::Result<()> {
+pub(super) fn send_all(peer: impl AsFd, held: &BTreeMap<FdKey, impl AsFd>) -> io::Result<()> {
     let descriptors: Vec<_> = held.iter().map(|(key, descriptor)| (*key, descriptor.as_fd())).collect();
     descriptors.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|part| send_descriptors(&peer, part))
 }

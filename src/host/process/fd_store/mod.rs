@@ -5,7 +5,8 @@
 //! survive a crash. The holder passes them to the next daemon, and exits. systemd's own store would not do: it would
 //! keep the VXLAN port from a version that does not know of it, and not every host has systemd.
 //!
-//! The daemon replaces a holder that ends or hangs. For that, it keeps a second descriptor of all that the holder has.
+//! The daemon replaces a holder that ends or hangs. For that, it remembers all that the holder has. It shares
+//! these descriptors with their users, since duplicates would count against RLIMIT_NOFILE.
 //!
 //! | file | what it has |
 //! | --- | --- |
@@ -23,7 +24,7 @@ mod key;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -32,13 +33,15 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use vxmesh_controlplane::tables::Id;
+use vxmesh_datapath::sys::fd_passing::SharedFd;
+use vxmesh_datapath::workers::tap::Tap;
 
 pub(crate) use self::holder::{HOLDER_NAME, hold};
 pub(crate) use self::key::{DnsFd, FdKey};
 use super::liveness::{ProcessLiveness, is_hung_up};
 use crate::host::error::{Error, failed};
 use crate::host::helper::{self, HelperRequest};
-use crate::host::os::{descriptors, socket_file};
+use crate::host::os::socket_file;
 
 /// The socket in the data directory.
 pub(crate) const FD_STORE_SOCKET: &str = "interfaces.sock";
@@ -104,7 +107,7 @@ impl FdStore {
     }
 
     /// Starts the first holder. `lock` is the locked file of the data directory.
-    pub(crate) fn start_holder(&self, dir: &Path, lock: BorrowedFd<'_>) {
+    pub(crate) fn start_holder(&self, dir: &Path, lock: SharedFd) {
         // After an error, `supervise_holder` tries again, and reports it.
         locked(&self.kept).holder = self.spawn_holder(dir).ok();
         self.keep(&[(FdKey::LOCK, lock)]);
@@ -146,32 +149,27 @@ impl FdStore {
     }
 
     /// Gives the holder copies of a few descriptors, in place of those with the same keys.
-    pub(crate) fn keep(&self, descriptors: &[(FdKey, BorrowedFd<'_>)]) {
+    pub(crate) fn keep(&self, descriptors: &[(FdKey, SharedFd)]) {
+        let borrowed: Vec<_> = descriptors.iter().map(|(key, descriptor)| (*key, descriptor.as_fd())).collect();
         let mut kept = locked(&self.kept);
-        kept.with_holder(|holder| holder::send_descriptors(holder, descriptors));
-
-        for &(key, descriptor) in descriptors {
-            kept.copies.remove(&key);
-            match duplicate(descriptor) {
-                Ok(copy) => drop(kept.copies.insert(key, copy)),
-                Err(e) => tracing::warn!("a replacement of `vxmesh hold` would lack an interface or a socket: {e}"),
-            }
-        }
+        kept.with_holder(|holder| holder::send_descriptors(holder, &borrowed));
+        kept.shared.extend(descriptors.iter().cloned());
     }
 
-    /// Closes the copies, and waits for the holder to do so: a copy would keep an interface busy, or a port taken.
+    /// Forgets descriptors, and waits for the holder to close its copies: one would keep an interface busy, or a port
+    /// taken.
     pub(crate) fn release(&self, keys: &[FdKey]) {
         let mut kept = locked(&self.kept);
-        let copies: Vec<OwnedFd> = keys.iter().filter_map(|key| kept.copies.remove(key)).collect();
+        let released: Vec<SharedFd> = keys.iter().filter_map(|key| kept.shared.remove(key)).collect();
         kept.with_holder(|holder| holder::request_release(holder, keys));
 
         // Unlock first: closing a TAP's last descriptor may take seconds.
         drop(kept);
-        drop(copies);
+        drop(released);
     }
 
-    pub(crate) fn keep_tap(&self, endpoint: &Id, tap: &impl AsFd) {
-        self.keep(&[(FdKey::tap(endpoint), tap.as_fd())]);
+    pub(crate) fn keep_tap(&self, endpoint: &Id, tap: &Tap) {
+        self.keep(&[(FdKey::tap(endpoint), tap.share())]);
     }
 
     pub(crate) fn release_tap(&self, endpoint: &Id) {
@@ -182,8 +180,8 @@ impl FdStore {
 /// What the next daemon should get, and the connection to the holder that has it.
 #[derive(Debug, Default)]
 struct KeptDescriptors {
-    /// For a new holder. The originals belong to workers and DNS tasks.
-    copies: BTreeMap<FdKey, OwnedFd>,
+    /// For a new holder. Workers and DNS tasks use the same descriptors.
+    shared: BTreeMap<FdKey, SharedFd>,
     /// `None` while there is no holder that answers. The holder takes the end of this connection for the daemon's.
     holder: Option<Socket>,
     liveness: ProcessLiveness,
@@ -216,17 +214,10 @@ impl KeptDescriptors {
 
     /// Gives a new holder all descriptors.
     fn hand_to(&mut self, holder: Socket) -> io::Result<()> {
-        holder::send_all(&holder, &self.copies)?;
+        holder::send_all(&holder, &self.shared)?;
         self.holder = Some(holder);
         Ok(())
     }
-}
-
-/// Duplicates a descriptor, unless that would take one of those that are reserved for the API and for peers.
-fn duplicate(descriptor: BorrowedFd<'_>) -> Result<OwnedFd, Error> {
-    let copy = descriptor.try_clone_to_owned().map_err(failed("cannot duplicate a descriptor"))?;
-    descriptors::check_room(&copy)?;
-    Ok(copy)
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -277,6 +268,7 @@ mod tests {
     use std::fs::File;
     use std::net::UdpSocket;
     use std::os::unix::fs::MetadataExt;
+    use std::sync::Arc;
     use std::thread;
 
     use super::*;
@@ -290,7 +282,7 @@ mod tests {
         locked(&store.kept).hand_to(connection).unwrap();
         let lock = File::create(dir.join(LOCK_FILE)).unwrap();
         lock.lock().unwrap();
-        store.keep(&[(FdKey::LOCK, lock.as_fd())]);
+        store.keep(&[(FdKey::LOCK, Arc::new(lock))]);
         (store, thread::spawn(move || hold(listener.as_fd())))
     }
 
@@ -311,8 +303,8 @@ mod tests {
         let mut inodes = Vec::new();
         for number in 0..channel::MAX_FDS_PER_MESSAGE + 2 {
             let file = tempfile::tempfile_in(dir.path()).unwrap();
-            before.keep_tap(&endpoint(number), &file);
             inodes.push(inode(&file));
+            before.keep(&[(FdKey::tap(&endpoint(number)), Arc::new(file))]);
         }
         before.release_tap(&endpoint(0));
         // A daemon that was refused the data directory has left a connection in the backlog.
@@ -337,9 +329,9 @@ mod tests {
         let (before, holder) = start(dir.path());
         let receiver = UdpSocket::bind("127.0.81.1:0").unwrap();
         let at = receiver.local_addr().unwrap();
-        before.keep(&[(FdKey::underlay(NamespaceId { dev: 1, ino: 2 }, 0), receiver.as_fd())]);
-        before.keep_tap(&endpoint(1), &tempfile::tempfile().unwrap());
-        drop((receiver, before));
+        before.keep(&[(FdKey::underlay(NamespaceId { dev: 1, ino: 2 }, 0), Arc::new(receiver))]);
+        before.keep(&[(FdKey::tap(&endpoint(1)), Arc::new(tempfile::tempfile().unwrap()))]);
+        drop(before);
 
         let lock = File::open(dir.path().join(LOCK_FILE)).unwrap();
         lock.lock().unwrap();
