@@ -6,7 +6,7 @@ use support::cluster::{Container, all_ping, container};
 use support::fabric::Fabric;
 use support::host::{AUTOMATIC, Host};
 use support::lab::{Family, UNDERLAY, underlay, wait_members, wait_network};
-use support::netns::Netns;
+use support::netns::{Netns, cable};
 use support::problems::{wait_named, wait_over};
 use support::{root, wait_until};
 
@@ -141,4 +141,73 @@ fn a_routed_address_on_an_interface_of_its_own_has_the_mtu_of_the_route() {
     let boxes = connect(&hosts[0], &hosts[1]);
     assert_eq!(boxes.each_ref().map(mtu), [1430; 2]);
     boxes[0].ns.ping(boxes[1].ip);
+}
+
+/// Returns a router, and two hosts of a cluster that reach each other by their default routes through it. The router's
+/// interface `u2` leads to the second host.
+fn routed_pair(family: Family) -> (Netns, [Host; 2]) {
+    let router = Netns::new("router");
+    router.run("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1");
+    let hosts = [1, 2].map(|number| {
+        let (ns, interface) = (Netns::new("host"), format!("u{number}"));
+        cable(&ns, &router, &interface);
+        let [own, gateway] = [1, 250].map(|last| in_subnet(family, number, last));
+        ns.address(&format!("{own}/{}", family.prefix()), &interface);
+        router.address(&format!("{gateway}/{}", family.prefix()), &interface);
+        ns.ip(&format!("route add default via {gateway} metric 2000"));
+        Host::start(ns, own, &[])
+    });
+
+    let ping = format!("ping -c 1 -W 1 {}", hosts[1].vtep);
+    wait_until("the router forwards", || hosts[0].ns.try_run(&ping).ok());
+    hosts[1].join(&hosts[0]);
+    wait_members(&hosts.each_ref());
+    (router, hosts)
+}
+
+fn in_subnet(family: Family, subnet: u8, last: u8) -> IpAddr {
+    match family {
+        Family::V4 => ip(&format!("10.99.{subnet}.{last}")),
+        Family::V6 => ip(&format!("fd99:{subnet}::{last}")),
+    }
+}
+
+fn wait_underlay_mtu(host: &Host, mtu: u16, why: &str) {
+    wait_until(&format!("{} has the MTU {mtu}: {why}", host.vtep), || host.status().underlay.mtu == mtu);
+}
+
+#[test]
+fn another_routing_table_gives_the_mtu_only_while_a_rule_leads_the_tunnel_there() {
+    need!(root());
+    for (family, option) in [(Family::V4, "-4"), (Family::V6, "-6")] {
+        let (_router, [host, _peer]) = routed_pair(family);
+        let gateway = in_subnet(family, 1, 250);
+        host.ns.ip(&format!("route add default via {gateway} table 100 mtu 1400"));
+        host.ns.ip(&format!("{option} rule add fwmark 7 table 100"));
+
+        // The first is wg-quick's rule, and the second that of a host with two network cards.
+        for selector in ["not fwmark 51820", &format!("from {}", host.vtep), "ipproto udp dport 4789"] {
+            host.ns.ip(&format!("{option} rule add pref 100 {selector} table 100"));
+            wait_underlay_mtu(&host, 1400, selector);
+            host.ns.ip(&format!("{option} rule del pref 100"));
+            wait_underlay_mtu(&host, 1500, "only marked packets use the table");
+        }
+    }
+}
+
+#[test]
+fn a_path_mtu_that_the_kernel_has_learned_is_not_the_hosts_mtu() {
+    need!(root());
+    for family in [Family::V4, Family::V6] {
+        let (router, [mut host, peer]) = routed_pair(family);
+        router.ip("link set u2 mtu 1400");
+        wait_until("the kernel learns the path MTU", || {
+            host.ns.try_run(&format!("ping -c 1 -W 1 -M do -s 1450 {}", peer.vtep));
+            host.ns.ip(&format!("route get {} from {}", peer.vtep, host.vtep)).contains("mtu 1400")
+        });
+
+        assert!(host.terminate().success());
+        host.restart();
+        assert_eq!(host.status().underlay.mtu, 1500, "{family:?}");
+    }
 }

@@ -55,7 +55,7 @@ pub(super) fn initial_underlay(
     let is_hidden = options.behind_nat;
     let selection = VtepSelection { advertise: local, public, is_hidden, last: last.as_ref(), peers: &peers };
 
-    match own.run(|| underlay::select(&Netlink::open()?, &mut RouteWatch::default(), &selection)) {
+    match own.run(|| underlay::select(&Netlink::open()?, &mut RouteWatch::default(), &selection, options.data_port)) {
         Ok(found) => Ok((found, None)),
         // The host has no suitable address at present.
         Err(refusal @ Error::Refused(_)) => {
@@ -117,9 +117,9 @@ pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSocket
     let mut suspicion = UnderlaySuspicion { must_recheck: true, known_peers: Vec::new() };
 
     loop {
-        // Subscribe to changes of links, addresses and routes. After a failure, the next round tries again.
+        // Subscribe to changes of links, addresses, routes and rules. After a failure, the next round tries again.
         if netlink_events.is_none() {
-            netlink_events = KernelEvents::open(&control.runtime, KernelEvents::ALL).ok();
+            netlink_events = KernelEvents::open(&control.runtime, KernelEvents::ALL | KernelEvents::RULES).ok();
         }
 
         // Select the address again after a netlink event, a change of peers, or a sign that the address is lost, all of
@@ -192,7 +192,7 @@ async fn refresh_and_rebind(
     Ok(())
 }
 
-/// Waits for a change of a link, an address or a default route. Never returns without a subscription.
+/// Waits for a change of a link, an address, a rule or a default route. Never returns without a subscription.
 async fn changed(events: Option<&KernelEvents>) -> &KernelEvents {
     let Some(events) = events else { return pending().await };
     events.changed().await;
@@ -238,7 +238,7 @@ impl Control {
         let public = self.options.public_address().or(hidden_name);
         let is_hidden = self.options.behind_nat;
         let selection = VtepSelection { advertise, public, is_hidden, last: Some(&before), peers: &peers };
-        let found = self.own.run(|| underlay::select(&Netlink::open()?, routes, &selection));
+        let found = self.own.run(|| underlay::select(&Netlink::open()?, routes, &selection, self.options.data_port));
         let new_sockets = found.and_then(|found| self.adopt_underlay(&before, found));
 
         let problem = match &new_sockets {

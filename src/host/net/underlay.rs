@@ -9,6 +9,7 @@ mod tests;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use ipnet::IpNet;
+use vxmesh_datapath::wire::vxlan;
 
 pub use self::interfaces::HOST_TAP_NAME;
 use self::interfaces::InterfaceSnapshot;
@@ -24,20 +25,26 @@ pub(crate) fn select(
     netlink: &Netlink,
     routes: &mut RouteWatch,
     selection: &VtepSelection,
+    data_port: u16,
 ) -> Result<HostUnderlay, Error> {
-    InterfaceSnapshot::read(netlink, routes, selection.peers)?.select(selection)
+    let look_up = |vtep, peer| {
+        // A hidden host's sockets are bound to no address.
+        let source = if selection.is_hidden { None } else { Some(vtep) };
+        netlink.udp_route(source, SocketAddr::new(peer, data_port))
+    };
+    InterfaceSnapshot::read(netlink, routes, selection.peers)?.select(selection, &look_up)
 }
 
 /// Finds the VTEP of a host without a previous address and without peers.
 pub fn discover(netlink: &Netlink, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
     let selection = VtepSelection { advertise, public: None, is_hidden: false, last: None, peers: &[] };
-    select(netlink, &mut RouteWatch::default(), &selection)
+    select(netlink, &mut RouteWatch::default(), &selection, vxlan::PORT)
 }
 
 /// Finds the VTEP of a running daemon without peers.
 pub fn follow(netlink: &Netlink, before: &HostUnderlay, advertise: Option<&str>) -> Result<HostUnderlay, Error> {
     let selection = VtepSelection { advertise, public: None, is_hidden: false, last: Some(before), peers: &[] };
-    select(netlink, &mut RouteWatch::default(), &selection)
+    select(netlink, &mut RouteWatch::default(), &selection, vxlan::PORT)
 }
 
 /// The addresses at which a neighbour in a LAN may reach this host, beginning with `first`. Other bridges than that of

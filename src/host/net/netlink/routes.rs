@@ -1,7 +1,7 @@
 //! Reads, adds and removes routes.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::ops::ControlFlow;
 
 use ipnet::IpNet;
@@ -12,6 +12,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use vxmesh_datapath::core::edge;
+use vxmesh_datapath::wire::frame::protocol;
 
 use super::{KernelLink, Netlink, errno, reason, refused, socket};
 use crate::host::error::{Error, failed};
@@ -86,12 +87,28 @@ impl Netlink {
 
     /// The route that the kernel chooses for a destination, as `ip route get` shows it.
     pub(crate) fn route_to(&self, to: IpAddr) -> Option<KernelRoute> {
-        let mut query = RouteMessage::default();
-        query.header.address_family = family(to);
-        query.header.destination_prefix_length = IpNet::from(to).prefix_len();
-        query.attributes.push(RouteAttribute::Destination(to.into()));
+        route(&self.look_up_route(route_query(to))?)
+    }
+
+    /// The route that this user's UDP datagrams take, after all policy rules, as `ip route get fibmatch` shows it. Its
+    /// MTU is the configured one, never a learned path MTU. `from` is the socket's address, if it is bound to one.
+    pub(crate) fn udp_route(&self, from: Option<IpAddr>, to: SocketAddr) -> Option<KernelRoute> {
+        let mut query = route_query(to.ip());
+        query.header.flags = RouteFlags::FibMatch;
+        query.attributes.extend([RouteAttribute::IpProto(protocol::UDP), RouteAttribute::Dport(to.port())]);
+        if let Some(from) = from.filter(|from| from.is_ipv6() == to.is_ipv6()) {
+            query.header.source_prefix_length = IpNet::from(from).prefix_len();
+            query.attributes.push(RouteAttribute::Source(from.into()));
+        }
+
+        // Before Linux 4.13, the kernel ignores RTM_F_FIB_MATCH, and answers with a clone that has the path MTU.
+        let answer = self.look_up_route(query).filter(|answer| !answer.header.flags.contains(RouteFlags::Cloned))?;
+        route(&answer)
+    }
+
+    fn look_up_route(&self, query: RouteMessage) -> Option<RouteMessage> {
         match self.ask(RouteNetlinkMessage::GetRoute(query), 0).ok()?.pop()?.payload {
-            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(message)) => route(&message),
+            NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewRoute(message)) => Some(message),
             _ => None,
         }
     }
@@ -203,6 +220,14 @@ impl Netlink {
     pub fn put_route(&self, route: RouteMessage) -> io::Result<()> {
         self.wait(self.handle.route().add(route).execute()).map_err(reason)
     }
+}
+
+fn route_query(to: IpAddr) -> RouteMessage {
+    let mut query = RouteMessage::default();
+    query.header.address_family = family(to);
+    query.header.destination_prefix_length = IpNet::from(to).prefix_len();
+    query.attributes.push(RouteAttribute::Destination(to.into()));
+    query
 }
 
 /// A route through a gateway of the destination's family.

@@ -90,6 +90,8 @@ impl KernelEvents {
     /// Links, addresses and routes.
     pub(crate) const ALL: libc::c_int =
         libc::RTMGRP_LINK | KernelEvents::ADDRESSES | libc::RTMGRP_IPV4_ROUTE | libc::RTMGRP_IPV6_ROUTE;
+    /// The rules of policy routing. IPv6 has only a group's number for them, and no `RTMGRP_…` mask.
+    pub(crate) const RULES: libc::c_int = libc::RTMGRP_IPV4_RULE | (1 << (libc::RTNLGRP_IPV6_RULE - 1));
 
     /// Subscribes in the calling thread's namespace.
     pub(crate) fn open(runtime: &Handle, groups: libc::c_int) -> Result<KernelEvents, Error> {

@@ -8,21 +8,33 @@ use ipnet::IpNet;
 use super::interfaces::{HOST_TAP_NAME, InterfaceSnapshot, best_route};
 use crate::host::net::netlink::{KernelLink, KernelRoute};
 
+/// Asks the kernel for the route from a VTEP to a peer. The tables alone do not tell: a policy rule may lead the
+/// packets to a VPN's table, or reserve that table for other traffic.
+pub(super) type RouteLookup<'a> = &'a dyn Fn(IpAddr, IpAddr) -> Option<KernelRoute>;
+
 impl InterfaceSnapshot {
     /// The MTU from `vtep`, which `own` has, to the peers. `None` while a routed host has no routes.
-    pub(super) fn mtu(&self, vtep: IpAddr, own: &KernelLink, peers: &[IpAddr]) -> Option<u32> {
-        let own_routes: Vec<_> =
-            self.all_routes.iter().copied().filter(|route| route.index == Some(own.index)).collect();
+    pub(super) fn mtu(
+        &self,
+        vtep: IpAddr,
+        own: &KernelLink,
+        peers: &[IpAddr],
+        look_up: RouteLookup<'_>,
+    ) -> Option<u32> {
+        // The kernel has no unicast route to a peer on this same host, and a sandbox may not answer at all.
+        let route_to = |peer: &IpAddr| look_up(vtep, *peer).or_else(|| best_route(&self.routes, *peer).copied());
+        let to_peers: Vec<KernelRoute> = peers.iter().filter_map(route_to).collect();
+
+        let is_own = |route: &&KernelRoute| route.index == Some(own.index);
         let by_own = match peers {
-            [] => self.largest_mtu(own_routes.iter().filter(|route| leads_to_others(route, vtep))),
-            _ => self.largest_mtu(peers.iter().filter_map(|peer| best_route(&own_routes, *peer))),
+            [] => self.largest_mtu(self.all_routes.iter().filter(is_own).filter(|route| leads_to_others(route, vtep))),
+            _ => self.largest_mtu(to_peers.iter().filter(is_own)),
         };
         if by_own.is_some() {
             return by_own;
         }
 
-        let to_peers = self.largest_mtu(peers.iter().filter_map(|peer| best_route(&self.routes, *peer)));
-        let routed = to_peers.or_else(|| self.uplink_mtu(vtep));
+        let routed = self.largest_mtu(to_peers.iter()).or_else(|| self.uplink_mtu(vtep));
         match own.dead_end {
             true => routed,
             // A VPN's interface may not have its routes yet.

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use rtnetlink::packet_route::address::AddressHeaderFlags as Flags;
 
 use super::interfaces::InterfaceSnapshot;
+use super::mtu::RouteLookup;
 use crate::host::error::Error;
 use crate::host::net::netlink::KernelAddress;
 
@@ -149,7 +150,7 @@ impl InterfaceSnapshot {
     /// Chooses this host's VTEP address, and finds its interface and the MTU towards other hosts. The user may name an
     /// address or an interface; otherwise the default route decides. If there are other VTEPs to reach, the interface
     /// must have a carrier.
-    pub(super) fn select(&self, selection: &VtepSelection) -> Result<HostUnderlay, Error> {
+    pub(super) fn select(&self, selection: &VtepSelection, look_up: RouteLookup<'_>) -> Result<HostUnderlay, Error> {
         let address = match selection.advertise {
             Some(text) => match text.parse() {
                 Ok(ip) => self.by_address(ip, selection)?,
@@ -168,7 +169,7 @@ impl InterfaceSnapshot {
 
         // The routes to the peers give the MTU. While there are none, keep the previous MTU, or take the interface's.
         let last_mtu = selection.last.map(|last| u32::from(last.mtu));
-        let mtu = self.mtu(vtep, link, selection.peers).or(last_mtu).unwrap_or(link.mtu);
+        let mtu = self.mtu(vtep, link, selection.peers, look_up).or(last_mtu).unwrap_or(link.mtu);
         // Remember the /32 and /128 that keepalived or kube-vip move between hosts, so that a later choice does not
         // mistake one for the host's own address.
         let floating = self.addresses.iter().filter(|address| self.is_floating_address(address, selection));

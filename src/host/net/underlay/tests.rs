@@ -79,7 +79,7 @@ impl InterfaceSnapshot {
         peers: &[&str],
     ) -> Result<HostUnderlay, Error> {
         let peers: Vec<IpAddr> = peers.iter().map(|peer| ip(peer)).collect();
-        self.select(&VtepSelection { advertise, public: None, is_hidden: false, last, peers: &peers })
+        self.select(&VtepSelection { advertise, public: None, is_hidden: false, last, peers: &peers }, &|_, _| None)
     }
 
     /// The VTEP, or the sentence about why there is none.
@@ -263,9 +263,12 @@ fn an_interface_that_leads_to_no_peer_does_not_raise_the_mtu() {
     assert_eq!(mtu(&host, "2001:db8:1::1", &["2001:db8:1::2"]), 1500);
     assert_eq!(mtu(&host, "203.0.113.1", &["203.0.113.2"]), 9000);
     assert_eq!(mtu(&host, "203.0.113.1", &["203.0.113.99"]), 1500);
-    // Policy routing leads there by the interface itself.
-    host.all_routes.push(route("0.0.0.0/0", OTHER, 0));
-    assert_eq!(mtu(&host, "203.0.113.1", &["203.0.113.99"]), 9000);
+    // Another table leads there by the interface itself, which counts only if a policy rule selects that table.
+    let of_other_table = route("0.0.0.0/0", OTHER, 0);
+    host.all_routes.push(of_other_table);
+    assert_eq!(mtu(&host, "203.0.113.1", &["203.0.113.99"]), 1500);
+    let by_rule = host.mtu(ip("203.0.113.1"), &host.links[3], &[ip("203.0.113.99")], &|_, _| Some(of_other_table));
+    assert_eq!(by_rule, Some(9000));
     host.links[3].mtu = 1280;
     assert_eq!(mtu(&host, "2001:db8:1::1", &[]), 1280, "a VPN without its routes");
 }
@@ -291,7 +294,7 @@ fn a_hidden_host_without_a_route_is_not_told_to_advertise() {
     host.routes.clear();
     let refusal = |is_hidden| {
         let selection = VtepSelection { advertise: None, public: None, is_hidden, last: None, peers: &[] };
-        host.select(&selection).unwrap_err().to_string()
+        host.select(&selection, &|_, _| None).unwrap_err().to_string()
     };
 
     assert!(refusal(false).contains("--advertise"));
