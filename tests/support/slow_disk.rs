@@ -1,4 +1,4 @@
-//! A disk whose writes hang on demand. Needs `cc`.
+//! A disk whose writes hang on demand, or a /proc whose reads do. Needs `cc`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,7 +10,8 @@ use crate::fabric::Fabric;
 use crate::host::Host;
 use crate::wait_until;
 
-/// Replaces the C library's functions in the daemon: a sync waits while a file exists, for three minutes at most.
+/// For replacements of the C library's functions in the daemon: `hold` waits while a file exists, for three
+/// minutes at most.
 const HOLD: &str = r#"
 #include <fcntl.h>
 #include <stdlib.h>
@@ -28,8 +29,19 @@ static void hold(void) {
         usleep(10000);
     }
 }
+"#;
+
+const HELD_SYNC: &str = r#"
 int fsync(int fd) { hold(); return syscall(SYS_fsync, fd); }
 int fdatasync(int fd) { hold(); return syscall(SYS_fdatasync, fd); }
+"#;
+
+const HELD_TCP_TABLE: &str = r#"
+#include <string.h>
+int open64(const char *path, int flags, int mode) {
+    if (strcmp(path, "/proc/thread-self/net/tcp") == 0) hold();
+    return syscall(SYS_openat, AT_FDCWD, path, flags, mode);
+}
 "#;
 
 /// A disk that finishes no write while it is held.
@@ -38,8 +50,17 @@ pub struct Disk(TempDir);
 
 impl Disk {
     pub fn new() -> Disk {
+        Disk::replacing(HELD_SYNC)
+    }
+
+    /// Holds the reads of /proc/net/tcp instead of writes.
+    pub fn of_tcp_table() -> Disk {
+        Disk::replacing(HELD_TCP_TABLE)
+    }
+
+    fn replacing(functions: &str) -> Disk {
         let disk = Disk(tempfile::Builder::new().prefix("vxmesh-slow-").tempdir().unwrap());
-        fs::write(disk.path("hold.c"), HOLD).unwrap();
+        fs::write(disk.path("hold.c"), [HOLD, functions].concat()).unwrap();
         let mut cc = Command::new("cc");
         cc.args(["-shared", "-fPIC", "-o"]).arg(disk.path("hold.so")).arg(disk.path("hold.c"));
         assert!(cc.status().unwrap().success());
@@ -67,7 +88,7 @@ impl Disk {
     }
 
     pub fn wait_reached(&self) {
-        wait_until("something is written", || self.path("reached").metadata().unwrap().len() > 0);
+        wait_until("a call is held", || self.path("reached").metadata().unwrap().len() > 0);
     }
 
     pub fn release(&self) {

@@ -70,6 +70,30 @@ impl Tables {
         true
     }
 
+    /// Keeps the rules that an endpoint gets from now on out of the plan, until [`Tables::end_deferral`]. Does nothing
+    /// if it has rules already, since these must never stop applying.
+    pub fn defer_first_rules(&mut self, id: Id) {
+        if self.endpoints.get(&id).is_some_and(|endpoint| !self.has_rules(endpoint)) {
+            self.policy.deferred.insert(id);
+        }
+    }
+
+    /// Lets the next plan have an endpoint's rules.
+    pub fn end_deferral(&mut self, id: Id) {
+        self.policy.deferred.remove(&id);
+        self.mark_policy_stale(id);
+    }
+
+    /// The endpoints of [`Tables::defer_first_rules`].
+    pub fn deferred_endpoints(&self) -> impl Iterator<Item = Id> {
+        self.policy.deferred.iter().copied()
+    }
+
+    /// Those of [`Tables::deferred_endpoints`] that have got rules meanwhile.
+    pub fn endpoints_with_deferred_rules(&self) -> impl Iterator<Item = Id> {
+        self.deferred_endpoints().filter(|id| self.endpoints.get(id).is_some_and(|endpoint| self.has_rules(endpoint)))
+    }
+
     /// Has the next plan compile an endpoint's rules again, if it has a TAP here.
     fn mark_policy_stale(&mut self, endpoint: Id) {
         if self.ports.contains_key(&endpoint) {

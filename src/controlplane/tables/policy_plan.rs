@@ -61,7 +61,8 @@ impl Tables {
     fn compile_stale(&mut self) -> bool {
         let mut has_changed = false;
         for id in std::mem::take(&mut self.policy.stale) {
-            let endpoint = self.endpoints.get(&id).filter(|_| self.ports.contains_key(&id));
+            let is_planned = self.ports.contains_key(&id) && !self.policy.deferred.contains(&id);
+            let endpoint = self.endpoints.get(&id).filter(|_| is_planned);
             match endpoint.and_then(|endpoint| self.policy.compile(endpoint)) {
                 Some(new) if self.policy.compiled.get(&id).is_some_and(|old| old.is_same(&new)) => {}
                 Some(new) => {

@@ -23,6 +23,8 @@ pub(super) struct PolicyState {
     pub(super) compiled: BTreeMap<Id, Arc<EndpointPolicy>>,
     /// Local endpoints whose rules may differ from `compiled`.
     pub(super) stale: BTreeSet<Id>,
+    /// Local endpoints that stay out of `compiled` for now. See `Tables::defer_first_rules`.
+    pub(super) deferred: BTreeSet<Id>,
     /// The networks in the plan, while a local endpoint has a rule that names containers.
     pub(super) tags: BTreeMap<Id, NetworkTagCache>,
     pub(super) planned: Arc<PlannedPolicy>,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use vxmesh_controlplane::cluster::entry::{EntryBody, NodeId, SignedEntry};
@@ -14,6 +14,10 @@ use crate::daemon::shared::rpc::reveals_no_entries;
 use crate::host::error::Error;
 use crate::host::net::peer_rpc;
 
+/// How long the answer to a sync waits for deferred rules: as long as peers wait for a response.
+const DEFERRED_RULES_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFERRED_RULES_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 impl Control {
     /// Handles an RPC from the member `peer`, which has connected from `source`, and returns the response.
     ///
@@ -23,6 +27,7 @@ impl Control {
     pub(super) async fn answer(self: &Arc<Self>, peer: NodeId, source: IpAddr, request: RpcRequest) -> RpcResponse {
         // The state machine consumes the request, so note what is needed afterwards.
         let reveals_entries = !reveals_no_entries(&request);
+        let is_sync = is_part_of_sync(&request);
         let request_for_daemon = if is_for_daemon(&request) { Some(request.clone()) } else { None };
 
         let (mut response, pending_removal) = self.pass_to_state_machine(peer, source, request);
@@ -31,6 +36,9 @@ impl Control {
         // too, as the proof that the peer was removed.
         if reveals_entries || matches!(response, RpcResponse::Removed(_)) {
             response = self.once_stored(response).await;
+        }
+        if is_sync {
+            response = self.once_rules_apply(response).await;
         }
         if response != RpcResponse::Done {
             return response;
@@ -124,6 +132,19 @@ impl Control {
         self.once_stored(response).await
     }
 
+    /// Holds a response back while a starting daemon defers a container's first rule. The peer takes a finished sync as
+    /// the confirmation that the rule applies here, and tells its user so.
+    async fn once_rules_apply(&self, response: RpcResponse) -> RpcResponse {
+        let deadline = Instant::now() + DEFERRED_RULES_TIMEOUT;
+        while self.lock().node.tables.endpoints_with_deferred_rules().next().is_some() {
+            if Instant::now() >= deadline {
+                return RpcResponse::Refused("this host is starting, and does not apply all rules yet".to_owned());
+            }
+            tokio::time::sleep(DEFERRED_RULES_POLL_INTERVAL).await;
+        }
+        response
+    }
+
     async fn once_stored(&self, response: RpcResponse) -> RpcResponse {
         match self.stored().await {
             Ok(()) => response,
@@ -136,6 +157,11 @@ impl Control {
 fn is_for_daemon(request: &RpcRequest) -> bool {
     use RpcRequest::{Detach, Drain, Events, Question, Routes};
     matches!(request, Drain { .. } | Detach { .. } | Events { .. } | Question(_) | Routes)
+}
+
+fn is_part_of_sync(request: &RpcRequest) -> bool {
+    use RpcRequest::{BucketKeys, Digests, Exchange, GroupDigests};
+    matches!(request, Digests { .. } | GroupDigests { .. } | BucketKeys { .. } | Exchange { .. })
 }
 
 /// The response to a member that leaves, when the voters have decided about its removal.

@@ -5,6 +5,7 @@
 //! | [`attach`], `ifname` | attach an endpoint, and name its interface |
 //! | [`engine`] | operations for container engines, which choose their own ids and addresses |
 //! | `restore` | takes the interfaces over from the previous daemon |
+//! | `unsaved_connections` | finds the connections that the previous daemon has not saved |
 //! | `list`, `detach` | list, inspect and detach endpoints |
 //! | [`sweep`] | finds containers that have vanished |
 //! | `napi` | enables threaded NAPI for containers that are slow to receive |
@@ -19,3 +20,4 @@ mod napi;
 pub(super) mod restore;
 pub(super) mod socket_watch;
 pub mod sweep;
+mod unsaved_connections;

@@ -22,18 +22,25 @@ use crate::host::process::fd_store::FdKey;
 use crate::host::sandbox::interface::{OpenedTap, adjust, reopen};
 use crate::host::sandbox::netns;
 
-const MAX_RESTORE_THREADS: usize = 16;
+pub(super) const MAX_RESTORE_THREADS: usize = 16;
 /// The plan is published after each batch of this many interfaces.
 const RESTORE_BATCH: usize = 128;
 /// How long traffic between containers waits for the edge process. It answers in a few milliseconds, unless it hangs.
 const EDGE_RECONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// A TAP from the fd store, whose interface still has the previous daemon's settings.
+pub(in crate::daemon) struct ResumedTap {
+    endpoint: Id,
+    txqueuelen: u32,
+}
+
 impl Control {
-    /// Restores the TAPs and the DNS sockets of all stored endpoints, and lets the halted data plane forward. Blocks.
+    /// Restores the TAPs of all stored endpoints, and lets the halted data plane forward. Blocks.
+    /// [`Control::restore_sandboxes`] must follow.
     ///
     /// Frames have waited in the TAPs and sockets from the fd store. They are read only when all of these TAPs are in
     /// the plan: earlier, a frame for another container would be dropped, and a call of a service refused.
-    pub(in crate::daemon) fn restore(self: &Arc<Self>) {
+    pub(in crate::daemon) fn restore_taps(self: &Arc<Self>) -> Vec<ResumedTap> {
         let closed = self.mark_unopened();
         let resumed: Vec<_> = closed.iter().filter_map(|id| self.resume_tap(id)).collect();
 
@@ -51,9 +58,18 @@ impl Control {
         for batch in others.chunks(RESTORE_BATCH) {
             self.open_batch(batch);
         }
+        if !others.is_empty() {
+            self.await_edge();
+        }
+        resumed
+    }
+
+    /// Restores the containers' DNS sockets, and updates the interfaces of the `resumed` TAPs. Blocks, in each
+    /// container's namespace.
+    pub(in crate::daemon) fn restore_sandboxes(&self, resumed: &[ResumedTap]) {
         self.container_dns.serve();
         self.fd_store.close_unclaimed();
-        in_threads(&resumed, |(id, queue)| self.adjust_interface(id, *queue));
+        in_threads(resumed, |tap| self.adjust_interface(&tap.endpoint, tap.txqueuelen));
     }
 
     /// Adds the local endpoints without a port to `DaemonState::unopened`, and returns all that are there.
@@ -80,16 +96,15 @@ impl Control {
         let _ = is_done.recv_timeout(EDGE_RECONNECT_TIMEOUT);
     }
 
-    /// Resumes a TAP from the fd store. Returns the endpoint's id and the TAP's queue length. The caller must publish
-    /// the plan.
-    fn resume_tap(&self, id: &Id) -> Option<(Id, u32)> {
+    /// Resumes a TAP from the fd store. The caller must publish the plan.
+    fn resume_tap(&self, id: &Id) -> Option<ResumedTap> {
         let inherited = self.fd_store.claim(FdKey::tap(id))?;
         let (endpoint, attachment, _) = self.lock().attached(id)?;
         let tap = Tap::resume(inherited, self.kind_to_restore(&attachment))?;
-        let queue = tap.queue();
+        let txqueuelen = tap.queue();
         let opened = OpenedTap { tap, index: None, reason: None };
         self.adopt_tap(&endpoint, opened.for_guest(&attachment, &endpoint));
-        Some((*id, queue))
+        Some(ResumedTap { endpoint: *id, txqueuelen })
     }
 
     /// The kind as which an existing interface is opened: the key `offload` may have changed since it was made.
@@ -216,7 +231,7 @@ impl Control {
 }
 
 /// Calls `work` for each item, on at most [`MAX_RESTORE_THREADS`] threads, and waits for all of them.
-pub(in crate::daemon) fn in_threads<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
+pub(super) fn in_threads<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
     let work = &work;
     thread::scope(|scope| {
         for part in items.chunks(items.len().div_ceil(MAX_RESTORE_THREADS).max(1)) {

@@ -107,10 +107,9 @@ fn last_local_address(id: &NodeId, vtep: IpAddr) -> IpAddr {
     }
 }
 
-/// Keeps up with changes of the host's underlay address and MTU, and never returns. Also runs the gossip driver, the
-/// task that talks to the other members, and restarts it on new sockets whenever the address changes.
-pub(in crate::daemon) async fn run(control: Arc<Control>, sockets: ControlSockets) {
-    let mut gossip_driver = tokio::spawn(driver::run(control.clone(), sockets));
+/// Keeps up with changes of the host's underlay address and MTU, and never returns. Whenever the address
+/// changes, it restarts `gossip_driver`, the task that talks to the other members, on new sockets.
+pub(in crate::daemon) async fn run(control: Arc<Control>, mut gossip_driver: JoinHandle<()>) {
     let mut job = control.supervisor.runner(Job::ADDRESS);
     let mut netlink_events = None;
     let mut routes = RouteWatch::default();

@@ -36,11 +36,7 @@ pub(in crate::daemon) fn start(control: &Arc<Control>, events: Receiver<Dataplan
     watchdog::start(&control.shared, control.cpu_shortage.clone());
     losses::start(control);
     diagnose::start(control);
-    // If this host was removed for a long absence and has not finished joining again, go on with that.
-    absence::resume(control);
 
-    // Behind NAT, keep connections open to public members, on which the others' requests arrive.
-    tokio::spawn(parking::run(control.clone()));
     // While no public member answers, call the hosts that this one has joined by.
     tokio::spawn(rejoin::run(control.clone()));
     // Look for other clusters with the same token.
@@ -55,11 +51,23 @@ pub(in crate::daemon) fn start(control: &Arc<Control>, events: Receiver<Dataplan
     spawned.map(drop).map_err(failed("cannot start a thread"))
 }
 
-/// Starts the jobs that block, each on a thread of its own.
-fn start_thread_jobs(control: &Arc<Control>) -> Result<(), Error> {
+/// Starts the jobs that gossip needs, ahead of the others. An answer with entries waits until `STATE` has written them.
+pub(in crate::daemon) fn start_gossip_jobs(control: &Arc<Control>) -> Result<(), Error> {
     let supervisor = &control.supervisor;
     supervisor.spawn_thread(Job::PATHS, infallible(control, check_paths))?;
     supervisor.spawn_thread(Job::STATE, infallible(control, |control| control.flush()))?;
+
+    // Behind NAT, keep connections open to public members, on which the others' requests arrive.
+    tokio::spawn(parking::run(control.clone()));
+    // If this host was removed for a long absence and has not finished joining again, go on with that. Ask before the
+    // gossip driver runs: it starts its own attempt when it hears of a removal, and the host would join twice.
+    absence::resume(control);
+    Ok(())
+}
+
+/// Starts the jobs that block, each on a thread of its own.
+fn start_thread_jobs(control: &Arc<Control>) -> Result<(), Error> {
+    let supervisor = &control.supervisor;
     supervisor.spawn_thread(Job::EDGE, infallible(control, |control| control.edge.reconcile()))?;
 
     supervisor.spawn_thread(Job::INTERFACES, interfaces_job(control.clone()))?;

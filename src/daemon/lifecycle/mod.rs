@@ -3,7 +3,6 @@
 pub(super) mod address;
 pub(super) mod jobs;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use vxmesh_controlplane::tables::{self, Id, Tables};
+use vxmesh_controlplane::tables::{self, Tables};
 use vxmesh_datapath::core::plan::Plan;
 use vxmesh_datapath::core::shard::ShardId;
 use vxmesh_datapath::workers::{self, Dataplane, DataplaneEvent, NoWaiting};
@@ -25,12 +24,12 @@ use zeroize::Zeroizing;
 
 use super::Control;
 use super::cluster::bootstrap;
-use super::cluster::driver::ControlSockets;
+use super::cluster::driver::{self, ControlSockets};
 use super::commands::reload;
 use super::components::health::HealthChecker;
 use super::components::settings::{self, ConfigFile, LoadOptions};
 use super::components::{dns, privileges};
-use super::endpoints::restore;
+use super::endpoints::restore::ResumedTap;
 use super::monitor::problem::ProblemSource;
 use super::monitor::systemd::{self, notify};
 use super::server::ApiSocket;
@@ -46,7 +45,6 @@ use crate::host::process::fd_store::{FdKey, FdStore, PreviousHolder};
 use crate::host::sandbox::big_tcp;
 use crate::host::sandbox::interface::retry_while_busy;
 use crate::host::sandbox::netns::Namespace;
-use crate::host::sandbox::sockets;
 use crate::host::storage::flows;
 use crate::host::storage::store::{self, Store};
 
@@ -164,8 +162,11 @@ async fn run_until_signal(
     let sockets = bind_gossip_sockets(&control)?;
 
     start_own_holder(&control)?;
-    start_dns_and_forwarding(&control).await?;
-    start_background_tasks(&control, sockets, events, hangup, load, file)?;
+    let resumed = start_dns_and_forwarding(&control).await?;
+    // With many containers, the rest of the restore takes so long that peers would declare a silent host dead.
+    let gossip_driver = start_gossip(&control, sockets)?;
+    finish_restore(&control, resumed).await?;
+    start_background_tasks(&control, gossip_driver, events, hangup, load, file)?;
 
     // Before clients are served, wait some seconds at most to learn whether another host runs as this same node, as a
     // cloned VM would.
@@ -237,31 +238,48 @@ fn bind_gossip_sockets(control: &Control) -> Result<ControlSockets, Error> {
 }
 
 /// Starts to answer DNS queries at the gateway addresses, restores the stored endpoints, and starts forwarding.
-async fn start_dns_and_forwarding(control: &Arc<Control>) -> Result<(), Error> {
+async fn start_dns_and_forwarding(control: &Arc<Control>) -> Result<Vec<ResumedTap>, Error> {
     let queries = control.dataplane.dns_queries();
     tokio::spawn(dns::gateway::run(control.shared.clone(), queries));
 
     // The restore runs on another thread, so that this one can answer the DNS queries of the first containers while
     // the others are restored.
     let restoring = control.clone();
+    blocking(move || Ok(resume_traffic(&restoring))).await
+}
+
+/// Starts to talk to the other members. Returns the gossip driver's task.
+fn start_gossip(control: &Arc<Control>, sockets: ControlSockets) -> Result<JoinHandle<()>, Error> {
+    bootstrap::start(control)?;
+    jobs::start_gossip_jobs(control)?;
+    Ok(tokio::spawn(driver::run(control.clone(), sockets)))
+}
+
+/// Does the part of the restore that forwarding need not wait for.
+async fn finish_restore(control: &Arc<Control>, resumed: Vec<ResumedTap>) -> Result<(), Error> {
+    let control = control.clone();
     blocking(move || {
-        resume_traffic(&restoring);
+        control.restore_sandboxes(&resumed);
+        control.restore_unsaved_connections();
+        // Last, so that the probe does not lengthen a restart's outage.
+        if control.options.big_tcp == OffloadMode::Auto {
+            control.dataplane.allow_big_tcp(big_tcp::probe());
+        }
         Ok(())
     })
     .await
 }
 
-/// Starts gossip, the periodic jobs, health checks, the reload of settings, and the metrics.
+/// Starts the periodic jobs, health checks, the reload of settings, and the metrics.
 fn start_background_tasks(
     control: &Arc<Control>,
-    sockets: ControlSockets,
+    gossip_driver: JoinHandle<()>,
     events: Receiver<DataplaneEvent>,
     hangup: Signal,
     load: LoadOptions,
     file: Option<ConfigFile>,
 ) -> Result<(), Error> {
-    bootstrap::start(control)?;
-    tokio::spawn(address::run(control.clone(), sockets));
+    tokio::spawn(address::run(control.clone(), gossip_driver));
     jobs::start(control, events)?;
     tokio::spawn(HealthChecker::new(control.shared.clone()).run());
 
@@ -392,34 +410,15 @@ fn start_dataplane(
 }
 
 /// Restores the stored endpoints and their connections, and lets the data plane forward. Blocks.
-fn resume_traffic(control: &Arc<Control>) {
+fn resume_traffic(control: &Arc<Control>) -> Vec<ResumedTap> {
     restore_flows(control);
     let saved = flows::restore_connections(&control.dataplane, &control.options.data_dir);
     // After an error, the job tries again.
     let _ = control.keep_followed_policies();
-    control.restore();
-    restore_unsaved_connections(control, &saved);
-    // Last, so that the probe does not lengthen a restart's outage.
-    if control.options.big_tcp == OffloadMode::Auto {
-        control.dataplane.allow_big_tcp(big_tcp::probe());
-    }
-}
 
-/// Asks the kernels of containers without rules who has begun their connections. Version 0.3 has not saved that, and
-/// neither has a daemon that was killed.
-fn restore_unsaved_connections(shared: &DaemonShared, saved: &BTreeSet<Id>) {
-    let unsaved: Vec<Id> = shared.lock().node.attachments.keys().filter(|id| !saved.contains(id)).copied().collect();
-    restore::in_threads(&unsaved, |id| {
-        let found = {
-            let state = shared.lock();
-            state.node.tables.port(id).zip(state.attached(id))
-        };
-        let Some((port, (endpoint, attachment, _))) = found else { return };
-        match sockets::established_in(&attachment, &endpoint.addresses) {
-            Ok(sockets) => shared.dataplane.restore_sockets(port, &sockets),
-            Err(e) => tracing::debug!(endpoint = endpoint.name, "cannot list the container's connections: {e}"),
-        }
-    });
+    let resumed = control.restore_taps();
+    control.mark_unsaved_connections(&saved);
+    resumed
 }
 
 /// Restores the previous daemon's conntrack entries, each into its client's shard.

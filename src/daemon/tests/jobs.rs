@@ -1,6 +1,6 @@
 //! Each periodic job of the daemon is a problem while it fails or hangs.
 
-use crate::daemon::cluster::driver::ControlSockets;
+use crate::daemon::cluster::driver::{self, ControlSockets};
 use crate::daemon::lifecycle::{address, jobs};
 use crate::daemon::monitor::supervisor::testing::JobFault;
 
@@ -9,7 +9,9 @@ use crate::daemon::monitor::supervisor::testing::JobFault;
 async fn status_names_each_job_that_fails_or_hangs() {
     let dir = tempfile::tempdir().unwrap();
     let (control, events) = super::control(dir.path());
-    tokio::spawn(address::run(control.clone(), ControlSockets::default()));
+    let gossip_driver = tokio::spawn(driver::run(control.clone(), ControlSockets::default()));
+    tokio::spawn(address::run(control.clone(), gossip_driver));
+    jobs::start_gossip_jobs(&control).unwrap();
     jobs::start(&control, events).unwrap();
     tokio::task::yield_now().await;
     let supervisor = &control.supervisor;

@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
-use vxmesh::api::Service;
+use vxmesh::api::{NodeState, Service};
 
 use super::lab::{
     Connection, Member, VNI, expect_drops, expect_icmp_error, hosts, listen, member, reaches, receive, udp_socket,
@@ -12,7 +13,8 @@ use support::frames::{BROADCAST, IPV4, Mac, UDP, ethernet, ipv4, udp, vxlan};
 use support::host::Host;
 use support::lab::Pair;
 use support::raw::PacketSocket;
-use support::{SHORT_WAIT, root, wait_until};
+use support::slow_disk::Disk;
+use support::{SHORT_WAIT, root, tool, wait_until};
 
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 1, 0, 1);
 const GATEWAY_MAC: Mac = [0x02, 0x42, 10, 1, 0, 1];
@@ -281,6 +283,60 @@ fn a_first_rule_after_a_restart_or_a_crash_ends_only_what_it_refuses() {
         a.ok(&format!("policy allow {} updates.example:443", db.name));
         outgoing.expect_reset();
         clients.iter().for_each(Connection::expect_alive);
+    }
+}
+
+/// With a thousand containers, reading their sockets takes many seconds.
+#[test]
+fn after_a_crash_peers_are_answered_before_sockets_are_read_and_only_a_first_rule_waits() {
+    need!(root());
+    need!(tool("cc"));
+    let Pair { mut a, b } = hosts("");
+    let web = member((&b, &a), "web", "");
+    let [db, confined] = ["db", "confined"].map(|label| member((&a, &b), label, ""));
+    a.ok(&format!("policy allow {} updates.example:443", confined.name));
+    let (of_web, of_db) = (listen(&web.ns, 80), listen(&db.ns, 5432));
+    let client = Connection::open(&web.ns, (db.v4, 5432), &of_db);
+    let outgoing = Connection::open(&db.ns, (web.v4, 80), &of_web);
+
+    let tcp_table = Disk::of_tcp_table();
+    tcp_table.hold();
+    a.arguments.extend(tcp_table.arguments());
+    a.kill_9();
+    let are_all_up = || b.nodes().iter().all(|node| node.state == NodeState::Up);
+    wait_until("the peer misses the host", || !are_all_up());
+    a.start_again();
+    tcp_table.wait_reached();
+    assert!(!reaches(&confined.ns, (web.v4, 80)));
+    wait_until("the host answers its peer", are_all_up);
+
+    let said = b.try_line(&format!("policy allow {} updates.example:443", db.name));
+    assert!(said.ok() && said.err.contains("is not confirmed by"), "{}", said.err);
+    client.expect_alive();
+
+    tcp_table.release();
+    a.wait_ready();
+    outgoing.expect_reset();
+    client.expect_alive();
+}
+
+#[test]
+fn a_start_does_not_read_the_sockets_of_containers_with_rules() {
+    need!(root());
+    need!(tool("cc"));
+    let Pair { mut a, b } = hosts("");
+    let [idle, server] = ["idle", "server"].map(|label| member((&a, &b), label, ""));
+    a.ok("policy allow network:red updates.example:443");
+    let _listener = listen(&server.ns, 80);
+
+    // A daemon that read them would never get ready.
+    let tcp_table = Disk::of_tcp_table();
+    tcp_table.hold();
+    a.arguments.extend(tcp_table.arguments());
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        a.end(signal);
+        a.restart();
+        assert!(!reaches(&idle.ns, (server.v4, 80)), "after {signal}");
     }
 }
 
