@@ -4,14 +4,23 @@
 
 #![allow(clippy::unwrap_used)] // a helper's failed unwrap fails the test, as it should
 
+use std::fs;
 use std::net::IpAddr;
+use std::os::fd::AsFd;
+use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
-use support::{need, root};
+use nix::sys::signal::Signal;
+use support::{need, root, tool};
 use vxmesh::host::sandbox::netns::Namespace;
 use vxmesh::lab::bulk::{TransferLimit, bulk};
+use vxmesh::lab::cleanup::{LabGuard, until};
+use vxmesh::lab::ethtool::set_features;
 use vxmesh::lab::link::{self, VethEnd};
 use vxmesh::lab::ping::ping;
+use vxmesh::lab::underlay::LabUnderlay;
 
 support::ignore_without_root!();
 
@@ -73,9 +82,9 @@ fn a_namespace_is_found_by_its_path_and_gone_when_dropped() {
     need!(root());
     let namespace = Namespace::new().unwrap();
     let path = namespace.path();
-    let inside = namespace.run_io(|| std::fs::read_link("/proc/thread-self/ns/net")).unwrap();
-    assert_eq!(std::fs::read_link(&path).unwrap(), inside);
-    assert_ne!(std::fs::read_link("/proc/thread-self/ns/net").unwrap(), inside);
+    let inside = namespace.run_io(|| fs::read_link("/proc/thread-self/ns/net")).unwrap();
+    assert_eq!(fs::read_link(&path).unwrap(), inside);
+    assert_ne!(fs::read_link("/proc/thread-self/ns/net").unwrap(), inside);
 
     let (a, b) = pair();
     assert_eq!(link::interfaces(&a).unwrap(), ["lo", "eth0"]);
@@ -86,4 +95,91 @@ fn a_namespace_is_found_by_its_path_and_gone_when_dropped() {
         link::interfaces(&a).unwrap() == ["lo"]
     });
     assert!(gone, "the other end of the veth pair outlived its namespace");
+}
+
+/// The kernel sends three ARP requests, a second apart.
+const UNDERLAY_PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+fn all_reach_all(underlay: &LabUnderlay) {
+    for from in &underlay.sites {
+        for to in &underlay.sites {
+            let pings = ping(&from.namespace, to.vtep, 1, UNDERLAY_PING_TIMEOUT).unwrap();
+            assert!(pings.all_answered(), "{} to {}: {pings}", from.vtep, to.vtep);
+        }
+    }
+}
+
+#[test]
+fn two_hosts_and_four_reach_each_other() {
+    need!(root());
+    all_reach_all(&LabUnderlay::new(2, 1500).unwrap());
+    all_reach_all(&LabUnderlay::new(4, 1500).unwrap());
+}
+
+#[test]
+fn without_veth_the_hosts_share_a_loopback_interface() {
+    need!(root());
+    let underlay = LabUnderlay::loopback(3, 1500).unwrap();
+    assert!(underlay.sites.iter().all(|site| site.ifname == "lo"));
+    all_reach_all(&underlay);
+}
+
+/// Long enough on a busy machine.
+const CHILD_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[test]
+fn children_live_in_their_namespace_and_nothing_outlives_the_custody() {
+    need!(root());
+    let namespace = Namespace::new().unwrap();
+    let guard = LabGuard::new().unwrap();
+    let mut sleep = Command::new("sleep");
+    sleep.arg("1000");
+    let [a, b] = [(); 2].map(|()| guard.spawn(&mut sleep, namespace.as_fd()).unwrap());
+    let own = fs::read_link(namespace.path()).unwrap();
+    assert_eq!(fs::read_link(format!("/proc/{a}/ns/net")).unwrap(), own);
+
+    assert!(guard.ended(a).unwrap().is_none());
+    let status = guard.end(a, Signal::SIGTERM, CHILD_EXIT_TIMEOUT).unwrap();
+    assert_eq!(status.signal(), Some(Signal::SIGTERM as i32));
+    assert!(guard.ended(a).is_err(), "an ended process is forgotten");
+
+    let directory = guard.directory();
+    fs::write(directory.join("file"), "x").unwrap();
+    drop(guard);
+    assert!(!directory.exists());
+    assert!(!PathBuf::from(format!("/proc/{b}")).exists());
+}
+
+#[test]
+fn children_end_with_the_thread_that_started_them() {
+    need!(root());
+    let namespace = Namespace::new().unwrap();
+    let guard = LabGuard::new().unwrap();
+    let spawn = || {
+        let mut sleep = Command::new("sleep");
+        guard.spawn(sleep.arg("1000"), namespace.as_fd()).unwrap()
+    };
+    let pid = std::thread::scope(|scope| scope.spawn(spawn).join().unwrap());
+    let status = until(CHILD_EXIT_TIMEOUT, || guard.ended(pid).unwrap()).unwrap();
+    assert_eq!(status.signal(), Some(Signal::SIGKILL as i32));
+}
+
+fn enabled(namespace: &Namespace, ifname: &str, feature: &str) -> bool {
+    let features = namespace.run_io(|| Command::new("ethtool").args(["--show-features", ifname]).output()).unwrap();
+    String::from_utf8_lossy(&features.stdout).contains(&format!("{feature}: on"))
+}
+
+#[test]
+fn features_go_off_and_on_by_name() {
+    need!(root());
+    need!(tool("ethtool"));
+    let (a, b) = pair();
+    let names = ["tx-tcp-segmentation", "no-such-feature"];
+    assert!(enabled(&a, "eth0", names[0]));
+    set_features(&a, "eth0", &names, false).unwrap();
+    assert!(!enabled(&a, "eth0", names[0]));
+    assert!(enabled(&b, "eth0", names[0]), "the other end is not concerned");
+    set_features(&a, "eth0", &names, true).unwrap();
+    assert!(enabled(&a, "eth0", names[0]));
+    assert!(set_features(&a, "eth7", &names, true).is_err());
 }

@@ -66,7 +66,8 @@ impl LabUnderlay {
         Ok(LabUnderlay { sites, kind, mtu, wire })
     }
 
-    fn loopback(hosts: u8, mtu: u32) -> io::Result<LabUnderlay> {
+    /// As [`LabUnderlay::new`] on a kernel without veth: the hosts share one namespace.
+    pub fn loopback(hosts: u8, mtu: u32) -> io::Result<LabUnderlay> {
         let namespace = Arc::new(Namespace::new()?);
         link::set_mtu(&namespace, "lo", mtu)?;
         let mut sites = Vec::new();
@@ -103,37 +104,4 @@ fn bridged(sites: &[UnderlaySite], mtu: u32) -> io::Result<Namespace> {
         link::enslave(&wire, &port, "wire")?;
     }
     Ok(wire)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::super::ping::ping;
-    use super::*;
-
-    /// The kernel sends three ARP requests, a second apart.
-    const UNDERLAY_PING_TIMEOUT: Duration = Duration::from_secs(5);
-
-    fn all_reach_all(underlay: &LabUnderlay) {
-        for from in &underlay.sites {
-            for to in &underlay.sites {
-                let pings = ping(&from.namespace, to.vtep, 1, UNDERLAY_PING_TIMEOUT).unwrap();
-                assert!(pings.all_answered(), "{} to {}: {pings}", from.vtep, to.vtep);
-            }
-        }
-    }
-
-    #[test]
-    fn two_hosts_and_four_reach_each_other() {
-        all_reach_all(&LabUnderlay::wired(2, 1500).unwrap());
-        all_reach_all(&LabUnderlay::wired(4, 1500).unwrap());
-    }
-
-    #[test]
-    fn without_veth_the_hosts_share_a_loopback_interface() {
-        let underlay = LabUnderlay::loopback(3, 1500).unwrap();
-        assert!(underlay.sites.iter().all(|site| site.ifname == "lo"));
-        all_reach_all(&underlay);
-    }
 }
