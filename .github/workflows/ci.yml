@@ -10,11 +10,12 @@ permissions:
 
 jobs:
   gate:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
     # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
     container:
-      image: rust:1-bookworm
+      # A fixed version, so that a new lint does not fail an old commit. All workflows name the same one.
+      image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
@@ -23,7 +24,9 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      # The image's compiler changes with each Rust release, and reuses nothing of the one before.
+      # Ubuntu's kernel denies ordinary users their user namespaces, even in a privileged container.
+      - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      # A new compiler reuses nothing of the one before.
       - id: rustc
         run: echo "version=$(rustc --version | cut -d ' ' -f 2)" >>"$GITHUB_OUTPUT"
       - uses: actions/cache@v4
@@ -41,8 +44,19 @@ jobs:
           path: target/failed-tests
           if-no-files-found: ignore
 
+  # What a new contributor gets: an ordinary user, no test tools, and Ubuntu's ban on user namespaces.
+  unprivileged:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      RUSTUP_TOOLCHAIN: 1.95.0
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: cargo test --locked
+
   msrv:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     # The rust-version of Cargo.toml.
     container: rust:1.91-bookworm

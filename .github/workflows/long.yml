@@ -14,11 +14,12 @@ jobs:
       fail-fast: false
       matrix:
         parts: [tests, docker, checked, simulator, kernels packages benchmarks rustdoc, fuzz]
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 120
     # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
     container:
-      image: rust:1-bookworm
+      # A fixed version, so that a new lint does not fail an old commit. All workflows name the same one.
+      image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
@@ -26,7 +27,10 @@ jobs:
           # tests/released builds earlier versions from their commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # The image's compiler changes with each Rust release, and reuses nothing of the one before.
+      - run: rustup component add clippy
+      # Ubuntu's kernel denies ordinary users their user namespaces, even in a privileged container.
+      - run: echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      # A new compiler reuses nothing of the one before.
       - id: rustc
         run: echo "version=$(rustc --version | cut -d ' ' -f 2)" >>"$GITHUB_OUTPUT"
       - uses: actions/cache@v4
