@@ -18,7 +18,7 @@ jobs:
       image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # tests/released builds earlier versions from their commits.
           fetch-depth: 0
@@ -29,7 +29,7 @@ jobs:
       # A new compiler reuses nothing of the one before.
       - id: rustc
         run: echo "version=$(rustc --version | cut -d ' ' -f 2)" >>"$GITHUB_OUTPUT"
-      - uses: actions/cache@v4
+      - uses: actions/cache@v5
         with:
           path: |
             target
@@ -38,7 +38,7 @@ jobs:
           restore-keys: gate-${{ steps.rustc.outputs.version }}-
       - run: bash .ci/run
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: failed-tests
           path: target/failed-tests
@@ -51,7 +51,7 @@ jobs:
     env:
       RUSTUP_TOOLCHAIN: 1.95.0
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked
 
@@ -61,8 +61,8 @@ jobs:
     # The rust-version of Cargo.toml.
     container: rust:1.91-bookworm
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/cache@v4
+      - uses: actions/checkout@v5
+      - uses: actions/cache@v5
         with:
           path: |
             target

@@ -22,7 +22,7 @@ jobs:
       image: rust:1.95.0-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # tests/released builds earlier versions from their commits.
           fetch-depth: 0
@@ -33,7 +33,7 @@ jobs:
       # A new compiler reuses nothing of the one before.
       - id: rustc
         run: echo "version=$(rustc --version | cut -d ' ' -f 2)" >>"$GITHUB_OUTPUT"
-      - uses: actions/cache@v4
+      - uses: actions/cache@v5
         with:
           path: |
             target
@@ -44,7 +44,7 @@ jobs:
         run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
       - run: tests/long ${{ matrix.parts }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: failed-tests-${{ matrix.parts }}
           path: |

@@ -14,7 +14,7 @@ jobs:
     env:
       RUSTUP_TOOLCHAIN: 1.95.0
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
       - run: |
           sudo apt-get update
           sudo apt-get install -y rpm gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static
