@@ -44,7 +44,8 @@ impl Tables {
 
     /// Whether the container of `endpoint` publishes its ports on `network`, by this endpoint or by another.
     pub(super) fn publishes_on(&self, endpoint: &EndpointRecord, network: Id) -> bool {
-        let mut others = self.endpoints.publishers().filter(|it| it.network == network && it.holder == endpoint.holder);
+        let publishers = self.endpoints.publishers().chain(self.absent.publishers());
+        let mut others = publishers.filter(|it| it.network == network && it.holder == endpoint.holder);
         endpoint.network == network
             || others.any(|other| repeats_ports(other, endpoint.container.as_deref(), &endpoint.published))
     }

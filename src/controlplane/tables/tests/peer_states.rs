@@ -264,6 +264,17 @@ fn a_replica_with_its_default_route_on_another_network_gets_the_port_after_a_fai
 }
 
 #[test]
+fn a_replica_on_the_owners_second_network_gets_the_port_after_a_failure() {
+    let mut tables = two_networks();
+    for (network, n) in [(1, 11), (5, 12)] {
+        let container = Some("owner".to_owned());
+        tables.put_endpoint(EndpointRecord { container, default_route: n == 11, ..publisher(network, n, FIRST_HOST) });
+    }
+    tables.put_endpoint(publisher(5, 13, SECOND_HOST));
+    assert_moves(tables, MovesAfter::Failure, port_targets, &["10.1.0.11"], "10.5.0.13");
+}
+
+#[test]
 fn a_new_service_gets_the_port_of_a_container_whose_host_is_long_dead() {
     let mut tables = two_networks();
     tables.put_absent_endpoint(publisher(5, 11, FIRST_HOST));
