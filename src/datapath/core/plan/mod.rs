@@ -642,17 +642,31 @@ impl NetworkPlan {
         self.servers.contains_key(&ip)
     }
 
-    /// The outage of the host of the endpoint with this address, if it has one.
+    /// The outage of the host of the endpoint with this address, if it has one. A virtual IP has one if all its healthy
+    /// backends have.
     #[inline]
     pub(crate) fn outage_at(&self, ip: IpAddr) -> Option<HostOutage> {
         if self.outages.is_empty() {
             return None;
         }
+        let Some(vip) = self.vip(ip) else { return self.outage_of_endpoint(ip) };
+
+        let mut shortest = None;
+        for backend in vip.backends.iter().filter(|it| it.is_usable() || it.standing == BackendHealth::Silent) {
+            let outage = self.outage_of_endpoint(backend.ip)?;
+            if shortest != Some(HostOutage::Stalled) {
+                shortest = Some(outage);
+            }
+        }
+        shortest
+    }
+
+    fn outage_of_endpoint(&self, ip: IpAddr) -> Option<HostOutage> {
         let ForwardTarget::Vtep(vtep) = self.neighbor(ip)?.target else { return None };
         self.outages.get(&vtep).copied()
     }
 
-    /// Whether a flow leaves the container `server` for `target`, to which its published port leads now. One that
+    /// Whether a flow leaves the address `server` for `target`, to which its published port leads now. One that
     /// `has_had_reply` only leaves a host that has failed, and only for one that answers.
     pub(crate) fn may_move_flow(&self, server: IpAddr, target: IpAddr, has_had_reply: bool) -> bool {
         let is_failover = || self.outage_at(server) == Some(HostOutage::Failed) && self.outage_at(target).is_none();

@@ -81,3 +81,27 @@ fn a_backend_from_before_an_update_gets_clients_outside_at_its_former_port() {
     assert_ne!(ends(&inside).1, vip());
     assert_eq!(ends(&inside).1.port(), 80);
 }
+
+/// A service's port changes its target if the remaining backends are on another network.
+#[test]
+fn a_udp_session_follows_its_port_away_from_a_virtual_ip_whose_backends_have_failed() {
+    use crate::core::plan::HostOutage;
+
+    let mut lab = published(remote(), protocol::UDP);
+    called(&mut lab);
+    let there = SocketAddr::new(FLOW.address(false), EDGE_FLOW_PORT);
+    let request = datagram(FLOW.edge(false, false), there, (Mac([2; 6]), lab.router_mac()));
+    assert_eq!(lab.port(EDGE, &mut request.clone()), FrameVerdict::Tunnel(member()));
+    let mut reply = datagram(backend_at(remote()), client(), (remote().mac, lab.router_mac()));
+    assert_eq!(lab.vtep(member(), &mut reply), FrameVerdict::To(ForwardTarget::Port(EDGE)));
+
+    for (outage, ends) in [(HostOutage::Stalled, false), (HostOutage::Failed, true)] {
+        let mut spec = NetworkPlanSpec { outages: [(member(), outage)].into(), ..publishing(remote(), protocol::UDP) };
+        let target = IngressTarget { vni: vni(BLUE), to: at("10.0.9.100:80"), udp: true };
+        Arc::make_mut(spec.exit.as_mut().unwrap()).entrances.insert(LISTENER, target);
+        lab.plan = plan(spec);
+
+        lab.port(EDGE, &mut request.clone());
+        assert_eq!(lab.switch.outside.take_orders().contains(&EdgeOrder::End { flow: FLOW }), ends, "{outage:?}");
+    }
+}
