@@ -155,7 +155,8 @@ fn a_dead_host_keeps_its_names_and_ports_from_another_network_until_it_is_remove
     wait_agreement(&hosts.each_ref());
     wait_until("all hosts vote", || hosts.iter().all(|host| host.nodes().iter().all(|node| node.votes)));
 
-    let own = Page::start_with(&hosts[1], "red", "--alias db --service shop --publish 5432:80");
+    let options = "--alias db --service shop --publish 5432:80 --publish mode=host,published=6379,target=80";
+    let own = Page::start_with(&hosts[1], "red", options);
     // The older container has the port, and ages are counted in seconds.
     wait_until("a second has begun", || format_rfc3339_seconds(SystemTime::now()).to_string() > own.endpoint.created);
     let namesake = Page::start_with(&hosts[2], "web", "--service other --publish 5432:80");
@@ -178,6 +179,8 @@ fn a_dead_host_keeps_its_names_and_ports_from_another_network_until_it_is_remove
         let explained = hosts[0].try_line(&format!("explain {question} --format json"));
         assert!(!explained.ok() && explained.out.contains(&remedy), "{question}: {explained:?}");
     }
+    let unrelated = hosts[0].try_line(&format!("explain {} {}:6379 --format json", app.name(), Fabric::vtep(1)));
+    assert!(unrelated.out.contains("allow-egress") && !unrelated.out.contains(&remedy), "{unrelated:?}");
 
     hosts[0].ok(&format!("node rm {}", hosts[1].ns.name()));
     wait_name(&app.ns, "db", &data(&app.ns, "other")[0]);
