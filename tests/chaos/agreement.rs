@@ -50,8 +50,7 @@ fn views(lab: &ChaosLab, model: &ChaosModel, at: usize, peer: usize) -> Vec<(&'s
     let is_cut = fault.is_some_and(|fault| fault.stops_gossip(at, peer) || (fault.separates(at, peer) && is_probed));
 
     let is_up = node.state == NodeState::Up;
-    let names_peer =
-        host.status().problems.iter().any(|problem| problem.object.as_ref() == Some(&name) && !is_about_disk(problem));
+    let names_peer = host.problems().iter().any(|it| it.problem.object.as_ref() == Some(&name) && !is_about_disk(it));
     let mut views = vec![
         ("the model", !is_cut),
         ("node ls", is_up && node.data.is_none_or(|data| data.arrives && data.silent.is_none())),

@@ -5,7 +5,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use vxmesh::api::Problem;
+use vxmesh::api::ProblemDetails;
 
 use crate::lab::SHORT_LIVED;
 use crate::model::{ChaosModel, ChaosParty, HOSTS, InjectedFault, PathTarget, SERVICES, Stall, TrafficPath};
@@ -65,14 +65,14 @@ fn uses_cable(model: &ChaosModel, way: &TrafficPath, host: usize) -> bool {
 }
 
 /// Whether a problem is that another host's disk hangs, which separates no hosts.
-pub(crate) fn is_about_disk(problem: &Problem) -> bool {
-    problem.what.contains("cannot write to its disk")
+pub(crate) fn is_about_disk(problem: &ProblemDetails) -> bool {
+    problem.code.as_deref() == Some("node_cannot_write")
 }
 
 /// What a daemon has said last.
 #[derive(Clone, Debug, Default)]
 struct LatestStatus {
-    problems: Vec<Problem>,
+    problems: Vec<ProblemDetails>,
     tables: Vec<String>,
 }
 
@@ -88,7 +88,7 @@ impl DaemonStatuses {
             let begin = Instant::now();
             let runs = |host| model.outage.is_none_or(|o| o.fault != InjectedFault::Stopped(host));
             let said = std::array::from_fn(|host| match runs(host) {
-                true => LatestStatus { problems: hosts[host].status().problems, tables: tables(&hosts[host]) },
+                true => LatestStatus { problems: hosts[host].problems(), tables: tables(&hosts[host]) },
                 false => LatestStatus::default(),
             });
             *statuses.0.lock().unwrap() = said;
@@ -110,7 +110,9 @@ impl DaemonStatuses {
     pub(crate) fn give(&self, excuse: &Excuse) -> bool {
         let Excuse::Problem { at, node } = *excuse else { return true };
         let name = format!("h{node}");
-        let names = |p: &Problem| p.kind == "node" && p.object.as_ref() == Some(&name) && !is_about_disk(p);
+        let names = |p: &ProblemDetails| {
+            p.problem.kind == "node" && p.problem.object.as_ref() == Some(&name) && !is_about_disk(p)
+        };
         self.0.lock().unwrap()[at].problems.iter().any(names)
     }
 
@@ -118,20 +120,21 @@ impl DaemonStatuses {
     /// a disk that is full indeed.
     pub(crate) fn are_ok(&self, model: &ChaosModel) -> Result<(), String> {
         let is_empty = |name: &str| (0..SERVICES).any(|s| name == format!("s{s}") && model.backends(s).is_empty());
-        let is_true =
-            |p: &Problem| p.kind == "service" && p.object.as_ref().is_some_and(|o| o.split(',').all(is_empty));
+        let is_true = |p: &ProblemDetails| {
+            p.problem.kind == "service" && p.problem.object.as_ref().is_some_and(|o| o.split(',').all(is_empty))
+        };
         let all = self.0.lock().unwrap();
         for (host, said) in all.iter().enumerate() {
-            let is_stall = |p: &Problem| {
-                model
-                    .stall
-                    .is_some_and(|stall| stall.explains(host, &p.kind) || (stall == Stall::Disk && is_about_disk(p)))
+            let is_stall = |p: &ProblemDetails| {
+                model.stall.is_some_and(|stall| {
+                    stall.explains(host, &p.problem.kind) || (stall == Stall::Disk && is_about_disk(p))
+                })
             };
-            let is_full_disk = |p: &Problem| {
-                model.traits[host].contains(&HostTrait::FullDisk) && p.kind == "disk" && p.what.contains("is full")
+            let is_full_disk = |p: &ProblemDetails| {
+                model.traits[host].contains(&HostTrait::FullDisk) && p.code.as_deref() == Some("disk_full")
             };
             if let Some(problem) = said.problems.iter().find(|p| !is_true(p) && !is_stall(p) && !is_full_disk(p)) {
-                return Err(format!("without a fault, h{host} says: {}", problem.what));
+                return Err(format!("without a fault, h{host} says: {}", problem.problem.what));
             }
             if said.tables != all[0].tables {
                 return Err(format!("h0 has {:?}, h{host} has {:?}", all[0].tables, said.tables));
@@ -143,7 +146,7 @@ impl DaemonStatuses {
     /// All problems, a line each.
     pub(crate) fn lines(&self) -> Vec<String> {
         let all = self.0.lock().unwrap();
-        let problems = (0..HOSTS).flat_map(|h| all[h].problems.iter().map(move |p| (h, p)));
+        let problems = (0..HOSTS).flat_map(|h| all[h].problems.iter().map(move |p| (h, &p.problem)));
         problems.map(|(host, p)| format!("status of h{host}: {}: {}", p.kind, p.what)).collect()
     }
 }

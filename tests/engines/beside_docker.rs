@@ -56,10 +56,6 @@ pub(crate) fn ask_mount(host: &Host, container: &str, path: &str) -> String {
     format!("curl --silent --show-error --fail --max-time 30 --unix-socket {socket} http://docker{path}")
 }
 
-pub(crate) fn problems(host: &Host) -> String {
-    host.run("vxmesh status --format json | grep '\"what\"' || true")
-}
-
 #[test]
 fn without_swarm_routes_names_and_compose_files_work_as_on_dockers_networks() {
     need!(can_run());
@@ -216,26 +212,24 @@ fn rules_in_docker_user_are_named(underlay: &Underlay, host: &Host) {
     }
     let ask = format!("curl --silent --max-time 1 http://{}:8080", host.address());
     wait_until("a stranger reads from the port", || !underlay.run(&format!("{ask} || true")).is_empty());
-    wait_until("status names the rule", || problems(host).contains(rule));
-    let problems_before = problems(host);
-    let advised = problems_before.lines().find(|line| line.contains(rule)).unwrap().rsplit('`').nth(1).unwrap();
+    let problem = host.wait_problem("docker_user_missed", &[rule]).problem;
+    let advised = problem.what.rsplit('`').nth(1).unwrap();
     host.run(advised);
     underlay.run(&format!("! {ask}"));
     underlay.run("ip address add 192.0.2.100/24 dev br0");
     wait_until("the allowed client reads", || {
         !underlay.run(&format!("{ask} --interface 192.0.2.100 || true")).is_empty()
     });
-    wait_until("the problem is over", || !problems(host).contains(rule));
+    wait_until("the problem is over", || !host.has_problem("docker_user_missed", &[rule]));
 
     // A listing that fails is not an empty one.
-    let unchecked = "DOCKER-USER cannot be read";
-    assert!(!problems(host).contains(unchecked), "{}", problems(host));
+    assert!(!host.has_problem("docker_user_unchecked", &[]));
     host.run(r"printf '#!/bin/sh\necho cannot open the lock >&2; exit 4\n' >/run/script");
     host.run("install /run/script /run/bin/ip6tables");
-    wait_until("status names the failure", || problems(host).contains("cannot open the lock"));
-    assert!(host.run("vxmesh doctor").contains(unchecked));
+    let unchecked = host.wait_problem("docker_user_unchecked", &["cannot open the lock"]);
+    assert!(host.run("vxmesh doctor").contains(&unchecked.parts.summary));
     host.run("rm /run/bin/ip6tables");
-    wait_until("the problem is over", || !problems(host).contains(unchecked));
+    wait_until("the problem is over", || !host.has_problem("docker_user_unchecked", &[]));
 }
 
 fn a_mounted_socket_is_the_contexts_and_outlives_the_daemon(host: &Host) {
@@ -271,7 +265,7 @@ fn a_mounted_socket_is_the_contexts_and_outlives_the_daemon(host: &Host) {
     host.kill_vxmesh();
     host.run(&format!("pid=$({holder}); kill -9 $pid; tail --pid=$pid -s .02 -f /dev/null"));
     host.start_vxmesh();
-    wait_until("status names the container", || problems(host).contains("`docker restart single`"));
+    host.wait_problem("context_mount_dead", &["`docker restart single`"]);
 
     // No container has the new socket, so nothing stays beside a daemon without Docker.
     host.stop_vxmesh();

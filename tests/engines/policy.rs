@@ -21,10 +21,6 @@ fn inspect(host: &Host, endpoint: &str) -> Value {
     serde_json::from_str::<Value>(&host.run(&format!("vxmesh endpoint inspect {endpoint}"))).unwrap()[0].take()
 }
 
-fn await_problem(host: &Host, words: &str) {
-    eventually(host, &format!("vxmesh status | tr -s '\\n ' ' ' | grep '{words}'"));
-}
-
 fn plain_docker(number: u8) {
     let underlay = Underlay::new();
     let (_server, host) = (server(&underlay), Host::start(&underlay, number));
@@ -63,14 +59,11 @@ fn plain_docker(number: u8) {
     assert_eq!(host.run(&format!("docker run --rm --network open -l vxmesh.allow=host:81 busybox {call}")), "open");
     assert_eq!(host.run(&format!("docker run --rm --network open nosy {call}")), "closed");
 
-    eventually(&host, "vxmesh status | tr -s '\\n ' ' ' | grep 'container typo has no network.*vxmesh.alow'");
+    host.wait_problem("labels_refused", &["typo", "vxmesh.alow"]);
     assert!(!host.try_run("docker exec typo ping -c 1 -w 1 192.0.2.9").status.success());
-    eventually(&host, "vxmesh status | grep 'container stray is on no network of vxmesh'");
-    await_problem(
-        &host,
-        r#"sidecar has the label "vxmesh.deny", which is not in force.* Cause: it uses the network of"#,
-    );
-    assert!(!host.run("vxmesh status").contains("container freed has the label"));
+    host.wait_problem("label_without_network", &["stray"]);
+    host.wait_problem("label_not_in_force", &["sidecar", "vxmesh.deny", "it uses the network of"]);
+    assert!(!host.has_problem("label*", &["freed"]));
     for verb in ["status", "policy ls"] {
         eventually(&host, &format!("vxmesh {verb} 2>&1 | grep 'container old has another interface'"));
     }
@@ -135,11 +128,8 @@ fn labels_that_podman_passes_to_no_plugin(host: &Host) {
 
     host.run("podman run --detach --pod pair --name late --label vxmesh.deny=192.0.2.9:81 busybox web");
     host.run(&format!("{run} --name noted --network web --annotation vxmesh/deny=any busybox web"));
-    await_problem(
-        host,
-        r#"late has the label "vxmesh.deny", which is not in force.* Cause: the network of pod pair has"#,
-    );
-    await_problem(host, r#"noted has the annotation "vxmesh/deny""#);
+    host.wait_problem("label_not_in_force", &["late", "vxmesh.deny", "pod pair"]);
+    host.wait_problem("annotation_ignored", &["noted", "vxmesh/deny"]);
     let status = host.run("vxmesh status");
     assert!(!status.contains("freed") && !status.contains("vxmesh.rate"), "{status}");
 
@@ -299,7 +289,7 @@ mod long {
         eventually(&host, "vxmesh status");
         host.run("vxmesh install podman web; podman pod create --name pair --network web; podman pod start pair");
         host.run("podman run --detach --pod pair --name late --label vxmesh.deny=any busybox web");
-        await_problem(&host, r#"late has the label "vxmesh.deny", which is not in force"#);
+        host.wait_problem("label_not_in_force", &["late", "vxmesh.deny"]);
         host.run("podman pod rm --all --force --time 0");
     }
 
@@ -362,6 +352,6 @@ setsid unshare --mount --propagation slave sh -ec '
         assert_eq!(b.run(logs), "81");
         a.refuses(&format!("{proxy} {service} --label vxmesh.deny=any busybox web"), "--container-label");
         a.run(&format!("docker {service} --name misplaced --label vxmesh.deny=any busybox web"));
-        eventually(&a, "vxmesh status | grep 'service misplaced of Docker has the label'");
+        a.wait_problem("swarm_service_fault", &["misplaced", "label"]);
     }
 }

@@ -66,10 +66,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     all_ping(&[&first, &kept]);
     first.ns.ping(lost.ip);
 
-    let named = |host: &Host| {
-        let problems = host.status().problems;
-        problems.iter().any(|p| p.what.contains(lost.name()) && p.what.contains("10.1.0.101"))
-    };
+    let named = |host: &Host| host.has_problem("endpoint_cut_off", &[lost.name(), "10.1.0.101"]);
     assert!(holds_within(CONVERGENCE_WAIT, || named(&hosts[2])), "{:?}", hosts[2].status().problems);
     assert!(!lost.ns.has_interface("eth0"));
     attach_as_engine(&hosts[2], &lost.ns, &[]);
@@ -112,7 +109,7 @@ fn a_forgotten_host_comes_back_with_the_new_token_of_its_file() {
     first.ok("cluster token --rotate");
     wait_until("both have the new token", || second.token() == first.token());
     third.restart();
-    wait_named(&third, "removed");
+    wait_named(&third, "host_removed", &[]);
 
     third.terminate();
     fs::write(&file, first.token()).unwrap();

@@ -45,7 +45,7 @@ fn the_daemon_follows_the_default_route_to_another_interface() {
     // The cable's static address stays.
     laptop.ns.ip(&format!("link set {UNDERLAY} down"));
     fabric.heal();
-    wait_named(&laptop, "is down or has no carrier");
+    wait_named(&laptop, "address_missing", &["no carrier"]);
     fabric.cable(&laptop.ns, "wl0", 1400);
     laptop.ns.address("10.99.0.32/24", "wl0");
     laptop.ns.ip(DEFAULT_ROUTE);
@@ -92,16 +92,15 @@ fn a_member_starts_without_a_network_and_serves_its_containers() {
     laptop.terminate();
     laptop.ns.ip(&format!("addr flush dev {UNDERLAY}"));
     laptop.restart();
-    let words = "this host has no IPv4 default route";
-    assert!(laptop.ok("status").contains("other hosts cannot reach"), "from the first answer on");
+    assert!(laptop.has_problem("address_missing", &[]), "from the first answer on");
     let new = container(&laptop, "app", "");
     new.ns.ping(old.ip);
     assert_eq!([mtu(&old), mtu(&new)], [1350; 2]);
-    wait_named(&laptop, words);
+    let problem = wait_named(&laptop, "address_missing", &["IPv4 default route"]);
     assert!(!laptop.log().contains("node rm"), "the other host is well");
     laptop.ns.address("10.99.0.32/24", UNDERLAY);
     laptop.ns.ip(DEFAULT_ROUTE);
-    wait_over(&laptop, words);
+    wait_over(&laptop, &problem);
     remote.ns.ping(new.ip);
 }
 
@@ -112,13 +111,12 @@ fn a_new_host_waits_for_its_vpn() {
         let fabric = Fabric::new();
         let member = fabric.host(1);
         let host = Host::start(Netns::new("vpn"), AUTOMATIC, &["--advertise", advertise]);
-        wait_named(&host, words);
+        let problem = wait_named(&host, "address_missing", &[words]);
         let early = host.try_line(&format!("cluster join --token {} {}", member.token(), member.vtep));
         assert!(!early.ok() && early.err.contains(words), "{early:?}");
         fabric.cable(&host.ns, "wg0", 1420);
         host.ns.address("10.99.0.2/24", "wg0");
-        // For a moment, the cause was that wg0 has no address.
-        wait_over(&host, "other hosts cannot reach this one");
+        wait_over(&host, &problem);
         let boxes = connect(&member, &host);
         all_ping(&boxes.each_ref());
         assert_eq!(mtu(&boxes[1]), 1370);

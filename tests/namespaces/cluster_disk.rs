@@ -119,7 +119,7 @@ fn a_full_disk_is_said_and_recovered_from() {
     let attach = format!("attach red --netns {}", sandbox.name());
     for round in 0..2 {
         disk.fill();
-        wait_named(&host, "is full, so changes are refused");
+        let problem = wait_named(&host, "disk_full", &[]);
         one_sentence(&create_until_refused(&host), &["disk is full"]);
         let refused = (0..200).find_map(|i| {
             let output = host.try_line(&format!("{attach} --name r{round}e{i} --ifname r{round}e{i}"));
@@ -136,7 +136,7 @@ fn a_full_disk_is_said_and_recovered_from() {
             host.try_line(&format!("{attach} --name after{round} --ifname after{round}")).ok()
         });
         wait_agreement(&[&host, &other]);
-        wait_over(&host, "is full, so changes are refused");
+        wait_over(&host, &problem);
     }
 }
 
@@ -156,7 +156,7 @@ fn a_confined_daemon_goes_on_while_only_roots_reserve_is_free() {
     host.ok("network create red --subnet 10.1.0.0/24");
     let boxes = [(); 2].map(|()| container(&host, "red", ""));
     all_ping(&boxes.each_ref());
-    wait_named(&host, "unless root's reserve has room");
+    wait_named(&host, "disk_full", &[]);
     assert!(host.terminate().success(), "{}", host.log());
     for name in ["connections", "netns-paths", "last-commit"] {
         assert_ne!(data.join(name).metadata().unwrap().len(), 0, "{name}");

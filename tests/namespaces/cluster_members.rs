@@ -76,7 +76,7 @@ fn hosts_that_all_have_other_addresses_join_again() {
         host.restart();
     }
     let [first, second] = &hosts;
-    wait_named(first, "run `vxmesh cluster join --token - HOST` with its new address if it has one");
+    wait_named(first, "silent_public", &["`vxmesh cluster join --token - HOST`"]);
     first.join(second);
     wait_members(&[first, second]);
 }
@@ -91,7 +91,7 @@ fn a_host_that_a_recovery_has_removed_is_told_to_leave() {
     wait_down(&hosts[0], &hosts[1]);
     assert!(hosts[0].ok("cluster recover").contains("`vxmesh cluster token --rotate`"));
     hosts[1].restart();
-    wait_named(&hosts[1], "this host was removed from the cluster by");
+    wait_named(&hosts[1], "host_removed", &[]);
     hosts[1].ok("cluster leave");
     assert!(hosts[1].ok("status").starts_with("ok\n"));
     hosts[1].join(&hosts[0]);
@@ -218,9 +218,9 @@ fn a_dead_node_is_removed_and_its_share_is_free() {
     }
     // The removed host comes back, and learns of its removal.
     hosts[2].restart();
-    let notice = format!("removed from the cluster by {own}: run `vxmesh cluster leave`");
-    wait_until("it is told", || hosts[2].status().problems.iter().any(|problem| problem.what.contains(&notice)));
+    wait_until("it is told", || hosts[2].has_problem("host_removed", &[&own, "`vxmesh cluster leave`"]));
     assert!(hosts[2].ok("status").contains(&format!("by {own}\n    To do: run `vxmesh cluster leave`")));
+    let notice = format!("removed from the cluster by {own}: run `vxmesh cluster leave`");
     assert!(hosts[2].ok("node ls").contains(&notice));
     for line in [
         format!("cluster join --token {} {}", hosts[0].token(), hosts[0].vtep),
@@ -312,16 +312,17 @@ fn a_cluster_is_recovered_by_the_last_that_is_left() {
     let _boxes = hosts.each_ref().map(|host| container(host, "red", ""));
     refused(&hosts[0].vx(&["cluster", "recover"]), &["nothing to recover"]);
     let [second, third] = [&hosts[1], &hosts[2]].map(|h| h.ns.name().to_owned());
-    let says = |host: &Host, words: &str| host.status().problems.iter().any(|p| p.what.contains(words));
     hosts[2].kill_9();
-    wait_until("status warns one loss ahead", || says(&hosts[0], &format!("can remove hosts: bring back {third}")));
-    assert!(says(&hosts[0], &format!("`vxmesh node rm {third}`")));
+    wait_until("status warns one loss ahead", || {
+        hosts[0].has_problem("voters_away", &[&format!("bring back {third}")])
+    });
+    assert!(hosts[0].has_problem("silent_public", &[&format!("`vxmesh node rm {third}`")]));
     hosts[1].kill_9();
     wait_down(&hosts[0], &hosts[1]);
     wait_until("status names the command that works", || {
-        says(&hosts[0], "`vxmesh cluster recover` on each remaining host, which removes ")
+        hosts[0].has_problem("silent_public", &["`vxmesh cluster recover`"])
     });
-    assert!(!says(&hosts[0], "node rm"));
+    assert!(!hosts[0].has_problem("*", &["node rm"]));
     let output = hosts[0].try_line(&format!("node rm {second} {third}"));
     refused(&output, &["voters must agree", "cluster recover"]);
     let said = hosts[0].ok("cluster recover");

@@ -9,7 +9,7 @@ use support::lab::wait_network;
 use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 fn says_full(host: &Host) -> bool {
-    host.status().problems.iter().any(|problem| problem.kind == "limit" && problem.what.contains("% full"))
+    host.has_problem("tables_nearly_full", &[])
 }
 
 #[test]

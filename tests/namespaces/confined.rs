@@ -209,10 +209,10 @@ fn a_resolv_conf_that_only_root_can_read_is_followed() {
     let endless = etc.target.with_extension("new");
     symlink(&etc.target, &endless).unwrap();
     fs::rename(&endless, &etc.target).unwrap();
-    wait_named(&host, "/etc/resolv.conf cannot be read");
+    let problem = wait_named(&host, "resolv_conf_unreadable", &[]);
     assert_eq!(dns::data(&container, "other.example.com"), [ELSEWHERE]);
     fs::remove_file(&etc.target).unwrap();
-    wait_over(&host, "/etc/resolv.conf cannot be read");
+    wait_over(&host, &problem);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use support::lab::{Family, UNDERLAY, wait_members, wait_network};
 use support::netns::{Netns, Output};
 use support::problems::{wait_named, wait_over};
 use support::{root, tool, wait_until};
+use vxmesh::api::ProblemDetails;
 
 fn try_join(host: &Host, member: &Host, at: &str) -> Output {
     host.try_line(&format!("cluster join --token {} {at}", member.token()))
@@ -17,10 +18,11 @@ fn assert_refused(output: &Output, words: &str) {
 }
 
 /// Waits until `status` names a cause, and checks that it names no other.
-fn wait_only(host: &Host, words: &str) {
-    wait_named(host, words);
+fn wait_only(host: &Host, code: &str, values: &[&str]) -> ProblemDetails {
+    let problem = wait_named(host, code, values);
     let problems = host.status().problems;
     assert!(problems.len() == 1 && !problems[0].what.contains("node rm"), "{problems:#?}");
+    problem
 }
 
 /// A host whose default route leaves by a card that has the same address on all hosts, and leads to none of them.
@@ -49,13 +51,13 @@ fn a_closed_gossip_port_is_named_by_the_join_and_on_both_hosts() {
     wait_until("the probes have failed", || {
         hosts[1].nodes().iter().any(|node| node.data.as_ref().is_some_and(|d| d.silent.is_some()))
     });
+    let problems = hosts.each_ref().map(|host| wait_only(host, "unreached_gossip_blocked", &["UDP 7946"]));
     for host in &hosts {
-        wait_only(host, words);
         assert!(!host.log().contains("UDP 4789"), "{}", host.log());
     }
     assert!(!hosts[1].log().contains("node rm"));
     fabric.heal();
-    hosts.iter().for_each(|host| wait_over(host, words));
+    hosts.iter().zip(&problems).for_each(|(host, problem)| wait_over(host, problem));
 }
 
 #[test]
@@ -64,7 +66,9 @@ fn a_gossip_port_that_closes_later_is_named_although_tcp_keeps_the_hosts_up() {
     let fabric = Fabric::new();
     let hosts: [Host; 2] = fabric.cluster();
     fabric.without_gossip();
-    hosts.iter().for_each(|host| wait_only(host, "UDP 7946 between"));
+    for host in &hosts {
+        wait_only(host, "unreached_gossip_blocked", &["UDP 7946"]);
+    }
 }
 
 #[test]
@@ -79,8 +83,8 @@ fn another_data_port_is_refused_at_the_join_and_named_after_a_restart() {
     second.terminate();
     second.arguments = other.map(str::to_owned).into();
     second.restart();
-    wait_only(&first, "data port 4790 and this host 4789");
-    wait_only(&second, "data port 4789 and this host 4790");
+    wait_only(&first, "unreached_other_data_port", &["port 4790", "4789"]);
+    wait_only(&second, "unreached_other_data_port", &["port 4789", "4790"]);
 }
 
 #[test]
@@ -111,12 +115,12 @@ fn status_names_advertise_if_it_was_forgotten_at_a_restart() {
         host.restart();
     };
     forget(&mut second);
-    wait_only(&second, "--advertise 10.99.0.2");
-    wait_only(&first, "--advertise 10.99.0.2");
+    wait_only(&second, "unreached_*", &["--advertise 10.99.0.2"]);
+    wait_only(&first, "unreached_*", &["--advertise 10.99.0.2"]);
     // Now the two have one address, and neither gets a packet of the other.
     forget(&mut first);
-    wait_only(&second, &format!("--advertise {UNDERLAY}"));
-    wait_only(&first, "an --advertise that differs");
+    wait_only(&second, "unreached_other_interface", &[&format!("--advertise {UNDERLAY}")]);
+    wait_only(&first, "silent_at_same_address", &[]);
 }
 
 #[test]
@@ -132,7 +136,9 @@ fn an_address_of_another_family_is_refused_at_the_join_and_named_after_a_restart
     second.ns.address(&format!("{}/64", v6(2)), UNDERLAY);
     second.vtep = v6(2);
     second.restart();
-    [&first, &second].into_iter().for_each(|host| wait_only(host, "addresses of one family"));
+    for host in [&first, &second] {
+        wait_only(host, "unreached_other_family", &[]);
+    }
 }
 
 #[test]
@@ -149,7 +155,7 @@ fn hosts_that_return_together_after_a_recovery_are_told_to_leave() {
     third.restart();
     for host in [&second, &third] {
         wait_until("the two are up for each other", || host.status().cluster.up == 2);
-        wait_only(host, "says that this host was removed");
+        wait_only(host, "unreached_disowns", &[]);
     }
     assert_refused(&try_join(&second, &survivor, "10.99.0.1"), "run `vxmesh cluster leave`");
     second.ok("cluster leave");

@@ -74,10 +74,7 @@ fn one_edge_process_is_left_whatever_dies() {
         }),
         ("it stands still", |host| {
             let edge = strike(host, Signal::SIGSTOP);
-            wait_until("status says so", || {
-                let named = format!("kill -CONT {edge}");
-                host.status().problems.iter().any(|problem| problem.what.contains(&named))
-            });
+            wait_until("status says so", || host.has_problem("edge_stopped", &[&format!("kill -CONT {edge}")]));
             host.kill_9();
             host.restart();
         }),
@@ -109,17 +106,17 @@ fn an_edge_process_that_hangs_without_traffic_is_named() {
     lab.network("");
     let (host, _container) = (&lab.hosts[0], lab.container(0, ""));
     wait_until("there is one edge process", || edge_of(host).is_some());
-    let (edge, words) = (edge_of(host).unwrap().as_raw(), "the edge process does not respond");
+    let edge = edge_of(host).unwrap().as_raw();
     // Unlike SIGSTOP, a tracer does not put the process into state T. The process goes on when this thread ends.
     let trace = || {
         for request in [libc::PTRACE_SEIZE, libc::PTRACE_INTERRUPT] {
             // SAFETY: these requests take no pointers.
             assert_eq!(unsafe { libc::ptrace(request, edge, 0usize, 0usize) }, 0);
         }
-        wait_named(host, words);
+        wait_named(host, "edge_hangs", &[])
     };
-    std::thread::scope(|scope| scope.spawn(trace).join().unwrap());
-    wait_over(host, words);
+    let problem = std::thread::scope(|scope| scope.spawn(trace).join().unwrap());
+    wait_over(host, &problem);
 }
 
 #[test]

@@ -33,10 +33,8 @@ fn nobody_uses_up_the_connections_of_others() {
         wait_until("another published port is open", || see(&outside, at(8080)).is_ok());
     };
     works();
-    let names = |name: &str| {
-        let named =
-            holds_within(SHORT_WAIT, || host.status().problems.iter().any(|problem| problem.what.starts_with(name)));
-        assert!(named, "{name}: {:?}", host.status().problems);
+    let names = |code: &str, user: &str| {
+        assert!(holds_within(SHORT_WAIT, || host.has_problem(code, &[user])), "{code}: {:?}", host.problems());
     };
 
     // More clients of one port than the host may know in all.
@@ -45,7 +43,7 @@ fn nobody_uses_up_the_connections_of_others() {
         client.send_to(b"?", at(5300)).unwrap();
     }
     works();
-    names("published port 5300/udp has most of");
+    names("edge_udp_quota", "5300/udp");
     assert!(see_udp(&outside, at(5300)).is_ok(), "new clients are still heard");
 
     // More connections of one container than the host may hold.
@@ -58,7 +56,7 @@ fn nobody_uses_up_the_connections_of_others() {
     let held: Vec<_> = greedy.enter(|| (0..200).map_while(open).collect());
     assert!(held.len() > 20, "{}", held.len());
     works();
-    names(&format!("container {} has most of", greedy.name()));
+    names("edge_tcp_quota", greedy.name());
 }
 
 /// Two hosts with an underlay of this MTU, and everything that containers do with the outside.

@@ -237,7 +237,7 @@ fn containers_reuse_ports_in_time_wait_and_leave_the_host_its_last_ones() {
         let explained = host.try_line(&format!("explain {} {to}", container.name()));
         format!("{}{}", explained.out, explained.err).contains("has no free source port for a connection")
     });
-    wait_named(host, "this host has no free source port");
+    wait_named(host, "egress_short_of_ports", &[]);
     host.ns.enter(|| TcpStream::connect(to)).expect("the host has ports left");
 }
 

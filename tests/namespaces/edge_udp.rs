@@ -311,8 +311,7 @@ fn ports_without_descriptors_are_named_and_take_no_egress() {
     host.attach("red", &client, "");
     host.attach("red", &relay, "--publish 20000-20599:80-679/udp");
     let _mirrors = [&outside, &relay].map(AddressMirror::start);
-    let words = "-20599/udp are closed on this host: the edge process may have 1024 files open";
-    wait_named(&host, words);
+    wait_named(&host, "ports_closed", &["-20599/udp", "1024 files"]);
     let away = SocketAddr::new(Fabric::vtep(OUTSIDE), PORT);
     for _ in 0..10 {
         see(&client, away).unwrap();

@@ -261,10 +261,10 @@ fn a_daemon_that_cannot_replace_its_holder_works_and_says_so() {
 
     host.ok(&format!("detach {}", db.name()));
     let late = container(&host, "red", "");
-    wait_named(&host, "cannot start `vxmesh hold`");
+    let problem = wait_named(&host, "job_fails", &["holder", "`vxmesh hold`"]);
 
     fs::remove_dir(&socket).unwrap();
-    wait_over(&host, "job holder keeps failing");
+    wait_over(&host, &problem);
     let query = restart_around(&mut host, Signal::SIGTERM, || ask_once(&late.ns, late.name()));
     assert_eq!(answer_at(&query).unwrap(), late.ip);
 }

@@ -53,7 +53,7 @@ impl Fleet {
 }
 
 fn waits_for(host: &Host, words: &str) -> bool {
-    host.status().problems.iter().any(|problem| problem.what.contains(words))
+    host.has_problem("cluster_awaited", &[words])
 }
 
 /// Pings from each container to the next one.
@@ -181,16 +181,16 @@ fn the_only_listed_host_joins_its_cluster_again_unless_it_has_a_network() {
     reinstall(&mut first);
     wait_until("the host has founded a cluster", || first.try_line("network create blue").ok());
     second.ns.ip(&format!("route del blackhole {}", first.vtep));
-    wait_named(&first, &format!("the host at {} has this cluster's token", second.vtep));
-    wait_named(&second, &format!("the host at {} has this cluster's token", first.vtep));
-    assert!(!waits_for(&second, "start its daemon"));
+    wait_named(&first, "cluster_split", &[&second.vtep.to_string()]);
+    wait_named(&second, "cluster_split", &[&first.vtep.to_string()]);
+    assert!(!second.has_problem("silent_public", &[]));
 
     let join = format!("cluster join --token {} {}", second.token(), second.vtep);
     let refused = first.try_line(&join);
     assert!(!refused.ok() && refused.err.contains("own network from it: blue"), "{refused:?}");
     first.ok("network rm blue");
     wait_until("the host is a member again", || has_network(&first, "red"));
-    wait_until("the problem is over", || !waits_for(&second, "another cluster"));
+    wait_until("the problem is over", || !second.has_problem("cluster_split", &[]));
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn a_member_needs_neither_the_list_nor_the_token() {
     fs::remove_file(fleet.token()).unwrap();
     hosts[1].restart();
     assert_eq!(hosts[1].status().cluster.nodes, 2);
-    assert!(!waits_for(&hosts[1], "its cluster"));
+    assert!(!hosts[1].has_problem("cluster_*", &[]));
     hosts[1].ok("network create red");
 }
 
@@ -265,14 +265,14 @@ fn a_host_that_waits_says_for_whom_and_takes_no_network_that_would_keep_it_out()
     // Two of four are not more than half.
     let second = fleet.host(2);
     wait_until("the second host answers", || !waits_for(&first, &silent));
-    assert!(waits_for(&first, "waits for its cluster"));
+    assert!(first.has_problem("cluster_awaited", &[]));
     wait_until("the log tells of the wait", || first.log().contains("WARN"));
     assert_eq!(first.log().matches("WARN").count(), 1, "{}", first.log());
 
     // An administrator can set the cluster up without the silent hosts.
     first.ok("cluster init");
     wait_members(&[&first, &second]);
-    assert!(!waits_for(&second, "its cluster"));
+    assert!(!second.has_problem("cluster_*", &[]));
     assert_eq!(stranger.nodes().len(), 1);
     first.ok("network create red");
 }

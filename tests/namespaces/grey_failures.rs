@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use humantime::format_rfc3339_seconds;
 use serde_json::Value;
 use vxmesh::api::NodeDetails;
+use vxmesh::api::ProblemDetails;
 
 use support::cluster::{container, wait_agreement, wait_down};
 use support::dns::{can, code, data, wait_name};
@@ -14,19 +15,22 @@ use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::netns::Netns;
 use support::pages::{Page, calls};
-use support::problems::wait_over;
+use support::problems::{self, wait_over};
 use support::slow_disk::Disk;
 use support::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
 
 use crate::reachability::vip;
 
 #[track_caller]
-fn wait_problem(host: &Host, about: &Host, words: &str) {
-    let is_named = || {
-        let problems = host.status().problems;
-        problems.iter().any(|it| it.object.as_deref() == Some(about.ns.name()) && it.what.contains(words))
-    };
-    assert!(holds_within(CONVERGENCE_WAIT, is_named), "{words}: {:?}", host.status().problems);
+fn wait_problem(host: &Host, about: &Host, code: &str) -> ProblemDetails {
+    let mut found = None;
+    holds_within(CONVERGENCE_WAIT, || {
+        found = problems::find(host.problems(), code, &[about.ns.name()]);
+        found.is_some()
+    });
+    let found = found.unwrap_or_else(|| panic!("{code}: {:?}", host.problems()));
+    assert_eq!(found.problem.object.as_deref(), Some(about.ns.name()));
+    found
 }
 
 fn create_shop(hosts: &[Host], options: &str) {
@@ -52,8 +56,8 @@ fn with_tcp_closed_a_rule_is_not_confirmed_and_both_hosts_say_why() {
     fabric.without_calls();
     let denied = a.try_line("policy deny red 192.0.2.2");
     assert!(denied.ok() && denied.err.contains(&format!("not confirmed by {}", b.ns.name())), "{denied:?}");
-    wait_problem(&a, &b, "TCP 7946 passes");
-    wait_problem(&b, &a, "TCP 7946 passes");
+    wait_problem(&a, &b, "sync_unanswered");
+    wait_problem(&b, &a, "sync_unanswered");
 
     fabric.heal();
     wait_until("both are ok", || [&a, &b].iter().all(|host| host.status().problems.is_empty()));
@@ -204,7 +208,7 @@ fn a_backend_that_fails_beside_a_hanging_disk_gets_no_clients() {
     disk.hold();
     failing.close();
     wait_ready(&hosts[1], "1/2");
-    wait_problem(&hosts[1], &hosts[0], "cannot write to its disk");
+    wait_problem(&hosts[1], &hosts[0], "node_cannot_write");
     failing.open();
     wait_ready(&hosts[1], "2/2");
 
@@ -224,7 +228,7 @@ fn a_lossy_path_is_shown_and_its_backend_is_avoided() {
     let lossy = hosts[2].ns.name();
 
     fabric.lose_data(50, 1, 3);
-    wait_problem(&hosts[0], &hosts[2], "% of all round trips");
+    let problem = wait_problem(&hosts[0], &hosts[2], "path_lossy");
     wait_until("only the sound backend is used", || {
         calls(&client.ns, vip(&hosts[0]), 6).by.get(pages[0].name()) == Some(&6)
     });
@@ -245,5 +249,5 @@ fn a_lossy_path_is_shown_and_its_backend_is_avoided() {
     assert!(metrics.contains(&format!("vxmesh_peer_loss_ratio{{peer=\"{lossy}\"}} 0.")), "{metrics}");
 
     fabric.heal();
-    wait_over(&hosts[0], "% of all round trips");
+    wait_over(&hosts[0], &problem);
 }

@@ -84,13 +84,12 @@ fn a_stack_that_asks_the_loopback_resolver_is_a_problem_until_it_asks_the_gatewa
     let _sockets = [&sandbox, &db].map(|container| PacketSocket::open(container, "eth0"));
     sandbox.ip("address flush dev eth0");
 
-    let remedy = format!("asks 127.0.0.11: mount {} on", resolv_conf(&host, "red").display());
-    wait_named(&host, &remedy);
+    let problem = wait_named(&host, "resolver_unreachable", &[&resolv_conf(&host, "red").display().to_string()]);
     let explained = host.try_line("explain box db:80");
     assert!(!explained.ok() && (explained.out.clone() + &explained.err).contains("resolv/red"), "{explained:?}");
     fs::copy(resolv_conf(&host, "red"), &file).unwrap();
     // Nor are its routes, its published port or its health check a problem.
-    wait_over(&host, &remedy);
+    wait_over(&host, &problem);
     host.terminate();
     host.restart();
     wait_found(&host, "box");

@@ -169,13 +169,12 @@ fn a_chosen_subnet_gets_no_route_that_would_hide_the_resolver() {
     host.ok("network create blue --subnet 10.0.0.0/24");
     let container = Netns::new("box");
     host.attach("blue", &container, "--ip 10.0.0.2");
-    let problem = "containers in 10.0.0.0/24: a route there would hide the DNS server 10.0.0.2";
-    wait_named(&host, problem);
+    let problem = wait_named(&host, "host_route_left_out", &["10.0.0.0/24", "DNS server 10.0.0.2"]);
     assert!(!is_routed_to_containers(&host, "10.0.0.2"));
 
     // The host's resolver is this container, as with Pi-hole.
     let _server = container.bind(|| UdpSocket::bind("0.0.0.0:53"));
-    wait_over(&host, problem);
+    wait_over(&host, &problem);
     assert!(is_routed_to_containers(&host, "10.0.0.2"));
 }
 
@@ -190,7 +189,7 @@ fn a_route_goes_when_it_would_hide_a_vtep() {
     host.attach("blue", &container, "");
     wait_until("the route is there", || is_routed_to_containers(&host, "10.7.0.77"));
     host.ok("vtep add red 10.7.0.77");
-    wait_named(&host, "would hide the VTEP 10.7.0.77");
+    wait_named(&host, "host_route_left_out", &["VTEP 10.7.0.77"]);
     assert!(!is_routed_to_containers(&host, "10.7.0.77"));
 }
 

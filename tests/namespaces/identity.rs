@@ -90,12 +90,12 @@ fn copies_of_a_member_give_no_address_twice() {
     assert_eq!(hosts.iter().filter(|host| logged(host, "it is a new node now")).count(), 4);
     // A copy has kept the identity, so the original must become a new node.
     original.restart();
-    problems::wait_named(&original, "it is a new node now");
+    let renamed = problems::wait_named(&original, "clone_renamed", &[]);
     let words = "the host at 10.99.0.2 has a copy of this host's data directory";
     let went_on = hosts.iter().find(|host| logged(host, words)).unwrap();
-    problems::wait_named(went_on, words);
-    problems::wait_over(&original, "it is a new node now");
-    problems::wait_over(went_on, words);
+    let found = problems::wait_named(went_on, "clone_found", &["10.99.0.2"]);
+    problems::wait_over(&original, &renamed);
+    problems::wait_over(went_on, &found);
     all.push(&original);
     containers.extend(attach_everywhere(&[&original], "app"));
     assert_all_differ(&containers);
@@ -132,15 +132,14 @@ fn copies_that_meet_late_allocate_nothing_until_one_starts_again() {
     fabric.cut(&[2]);
     let mut late = start_copies(&fabric, &[11], &copies).remove(0);
     fabric.heal();
-    let words = "runs as node";
-    problems::wait_named(&original, words);
-    problems::wait_named(&late, words);
-    assert!(late.status().problems.iter().any(|p| p.what.contains("10.99.0.2")));
+    let problem = problems::wait_named(&original, "identity_shared", &["runs as node"]);
+    problems::wait_named(&late, "identity_shared", &["runs as node"]);
+    assert!(late.has_problem("identity_shared", &["10.99.0.2"]));
     let refused = late.try_line("attach app --netns none");
     assert!(!refused.ok());
     late.terminate();
     late.restart();
-    problems::wait_over(&original, words);
+    problems::wait_over(&original, &problem);
     wait_members(&[&first, &original, &late]);
     assert_all_differ(&attach_everywhere(&[&first, &original, &late], "app"));
 }
@@ -188,10 +187,9 @@ fn a_host_without_an_address_has_a_problem() {
     let ([first, second], boxes) = pair_by_interface(&fabric);
     let address = format!("{}/24", second.vtep);
     second.ns.ip(&format!("addr del {address} dev {UNDERLAY}"));
-    let words = format!("interface {UNDERLAY} has no IPv4 address");
-    problems::wait_named(&second, &words);
+    let problem = problems::wait_named(&second, "address_missing", &[UNDERLAY, "no IPv4 address"]);
     second.ns.address(&address, UNDERLAY);
-    problems::wait_over(&second, &words);
+    problems::wait_over(&second, &problem);
     all_ping(&boxes.each_ref());
     wait_members(&[&first, &second]);
 }
@@ -205,12 +203,11 @@ fn two_hosts_with_one_address_have_a_problem() {
     third.join(&first);
     wait_members(&[&first, &second, &third]);
     readdress(&mut second, 3);
-    let words = "this host's address 10.99.0.3 too";
-    problems::wait_named(&second, words);
-    problems::wait_named(&third, words);
+    let [at_second, at_third] =
+        [&second, &third].map(|host| problems::wait_named(host, "address_*", &["10.99.0.3 too"]));
     readdress(&mut second, 2);
-    problems::wait_over(&second, words);
-    problems::wait_over(&third, words);
+    problems::wait_over(&second, &at_second);
+    problems::wait_over(&third, &at_third);
     wait_members(&[&first, &second, &third]);
 }
 
@@ -238,12 +235,11 @@ fn two_nodes_of_one_name_are_a_problem() {
     let data = copy(&second.data_dir());
     let name = ["--name", first.ns.name()];
     let mut namesake = Host::start_on(fabric.plug(3), Fabric::vtep(3), &name, Some(data.path()));
-    let words = format!("is named {} as this one is", first.ns.name());
-    problems::wait_named(&first, &words);
-    problems::wait_named(&namesake, &words);
+    let problem = problems::wait_named(&first, "name_shared", &[first.ns.name()]);
+    problems::wait_named(&namesake, "name_shared", &[first.ns.name()]);
     let refused = first.vx(&["node", "rm", first.ns.name()]);
     assert!(first.nodes().iter().all(|node| refused.err.contains(&node.id[..12])), "{refused:?}");
     namesake.terminate();
     let _renamed = Host::start_on(fabric.plug(4), Fabric::vtep(4), &[], Some(data.path()));
-    problems::wait_over(&first, &words);
+    problems::wait_over(&first, &problem);
 }

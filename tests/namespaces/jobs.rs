@@ -19,11 +19,11 @@ fn a_checkpoint_that_cannot_be_written_is_a_problem() {
     host.ok("service create shop --network red");
     let (_page, client) = (Page::start(&host, "red", "shop"), container(&host, "red", ""));
     let _flow = Call::new(&client.ns, crate::reachability::vip(&host)).unwrap();
-    wait_named(&host, "job checkpoint keeps failing");
+    let named = wait_named(&host, "job_fails", &["checkpoint"]);
     let [problem] = &host.status().problems[..] else { panic!("{:?}", host.status().problems) };
     assert!(problem.kind == "job" && problem.what.contains("flows.new"), "{problem:?}");
     fs::remove_dir(&obstacle).unwrap();
-    wait_over(&host, "job checkpoint keeps failing");
+    wait_over(&host, &named);
     assert!(host.data_dir().join("flows").metadata().unwrap().len() > 0);
 }
 
@@ -42,7 +42,7 @@ fn replies_that_cannot_be_routed_are_a_problem() {
     host.attach("red", &ns, "--publish 8080:80");
     wait_until("replies have a rule", || rules() != before);
     ns.ip("link set eth0 down");
-    wait_named(&host, "may answer the clients of its published ports by another interface");
+    let problem = wait_named(&host, "reply_routes_missing", &[]);
     ns.ip("link set eth0 up");
-    wait_over(&host, "may answer the clients");
+    wait_over(&host, &problem);
 }

@@ -24,9 +24,9 @@ use support::raw::PacketSocket;
 use support::{holds_within, root, tool, wait_until};
 
 /// Repeats `lose` until the host names a problem of this kind, and waits until the problem is over.
-fn is_named(host: &Host, kind: &str, words: &str, mut lose: impl FnMut() + Send) {
+fn is_named(host: &Host, kind: &str, code: &str, values: &[&str], mut lose: impl FnMut() + Send) {
     host.ok("status --check");
-    thread::scope(|scope| {
+    let problem = thread::scope(|scope| {
         // The losses end with this sender, also after a failed check.
         let (_losing, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
@@ -34,10 +34,11 @@ fn is_named(host: &Host, kind: &str, words: &str, mut lose: impl FnMut() + Send)
                 lose();
             }
         });
-        wait_named(host, words);
+        let problem = wait_named(host, code, values);
         assert!(host.metrics().contains(&format!("\nvxmesh_problems{{kind=\"{kind}\"}} ")));
+        problem
     });
-    wait_over(host, words);
+    wait_over(host, &problem);
     assert!(host.metrics().contains("\nvxmesh_problems 0\n"));
 }
 
@@ -55,8 +56,7 @@ fn a_container_above_the_broadcast_rate_is_named() {
     let sender = container(&host, "red", "");
     let socket = sender.ns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     socket.set_broadcast(true).unwrap();
-    let words = format!("multicast of container {} are dropped, because they are above 1000", sender.name());
-    is_named(&host, "limit", &words, || {
+    is_named(&host, "limit", "broadcast_rate", &[sender.name(), "1000"], || {
         (0..2000).for_each(|_| drop(socket.send_to(b"x", "10.1.0.255:9")));
     });
 }
@@ -69,8 +69,7 @@ fn a_container_whose_interface_is_down_is_named_while_others_call_it_and_gets_it
     let [client, server] = [(); 2].map(|()| container(&host, "red", ""));
     server.ns.ip("link set eth0 down");
     let socket = client.ns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    let words = format!("frames for container {} are dropped", server.name());
-    is_named(&host, "endpoint", &words, || drop(socket.send_to(b"x", (server.ip, 9))));
+    is_named(&host, "endpoint", "interface_refuses", &[server.name()], || drop(socket.send_to(b"x", (server.ip, 9))));
 
     server.ns.ip("link set eth0 up");
     let has_default_route = |family| server.ns.ip(&format!("{family} route show default")).contains("dev eth0");
@@ -89,7 +88,7 @@ fn a_host_without_free_source_ports_is_named() {
     let range = "/proc/sys/net/ipv4/ip_local_port_range";
     host.ns.enter(|| std::fs::write(range, "65532 65535").unwrap());
     let (to, mut held) = (SocketAddr::new(Fabric::vtep(OUTSIDE), 81), Vec::new());
-    is_named(&host, "outside", "no free source port", || {
+    is_named(&host, "outside", "egress_short_of_ports", &[], || {
         held.extend(client.ns.enter(|| TcpStream::connect_timeout(&to, Duration::from_secs(1))));
     });
 }
@@ -101,7 +100,7 @@ fn resolvers_that_do_not_answer_are_named() {
     let resolver = Fabric::vtep(OUTSIDE).to_string();
     let (host, _outside) = (red(&fabric, &["--dns", &resolver], ""), fabric.plug(OUTSIDE));
     let client = container(&host, "red", "");
-    is_named(&host, "dns", "no upstream resolver answers", || {
+    is_named(&host, "dns", "resolvers_silent", &[], || {
         assert_eq!(dns::code(&client.ns, "www.example.org"), "SERVFAIL");
     });
 }
@@ -121,8 +120,7 @@ fn a_container_that_overflows_its_tap_is_named() {
     let [client, server] = [(); 2].map(|()| container(&host, "red", ""));
     client.ns.ping(server.ip);
     let [socket, _sink] = [&client, &server].map(|at| at.ns.enter(|| UdpSocket::bind("0.0.0.0:9").unwrap()));
-    let words = format!("frames that container {} sends are dropped", client.name());
-    is_named(&host, "overload", &words, || {
+    is_named(&host, "overload", "overload_by_endpoint", &[client.name()], || {
         burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
     });
 }
@@ -136,14 +134,14 @@ fn the_taps_of_the_host_and_of_the_edge_process_are_named_when_they_overflow() {
     host.ns.ping(server.ip);
     let bind = |ns: &Netns, at| ns.enter(|| UdpSocket::bind(at).unwrap());
     let (_sink, socket) = (bind(&server.ns, "0.0.0.0:9"), bind(&host.ns, "0.0.0.0:0"));
-    is_named(&host, "overload", "frames from this host's own processes are dropped", || {
+    is_named(&host, "overload", "overload_within", &["own processes"], || {
         burst_while_stopped(host.pid(), 6000, &socket, SocketAddr::new(server.ip, 9));
     });
 
     // The edge process would coalesce datagrams of one client and length, and its own receive buffer must not overflow.
     let client = bind(&outside, "0.0.0.0:0");
     let sent = || host.ns.snmp("UdpInDatagrams");
-    is_named(&host, "overload", "frames from the outside are dropped", || {
+    is_named(&host, "overload", "overload_within", &["the outside"], || {
         kill(host.pid(), Signal::SIGSTOP).unwrap();
         for _ in 0..100 {
             let before = sent();
@@ -165,7 +163,7 @@ fn a_vm_that_overflows_its_packet_socket_is_named() {
     let (IpAddr::V4(from), IpAddr::V4(to)) = (vm.addresses[0].addr(), server.ip) else { panic!("no IPv4") };
     let frame = ethernet(server.endpoint.mac.0, vm.mac.0, IPV4, &ipv4(from, to, UDP, &udp(9, 9, &[0; 1300])));
     let with_virtio_header = [&[0; 10], &frame[..]].concat();
-    is_named(&host, "overload", "frames that VM vm0 sends are dropped", || {
+    is_named(&host, "overload", "overload_by_endpoint", &["VM vm0"], || {
         // The socket's buffer has 16 MiB.
         kill(host.pid(), Signal::SIGSTOP).unwrap();
         (0..15_000).for_each(|_| tap.write_all(&with_virtio_header).unwrap());
@@ -181,7 +179,7 @@ fn a_vm_that_does_not_read_its_tap_is_named() {
     host.ok("attach red --tap vm0");
     let (vm, client, _tap) = (host.endpoint("vm0"), container(&host, "red", ""), host.ns.enter(open_tap));
     let socket = client.ns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
-    is_named(&host, "endpoint", "frames for container vm0 are dropped", || {
+    is_named(&host, "endpoint", "interface_refuses", &["vm0"], || {
         // Datagrams of growing length are not coalesced, so each takes a place in the TAP's queue.
         (1..200).for_each(|length| drop(socket.send_to(&[0; 200][..length], (vm.addresses[0].addr(), 9))));
     });
@@ -199,7 +197,7 @@ fn a_published_udp_port_that_overflows_is_named() {
     let edge = host.ns.processes().into_iter().find(is_edge).unwrap();
     // A datagram takes over 2,000 bytes of the buffer, which has 8 MB.
     let buffer = socket2::SockRef::from(&socket).recv_buffer_size().unwrap().max(8 << 20);
-    is_named(&host, "outside", "receive buffer overflows", || {
+    is_named(&host, "outside", "edge_receive_buffer_full", &[], || {
         burst_while_stopped(edge, buffer / 1000, &socket, SocketAddr::new(host.vtep, 9));
     });
 }
@@ -221,7 +219,9 @@ fn udp_that_the_hosts_link_does_not_take_is_named() {
     let host = red(&fabric, &[], "");
     let (socket, _kept) = udp_to_outside(&fabric, &host);
     host.ns.run(&format!("tc qdisc add dev {UNDERLAY} root tbf rate 100kbit burst 4000 limit 4000"));
-    is_named(&host, "outside", "link does not take it", || (0..50).for_each(|n| drop(socket.send(&vec![0; 1000 + n]))));
+    is_named(&host, "outside", "edge_send_buffer_full", &[], || {
+        (0..50).for_each(|n| drop(socket.send(&vec![0; 1000 + n])))
+    });
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn udp_that_the_hosts_firewall_drops_is_named() {
     let host = red(&fabric, &[], "");
     let (socket, _kept) = udp_to_outside(&fabric, &host);
     host.ns.run("nft add table inet t { chain out { type filter hook output priority 0 ; udp dport 9 drop ; } ; }");
-    is_named(&host, "outside", "dropped by this host's firewall", || drop(socket.send(b"x")));
+    is_named(&host, "outside", "egress_firewalled", &[], || drop(socket.send(b"x")));
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn udp_without_a_free_source_port_is_named() {
     let (socket, _kept) = udp_to_outside(&fabric, &host);
     host.ns.enter(|| std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000").unwrap());
     let _only_port = host.ns.enter(|| UdpSocket::bind("0.0.0.0:20000").unwrap());
-    is_named(&host, "outside", "no free source port", || drop(socket.send(b"x")));
+    is_named(&host, "outside", "egress_short_of_ports", &[], || drop(socket.send(b"x")));
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn too_many_shared_addresses_are_named() {
     let mut claims = (0xac10_0001..).map(|ip| ethernet(to, from, ARP, &arp_reply(from, Ipv4Addr::from(ip), to, to_ip)));
     // First fill the table in portions that fit the TAP's queue.
     let mut portions = [512; 8].into_iter().chain(std::iter::repeat(4));
-    is_named(&host, "limit", "the holders of 4096", || {
+    is_named(&host, "limit", "shared_addresses_full", &["4096"], || {
         claims.by_ref().take(portions.next().unwrap()).for_each(|claim| socket.send(&claim));
     });
 }

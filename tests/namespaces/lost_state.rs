@@ -56,13 +56,11 @@ fn all_hosts_name_the_containers_of_a_host_that_has_lost_its_state() {
     let all = first.ok("endpoint ls --all");
     assert!(all.contains(&name) && all.contains(", away"), "{all}");
     second.join(&first);
-    let lost = format!("attach its containers there again ({name})");
     for host in [&first, &second] {
-        wait_named(host, &lost);
+        wait_named(host, "silent_replaced", &[&name]);
     }
     attach_known(&second, "red", &container, "", &[&first]);
-    let is_named = || first.status().problems.iter().any(|problem| problem.what.contains(&lost));
-    wait_until("the container is not named any more", || !is_named());
+    wait_until("the container is not named any more", || !first.has_problem("silent_replaced", &[&name]));
 }
 
 #[test]
@@ -88,11 +86,10 @@ fn containers_that_a_backup_does_not_have_are_named() {
     fs::create_dir(&data).unwrap();
     copy(&saved, &data.display().to_string());
     first.restart();
-    let named = format!("endpoint {} has no network, since this host's state is older", before.name);
-    wait_named(&first, &named);
+    wait_named(&first, "endpoint_orphaned", &[&before.name]);
     first.terminate();
     first.restart();
-    wait_named(&first, &named);
+    wait_named(&first, "endpoint_orphaned", &[&before.name]);
     let after = attach_known(&first, "red", &container, "", &[&second]);
     assert_eq!(after.addresses, before.addresses);
     wait_until("status is ok", || first.vx(&["status", "--check"]).ok());

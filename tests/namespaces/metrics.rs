@@ -216,10 +216,7 @@ fn a_taken_port_for_metrics_is_a_problem_until_it_is_free() {
     let at = SocketAddr::new(Fabric::vtep(1), METRICS);
     let taken = ns.enter(|| std::net::TcpListener::bind(at).unwrap());
     let host = Host::start(ns, Fabric::vtep(1), &["--metrics", &at.to_string()]);
-    let has_problem = || {
-        let problems = host.status().problems;
-        problems.iter().any(|problem| problem.what.contains(&at.to_string()))
-    };
+    let has_problem = || host.has_problem("metrics_port_closed", &[&at.to_string()]);
     wait_until("status has the problem", has_problem);
     drop(taken);
     wait_until("the problem is over", || !has_problem());

@@ -15,11 +15,9 @@ fn a_host_that_is_down_is_a_problem_until_it_is_back() {
     let fabric = Fabric::new();
     let mut hosts: [Host; 2] = fabric.cluster();
     assert!(hosts[0].ok("status").starts_with("ok\n"));
-    let silent = format!("node {} does not answer", hosts[1].ns.name());
     hosts[1].kill_9();
-    wait_named(&hosts[0], &silent);
-    let problem = hosts[0].status().problems.into_iter().find(|p| p.what.contains(&silent)).unwrap();
-    assert_eq!((&*problem.kind, problem.object.as_deref()), ("node", Some(hosts[1].ns.name())));
+    let silent = wait_named(&hosts[0], "silent_*", &[]);
+    assert_eq!((&*silent.problem.kind, silent.problem.object.as_deref()), ("node", Some(hosts[1].ns.name())));
     hosts[1].restart();
     wait_over(&hosts[0], &silent);
 }
@@ -53,7 +51,7 @@ fn a_service_without_containers_is_a_problem_only_after_its_first_one() {
     let container = Netns::new("box");
     host.attach("red", &container, "--service shop");
     // Nothing listens there.
-    wait_named(&host, "no endpoint of service shop");
+    wait_named(&host, "services_idle", &["shop"]);
     host.ok(&format!("detach {}", container.name()));
     assert!(!host.vx(&["status", "--check"]).ok(), "clients had a service, and have none now");
 }
@@ -73,7 +71,7 @@ fn a_service_that_has_lost_its_container_stays_a_problem_over_a_restart_until_it
 
     host.terminate();
     host.restart();
-    wait_named(&host, "no endpoint of service shop");
+    wait_named(&host, "services_idle", &["shop"]);
     assert!(is_down(&host, "shop") && !is_down(&host, "planned"));
 
     host.ok("service rm shop");
@@ -91,14 +89,14 @@ fn a_data_directory_that_others_can_write_to_is_a_problem() {
     };
     let chmod = if daemon_user().is_some() { "run `chmod 770 " } else { "run `chmod 700 " };
     open_to(0o777);
-    wait_named(&host, chmod);
+    let problem = wait_named(&host, "directory_exposed", &[chmod]);
     open_to(0o755);
-    wait_over(&host, chmod);
+    wait_over(&host, &problem);
     let give_to = |user| std::os::unix::fs::chown(host.data_dir(), Some(user), None).unwrap();
     give_to(65534);
-    wait_named(&host, "run `chown -R 0 ");
+    let problem = wait_named(&host, "directory_exposed", &["`chown -R 0 "]);
     give_to(0);
-    wait_over(&host, "run `chown -R 0 ");
+    wait_over(&host, &problem);
 }
 
 /// Two hosts of a cluster, each with a container on a network.
@@ -144,16 +142,17 @@ fn a_closed_data_port_is_a_problem_on_both_hosts() {
     for options in ["", "--opt encrypted"] {
         let pair = Pair::new(options);
         let [first, second] = pair.names();
-        let there = format!("UDP 4789 from {first} to {second} does not arrive");
-        let back = format!("UDP 4789 from {second} to {first} does not arrive");
-        for (way, found) in [(Some((1, 2)), [&there, &there]), (None, [&there, &back])] {
+        for (way, code_at_second) in [(Some((1, 2)), "data_port_closed_from"), (None, "data_port_closed_to")] {
             pair.fabric.close_udp(4789, way);
-            pair.hosts.iter().zip(found).for_each(|(host, sentence)| wait_named(host, sentence));
+            let problems = [
+                wait_named(&pair.hosts[0], "data_port_closed_to", &["UDP 4789", second]),
+                wait_named(&pair.hosts[1], code_at_second, &["UDP 4789", first]),
+            ];
             assert!(pair.paths()[0].starts_with("none for "), "{:?}", pair.paths());
             let ping = pair.hosts[0].vx(&["ping", second]);
             assert!(!ping.ok() && ping.err.contains("UDP 4789 to "), "{}", ping.err);
             pair.fabric.heal();
-            pair.hosts.iter().zip(found).for_each(|(host, sentence)| wait_over(host, sentence));
+            pair.hosts.iter().zip(&problems).for_each(|(host, problem)| wait_over(host, problem));
         }
         assert!(pair.hosts[0].ok(&format!("ping {second}")).contains("1500 of 1500 bytes"));
     }
@@ -164,8 +163,7 @@ fn the_firewall_is_not_the_only_suspect_if_tcp_gets_no_answer_either() {
     need!(root());
     let pair = Pair::new("");
     pair.fabric.pass_only_gossip();
-    let remedy = "TCP gets no answer either, so see that the other daemon runs";
-    let is_named = || pair.hosts[0].status().problems.iter().any(|problem| problem.what.contains(remedy));
+    let is_named = || pair.hosts[0].has_problem("data_port_closed_*", &["TCP", "the other daemon"]);
     assert!(holds_within(CONVERGENCE_WAIT, is_named), "{:?}", pair.hosts[0].status().problems);
 }
 
@@ -173,9 +171,8 @@ fn the_firewall_is_not_the_only_suspect_if_tcp_gets_no_answer_either() {
 fn closed_control_ports_are_a_problem() {
     need!(root());
     let pair = Pair::new("");
-    let silent = format!("node {} does not answer", pair.names()[1]);
     pair.fabric.close_control();
-    wait_named(&pair.hosts[0], &silent);
+    let silent = wait_named(&pair.hosts[0], "silent_*", &[pair.names()[1]]);
     pair.fabric.heal();
     wait_over(&pair.hosts[0], &silent);
 }
@@ -185,9 +182,8 @@ fn a_narrow_path_is_a_problem() {
     need!(root());
     let pair = Pair::new("");
     let second = pair.names()[1];
-    let narrow = format!("large packets do not arrive at {second}");
     pair.fabric.narrow(1400);
-    wait_named(&pair.hosts[0], &narrow);
+    let narrow = wait_named(&pair.hosts[0], "path_narrow", &[second]);
     let ping = pair.hosts[0].vx(&["ping", second]);
     assert!(!ping.ok() && ping.out.contains("1400 of 1500 bytes"), "{}{}", ping.out, ping.err);
     pair.fabric.heal();

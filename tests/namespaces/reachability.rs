@@ -94,7 +94,7 @@ fn a_hanging_disk_does_not_stop_the_failover() {
     wait_ready(&hosts[0], 2);
     disk.hold();
     drop(ending);
-    wait_named(&hosts[0], "has waited for the disk");
+    let problem = wait_named(&hosts[0], "disk_hangs", &[]);
     let kinds = Vec::from_iter(hosts[0].status().problems.into_iter().map(|problem| problem.kind));
     assert_eq!(kinds, ["disk"], "one cause is one problem");
     fabric.close_udp(4789, Some((1, 3)));
@@ -102,7 +102,7 @@ fn a_hanging_disk_does_not_stop_the_failover() {
     assert!(hosts[0].status().problems.iter().any(|problem| problem.kind == "disk"), "the disk has not hung all along");
     disk.release();
     fabric.heal();
-    wait_over(&hosts[0], "has waited for the disk");
+    wait_over(&hosts[0], &problem);
 }
 
 /// The first host has no container, and only the replies of the third are lost.
@@ -114,7 +114,7 @@ fn a_published_port_leads_to_no_backend_whose_replies_are_lost() {
     fabric.close_udp(4789, Some((3, 1)));
     let pages = stocked(&hosts, "--opt encrypted", "--publish 80:80");
     let outside = fabric.plug(99);
-    wait_named(&hosts[0], "does not arrive");
+    wait_named(&hosts[0], "data_port_closed_*", &[]);
     wait_ready(&hosts[0], 1);
     wait_until("the port is open", || !calls(&outside, hosts[0].vtep, 1).by.is_empty());
     let answers = calls(&outside, hosts[0].vtep, 4);
@@ -179,7 +179,7 @@ fn a_backend_without_an_encrypted_session_gets_no_new_connection() {
     fabric.pass_only_probes(3);
     let pages = stocked(&hosts, "--opt encrypted", "");
     let client = client(&hosts);
-    wait_named(&hosts[0], &format!("no encrypted session with node {}", hosts[2].ns.name()));
+    wait_named(&hosts[0], "no_session", &[hosts[2].ns.name()]);
     assert_only(&hosts[0], &client, &pages[0], "no encrypted session");
 }
 
@@ -194,7 +194,7 @@ fn a_closed_gossip_port_takes_no_backend_away() {
     wait_ready(&hosts[0], 2);
     fabric.without_gossip();
     // The log names a problem only after it has lasted for longer than an echo may take.
-    wait_named(&hosts[0], "UDP ");
+    wait_named(&hosts[0], "*", &["UDP "]);
     assert_eq!(shop(&hosts[0]).ready, 2);
     let answers = calls(&client.ns, vip(&hosts[0]), 4);
     assert!(answers.failures.is_empty() && answers.by.len() == 2, "{answers:?}");

@@ -59,7 +59,7 @@ fn networks() {
         ("network create new --subnet 10.3.0.0/24 --ip-range 10.4.0.0/25", "10.4.0.0/25"),
         ("network create new --subnet 10.3.0.0/24 --vni 5000", "5000"),
         ("network create new --subnet 10.3.0.0/24 --vni 16777216", "16777216"),
-        ("network create new --subnet 10.3.0.0/24 --vni 0", "0"),
+        ("network create new --subnet 10.3.0.0/24 --vni 0", "VNI 0 "),
         ("network create new --subnet 10.3.0.0/24 --mtu 100", "100"),
         ("network create new --subnet 10.3.0.0/24 --mtu 70000", "70000"),
         ("network create new --subnet 10.3.0.0/24 --opt colour=red", "colour"),

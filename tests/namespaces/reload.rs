@@ -55,13 +55,13 @@ fn sighup_applies_what_can_change_and_names_the_rest() {
 
     write("dns = 7");
     hang_up(&host);
-    wait_named(&host, "runs with its old settings");
+    let problem = wait_named(&host, "config_refused", &[]);
     call().unwrap();
     assert_eq!(dns::data(&container, "example.net"), [ELSEWHERE]);
 
     write("");
     hang_up(&host);
-    wait_over(&host, "runs with its old settings");
+    wait_over(&host, &problem);
     wait_until("the host is closed again", || call().is_err());
     // The edge process has outlived the signals.
     client.set_read_timeout(Some(SHORT_WAIT)).unwrap();

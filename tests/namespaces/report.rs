@@ -48,7 +48,7 @@ fn a_report_has_the_state_of_a_host_and_no_secret_also_without_a_daemon() {
     wait_until("the file is read again", || host.log().contains("log-level are applied"));
     // Problems and events quote the line.
     reload(&format!("name = {token}"));
-    wait_named(&host, "runs with its old settings");
+    wait_named(&host, "config_refused", &[]);
 
     let has_no_secret = |(files, stderr): &(BTreeMap<String, String>, String)| {
         for text in files.values().chain([stderr]) {

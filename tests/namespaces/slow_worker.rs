@@ -72,6 +72,7 @@ fn a_stalled_worker_is_a_problem_however_many_requests_wait_for_it() {
     need!(root());
     let fabric = Fabric::new();
     let host = fabric.host(1);
+    let mut problem = None;
     without_workers(&host, || {
         // Each asks the worker for its connections, and keeps a thread: more than the daemon has.
         let ask = |_| {
@@ -80,11 +81,11 @@ fn a_stalled_worker_is_a_problem_however_many_requests_wait_for_it() {
             stream
         };
         let _waiting: Vec<_> = (0..100).map(ask).collect();
-        wait_named(&host, "stands still");
+        problem = Some(wait_named(&host, "worker_stalled", &[]));
         assert_eq!(host.status().problems[0].kind, "worker");
         assert!(host.metrics().contains("\nvxmesh_problems{kind=\"worker\"} "));
     });
-    wait_over(&host, "stands still");
+    wait_over(&host, &problem.unwrap());
 }
 
 #[test]
@@ -106,7 +107,7 @@ fn systemd_hears_keep_alives_until_a_worker_stalls_and_is_then_asked_for_a_resta
     };
     wait_until("a keep-alive comes", || next().unwrap() == "WATCHDOG=1");
     without_workers(&host, || {
-        wait_named(&host, "stands still");
+        wait_named(&host, "worker_stalled", &[]);
         systemd.set_nonblocking(true).unwrap();
         while next().is_some() {}
         systemd.set_nonblocking(false).unwrap();

@@ -29,10 +29,10 @@ fn an_interface_that_another_program_has_open_is_taken_up_later() {
     let open = || tun_tap::Iface::without_packet_info("eth0", tun_tap::Mode::Tap).unwrap();
     let other = container.enter(open);
     host.restart();
-    wait_named(&host, "has no network until its interface can be opened");
+    let problem = wait_named(&host, "interface_unopened", &[]);
     assert_eq!(host.endpoints(), before);
     drop(other);
-    wait_over(&host, "has no network until its interface can be opened");
+    wait_over(&host, &problem);
     container.ping(GATEWAY);
 }
 
@@ -42,13 +42,13 @@ fn a_daemon_that_cannot_see_the_namespaces_keeps_their_endpoints() {
     let (mut host, container) = host_with_container();
     let before = host.endpoints();
     let (_dir, blind) = with_mount(tempfile::tempdir().unwrap(), "-t tmpfs empty /run/netns");
-    let words = format!("the daemon cannot see /run/netns/{}", container.name());
+    let path = format!("/run/netns/{}", container.name());
     host.program = blind;
     // The first daemon gets the open interface from the one before, as a rule, and the second does not.
     assert!(host.terminate().success());
     for _ in 0..2 {
         host.restart();
-        wait_named(&host, &words);
+        wait_named(&host, "*", &["cannot see", &path]);
         assert_eq!(host.endpoints().iter().map(|e| &e.id).collect::<Vec<_>>(), [&before[0].id]);
         host.kill_9_with_holder();
     }
@@ -79,7 +79,7 @@ fn a_container_waits_for_a_daemon_that_may_open_more_files() {
     need!(root());
     let (mut host, container) = host_with_container();
     restart_within(&mut host, "-n");
-    wait_named(&host, "raise LimitNOFILE");
+    wait_named(&host, "interface_unopened", &["LimitNOFILE"]);
     assert_eq!(host.endpoints().len(), 1);
     // The daemon raises a soft limit itself.
     restart_within(&mut host, "-S -n");
@@ -129,9 +129,9 @@ fn a_machines_interface_that_is_down_is_a_problem() {
             host.kill_9_with_holder();
             host.restart();
         }
-        wait_named(&host, "interface vm0 is down: set it up with `ip link set vm0 up`");
+        let problem = wait_named(&host, "interface_unopened", &["`ip link set vm0 up`"]);
         host.ns.ip("link set vm0 up");
-        wait_over(&host, "interface vm0 is down");
+        wait_over(&host, &problem);
     }
     host.ns.ip("link del vm0");
     wait_until("the endpoint is released", || host.endpoints().is_empty());

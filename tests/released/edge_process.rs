@@ -68,8 +68,7 @@ impl HostWithPublishedPorts {
     }
 
     fn problem(&self) -> Option<String> {
-        let problems = self.host.status().problems.into_iter().map(|problem| problem.what);
-        problems.into_iter().find(|what| what.contains("the edge process still runs"))
+        support::problems::find(self.host.problems(), "edge_outdated", &[]).map(|it| it.problem.what)
     }
 }
 

@@ -70,7 +70,7 @@ fn forwarded_ports_work_and_a_missing_option_is_named(version: &str) {
     // From 0.3 on, a member tells a newcomer where it sees it, and refuses. Earlier ones admit it.
     assert_eq!(joined.ok(), Release::of(version) < Release::of("0.3"), "{joined:?}");
     if joined.ok() {
-        wait_named(&untold, "behind NAT");
+        wait_named(&untold, "unreached_*", &["behind NAT"]);
     }
 }
 
@@ -132,6 +132,6 @@ fn hidden_hosts_of_both_versions_reach_each_other(version: &str) {
     new.terminate();
     new.arguments.push("--intermittent".to_owned());
     new.restart();
-    wait_named(&new, "--intermittent needs vxmesh 0.4 on all hosts of the cluster: upgrade ");
+    wait_named(&new, "intermittent_ignored", &["0.4"]);
     wait_members(&[&server, &old, &new]);
 }

@@ -145,7 +145,7 @@ fn names_that_differ_only_in_case_stay_and_are_a_problem() {
     host.terminate();
     host.program = binary().into();
     host.restart();
-    wait_named(&host, "of network red have the same name in DNS");
+    wait_named(&host, "endpoint_namesakes", &["red"]);
     assert_eq!(host.endpoints().len(), 2);
 }
 

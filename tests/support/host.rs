@@ -12,11 +12,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use vxmesh::api::{Endpoint, Holder, Network, Node, Status};
+use vxmesh::api::{Endpoint, Holder, Network, Node, ProblemDetails, Status};
 
 use crate::http::{self, Answer};
 use crate::netns::{Netns, Output};
-use crate::{SHORT_WAIT, daemons, holds_within, wait_until};
+use crate::{SHORT_WAIT, daemons, holds_within, problems, wait_until};
 
 /// Returns the path of the binary under test.
 pub fn binary() -> &'static str {
@@ -230,6 +230,16 @@ impl Host {
 
     pub fn status(&self) -> Status {
         serde_json::from_value(self.get("/v1/status")).unwrap()
+    }
+
+    pub fn problems(&self) -> Vec<ProblemDetails> {
+        problems::of_status(&self.get("/v1/status"))
+    }
+
+    /// [`problems`] explains the arguments.
+    #[track_caller]
+    pub fn has_problem(&self, code: &str, values: &[&str]) -> bool {
+        problems::find(self.problems(), code, values).is_some()
     }
 
     /// Returns the page for Prometheus.

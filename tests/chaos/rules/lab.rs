@@ -178,7 +178,8 @@ impl RuleLab {
             for network in &NETWORKS[..=usize::from(connected.contains(&container))] {
                 wait_named(
                     host,
-                    &format!("attach its container to {network} again, or remove it with `vxmesh detach c{container}`"),
+                    "endpoint_orphaned",
+                    &[&format!(" {network} "), &format!("`vxmesh detach c{container}`")],
                 );
                 // Without the label, which must come back as the rules do.
                 host.ok(&format!("attach {network} --netns {netns} --name c{container} --follow"));

@@ -2,7 +2,7 @@
 
 use super::transfer::ExecTransfer;
 use super::{FIND_PROCESS, host_with_container, mount_socket};
-use crate::beside_docker::{CONTEXT, ask_mount, problems};
+use crate::beside_docker::{CONTEXT, ask_mount};
 use crate::swarm::eventually;
 use support::engines::{self, Host, wait_until};
 
@@ -41,7 +41,7 @@ fn a_process_that_hangs_is_a_problem_and_a_killed_one_is_replaced() {
     let pid = host.run(FIND_PROCESS);
     let remedy = format!("kill -9 {pid}");
     host.run(&format!("kill -STOP {pid}"));
-    wait_until("status names the process", || problems(&host).contains(&remedy));
+    host.wait_problem("job_fails", &[&remedy]);
 
     host.run(&remedy);
     host.run(&ask);

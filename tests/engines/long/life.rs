@@ -134,7 +134,8 @@ impl Life {
         assert!(swarm_id(worker).is_some_and(|id| id != self.swarm));
         worker.run("docker network create -d vxmesh:swarm --subnet 10.71.0.0/24 red");
         worker.run("docker service create --detach --no-resolve-image --name guest --replicas 0 --network red busybox");
-        eventually(manager, "vxmesh service inspect guest; vxmesh status | grep 'several swarms'");
+        eventually(manager, "vxmesh service inspect guest");
+        manager.wait_problem("several_swarms", &[]);
         worker.run("docker swarm leave --force");
         manager.run("docker node rm --force host-2");
         swarm::join(&self.hosts);

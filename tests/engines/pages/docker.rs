@@ -106,7 +106,7 @@ fn move_a_stack(page: &mut Reader, underlay: &Underlay, [a, b]: [&Host; 2]) {
     runs_on("blog_default");
     // The file alone changes no driver.
     a.run(&format!("cd; docker --context vxmesh {deploy}"));
-    eventually(a, "vxmesh status | grep 'network blog_default still has'");
+    a.wait_problem("overlay_left_behind", &["blog_default"]);
 
     page.run(a);
     runs_on("blog_mesh");

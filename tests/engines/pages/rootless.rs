@@ -10,6 +10,7 @@ use crate::podman::can_run_newer;
 use crate::policy_names::within;
 use crate::user::User;
 use support::engines::{self, Host, Underlay, wait_until};
+use support::problems;
 use support::zone_server::ZoneServer;
 
 /// Enters the network of the container `shop`, which has no `ping` that tells ICMP errors.
@@ -33,8 +34,11 @@ fn page_at(underlay: &Underlay, user: &User<'_>, port: u16) -> String {
     underlay.run(&format!("curl --silent --max-time 9 http://{}:{port} || true", user.host.address()))
 }
 
-fn await_problem(user: &User<'_>, words: &str) {
-    wait_until(words, || user.run("vxmesh status").contains(words));
+fn await_problem(user: &User<'_>, code: &str, values: &[&str]) {
+    wait_until(code, || {
+        let status = serde_json::from_str(&user.run("vxmesh status --format json")).unwrap();
+        problems::find(problems::of_status(&status), code, values).is_some()
+    });
 }
 
 /// The first user has a session of systemd. The second has none, and no runtime directory either.
@@ -100,11 +104,11 @@ fn two_users_without_root_follow_the_page() {
     a_new_user_namespace_needs_a_restart(&underlay, b);
 
     a.run("podman run --detach --name sidecar --network container:shop --label vxmesh.deny=any busybox sleep 1000");
-    await_problem(a, "container sidecar has the label");
+    await_problem(a, "label_not_in_force", &["sidecar"]);
     a.run("podman rm --force --time 0 sidecar");
 
     a.run("vxmesh policy deny --ingress shop any");
-    await_problem(a, "opens port 8080 of container shop on this host past its ingress rules");
+    await_problem(a, "bypass_by_port", &["8080", "shop", "ingress rules"]);
     a.run("vxmesh install podman --behind-nat; vxmesh status --format json | grep behind_nat");
     let uninstall = page.next();
     a.refuses(&uninstall, "containers would lose their network");
@@ -116,7 +120,7 @@ fn two_users_without_root_follow_the_page() {
 fn pings_leave_where_the_host_allows_it(underlay: &Underlay, user: &User<'_>) {
     assert!(user.run("vxmesh doctor").contains("net.ipv4.ping_group_range"));
     assert!(!user.try_run(&format!("{IN_SHOP} ping -c 1 -W 0.1 203.0.113.5")).status.success());
-    await_problem(user, "net.ipv4.ping_group_range");
+    await_problem(user, "edge_without_icmp", &["net.ipv4.ping_group_range"]);
     user.host.run("echo 0 2147483647 >/proc/sys/net/ipv4/ping_group_range");
     // Both use the same sequence numbers towards one address.
     let ping = |size| format!("{IN_SHOP} ping -c 3 -i 0.01 -w 20 -s {size} 203.0.113.5");
@@ -132,7 +136,7 @@ fn pings_leave_where_the_host_allows_it(underlay: &Underlay, user: &User<'_>) {
 fn what_needs_root_says_so(user: &User<'_>) {
     user.run("podman run -d --name tls --network none nginx");
     user.run("vxmesh attach web --name tls --pid $(podman inspect --format '{{.State.Pid}}' tls) --publish 443:80");
-    await_problem(user, "--publish SERVER:443:80");
+    await_problem(user, "port_closed", &["--publish SERVER:443:80"]);
     user.run("vxmesh detach tls; podman rm --force --time 0 tls");
     user.refuses("vxmesh network verify web", "needs root");
     user.refuses("vxmesh attach web --tap tap0", "needs root");
@@ -184,7 +188,7 @@ fn a_user_keeps_talking_to_the_daemon_of_root() {
     user.run("vxmesh network create web; vxmesh service create low --network web --publish 80:80");
     user.run("podman unshare unshare --net sh -c 'echo $$ >box; exec sleep 100' >/dev/null 2>&1 &");
     user.await_success("vxmesh attach web --service low --pid $(cat box)");
-    await_problem(&user, "ports below 1024 need root");
+    await_problem(&user, "port_closed", &["1024"]);
     user.stop_daemon();
     assert!(talks_to("/var/lib/vxmesh"));
 }

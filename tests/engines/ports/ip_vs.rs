@@ -2,6 +2,7 @@
 
 use crate::swarm::{eventually, form};
 use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Shows the daemon a /proc/net with the file `ip_vs`. Docker's own ports stay dead where the kernel has no IPVS;
 /// `tests/long machine` has a kernel on which they work.
@@ -35,22 +36,18 @@ fn ports_that_docker_opens_are_shown_and_the_remedy_hands_them_to_vxmesh() {
     create("sealed", "--network secret -p 8082-8083:80-81 --replicas 0");
     create("alone", "-p 8084:80 --label vxmesh.scheduler=maglev --replicas 0");
 
-    for problem in [
-        "clients of *:8080->80/tcp bypass the balancing labels of service sticky",
-        "clients of *:8081->80/udp bypass the ingress rules of service guarded",
-        "clients of *:8082-8083->80-81/tcp bypass the encryption of service sealed",
-        "service alone of Docker ignores its balancing labels",
-    ] {
-        eventually(host, &format!("vxmesh status --format json | grep -F '{problem}'"));
-    }
-    host.run("! vxmesh status --format json | grep 'service plain'");
+    host.wait_problem("port_opened_by_docker", &["*:8080->80/tcp", "balancing labels", "sticky"]);
+    host.wait_problem("port_opened_by_docker", &["*:8081->80/udp", "ingress rules", "guarded"]);
+    host.wait_problem("port_opened_by_docker", &["*:8082-8083->80-81/tcp", "encryption", "sealed"]);
+    host.wait_problem("swarm_service_fault", &["alone", "balancing labels"]);
+    assert!(!host.has_problem("*", &[" plain"]));
     host.run("vxmesh service ls | grep plain | grep -F '*:8079->80/tcp (opened by Docker)'");
     host.run("vxmesh explain --from-outside 8079 --format json | grep 'opened by Docker'");
     let explained = host.try_run("vxmesh explain --from-outside 8080");
     assert!(String::from_utf8_lossy(&explained.stderr).contains("bypass the balancing labels"), "{explained:?}");
 
     host.run("vxmesh install docker --overlay; docker --context vxmesh service update --detach sticky");
-    eventually(host, "! vxmesh status --format json | grep 'labels of service sticky'");
+    wait_until("the problem is over", || !host.has_problem("port_opened_by_docker", &["sticky"]));
     let page = format!("curl --silent --max-time 2 http://{}:8080/cgi-bin/page || true", host.address());
     engines::wait_until("the server sees its client", || underlay.run(&page).ends_with(" 192.0.2.254"));
 }

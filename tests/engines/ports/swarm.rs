@@ -78,8 +78,8 @@ fn services_get_their_ports_and_names_and_no_others() {
     // dockerd's own socket checks no label.
     a.run(&format!("docker {CREATE} --name twin --network blue --label vxmesh.publish=8084:80 busybox web"));
     a.run("docker service update --detach --label-add vxmesh.publish=80 galera");
-    eventually(a, "vxmesh status | tr -s '\\n ' ' ' | grep 'twin of Docker has ports that stay closed: port 8084/tcp'");
-    eventually(a, "vxmesh status | tr -s '\\n ' ' ' | grep 'galera of Docker has no ports in its label'");
+    a.wait_problem("swarm_service_fault", &["twin", "8084/tcp"]);
+    a.wait_problem("swarm_service_fault", &["galera", "no ports"]);
     eventually(a, "docker exec private get twin | grep 10.71.0");
 
     a_task_keeps_its_target_port_until_it_is_replaced(&swarm);
@@ -116,7 +116,7 @@ fn labels_choose_the_balancing(host: &Host) {
     assert!(pages.trim_start().starts_with("50 "), "{pages}");
     host.refuses("vxmesh service rm sticky", "`docker service rm sticky`");
     host.refuses("vxmesh service update sticky --prefer-local", "--label-add vxmesh.prefer-local=true sticky`");
-    eventually(host, "vxmesh status | tr -s '\\n ' ' ' | grep 'sticky of Docker ignores .* write vxmesh.scheduler'");
+    host.wait_problem("swarm_service_fault", &["sticky", "write vxmesh.scheduler"]);
 }
 
 fn a_second_swarm_is_named_and_harms_nothing(Swarm { underlay, a, b }: &Swarm) {
@@ -124,7 +124,7 @@ fn a_second_swarm_is_named_and_harms_nothing(Swarm { underlay, a, b }: &Swarm) {
     // Its leader has compared its lists with the tables by the time that it knows this name.
     b.run("docker network create -d vxmesh:swarm --subnet 10.73.0.0/24 other");
     eventually(a, "vxmesh network inspect other");
-    eventually(a, "vxmesh status | tr -s '\\n ' ' ' | grep 'several swarms.*managed by host-2'");
+    a.wait_problem("several_swarms", &["managed by host-2"]);
     answers(underlay, a, 8082, "shop");
 
     // As Compose does with the file of a former stack.

@@ -58,7 +58,7 @@ fn a_host_without_the_options_is_told_by_the_join_and_by_status() {
     let internet = Internet::new(Family::V4);
     let (server, router) = (internet.host(1), internet.router(2, NatKind::Cloud));
     let mut host = router.host(2, &["--advertise", "198.18.2.2"]);
-    wait_named(&host, "add --listen");
+    wait_named(&host, "address_missing", &["--listen"]);
     restart_with(&mut host, &[]);
     let options = "--advertise 198.18.2.2 --listen 192.168.1.2";
     let refused = try_join(&host, &server);
@@ -68,6 +68,6 @@ fn a_host_without_the_options_is_told_by_the_join_and_by_status() {
     host.join(&server);
     wait_members(&[&server, &host]);
     restart_with(&mut host, &[]);
-    wait_named(&host, options);
-    assert!(host.status().problems.iter().all(|problem| !problem.what.contains("node rm")));
+    wait_named(&host, "unreached_*", &[options]);
+    assert!(!host.has_problem("*", &["node rm"]));
 }

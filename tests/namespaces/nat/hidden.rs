@@ -145,12 +145,12 @@ fn blocked_udp_and_the_lack_of_a_public_member_are_named() {
     let joined = try_join(&home, &server);
     assert!(joined.ok() && joined.err.contains("let UDP out"), "{joined:?}");
     for host in [&home, &server] {
-        wait_named(host, "let UDP out");
-        assert!(host.status().problems.iter().all(|problem| !problem.what.contains("node rm")));
+        wait_named(host, "unreached_link_blocked", &[]);
+        assert!(!host.has_problem("*", &["node rm"]));
     }
     server.vtep = AUTOMATIC;
     restart_with(&mut server, &["--behind-nat"]);
-    wait_named(&server, "all members are behind NAT");
+    wait_named(&server, "no_public_member", &[]);
 }
 
 #[test]

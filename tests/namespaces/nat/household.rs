@@ -43,7 +43,7 @@ fn a_home_invites_its_first_server_and_replaces_it() {
     assert!(refused.err.contains("does not have this cluster's token"), "{refused:?}");
     drop(stranger);
     let (mut first, _file) = waiting_host(&internet, 1, &home.token(), &["--name", "server"]);
-    wait_named(&first, "run `vxmesh cluster invite HOST`");
+    wait_named(&first, "cluster_awaited", &["`vxmesh cluster invite HOST`"]);
     assert!(first.try_line("cluster init").err.contains("must not set up a second one"));
     for _ in 0..2 {
         let invited = home.try_line(&format!("cluster invite {}", first.vtep));
@@ -55,7 +55,7 @@ fn a_home_invites_its_first_server_and_replaces_it() {
     let lost = first.nodes()[0].id[..12].to_owned();
 
     first.kill_9();
-    wait_named(&home, "replace it with `vxmesh cluster invite HOST`");
+    wait_named(&home, "silent_last_relay", &["`vxmesh cluster invite HOST`"]);
     assert!(home.try_line("node rm server").err.contains("`vxmesh cluster invite HOST`"));
     // Alone on its own list, the new server sets up a cluster with the old one's id.
     let own = internet.address(4, 2).to_string();
@@ -63,7 +63,7 @@ fn a_home_invites_its_first_server_and_replaces_it() {
     wait_ok(&[&second]);
     home.ok(&format!("cluster invite {}", second.vtep));
     assert_leads_to(&internet.site(6), (second.vtep, 8080).into(), &backend);
-    wait_named(&home, &format!("`vxmesh node rm {lost}`"));
+    wait_named(&home, "silent_*", &[&format!("`vxmesh node rm {lost}`")]);
     wait_success(&home, &format!("node rm {lost}"));
     wait_members(&[&second, &home, &other]);
     assert_eq!(home.endpoint(backend.name()).id, backend.endpoint.id);

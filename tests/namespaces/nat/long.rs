@@ -223,7 +223,7 @@ fn a_hidden_host_behind_five_seconds_of_queue_is_slow() {
     here.ns.ping(there.ip);
     cable.set(Faults { delay: Duration::from_millis(2500), ..Faults::default() });
     for host in [&server, &home] {
-        let is_slow = || host.status().problems.iter().any(|problem| problem.what.contains("is slow"));
+        let is_slow = || host.has_problem("path_slow", &[]);
         assert!(holds_within(CONVERGENCE_WAIT, is_slow), "{:#?}", host.status().problems);
         assert!(host.ok("node ls").contains("slow "));
     }

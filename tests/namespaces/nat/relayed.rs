@@ -25,9 +25,9 @@ fn workers_relay_full_packets_up_to_a_limit_that_status_names() {
     assert!(here.ns.ip("link").contains("mtu 1353"), "{}", here.ns.ip("link"));
     here.ns.run(&format!("ping -c 1 -w 20 -M do -s {} {}", 1353 - 28, there.ip));
     let transfer = Transfer::start(&here.ns, &there.ns, there.ip, 1 << 20);
-    wait_named(&server, "--relay-limit");
+    let problem = wait_named(&server, "relay_rate", &["--relay-limit"]);
     transfer.finish();
     assert!(server.counter("relayed_bytes") > 1 << 20 && server.drops("relay-limit") > 0);
     assert_eq!(path(&hosts[0], &hosts[1]).relay.as_deref(), Some(server.ns.name()));
-    wait_over(&server, "--relay-limit");
+    wait_over(&server, &problem);
 }

@@ -176,8 +176,8 @@ fn a_way_around_the_rules_of_a_network_is_named_until_the_container_has_its_own(
     sites.host.ok("policy allow network:red site.test");
     sites.host.ok("network create back");
     sites.host.ok(&format!("attach back --netns {} --name box", sites.container.name()));
-    let words = "container box can get around the rules that it has on network red, by network back";
-    support::problems::wait_named(&sites.host, words);
+    let problem =
+        support::problems::wait_named(&sites.host, "bypass_by_network", &["box", "on network red", "by network back"]);
     sites.host.ok("policy allow box any");
-    support::problems::wait_over(&sites.host, words);
+    support::problems::wait_over(&sites.host, &problem);
 }

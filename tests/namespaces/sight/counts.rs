@@ -185,9 +185,9 @@ fn the_flow_log_has_each_connection_once_and_says_when_it_cannot() {
     let (dir, fabric) = (tempfile::tempdir().unwrap(), Fabric::new());
     let file = dir.path().join("later/flows.json");
     let mut hosts = [Host::start(fabric.plug(1), Fabric::vtep(1), &["--flow-log", file.to_str().unwrap()])];
-    wait_named(&hosts[0], "connections cannot be written to ");
+    let problem = wait_named(&hosts[0], "flow_log_unwritable", &[]);
     std::fs::create_dir(dir.path().join("later")).unwrap();
-    wait_over(&hosts[0], "connections cannot be written to ");
+    wait_over(&hosts[0], &problem);
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     let [web, db] = ["web", "db"].map(|name| named(&hosts, 0, "red", name, ""));
     let (_mirror, to) = (AddressMirror::start(&db), at(&hosts[0], "db", PORT));

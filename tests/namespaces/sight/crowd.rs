@@ -102,7 +102,7 @@ fn a_hundred_thousand_connections_take_bounded_memory_and_more_still_work() {
     let before = received();
     crowd.add(&boxes[0], 20_000);
     crowd.gather(host, 110_000);
-    wait_named(host, "`vxmesh flows` lacks connections of client, server");
+    wait_named(host, "flows_incomplete", &["client, server"]);
     assert!(top_of(host, "client").connections <= 110_000);
     wait_until("packets without a record count too", || received() >= before + 120_000);
     boxes[0].ping(to);

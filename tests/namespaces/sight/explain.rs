@@ -176,7 +176,7 @@ fn a_closed_data_port_a_narrow_path_and_a_dead_host_are_told_apart() {
     lab.fails("web db:5432", "path", "UDP 4789 from host-b does not arrive");
 
     lab.fabric.narrow(1400);
-    wait_named(&lab.hosts[0], "large packets do not arrive");
+    wait_named(&lab.hosts[0], "path_narrow", &[]);
     let told = lab.explain("web db:5432");
     let path = told.steps.iter().find(|step| step.step == "path").unwrap();
     assert!(path.result == StepResult::Impaired && path.found.ends_with("1400 of 1500 bytes"), "{told:#?}");

@@ -14,9 +14,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
+use vxmesh::api::ProblemDetails;
 
 use crate::host::binary;
-use crate::{ability, daemons, holds_within};
+use crate::{ability, daemons, holds_within, problems};
 
 /// Longer than anything that dockerd does at its start, on a busy machine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -113,7 +114,7 @@ grep -v -e 'unknown to memberlist' -e 'kernel parameter' /var/log/dockerd.log | 
 "#;
 
 /// Waits until `condition` holds, and panics with `what` if it never does.
-pub fn wait_until(what: &str, condition: impl Fn() -> bool) {
+pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
     assert!(holds_within(ENGINE_TIMEOUT, condition), "not within {ENGINE_TIMEOUT:?}: {what}");
 }
 
@@ -307,6 +308,28 @@ impl Host {
     /// Returns the path by which this process can open a file of the host.
     pub fn file(&self, path: &str) -> PathBuf {
         format!("/proc/{}/root{path}", self.holder.id()).into()
+    }
+
+    /// The problems in `status`, if the daemon answers.
+    fn problems(&self) -> Option<Vec<ProblemDetails>> {
+        let status = serde_json::from_slice(&self.try_run("vxmesh status --format json").stdout).ok()?;
+        Some(problems::of_status(&status))
+    }
+
+    /// [`problems`] explains the arguments.
+    #[track_caller]
+    pub fn has_problem(&self, code: &str, values: &[&str]) -> bool {
+        problems::find(self.problems().expect("the daemon answers"), code, values).is_some()
+    }
+
+    #[track_caller]
+    pub fn wait_problem(&self, code: &str, values: &[&str]) -> ProblemDetails {
+        let mut found = None;
+        wait_until(&format!("status has {code} with {values:?}"), || {
+            found = self.problems().and_then(|all| problems::find(all, code, values));
+            found.is_some()
+        });
+        found.unwrap()
     }
 
     /// Asks dockerd's API for a path, such as `/networks`.
