@@ -28,7 +28,7 @@ fn datagram(lab: &DataplanePair, vni: u32, change: impl FnOnce(&mut Vec<u8>), pa
 /// Sends the datagrams in a single message. The other host receives a single message, too.
 fn send(lab: &DataplanePair, datagrams: &[Vec<u8>]) {
     let size = datagrams[0].len() as u16;
-    let socket = lab.hosts[0].run(|| UdpSocket::bind("192.0.2.1:0").unwrap());
+    let socket = lab.hosts[0].enter(|| UdpSocket::bind("192.0.2.1:0").unwrap());
     let to = SocketAddrV4::new([192, 0, 2, 2].into(), 4789);
     send_segmented(&socket, &datagrams.concat(), size, to).unwrap();
 }
@@ -46,8 +46,8 @@ fn what_follows_a_good_frame_is_no_better_for_it() {
     };
     lab.plans[1].store(Plan::new(SEED, vtep, [twin(5000, 7), twin(5001, 8)]).into());
     let at = SocketAddr::new(lab.containers[1].v4, PORT);
-    let listener = lab.containers[1].netns.run(move || UdpSocket::bind(at).unwrap());
-    listener.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let listener = lab.containers[1].netns.enter(move || UdpSocket::bind(at).unwrap());
+    listener.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     let good = |payload| datagram(&lab, 5000, |_| (), payload);
     send(
         &lab,

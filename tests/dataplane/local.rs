@@ -31,7 +31,7 @@ fn two_containers_of_one_host_exchange_whole_super_frames() {
     need!(support::root());
     for kinds in [[TapKind::Fast, TapKind::Fast], [TapKind::Fast, TapKind::Plain]] {
         let Local { plane, containers: [a, b], .. } = &Local::new(kinds);
-        a.netns.ping(b.v6);
+        ping_at_once(&a.netns, b.v6);
         transfer(&a.netns, &b.netns, b.v4, BULK);
         transfer(&b.netns, &a.netns, a.v6, BULK);
         let counters = plane.counters();
@@ -54,12 +54,12 @@ fn small_datagrams_between_two_containers_of_one_host_are_joined_on_their_way() 
     let joined = || plane.counters().get("tap_super_writes");
     for to in [b.v4, b.v6] {
         // While a kernel resolves an address, it may reorder packets itself.
-        a.netns.ping(to);
-        let receiver = b.netns.run(move || UdpSocket::bind(SocketAddr::new(to, 0)).unwrap());
-        receiver.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        ping_at_once(&a.netns, to);
+        let receiver = b.netns.enter(move || UdpSocket::bind(SocketAddr::new(to, 0)).unwrap());
+        receiver.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         let at = receiver.local_addr().unwrap();
         let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let sender = a.netns.run(move || UdpSocket::bind(any).unwrap());
+        let sender = a.netns.enter(move || UdpSocket::bind(any).unwrap());
         sender.connect(at).unwrap();
         let (mut sent, before) = (0, joined());
         wait_until("some are joined", || {

@@ -14,20 +14,19 @@ mod services;
 mod workers;
 
 use std::cell::Cell;
-use std::fs::File;
 use std::io::{IoSlice, Read, Write};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrIn, sendmsg};
+use support::netns::Netns;
 use support::transfer::pattern;
+use support::{SHORT_WAIT, wait_until};
 use tokio::sync::mpsc::Receiver;
 use vxmesh::lab::cleanup::until;
 use vxmesh::wire::mac::Mac;
@@ -54,75 +53,15 @@ thread_local! {
     static WORKERS: Cell<usize> = std::env::var("VXMESH_WORKERS").map_or(1, |n| n.parse().unwrap()).into();
 }
 
-/// Long enough for anything that should happen at once, even on a busy machine.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// Waits until `condition` holds, and panics with `what` if it never does.
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    assert!(until(WAIT_TIMEOUT, || condition().then_some(())).is_some(), "not within {WAIT_TIMEOUT:?}: {what}");
+/// Waits until there is no such interface. Another test may be starting a process, which has a
+/// copy of the TAP's descriptor until it runs its program. The interface exists until then.
+fn wait_gone(netns: &Netns, ifname: &str) {
+    wait_until(&format!("{ifname} is gone"), || !netns.has_interface(ifname));
 }
 
-/// Runs `ip` with the arguments in `line`; panics with its error message.
-fn ip(line: &str) {
-    let output = Command::new("ip").args(line.split_whitespace()).output().expect("iproute2");
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "ip {line}: {message}");
-}
-
-/// A network namespace that is deleted when dropped.
-struct Netns(String);
-
-impl Netns {
-    fn new(role: &str) -> Netns {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let netns = Netns(format!("vxdp-{}-{number}-{role}", std::process::id()));
-        ip(&format!("netns add {}", netns.0));
-        netns.ip("link set lo up");
-        netns
-    }
-
-    fn ip(&self, line: &str) {
-        ip(&format!("-n {} {line}", self.0));
-    }
-
-    /// Starts a thread that lives in this namespace.
-    fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
-        let file = File::open(format!("/run/netns/{}", self.0)).unwrap();
-        thread::spawn(move || {
-            setns(file, CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        })
-    }
-
-    fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        self.spawn(work).join().unwrap()
-    }
-
-    fn command(&self, line: &str) -> (bool, String) {
-        let words = format!("netns exec {} {line}", self.0);
-        let output = Command::new("ip").args(words.split_whitespace()).output().unwrap();
-        let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
-        said.push_str(&String::from_utf8_lossy(&output.stderr));
-        (output.status.success(), said)
-    }
-
-    /// Waits until there is no such interface. Another test may be starting a process, which has a
-    /// copy of the TAP's descriptor until it runs its program. The interface exists until then.
-    fn wait_gone(&self, ifname: &str) {
-        wait_until(&format!("{ifname} is gone"), || !self.command(&format!("ip link show {ifname}")).0);
-    }
-
-    fn ping(&self, to: IpAddr) {
-        let (ok, said) = self.command(&format!("ping -c 3 -i 0.05 -W 2 {to}"));
-        assert!(ok, "{said}");
-    }
-}
-
-impl Drop for Netns {
-    fn drop(&mut self) {
-        let _ = Command::new("ip").args(["netns", "del", &self.0]).status();
-    }
+/// Unlike [`Netns::ping`], this does not wait for the path: a plan is in force once it is stored.
+fn ping_at_once(from: &Netns, to: IpAddr) {
+    from.run(&format!("ping -c 3 -i 0.05 -W 2 {to}"));
 }
 
 /// A container: a namespace with a TAP in it, and the addresses it may use.
@@ -142,7 +81,7 @@ impl Container {
 
     /// Opens the container's TAP, and configures it as the daemon does.
     fn tap(&self, kind: TapKind, mtu: u16) -> Tap {
-        let (tap, lack) = self.netns.run(move || Tap::open("eth0", kind).unwrap());
+        let (tap, lack) = self.netns.enter(move || Tap::open("eth0", kind).unwrap());
         assert_eq!(lack, None);
         assert_eq!(tap.kind(), kind);
         self.netns.ip(&format!("link set eth0 address {} mtu {mtu} up", self.mac));
@@ -187,7 +126,7 @@ fn start(
     let (seed, secret) = (SEED, secret.into());
     let (port, generation, workers) = (4789, 1, WORKERS.get());
     let config = DataplaneConfig { vtep, port, no_udp_gso, seed, offer, generation, secret, workers };
-    netns.run(move || Dataplane::start(config, plan).unwrap())
+    netns.enter(move || Dataplane::start(config, plan).unwrap())
 }
 
 /// Two hosts with a container each.
@@ -214,7 +153,7 @@ impl DataplanePair {
         sealed: Option<(CipherSuite, Arc<EncryptionCounters>)>,
     ) -> DataplanePair {
         let hosts = [Netns::new("host"), Netns::new("host")];
-        ip(&format!("link add veth0 netns {} type veth peer veth0 netns {}", hosts[0].0, hosts[1].0));
+        hosts[0].ip(&format!("link add veth0 type veth peer veth0 netns {}", hosts[1].name()));
         let vteps: [IpAddr; 2] = vteps.map(|vtep| vtep.parse().unwrap());
         for (host, vtep) in hosts.iter().zip(vteps) {
             let (len, nodad) = if vtep.is_ipv4() { (24, "") } else { (64, "nodad") };
@@ -245,15 +184,17 @@ impl DataplanePair {
     /// Creates an underlay whose MTU is 100 bytes too small for the containers' MTU.
     fn narrow() -> DataplanePair {
         let lab = DataplanePair::new(["192.0.2.1", "192.0.2.2"], [TapKind::Fast, TapKind::Fast], true, 1450);
-        lab.hosts.iter().for_each(|host| host.ip("link set veth0 mtu 1400"));
+        for host in &lab.hosts {
+            host.ip("link set veth0 mtu 1400");
+        }
         lab
     }
 
     /// Pings and a checked transfer each way, over IPv4 and IPv6.
     fn exercise(&self) {
         let [a, b] = &self.containers;
-        a.netns.ping(b.v4);
-        b.netns.ping(a.v6);
+        ping_at_once(&a.netns, b.v4);
+        ping_at_once(&b.netns, a.v6);
         transfer(&a.netns, &b.netns, b.v4, BULK);
         transfer(&b.netns, &a.netns, a.v6, BULK);
     }
@@ -289,8 +230,8 @@ fn check_pattern(stream: &mut TcpStream, len: usize) {
 
 /// Sends `len` bytes over TCP and checks every one of them.
 fn transfer(from: &Netns, to: &Netns, at: IpAddr, len: usize) {
-    let timeout = WAIT_TIMEOUT;
-    let listener = to.run(move || TcpListener::bind(SocketAddr::new(at, 0)).unwrap());
+    let timeout = SHORT_WAIT;
+    let listener = to.enter(move || TcpListener::bind(SocketAddr::new(at, 0)).unwrap());
     let at = listener.local_addr().unwrap();
     let received = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
@@ -298,7 +239,7 @@ fn transfer(from: &Netns, to: &Netns, at: IpAddr, len: usize) {
         check_pattern(&mut stream, len);
         stream.write_all(b"ok").unwrap();
     });
-    from.run(move || {
+    from.enter(move || {
         let mut stream = TcpStream::connect_timeout(&at, timeout).unwrap();
         stream.set_read_timeout(Some(timeout)).unwrap();
         stream.set_write_timeout(Some(timeout)).unwrap();
@@ -385,7 +326,7 @@ fn a_path_narrower_than_the_container_believes_is_reported_to_it() {
     transfer(&a.netns, &b.netns, b.v4, 4 << 20);
     transfer(&b.netns, &a.netns, a.v6, 4 << 20);
     assert!(lab.planes[0].counters().drops(DropReason::TooBig) > 0);
-    let (_, routes) = a.netns.command(&format!("ip route get {}", b.v4));
+    let routes = a.netns.run(&format!("ip route get {}", b.v4));
     assert!(routes.contains("mtu 1350"), "{routes}");
     // The path MTU was the cause, and not segmentation, which stays in use.
     assert!(lab.count(0, "udp_gso_sends") > 0);
@@ -399,11 +340,11 @@ fn a_super_frame_too_big_for_the_path_is_reported_to_its_container() {
     let lab = DataplanePair::narrow();
     let [a, b] = &lab.containers;
     let IpAddr::V4(to) = b.v4 else { unreachable!() };
-    let socket = a.netns.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    let socket = a.netns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     wait_until("the container knows", || {
         // The kernel refuses the datagrams once it knows the MTU.
         let _ = send_segmented(&socket, &[7; 4200], 1400, SocketAddrV4::new(to, 9000));
-        a.netns.command(&format!("ip route get {}", b.v4)).1.contains("mtu 1350")
+        a.netns.try_run(&format!("ip route get {}", b.v4)).out.contains("mtu 1350")
     });
     let counters = lab.planes[0].counters();
     assert!(counters.get("tap_super_reads") > 0);
@@ -419,9 +360,8 @@ fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
     let (knowing, to) = (lab.plans[0].load_full(), SocketAddr::new(b.v4, 9000));
     let spec = NetworkPlanSpec { mtu: 1430, ports: vec![a.port(7)], ..NetworkPlanSpec::default() };
     let ignorant = Arc::new(Plan::new(SEED, "192.0.2.1".parse().unwrap(), [network(5000, spec)]));
-    let (ok, said) = a.netns.command("sysctl -w net.ipv4.neigh.eth0.retrans_time_ms=600000");
-    assert!(ok, "{said}");
-    let socket = a.netns.run(|| UdpSocket::bind("0.0.0.0:0").unwrap());
+    a.netns.run("sysctl -w net.ipv4.neigh.eth0.retrans_time_ms=600000");
+    let socket = a.netns.enter(|| UdpSocket::bind("0.0.0.0:0").unwrap());
     let unanswered = || lab.planes[0].counters().drops(DropReason::UnknownNeighbour);
     let publish = |plan: &Arc<Plan>| {
         lab.plans[0].store(plan.clone());
@@ -436,7 +376,7 @@ fn a_question_is_answered_when_a_plan_comes_that_knows_the_neighbour() {
         wait_until("the container has asked", || unanswered() > before);
         publish(&knowing);
         let neighbour = format!("ip neigh show {}", b.v4);
-        let known = || a.netns.command(&neighbour).1.contains(&b.mac.to_string()).then_some(());
+        let known = || a.netns.try_run(&neighbour).out.contains(&b.mac.to_string()).then_some(());
         until(Duration::from_secs(1), known).is_some()
     });
 }
@@ -458,9 +398,9 @@ fn a_removed_port_is_closed_and_its_number_free() {
     let [a, b] = &lab.containers;
     // Closing the last descriptor removes the device.
     drop(lab.planes[0].remove_port(PortId(7)));
-    a.netns.wait_gone("eth0");
+    wait_gone(&a.netns, "eth0");
     lab.planes[0].add_port(PortId(7), ShardId::of(a.mac), a.tap(TapKind::Plain, 1430));
-    a.netns.ping(b.v4);
+    ping_at_once(&a.netns, b.v4);
 }
 
 #[test]
@@ -469,19 +409,19 @@ fn a_persistent_tap_is_taken_up_again() {
     for kind in [TapKind::Fast, TapKind::Threaded, TapKind::Plain] {
         let netns = Netns::new("container");
         let open = move || Tap::open("eth0", kind).map(|(tap, _)| tap);
-        let tap = netns.run(open).unwrap();
+        let tap = netns.enter(open).unwrap();
         tap.persist(true).unwrap();
         drop(tap);
         netns.ip("link show eth0");
         let mut again = None;
         wait_until("nobody else holds it", || {
-            again = netns.run(open).ok();
+            again = netns.enter(open).ok();
             again.is_some()
         });
         let tap = again.unwrap();
         tap.persist(false).unwrap();
         drop(tap);
-        netns.wait_gone("eth0");
+        wait_gone(&netns, "eth0");
     }
 }
 

@@ -17,9 +17,9 @@ fn burst() -> u64 {
     let tap = a.tap(TapKind::Fast, 1450);
     a.netns.ip("link set eth0 txqueuelen 4000");
     a.netns.ip(&format!("neigh add {} lladdr {} dev eth0", b.v4, b.mac));
-    let [sender, receiver] = [&a, &b].map(|at| at.netns.run(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
+    let [sender, receiver] = [&a, &b].map(|at| at.netns.enter(|| UdpSocket::bind("0.0.0.0:7").unwrap()));
     nix::sys::socket::setsockopt(&receiver, nix::sys::socket::sockopt::RcvBufForce, &(16 << 20)).unwrap();
-    receiver.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    receiver.set_read_timeout(Some(SHORT_WAIT)).unwrap();
     let datagram = |n: u16| n.to_be_bytes().repeat(1 + usize::from(n % 700));
     for n in 0..DATAGRAMS {
         sender.send_to(&datagram(n), (b.v4, 7)).unwrap();
@@ -27,7 +27,7 @@ fn burst() -> u64 {
     plane.add_port(PortId(2), ShardId::of(a.mac), tap);
     let mut got = [0; 1500];
     for n in 0..DATAGRAMS {
-        let len = until(WAIT_TIMEOUT, || receiver.recv(&mut got).ok()).unwrap();
+        let len = until(SHORT_WAIT, || receiver.recv(&mut got).ok()).unwrap();
         assert_eq!(got[..len], datagram(n));
     }
     plane.counters().get("tap_reads_ahead")

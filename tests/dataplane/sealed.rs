@@ -161,6 +161,6 @@ fn a_path_too_narrow_is_reported_in_the_size_that_sealing_leaves() {
     }
     let [a, b] = &lab.containers;
     transfer(&a.netns, &b.netns, b.v4, 4 << 20);
-    let (_, routes) = a.netns.command(&format!("ip route get {}", b.v4));
+    let routes = a.netns.run(&format!("ip route get {}", b.v4));
     assert!(routes.contains("mtu 1324"), "{routes}");
 }

@@ -24,7 +24,7 @@ impl World {
     fn new(backends: &[usize]) -> World {
         let hosts = [Netns::new("host"), Netns::new("host")];
         let [a, b] = &hosts;
-        ip(&format!("link add veth0 netns {} type veth peer veth0 netns {}", a.0, b.0));
+        a.ip(&format!("link add veth0 type veth peer veth0 netns {}", b.name()));
         let vteps = ["192.0.2.1", "192.0.2.2"].map(|vtep| vtep.parse::<IpAddr>().unwrap());
         for (host, vtep) in hosts.iter().zip(vteps) {
             host.ip(&format!("addr add {vtep}/24 dev veth0"));
@@ -86,7 +86,7 @@ impl World {
 /// Answers each connection with one byte, and waits until the client closes it.
 fn serve(netns: &Netns, listen: &str, name: u8) {
     let address: SocketAddr = listen.parse().unwrap();
-    let listener = netns.run(move || TcpListener::bind(address).unwrap());
+    let listener = netns.enter(move || TcpListener::bind(address).unwrap());
     thread::spawn(move || {
         while let Ok((mut stream, _)) = listener.accept() {
             thread::spawn(move || {
@@ -98,8 +98,8 @@ fn serve(netns: &Netns, listen: &str, name: u8) {
 }
 
 fn connect(to: &str) -> std::io::Result<(TcpStream, u8)> {
-    let mut stream = TcpStream::connect_timeout(&to.parse().unwrap(), WAIT_TIMEOUT)?;
-    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    let mut stream = TcpStream::connect_timeout(&to.parse().unwrap(), SHORT_WAIT)?;
+    stream.set_read_timeout(Some(SHORT_WAIT))?;
     let mut name = [0];
     stream.read_exact(&mut name)?;
     Ok((stream, name[0]))
@@ -113,7 +113,7 @@ fn a_service_carries_super_frames_to_a_backend_and_back() {
     // The server listens at all addresses, because the backend's kernel does not know the virtual
     // IP.
     for (vip, any) in [(V4, "0.0.0.0"), (V6, "::")] {
-        a.netns.ping(vip.parse().unwrap());
+        ping_at_once(&a.netns, vip.parse().unwrap());
         bulk(&a.netns, &b.netns, vip, any);
         bulk(&b.netns, &b.netns, vip, any);
     }
@@ -129,7 +129,7 @@ fn a_service_carries_super_frames_to_a_backend_and_back() {
 fn bulk(from: &Netns, to: &Netns, vip: &str, any: &str) {
     let any: IpAddr = any.parse().unwrap();
     let vip: IpAddr = vip.parse().unwrap();
-    let listener = to.run(move || TcpListener::bind(SocketAddr::new(any, 0)).unwrap());
+    let listener = to.enter(move || TcpListener::bind(SocketAddr::new(any, 0)).unwrap());
     let port = listener.local_addr().unwrap().port();
     let received = thread::spawn(move || {
         let (mut stream, peer) = listener.accept().unwrap();
@@ -137,16 +137,16 @@ fn bulk(from: &Netns, to: &Netns, vip: &str, any: &str) {
         stream.write_all(b"ok").unwrap();
         peer
     });
-    let own = from.run(move || {
+    let own = from.enter(move || {
         let mut stream = TcpStream::connect((vip, port)).unwrap();
-        stream.set_write_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream.set_write_timeout(Some(SHORT_WAIT)).unwrap();
         write_pattern(&mut stream, BULK);
         stream.read_exact(&mut [0; 2]).unwrap();
         stream.local_addr().unwrap()
     });
     let seen = received.join().unwrap();
     assert_eq!(seen.port(), own.port());
-    assert_eq!(seen.ip(), if from.0 == to.0 { vip } else { own.ip() }, "the client's own address");
+    assert_eq!(seen.ip(), if from.name() == to.name() { vip } else { own.ip() }, "the client's own address");
 }
 
 /// Reads one byte. If the machine is frozen for a moment, a read with a timeout returns
@@ -171,7 +171,7 @@ fn connections_are_shared_out_reset_and_refused() {
     }
     for to in [format!("{V4}:5002"), format!("[{V6}]:5003")] {
         let mut names: Vec<u8> =
-            a.netns.run(move || (0..60).map(|_| connect(&to).unwrap()).map(|(_, name)| name).collect());
+            a.netns.enter(move || (0..60).map(|_| connect(&to).unwrap()).map(|(_, name)| name).collect());
         names.sort_unstable();
         assert_eq!(names, [vec![1; 30], vec![2; 30]].concat());
     }
@@ -179,7 +179,7 @@ fn connections_are_shared_out_reset_and_refused() {
     // Flows that have not ended yet would also be reset.
     wait_until("all flows have ended", || world.flows() == 0);
     // Opens idle connections to both backends, and removes one backend.
-    let held = a.netns.run(|| (0..10).map(|_| connect(&format!("{V4}:5002")).unwrap()).collect::<Vec<_>>());
+    let held = a.netns.enter(|| (0..10).map(|_| connect(&format!("{V4}:5002")).unwrap()).collect::<Vec<_>>());
     world.change(&[0], 2);
     let (gone, mut stay): (Vec<_>, Vec<_>) = held.into_iter().partition(|(_, name)| *name == 2);
     for (mut stream, _) in gone {
@@ -197,7 +197,7 @@ fn connections_are_shared_out_reset_and_refused() {
 
     world.change(&[], 3);
     // The client is refused at once, and does not wait for a timeout.
-    let refused = b.netns.run(|| connect(&format!("{V4}:5002")).map(|_| ()).map_err(|e| e.kind()));
+    let refused = b.netns.enter(|| connect(&format!("{V4}:5002")).map(|_| ()).map_err(|e| e.kind()));
     assert_eq!(refused, Err(ErrorKind::ConnectionRefused));
     assert!(world.planes[1].counters().drops(DropReason::NoBackend) > 0);
 }
@@ -207,8 +207,8 @@ fn a_drain_ends_with_resets_on_both_sides() {
     need!(support::root());
     let world = World::new(&[1]);
     let [a, b] = &world.containers;
-    let listener = b.netns.run(|| TcpListener::bind("0.0.0.0:5004").unwrap());
-    let mut client = a.netns.run(|| TcpStream::connect(format!("{V4}:5004")).unwrap());
+    let listener = b.netns.enter(|| TcpListener::bind("0.0.0.0:5004").unwrap());
+    let mut client = a.netns.enter(|| TcpStream::connect(format!("{V4}:5004")).unwrap());
     let (mut server, _) = listener.accept().unwrap();
     client.write_all(b"x").unwrap();
     server.read_exact(&mut [0]).unwrap();
@@ -216,7 +216,7 @@ fn a_drain_ends_with_resets_on_both_sides() {
     assert_eq!(world.planes[0].flows(vni, &[b.v4]), 1);
     world.planes[0].reset_flows(vni, &[b.v4]);
     for stream in [&mut client, &mut server] {
-        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(SHORT_WAIT)).unwrap();
         let end = read(stream);
         assert_eq!(end, Err(ErrorKind::ConnectionReset));
     }

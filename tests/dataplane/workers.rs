@@ -48,9 +48,9 @@ impl Busy {
         let [a, b] = &self.lab.containers;
         let socket = |container: &Container| {
             let ip = container.v4;
-            container.netns.run(move || UdpSocket::bind((ip, 0)).unwrap())
+            container.netns.enter(move || UdpSocket::bind((ip, 0)).unwrap())
         };
-        let numbered = Numbered::start(socket(a), self.more.iter().chain([b]).map(socket).collect(), WAIT_TIMEOUT);
+        let numbered = Numbered::start(socket(a), self.more.iter().chain([b]).map(socket).collect(), SHORT_WAIT);
         let (planes, enough) = (&self.lab.planes, AtomicBool::new(false));
         thread::scope(|scope| {
             let _enough = Raise(&enough);

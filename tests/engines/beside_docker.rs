@@ -1,7 +1,8 @@
 //! Where vxmesh meets the other parts of dockerd: its bridges, its resolver, its firewall and its socket.
 
 use crate::swarm::{self, eventually};
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// `docker` in the context `vxmesh`.
 pub(crate) const CONTEXT: &str = "docker --host unix:///run/vxmesh/docker.sock";

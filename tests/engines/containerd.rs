@@ -4,7 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// `tests/install` puts a newer containerd here.
 const NEWER: &str = "/usr/local/lib/vxmesh-tests/containerd/usr/bin";

@@ -1,7 +1,8 @@
 //! vxmesh removes and replaces only files that it has made.
 
 use crate::podman;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 fn put(host: &Host, file: &str) {
     host.run(&format!("mkdir -p $(dirname {file}); rm -f {file}; echo mine >{file}"));

@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Stands in for iptables, so that an earlier dockerd lays its resolver's rules as Docker 29 does with
 /// `"firewall-backend": "nftables"`.

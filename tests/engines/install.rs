@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Returns the names of Docker's plug-ins, and whether each is enabled.
 fn plugins(host: &Host) -> String {
@@ -79,7 +80,7 @@ fn docker_starts_and_goes_on_while_the_daemon_is_away() {
     host.start_vxmesh();
     assert_eq!(host.run(&hello("before")), "hello");
     assert_eq!(host.run(&hello("meanwhile")), "hello");
-    engines::wait_until("a container that dockerd gave up runs again", || {
+    wait_until("a container that dockerd gave up runs again", || {
         host.try_run("docker exec lasting true").status.success()
     });
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::swarm::{Swarm, eventually};
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 const CREATE: &str = "docker network create -d vxmesh --ipam-driver vxmesh";
 

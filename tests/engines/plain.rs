@@ -1,7 +1,8 @@
 //! dockerds without Swarm.
 
-use support::engines::{self, Host, Underlay, wait_until};
-use support::{SHORT_WAIT, holds_within};
+use crate::swarm::eventually;
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// A service of each host. `NAME` and `PORT` differ.
 const COMPOSE: &str = "\
@@ -17,16 +18,6 @@ networks:
     driver: vxmesh
     ipam: {driver: vxmesh}
 ";
-
-/// Repeats a command until it succeeds.
-fn eventually(host: &Host, script: &str) -> String {
-    let mut last = None;
-    let succeeded = holds_within(SHORT_WAIT, || last.insert(host.try_run(script)).status.success());
-
-    let output = last.unwrap();
-    assert!(succeeded, "{script}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).trim().to_owned()
-}
 
 #[test]
 fn two_dockerds_without_a_swarm_share_networks() {

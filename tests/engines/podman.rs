@@ -4,7 +4,8 @@ use std::path::Path;
 
 use crate::beside_docker::RESOLVER;
 use crate::swarm::eventually;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// `tests/install` puts a newer Podman here.
 const NEWER: &str = "/usr/local/lib/vxmesh-tests/podman";

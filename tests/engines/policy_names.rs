@@ -6,7 +6,8 @@ use std::thread;
 
 use nix::sched::{CloneFlags, setns};
 
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 use support::zone_server::ZoneServer;
 
 const INSIDE: &str = "nsenter --net --target $(docker inspect --format '{{.State.Pid}}' box)";

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use vxmesh::engine::docker::proxy;
 
 use crate::swarm::eventually;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// The proxy's socket, for `docker --host`.
 const PROXY: &str = "unix:///run/proxy.sock";

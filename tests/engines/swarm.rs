@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::load::Load;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// A project without networks, with an alias, for the context in which `overlay` means vxmesh.
 const STACK: &str = "\
@@ -93,8 +94,10 @@ pub(crate) fn join(hosts: &[Host]) {
 }
 
 /// Waits until a command succeeds.
-pub(crate) fn eventually(host: &Host, script: &str) {
-    wait_until(script, || host.try_run(script).status.success());
+pub(crate) fn eventually(host: &Host, script: &str) -> String {
+    let mut last = None;
+    wait_until(script, || last.insert(host.try_run(script)).status.success());
+    String::from_utf8_lossy(&last.unwrap().stdout).trim().to_owned()
 }
 
 /// Returns the servers that answer six calls of `get NAME` in a new container.

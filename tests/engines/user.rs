@@ -4,7 +4,8 @@ use std::fs;
 use std::process::Output;
 
 use crate::podman;
-use support::engines::{Host, wait_until};
+use support::engines::Host;
+use support::wait_until;
 
 /// What a distribution provides: an account with subordinate ids, and devices for everybody. `as-user` runs a command
 /// with the environment of a login. The build directory may be closed to other users, so the binary is copied;

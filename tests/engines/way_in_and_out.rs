@@ -47,7 +47,7 @@ fn a_compose_network_has_its_name_and_its_rules(a: &Host, b: &Host) {
     };
     let refused = ping("192.0.2.99");
     assert!(String::from_utf8_lossy(&refused.stdout).contains("100% packet loss"), "{refused:?}");
-    engines::wait_until("an allowed address answers", || ping("192.0.2.254").status.success());
+    support::wait_until("an allowed address answers", || ping("192.0.2.254").status.success());
 }
 
 /// Repeats the daemon's request after the removal, as a busy dockerd handles it.

@@ -9,7 +9,7 @@ use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use vxmesh::api::Service;
 
-use support::cluster::container;
+use support::cluster::{container, wait_backends};
 use support::dns::{can, code, data};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -32,14 +32,6 @@ fn shown(host: &Host, name: &str) -> Service {
     serde_json::from_value(answer.body).unwrap()
 }
 
-/// Waits until every host sees `count` ready backends.
-fn wait_ready(hosts: &[&Host], service: &str, count: usize) {
-    for host in hosts {
-        let what = format!("{} sees {count} backends of {service}", host.ns.name());
-        wait_until(&what, || shown(host, service).ready == count);
-    }
-}
-
 impl Shop {
     fn new(options: &str) -> Shop {
         let fabric = Fabric::new();
@@ -59,7 +51,7 @@ impl Shop {
     fn stock(&self, each: usize) -> Vec<Page> {
         let hosts = self.hosts.iter().flat_map(|host| std::iter::repeat_n(host, each));
         let pages: Vec<Page> = hosts.map(|host| Page::start(host, "red", "shop")).collect();
-        wait_ready(&self.hosts.each_ref(), "shop", pages.len());
+        wait_backends(&self.hosts, "shop", pages.len());
         pages
     }
 
@@ -123,7 +115,7 @@ fn with_affinity_a_hundred_clients_keep_their_backends_at_all_hosts_and_over_res
 
     // Each client's backend, which must be the same at all hosts.
     let backends = |shop: &Shop, ready: usize| {
-        wait_ready(&shop.hosts.each_ref(), "shop", ready);
+        wait_backends(&shop.hosts, "shop", ready);
         let [first, second, third] = shop.hosts.each_ref().map(|host| {
             let host = host.vtep;
             wait_until("the port is open", || Call::new(&outside, host).is_ok());
@@ -244,8 +236,7 @@ fn a_killed_host_costs_nothing_once_it_is_known() {
         held.push(Call::new(&client, shop.v4).unwrap());
     }
     shop.hosts[2].kill_9();
-    let known = holds_within(CONVERGENCE_WAIT, || shown(&shop.hosts[0], "shop").ready == 2);
-    assert!(known, "{:?}", shown(&shop.hosts[0], "shop"));
+    wait_backends([&shop.hosts[0]], "shop", 2);
     let failed = load.so_far().failures.len();
     let mark = load.made();
     wait_until("two seconds of calls more", || load.made() > mark + 200);
@@ -279,7 +270,7 @@ fn flows_survive_a_restart_of_the_clients_daemon() {
     assert!(shop.hosts[0].terminate().success());
     for killed in [false, true] {
         shop.hosts[0].restart();
-        wait_ready(&shop.hosts.each_ref(), "shop", pages.len());
+        wait_backends(&shop.hosts, "shop", pages.len());
         for call in &mut held {
             call.echo().unwrap_or_else(|e| panic!("{e}: {call:?}"));
         }
@@ -315,7 +306,7 @@ fn a_thousand_services_across_three_hosts() {
         [5, 500, 999].iter().zip(&shop.hosts).map(|(n, host)| Page::start(host, "red6", &format!("s{n}"))).collect();
     let client = shop.client(1, "red6");
     for (n, page) in [5, 500, 999].iter().zip(&pages) {
-        wait_ready(&shop.hosts.each_ref(), &format!("s{n}"), 1);
+        wait_backends(&shop.hosts, &format!("s{n}"), 1);
         let vip = shown(&shop.hosts[1], &format!("s{n}")).networks[0].vips[0];
         let answers = calls(&client, vip, 10);
         assert_eq!(answers.by.get(page.name()), Some(&10), "s{n}: {answers:?}");

@@ -8,7 +8,7 @@ use serde_json::Value;
 use vxmesh::api::NodeDetails;
 use vxmesh::api::ProblemDetails;
 
-use support::cluster::{container, wait_agreement, wait_down};
+use support::cluster::{container, wait_agreement, wait_backends, wait_down};
 use support::dns::{can, code, data, wait_name};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -39,10 +39,6 @@ fn create_shop(hosts: &[Host], options: &str) {
     hosts[0].ok(&format!("service create shop --network red {options}"));
 }
 
-fn wait_ready(host: &Host, count: &str) {
-    wait_until(&format!("{count} backends are ready"), || host.ok("service ls").contains(&format!(" {count} ")));
-}
-
 #[test]
 fn with_tcp_closed_a_rule_is_not_confirmed_and_both_hosts_say_why() {
     need!(can());
@@ -71,12 +67,12 @@ fn a_client_waits_for_the_only_backend_while_its_host_is_silent() {
     create_shop(&hosts, "");
     let page = Page::start(&hosts[1], "red", "shop");
     let client = container(&hosts[0], "red", "");
-    wait_ready(&hosts[0], "1/1");
+    wait_backends([&hosts[0]], "shop", 1);
     let vip = vip(&hosts[0]);
 
     fabric.cut(&[2]);
     wait_down(&hosts[0], &hosts[1]);
-    wait_ready(&hosts[0], "0/1");
+    wait_backends([&hosts[0]], "shop", 0);
     assert_eq!(data(&client.ns, "shop"), [vip.to_string()]);
     assert_eq!(data(&client.ns, page.name()), [page.ip().to_string()]);
 
@@ -128,7 +124,7 @@ fn udp_clients_with_one_socket_move_from_a_dead_host_to_a_replacement() {
     let first = start(&hosts[1]);
     let inside = container(&hosts[0], "red", "");
     let outside = fabric.plug(9);
-    wait_ready(&hosts[0], "1/1");
+    wait_backends([&hosts[0]], "shop", 1);
 
     let mut clients = vec![SteadyUdpClient::new(&inside.ns, vip(&hosts[0]), 80)];
     for ns in [&outside, &inside.ns] {
@@ -203,14 +199,14 @@ fn a_backend_that_fails_beside_a_hanging_disk_gets_no_clients() {
     wait_members(&hosts.each_ref());
     create_shop(&hosts, "--health tcp:80,interval=500ms");
     let [mut failing, _sound] = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
-    wait_ready(&hosts[1], "2/2");
+    wait_backends([&hosts[1]], "shop", 2);
 
     disk.hold();
     failing.close();
-    wait_ready(&hosts[1], "1/2");
+    wait_backends([&hosts[1]], "shop", 1);
     wait_problem(&hosts[1], &hosts[0], "node_cannot_write");
     failing.open();
-    wait_ready(&hosts[1], "2/2");
+    wait_backends([&hosts[1]], "shop", 2);
 
     disk.release();
     wait_until("the other host is ok", || hosts[1].status().problems.is_empty());
@@ -224,7 +220,7 @@ fn a_lossy_path_is_shown_and_its_backend_is_avoided() {
     create_shop(&hosts, "");
     let pages = [1, 2].map(|host| Page::start(&hosts[host], "red", "shop"));
     let client = container(&hosts[0], "red", "");
-    wait_ready(&hosts[0], "2/2");
+    wait_backends([&hosts[0]], "shop", 2);
     let lossy = hosts[2].ns.name();
 
     fabric.lose_data(50, 1, 3);

@@ -159,7 +159,7 @@ mod long {
             pair.on_a("red", &web, "");
             pair.on_b("red", &db, "--service shop");
             let shown = || pair.a.api("GET", "/v1/services/shop", &Value::Null).body;
-            wait_until("the backend is ready", || shown()["ready"] == 1);
+            support::cluster::wait_backends([&pair.a], "shop", 1);
             wait_until("the port is open", || pair.a.ns.run("ss -ltn").contains(":8080"));
             let vip: IpAddr = shown()["networks"][0]["vips"][0].as_str().unwrap().parse().unwrap();
             cable.set(faults);

@@ -8,13 +8,13 @@ use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use support::cluster::wait_down;
+use support::cluster::{wait_backends, wait_down};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{wait_members, wait_network};
 use support::netns::Netns;
 use support::pages::{Call, Page, calls};
-use support::{CONVERGENCE_WAIT, holds_within, root, tool, wait_until};
+use support::{root, tool, wait_until};
 
 /// Three hosts with a page of the service `shop` on each. The third host pauses.
 struct ShopCluster {
@@ -26,11 +26,6 @@ struct ShopCluster {
 
 fn shop(host: &Host) -> Service {
     serde_json::from_value(host.api("GET", "/v1/services/shop", &Value::Null).body).unwrap()
-}
-
-fn wait_ready(host: &Host, count: usize) {
-    let what = format!("{} sees {count} backends ready", host.ns.name());
-    assert!(holds_within(CONVERGENCE_WAIT, || shop(host).ready == count), "not in time: {what}");
 }
 
 /// Opens a connection through a virtual IP to this page.
@@ -50,7 +45,7 @@ impl ShopCluster {
             wait_until("the service is known", || host.try_line("service inspect shop").ok());
         }
         let pages = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
-        hosts.iter().for_each(|host| wait_ready(host, 3));
+        wait_backends(&hosts, "shop", 3);
         let vip = shop(&hosts[0]).networks[0].vips[0];
         ShopCluster { hosts, pages, vip, fabric }
     }
@@ -71,7 +66,7 @@ impl ShopCluster {
     /// Checks that the first host shows the third as not answering, and sends no new calls there.
     fn check_new_calls(&self) {
         let [one, _, three] = &self.pages;
-        wait_ready(&self.hosts[0], 2);
+        wait_backends([&self.hosts[0]], "shop", 2);
         let backends = shop(&self.hosts[0]).backends;
         let paused = backends.iter().find(|b| b.name == three.name()).unwrap();
         assert_eq!(paused.state, BackendState::Away);
@@ -89,7 +84,7 @@ impl ShopCluster {
             call.echo().unwrap_or_else(|e| panic!("{e}: {call:?}"));
         }
         wait_members(&self.hosts.each_ref());
-        self.hosts.iter().for_each(|host| wait_ready(host, 3));
+        wait_backends(&self.hosts, "shop", 3);
         let resets = self.hosts.each_ref().map(|host| host.counter("flows_reset"));
         assert_eq!(resets, [0; 3]);
     }

@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use crate::edges::{AddressMirror, EgressLab, addresses, see, see_udp};
+use support::cluster::wait_backends;
 use support::fabric::Fabric;
-use support::host::Host;
 use support::lab::UNDERLAY;
 use support::netns::Netns;
 use support::pages::{Load, Page, calls};
@@ -276,14 +276,6 @@ fn service_ls_names_the_program_that_has_the_port() {
     assert!(!lab.hosts[1].ok("service ls").contains("has it"));
 }
 
-/// Waits until a host lists `count` containers of the service as ready.
-fn wait_ready(host: &Host, count: usize) {
-    wait_until(&format!("{count} containers are ready"), || {
-        let shop = host.api("GET", "/v1/services/shop", &serde_json::Value::Null).body;
-        shop["ready"] == count
-    });
-}
-
 #[test]
 fn another_container_answers_for_one_that_does_not_listen() {
     need!(root());
@@ -292,7 +284,7 @@ fn another_container_answers_for_one_that_does_not_listen() {
     lab.hosts[0].ok("service create shop --network red --publish 8080:80");
     let containers = [1, 0, 1, 0, 1, 0].map(|host| lab.container(host, "--service shop"));
     let _mirror = AddressMirror::start(&containers[0]);
-    wait_ready(&lab.hosts[0], 6);
+    wait_backends([&lab.hosts[0]], "shop", 6);
     answers(&lab, at(1, 8080));
     for host in [1, 2, 1, 2, 1, 2] {
         let (client, seen) = see(&lab.outside, at(host, 8080)).unwrap();
@@ -309,7 +301,7 @@ fn clients_outside_notice_neither_a_replacement_nor_a_killed_daemon() {
     lab.network("");
     lab.hosts[0].ok("service create shop --network red --publish 80:80 --health tcp:80,interval=200ms --drain 10");
     let mut pages: Vec<(usize, Page)> = [0, 1].map(|host| (host, Page::start(&lab.hosts[host], "red", "shop"))).into();
-    lab.hosts.iter().for_each(|host| wait_ready(host, 2));
+    wait_backends(&lab.hosts, "shop", 2);
     answers_call(&lab);
     let loads = [1, 2].map(|host| Load::start(&lab.outside, Fabric::vtep(host)));
     let go_on = || {
@@ -321,7 +313,7 @@ fn clients_outside_notice_neither_a_replacement_nor_a_killed_daemon() {
     for round in 0..2 {
         go_on();
         let new = Page::start(&lab.hosts[round], "red", "shop");
-        lab.hosts.iter().for_each(|host| wait_ready(host, 3));
+        wait_backends(&lab.hosts, "shop", 3);
         pages.push((round, new));
         let (host, old) = pages.remove(0);
         lab.hosts[host].ok(&format!("detach {}", old.name()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use support::cluster::{Container, container};
+use support::cluster::{Container, container, wait_backends};
 use support::dns::{can, data};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -15,20 +15,10 @@ use support::netns::Netns;
 use support::pages::{Page, ask_udp, calls};
 use support::problems::{wait_named, wait_over};
 use support::slow_disk::Disk;
-use support::{CONVERGENCE_WAIT, holds_within, tool, wait_until};
+use support::{tool, wait_until};
 
 fn shop(host: &Host) -> Service {
     serde_json::from_value(host.api("GET", "/v1/services/shop", &Value::Null).body).unwrap()
-}
-
-fn wait_ready(host: &Host, count: usize) {
-    let is_known = || host.try_line("service inspect shop").ok();
-    wait_until("the service is known", is_known);
-    let ready = holds_within(CONVERGENCE_WAIT, || {
-        let shop = shop(host);
-        (shop.ready, shop.backends.len()) == (count, 2)
-    });
-    assert!(ready, "{count} ready: {:?}", shop(host));
 }
 
 /// Three hosts, and a backend of service `shop` on the second and the third.
@@ -37,6 +27,12 @@ fn stocked(hosts: &[Host; 3], network_options: &str, service_options: &str) -> [
     wait_network("red", &hosts.each_ref());
     hosts[0].ok(&format!("service create shop --network red {service_options}"));
     [1, 2].map(|n| Page::start(&hosts[n], "red", "shop"))
+}
+
+fn wait_both_known(host: &Host) {
+    wait_until("both backends are known", || {
+        host.try_line("service inspect shop").ok() && shop(host).backends.len() == 2
+    });
 }
 
 /// Attaches a client on the first host, and waits until the others know it.
@@ -52,7 +48,8 @@ pub(crate) fn vip(host: &Host) -> IpAddr {
 
 /// Checks that the first host uses only `page`, and gives a reason with these words for the other.
 fn assert_only(host: &Host, client: &Container, page: &Page, words: &str) {
-    wait_ready(host, 1);
+    wait_both_known(host);
+    wait_backends([host], "shop", 1);
     let away = shop(host).backends.into_iter().find(|b| b.name != page.name()).unwrap();
     assert_eq!(away.state, BackendState::Away);
     assert!(away.reason.as_ref().unwrap().contains(words), "{away:?}");
@@ -72,12 +69,12 @@ fn a_backend_behind_a_closed_data_port_gets_no_new_connection() {
     let hosts = fabric.cluster();
     let pages = stocked(&hosts, "", "");
     let client = client(&hosts);
-    wait_ready(&hosts[0], 2);
+    wait_backends([&hosts[0]], "shop", 2);
     fabric.close_udp(4789, Some((1, 3)));
     assert_only(&hosts[0], &client, &pages[0], "do not arrive");
     assert_eq!(shop(&hosts[1]).ready, 2, "the second host reaches both");
     fabric.heal();
-    wait_ready(&hosts[0], 2);
+    wait_backends([&hosts[0]], "shop", 2);
     wait_until("both serve again", || calls(&client.ns, vip(&hosts[0]), 2).by.len() == 2);
 }
 
@@ -91,7 +88,7 @@ fn a_hanging_disk_does_not_stop_the_failover() {
     wait_members(&hosts.each_ref());
     let pages = stocked(&hosts, "", "");
     let (client, ending) = (client(&hosts), container(&hosts[0], "red", ""));
-    wait_ready(&hosts[0], 2);
+    wait_backends([&hosts[0]], "shop", 2);
     disk.hold();
     drop(ending);
     let problem = wait_named(&hosts[0], "disk_hangs", &[]);
@@ -115,7 +112,8 @@ fn a_published_port_leads_to_no_backend_whose_replies_are_lost() {
     let pages = stocked(&hosts, "--opt encrypted", "--publish 80:80");
     let outside = fabric.plug(99);
     wait_named(&hosts[0], "data_port_closed_*", &[]);
-    wait_ready(&hosts[0], 1);
+    wait_both_known(&hosts[0]);
+    wait_backends([&hosts[0]], "shop", 1);
     wait_until("the port is open", || !calls(&outside, hosts[0].vtep, 1).by.is_empty());
     let answers = calls(&outside, hosts[0].vtep, 4);
     assert_eq!(answers.by.get(pages[0].name()), Some(&4), "{answers:?}");
@@ -160,10 +158,10 @@ fn udp_clients_outlive(fault: fn(&Fabric)) {
     let tcp_is_open = || hosts[0].ns.run("ss --tcp --listening --numeric").contains("0.0.0.0:82 ");
     wait_until("the TCP ports are open", tcp_is_open);
     fault(&fabric);
-    assert!(holds_within(CONVERGENCE_WAIT, || shop(&hosts[0]).ready == 0), "the backend is away");
+    wait_backends([&hosts[0]], "shop", 0);
     assert!(tcp_is_open(), "the TCP ports stay open while the host may only have stalled");
     fabric.heal();
-    assert!(holds_within(CONVERGENCE_WAIT, || shop(&hosts[0]).ready == 1), "the backend is back");
+    wait_backends([&hosts[0]], "shop", 1);
     for (client, server) in conversations {
         wait_until("the client hears its server again", || {
             server.send(b"again").is_ok() && client.recv(&mut [0; 9]).is_ok()
@@ -191,7 +189,7 @@ fn a_closed_gossip_port_takes_no_backend_away() {
     let hosts = fabric.cluster();
     let _pages = stocked(&hosts, "", "");
     let client = client(&hosts);
-    wait_ready(&hosts[0], 2);
+    wait_backends([&hosts[0]], "shop", 2);
     fabric.without_gossip();
     // The log names a problem only after it has lasted for longer than an echo may take.
     wait_named(&hosts[0], "*", &["UDP "]);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use support::cluster::{Container, container};
+use support::cluster::{Container, container, wait_backends};
 use support::dns::{can, data};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -49,12 +49,6 @@ impl Shop {
         Shop { hosts, vip, client, _fabric: fabric }
     }
 
-    fn wait_ready(&self, count: usize) {
-        for host in &self.hosts {
-            wait_until(&format!("{} sees {count} backends ready", host.ns.name()), || shown(host).ready == count);
-        }
-    }
-
     /// Opens a connection to this page.
     fn call(&self, page: &Page) -> Call {
         for _ in 0..50 {
@@ -78,7 +72,7 @@ fn a_drained_backend_gets_nothing_new_and_loses_nothing() {
     need!(root());
     let shop = Shop::new("--drain 30");
     let pages = [0, 1, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
-    shop.wait_ready(3);
+    wait_backends(&shop.hosts, "shop", 3);
     let load = Load::start(&shop.client.ns, shop.vip);
     // The second page is on the other host.
     let host = &shop.hosts[0];
@@ -111,14 +105,14 @@ fn a_drained_node_gets_nothing_new_until_it_is_active_again() {
     need!(root());
     let mut shop = Shop::new("--drain 600 --publish 8080:80 --publish published=8081,target=80,mode=host");
     let pages = [0, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
-    shop.wait_ready(2);
+    wait_backends(&shop.hosts, "shop", 2);
     let node = shop.hosts[1].ns.name().to_owned();
     let open_ports = |host: &Host| [":8080", ":8081"].map(|port| host.ns.run("ss -Hltn").contains(port));
     wait_until("both ports are open", || open_ports(&shop.hosts[1]) == [true, true]);
     let mut held = shop.call(&pages[1]);
     std::thread::scope(|scope| {
         let drained = scope.spawn(|| shop.hosts[0].try_line(&format!("node drain {node}")));
-        shop.wait_ready(1);
+        wait_backends(&shop.hosts, "shop", 1);
         assert!(!shop.reaches(&pages[1]), "new calls go elsewhere");
         held.echo().expect("the call goes on");
         assert!(!drained.is_finished(), "the command waits for it");
@@ -131,7 +125,7 @@ fn a_drained_node_gets_nothing_new_until_it_is_active_again() {
     shop.hosts[1].restart();
     assert_eq!(shop.hosts[1].ok("node ls -f availability=drain --format {{.Name}}").trim(), node);
     shop.hosts[1].ok("node update --availability active");
-    shop.wait_ready(2);
+    wait_backends(&shop.hosts, "shop", 2);
     wait_until("both ports are open again", || open_ports(&shop.hosts[1]) == [true, true]);
 
     let mut held = shop.call(&pages[1]);
@@ -145,7 +139,7 @@ fn a_drain_ends_when_its_time_is_over() {
     need!(root());
     let shop = Shop::new("--drain 30");
     let pages = [0, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
-    shop.wait_ready(2);
+    wait_backends(&shop.hosts, "shop", 2);
     for (page, host) in pages.iter().zip(&shop.hosts) {
         let mut held = shop.call(page);
         let since = Instant::now();
@@ -166,7 +160,7 @@ fn a_drain_does_not_wait_for_datagrams_that_may_never_come() {
     need!(root());
     let shop = Shop::new("--drain 60");
     let pages = [0, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
-    shop.wait_ready(2);
+    wait_backends(&shop.hosts, "shop", 2);
     let ask = || ask_udp(&shop.client.ns, shop.vip, 100).unwrap().0;
     wait_until("the page is asked", || ask() == pages[1].name());
     let since = Instant::now();
@@ -181,13 +175,13 @@ fn a_rolling_replacement_loses_no_call() {
     let shop = Shop::new("--health tcp:80,interval=200ms --drain 10");
     let mut pages: Vec<(usize, Page)> =
         [0, 1, 1].into_iter().map(|host| (host, Page::start(&shop.hosts[host], "red", "shop"))).collect();
-    shop.wait_ready(3);
+    wait_backends(&shop.hosts, "shop", 3);
     let load = Load::start(&shop.client.ns, shop.vip);
     // The first pages to go must have served calls, too.
     wait_until("calls are made", || load.made() > 50);
     for round in 0..3 {
         let new = Page::start(&shop.hosts[(round + 1) % 2], "red", "shop");
-        shop.wait_ready(4);
+        wait_backends(&shop.hosts, "shop", 4);
         pages.push(((round + 1) % 2, new));
         let (host, old) = pages.remove(0);
         shop.hosts[host].ok(&format!("detach {}", old.name()));
@@ -205,7 +199,7 @@ fn a_backend_that_does_not_listen_yet_costs_no_call() {
     need!(root());
     let shop = Shop::on("--subnet 10.1.0.0/24 --opt encrypted", "");
     let mut pages = [0, 1, 0, 1, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
-    shop.wait_ready(5);
+    wait_backends(&shop.hosts, "shop", 5);
     let refuses = |to: IpAddr| Call::new(&shop.client.ns, to).is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
     for page in &mut pages[1..] {
         page.close();
@@ -230,7 +224,7 @@ fn restarts_of_the_clients_host_lose_no_call() {
     need!(root());
     let mut shop = Shop::new("");
     let _pages = [0, 1].map(|host| Page::start(&shop.hosts[host], "red", "shop"));
-    shop.wait_ready(2);
+    wait_backends(&shop.hosts, "shop", 2);
     let load = Load::start(&shop.client.ns, shop.vip);
     // Calls begin all the time, so some begin while the daemon ends.
     for _ in 0..10 {
@@ -248,21 +242,21 @@ fn only_the_healthy_are_called_and_named() {
     need!(can());
     let shop = Shop::new("--health tcp:80,interval=200ms,timeout=1s,retries=2");
     let steady = Page::start(&shop.hosts[0], "red", "shop");
-    shop.wait_ready(1);
+    wait_backends(&shop.hosts, "shop", 1);
     let mut page = Page::start(&shop.hosts[1], "red", "shop");
     let all = || data(&shop.client.ns, "tasks.shop").len();
-    shop.wait_ready(2);
+    wait_backends(&shop.hosts, "shop", 2);
     assert!(shop.reaches(&page));
     assert_eq!(all(), 2);
     for _ in 0..2 {
         page.close();
-        shop.wait_ready(1);
+        wait_backends(&shop.hosts, "shop", 1);
         assert!(!shop.reaches(&page));
         assert_eq!(data(&shop.client.ns, "tasks.shop"), [steady.ip().to_string()]);
         let ls = shop.hosts[0].ok("service ls");
         assert!(ls.contains("1/2"), "{ls}");
         page.open();
-        shop.wait_ready(2);
+        wait_backends(&shop.hosts, "shop", 2);
         assert!(shop.reaches(&page));
     }
 }
@@ -317,6 +311,6 @@ fn health_is_asked_over_http() {
         }
         assert!(asked.lock().unwrap().starts_with("GET /up HTTP/1.1\r\n"), "{asked:?}");
         shop.hosts[0].ok("service update shop --health none");
-        shop.wait_ready(1);
+        wait_backends(&shop.hosts, "shop", 1);
     });
 }

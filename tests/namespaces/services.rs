@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use serde_json::{Value, json};
 use vxmesh::api::{BackendState, Service};
 
+use support::cluster::wait_backends;
 use support::dns::{can, code, data, dig, wait_name};
 use support::fabric::Fabric;
 use support::host::Host;
@@ -150,7 +151,7 @@ fn any_host_changes_and_removes_it() {
     // An endpoint with weight 0 gets no traffic, on any host.
     let first = shop.boxes[0].name();
     c.ok(&format!("service update shop --weight {first}=0"));
-    wait_service(a, "shop", "2/3", |s| s.ready == 2);
+    wait_backends([a], "shop", 2);
     let backends = service(a, "shop").backends;
     let out = backends.iter().find(|b| b.name == first).unwrap();
     assert_eq!((out.weight, out.reason.as_deref()), (0, Some("its weight is 0")));
@@ -202,7 +203,7 @@ fn a_service_that_is_not_well_says_so() {
     need!(can());
     let shop = Shop::open("");
     let [a, b, c] = &shop.hosts;
-    wait_service(a, "shop", "3/3", |s| s.ready == 3);
+    wait_backends([a], "shop", 3);
     b.ok("service create idle --network red --health tcp:80");
     let late = Netns::new("late");
     b.attach("red", &late, "--service idle --weight 7");
@@ -221,8 +222,7 @@ fn a_service_that_is_not_well_says_so() {
     // The endpoints of a lost host are away, and the host is named.
     let gone = c.ns.name().to_owned();
     shop.fabric.cut(&[3]);
-    let seen = holds_within(CONVERGENCE_WAIT, || service(a, "shop").ready == 2);
-    assert!(seen, "{:?}", service(a, "shop"));
+    wait_backends([a], "shop", 2);
     let away = service(a, "shop").backends;
     let away = away.iter().find(|b| b.state == BackendState::Away).unwrap();
     assert_eq!((away.node.as_str(), away.name.as_str()), (gone.as_str(), shop.boxes[2].name()));
@@ -230,8 +230,7 @@ fn a_service_that_is_not_well_says_so() {
     assert!(a.ok("service ls").contains("   2/3   "));
     assert_eq!(data(&shop.boxes[0], "tasks.shop").len(), 2);
     shop.fabric.heal();
-    let back = holds_within(CONVERGENCE_WAIT, || service(a, "shop").ready == 3);
-    assert!(back, "{:?}", service(a, "shop"));
+    wait_backends([a], "shop", 3);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use vxmesh_datapath::core::release::Release;
 
 use crate::tables::compare;
 use crate::{RELEASED, for_each_release, host_of, released};
-use support::cluster::{all_ping, container, wait_agreement, wait_down};
+use support::cluster::{all_ping, container, wait_agreement, wait_backends, wait_down};
 use support::dns::wait_name;
 use support::fabric::Fabric;
 use support::host::{Host, binary};
@@ -72,14 +72,6 @@ impl Mixed {
         });
         assert!(same, "{differences:#?}");
     }
-
-    fn wait_ready(&self, service: &str, backends: usize) {
-        for host in &self.hosts {
-            wait_until(&format!("{} sees {backends} backends", host.ns.name()), || {
-                shown(host, service).is_some_and(|service| service.ready == backends)
-            });
-        }
-    }
 }
 
 fn shown(host: &Host, service: &str) -> Option<Service> {
@@ -123,7 +115,7 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
         host.ok(&format!("service create {service} --network red --publish {port}:80 --health tcp:80,interval=200ms"));
         wait_until("the service is known", || mixed.hosts.iter().all(|host| shown(host, service).is_some()));
         let pages = [0, 1].map(|host| Page::start(&mixed.hosts[host], "red", service));
-        mixed.wait_ready(service, 2);
+        wait_backends(&mixed.hosts, service, 2);
         let vip = shown(host, service).unwrap().networks[0].vips[0];
         for host in &mixed.hosts {
             let client = container(host, "red", "");

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use serde_json::Value;
 use vxmesh::api::{Capacity, Endpoint, Holder, NodeState};
 
 use crate::host::Host;
@@ -101,6 +102,16 @@ pub fn wait_down(host: &Host, other: &Host) {
         host.nodes().iter().any(is_down)
     });
     assert!(down, "{} does not see {} go down", host.ns.name(), other.ns.name());
+}
+
+/// Waits until each host knows the service, and sees exactly `ready` of its backends as ready.
+#[track_caller]
+pub fn wait_backends<'a>(hosts: impl IntoIterator<Item = &'a Host>, service: &str, ready: usize) {
+    for host in hosts {
+        let shown = || host.api("GET", &format!("/v1/services/{service}"), &Value::Null).body;
+        let is_seen = holds_within(CONVERGENCE_WAIT, || shown()["ready"] == ready);
+        assert!(is_seen, "{} does not see {ready} ready backends: {:#}", host.ns.name(), shown());
+    }
 }
 
 /// Attaches a new container to a network.

@@ -1,5 +1,6 @@
 //! Waits for a condition by polling it.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -10,10 +11,18 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Many conditions start a process, and would take the CPU from the daemons that they wait for.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+static WAIT_LIMIT_SECONDS: AtomicU64 = AtomicU64::new(SHORT_WAIT.as_secs());
+
+/// Gives [`wait_until`] more time from now on, for a lab with slower programs than vxmesh.
+pub(crate) fn raise_wait_limit(limit: Duration) {
+    WAIT_LIMIT_SECONDS.fetch_max(limit.as_secs(), Ordering::Relaxed);
+}
+
 /// Waits until `condition` holds, and panics with `what` if it never does. Polls back off from 10 to 250 ms.
 #[track_caller]
 pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within(SHORT_WAIT, condition), "not within {SHORT_WAIT:?}: {what}");
+    let limit = Duration::from_secs(WAIT_LIMIT_SECONDS.load(Ordering::Relaxed));
+    assert!(holds_within(limit, condition), "not within {limit:?}: {what}");
 }
 
 /// Returns whether `condition` holds before `limit` has passed. Polls back off from 10 to 250 ms.

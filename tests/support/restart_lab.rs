@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use nix::sched::{CloneFlags, setns};
-use serde_json::Value;
 
-use crate::cluster::{Container, container};
+use crate::cluster::{Container, container, wait_backends};
 use crate::dns::{self, ELSEWHERE, Manner, Upstream};
 use crate::fabric::Fabric;
 use crate::host::Host;
@@ -179,11 +178,10 @@ pub fn assert_no_failure(counts: &[PathCounts]) {
 
 fn start_service(hosts: &[Host; 3], name: &str, published: u16, backends: usize) -> Vec<Page> {
     hosts[0].ok(&format!("service create {name} --network red --publish {published}:{PORT}"));
-    let ready = |host: &Host| host.api("GET", &format!("/v1/services/{name}"), &Value::Null).body["ready"].as_u64();
-    wait_until("the service is known", || hosts.iter().all(|host| ready(host).is_some()));
+    wait_backends(hosts, name, 0);
 
     let pages = hosts[..backends].iter().map(|host| Page::start(host, "red", name)).collect();
-    wait_until("all backends are known", || hosts.iter().all(|host| ready(host) == Some(backends as u64)));
+    wait_backends(hosts, name, backends);
     pages
 }
 

@@ -4,7 +4,7 @@ use super::transfer::ExecTransfer;
 use super::{FIND_PROCESS, host_with_container, mount_socket};
 use crate::beside_docker::{CONTEXT, ask_mount};
 use crate::swarm::eventually;
-use support::engines::{self, Host, wait_until};
+use support::engines::{self, Host};
 
 #[test]
 #[ignore = "tests/long runs it"]

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::swarm::{self, eventually};
-use support::engines::{self, Host, Underlay, wait_until};
-use support::holds_within;
+use support::engines::{self, Host, Underlay};
+use support::{holds_within, wait_until};
 
 const CREATE: &str = "docker service create --detach --no-resolve-image --constraint node.hostname==host-1";
 const CLIENT: &str = "docker exec $(docker ps --quiet --filter name=client)";
@@ -169,7 +169,8 @@ impl Life {
         });
         second.start_docker();
         if holds_within(Duration::from_secs(60), || first.try_run("timeout 10 docker node ls").status.success()) {
-            return eventually(first, "docker node demote host-2");
+            eventually(first, "docker node demote host-2");
+            return;
         }
         // Swarm does not always get its quorum back. This is the remedy of Docker's manual.
         println!("Swarm elects no leader");

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::load::{Load, Request};
 use crate::swarm::{self, eventually};
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Requests a second to the published port, and as many to the virtual IP.
 const RATE: u32 = 200;

@@ -4,7 +4,8 @@ use std::path::Path;
 
 use crate::beside_docker::{CONTEXT, SOCKET_MOUNT};
 use crate::swarm;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Where `tests/install` puts the programs.
 const TRAEFIK: &str = "/usr/local/lib/vxmesh-tests/traefik/bin/traefik";

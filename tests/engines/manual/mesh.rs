@@ -2,7 +2,7 @@
 
 use super::{Context, Site, converges, prints};
 use crate::swarm;
-use support::engines::wait_until;
+use support::wait_until;
 
 /// The ways to publish port 53, and whether they open TCP and UDP.
 const PROTOCOLS: [(&str, bool, bool); 6] = [

@@ -14,7 +14,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::swarm;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// The Docker context in which a page is typed.
 #[derive(Clone, Copy, PartialEq, Eq)]

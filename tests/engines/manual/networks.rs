@@ -78,7 +78,7 @@ fn customize_ingress(site: &Site<2>) {
 
 /// Waits until Swarm has forgotten the tasks of removed services. Their networks are free then.
 fn wait_for_tasks(site: &Site<2>) {
-    support::engines::wait_until("only the tasks of my-web are left", || {
+    support::wait_until("only the tasks of my-web are left", || {
         let tasks = site.hosts[0].api("/tasks");
         tasks.as_array().unwrap().iter().all(|task| task["ServiceID"] == tasks[0]["ServiceID"])
     });

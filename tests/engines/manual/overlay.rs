@@ -5,7 +5,8 @@ use std::process::{Child, Stdio};
 
 use super::{Site, converges, prints, shows};
 use crate::swarm::eventually;
-use support::engines::{Host, wait_until};
+use support::engines::Host;
+use support::wait_until;
 
 pub(crate) fn page(site: &Site<3>) {
     create_swarm(site);

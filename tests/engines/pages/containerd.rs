@@ -4,7 +4,8 @@ use std::path::Path;
 
 use super::{Reader, hosts};
 use crate::containerd::CONTAINERD;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// `tests/install` puts Nomad here.
 const NOMAD: &str = "/usr/local/lib/vxmesh-tests/nomad/bin/nomad";

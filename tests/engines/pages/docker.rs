@@ -1,8 +1,10 @@
 //! docs/engines/docker.md and docker-migration.md.
 
 use super::{Reader, read};
+use crate::swarm::eventually;
 use support::docs::page::Kind;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 const REPLACED: [(&str, &str); 4] = [
     // Docker would ask a registry for a newer image.
@@ -25,11 +27,6 @@ fn hosts(underlay: &Underlay) -> [Host; 2] {
         host.start_vxmesh();
         host
     })
-}
-
-/// Waits until a command succeeds.
-fn eventually(host: &Host, command: &str) {
-    wait_until(command, || host.try_run(command).status.success());
 }
 
 /// Waits until a page of `servers` different servers comes from a port of each host.

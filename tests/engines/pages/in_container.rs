@@ -6,7 +6,8 @@ use tempfile::TempDir;
 
 use super::Reader;
 use crate::podman;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Makes the image of the binary under test.
 fn image() -> TempDir {

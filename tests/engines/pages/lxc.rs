@@ -1,7 +1,8 @@
 //! docs/engines/lxc.md.
 
 use super::Reader;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 /// Creates LXC's container `web`. `CONFIG` is what the page says about its configuration.
 const LXC: &str = r#"

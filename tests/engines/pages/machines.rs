@@ -5,8 +5,9 @@ use std::process::Stdio;
 use serde_json::Value;
 
 use super::Reader;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
 use support::machine::{Disk, Machine, machines};
+use support::wait_until;
 
 /// Starts the machine by a command of the page, and lets it do what the page promises.
 fn exercise(command: &str, a: &Host, b: &Host) {

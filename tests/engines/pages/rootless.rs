@@ -9,9 +9,9 @@ use super::Reader;
 use crate::podman::can_run_newer;
 use crate::policy_names::within;
 use crate::user::User;
-use support::engines::{self, Host, Underlay, wait_until};
-use support::problems;
+use support::engines::{self, Host, Underlay};
 use support::zone_server::ZoneServer;
+use support::{problems, wait_until};
 
 /// Enters the network of the container `shop`, which has no `ping` that tells ICMP errors.
 const IN_SHOP: &str = "podman unshare nsenter --net --target $(cat shop.pid)";

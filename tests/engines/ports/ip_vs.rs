@@ -49,5 +49,5 @@ fn ports_that_docker_opens_are_shown_and_the_remedy_hands_them_to_vxmesh() {
     host.run("vxmesh install docker --overlay; docker --context vxmesh service update --detach sticky");
     wait_until("the problem is over", || !host.has_problem("port_opened_by_docker", &["sticky"]));
     let page = format!("curl --silent --max-time 2 http://{}:8080/cgi-bin/page || true", host.address());
-    engines::wait_until("the server sees its client", || underlay.run(&page).ends_with(" 192.0.2.254"));
+    wait_until("the server sees its client", || underlay.run(&page).ends_with(" 192.0.2.254"));
 }

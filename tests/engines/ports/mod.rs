@@ -4,7 +4,8 @@ mod ip_vs;
 mod podman;
 mod swarm;
 
-use support::engines::{Host, Underlay, wait_until};
+use support::engines::{Host, Underlay};
+use support::wait_until;
 
 /// Waits until a client outside gets the page of the container with this hostname at a host's port.
 fn answers(underlay: &Underlay, host: &Host, port: u16, name: &str) {

@@ -5,7 +5,8 @@ use std::path::Path;
 use super::{answers, is_on_loopback};
 use crate::podman::{can_run_newer, prepare, prepare_newer};
 use crate::swarm::eventually;
-use support::engines::{Host, Underlay, wait_until};
+use support::engines::{Host, Underlay};
+use support::wait_until;
 
 /// `tests/install` puts the resolver of Podman's bridges here.
 const AARDVARK: &str = "/usr/local/lib/vxmesh-tests/aardvark-dns/aardvark-dns";

@@ -2,7 +2,8 @@
 
 use super::{answers, is_on_loopback};
 use crate::swarm::{Swarm, eventually};
-use support::engines::{self, Host, wait_until};
+use support::engines::{self, Host};
+use support::wait_until;
 
 const DOCKER: &str = "docker --host unix:///run/vxmesh/docker.sock";
 const CREATE: &str = "service create --detach --no-resolve-image --constraint node.role==manager";

@@ -17,7 +17,7 @@ use serde_json::Value;
 use vxmesh::api::ProblemDetails;
 
 use crate::host::binary;
-use crate::{ability, daemons, holds_within, problems};
+use crate::{ability, daemons, poll, problems, wait_until};
 
 /// Longer than anything that dockerd does at its start, on a busy machine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -113,11 +113,6 @@ curl -sg --unix-socket /run/docker.sock 'http://docker/tasks?filters={"runtime":
 grep -v -e 'unknown to memberlist' -e 'kernel parameter' /var/log/dockerd.log | tail -n 30
 "#;
 
-/// Waits until `condition` holds, and panics with `what` if it never does.
-pub fn wait_until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_within(ENGINE_TIMEOUT, condition), "not within {ENGINE_TIMEOUT:?}: {what}");
-}
-
 /// Whether this machine can have Docker hosts.
 pub fn can_run() -> Result<(), String> {
     ability::root()?;
@@ -142,6 +137,7 @@ pub struct Underlay {
 
 impl Underlay {
     pub fn new() -> Underlay {
+        poll::raise_wait_limit(ENGINE_TIMEOUT);
         let mut holder = Command::new("unshare");
         holder.args(["--net", "sh", "-c", "echo ready; exec cat"]);
         let underlay = Underlay { holder: Arc::new(Holder::start(&mut holder)) };
