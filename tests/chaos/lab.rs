@@ -21,9 +21,10 @@ use crate::model::{
     NETWORKS, PathTarget, PublishedPortOwner, Stall, TrafficPath,
 };
 use crate::operations::{ChaosOperation, ChaosScript, RestartKind};
+use support::cluster::wait_settled;
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{Family, UNDERLAY, wait_members};
+use support::lab::{Family, UNDERLAY};
 use support::mock_docker::MockDocker;
 use support::netns::Netns;
 use support::profile::{BootedProfile, HostProfile, HostTrait};
@@ -80,7 +81,7 @@ impl ChaosLab {
             started
         });
         hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
-        wait_members(&hosts.each_ref());
+        wait_settled(&hosts.each_ref());
         let containers = std::array::from_fn(|c| Netns::new(&format!("c{c}")));
         let addresses = BTreeMap::new();
         let lab = ChaosLab { hosts, profiles, numbers, bridged, containers, lan, fabric, disk, docker, addresses };

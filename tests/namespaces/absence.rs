@@ -6,10 +6,10 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 use vxmesh::api::{Endpoint, TrafficReport};
 
-use support::cluster::{Container, all_ping, container, ip, wait_agreement, wait_down};
+use support::cluster::{Container, all_ping, container, ip, wait_agreement, wait_down, wait_settled};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{Family, Pair, wait_members, wait_network};
+use support::lab::{Family, Pair, wait_network};
 use support::netns::Netns;
 use support::problems::wait_named;
 use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
@@ -22,7 +22,7 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     let start = |n| Host::start(fabric.plug(n), Fabric::vtep(n), &["--forget-after", "2s"]);
     let mut hosts: [Host; 3] = [1, 2, 3].map(start);
     hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &hosts.each_ref());
     let first = container(&hosts[0], "red", "");
@@ -39,7 +39,6 @@ fn a_host_that_was_away_comes_back_as_a_new_node_with_its_containers() {
     all_ping(&[&first, &kept, &lost]);
     let id = |host: &Host| host.nodes().iter().find(|node| node.this).unwrap().id.clone();
     let before = id(&hosts[2]);
-    wait_until("all vote", || hosts[0].nodes().iter().all(|node| node.votes));
 
     hosts[2].kill_9();
     let removed = holds_within(CONVERGENCE_WAIT, || hosts[..2].iter().all(|host| host.nodes().len() == 2));
@@ -98,11 +97,10 @@ fn a_forgotten_host_comes_back_with_the_new_token_of_its_file() {
     fs::write(&file, first.token()).unwrap();
     let arguments = ["--join", &first.vtep.to_string(), "--token-file", file.path().to_str().unwrap()];
     let mut third = Host::start(fabric.plug(3), Fabric::vtep(3), &arguments);
-    wait_members(&[&first, &second, &third]);
+    wait_settled(&[&first, &second, &third]);
     first.ok("network create red");
     wait_network("red", &[&third]);
     let [here, there] = [&first, &third].map(|host| container(host, "red", ""));
-    wait_until("all vote", || first.nodes().iter().all(|node| node.votes));
 
     third.kill_9();
     wait_until("the others remove the host", || first.nodes().len() == 2);

@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use support::cluster::{Container, all_ping, container};
+use support::cluster::{Container, all_ping, container, wait_settled};
 use support::fabric::Fabric;
 use support::host::{AUTOMATIC, Host};
-use support::lab::{Family, UNDERLAY, underlay, wait_members, wait_network};
+use support::lab::{Family, UNDERLAY, underlay, wait_network};
 use support::netns::{Netns, cable};
 use support::problems::{wait_named, wait_over};
 use support::{root, wait_until};
@@ -24,7 +24,7 @@ fn mtu(container: &Container) -> u16 {
 /// Joins `second` to `first`, and attaches a container on each.
 fn connect(first: &Host, second: &Host) -> [Container; 2] {
     second.join(first);
-    wait_members(&[first, second]);
+    wait_settled(&[first, second]);
     first.ok("network create app --subnet 10.1.0.0/24");
     wait_network("app", &[second]);
     [first, second].map(|host| container(host, "app", ""))
@@ -38,7 +38,7 @@ fn the_daemon_follows_the_default_route_to_another_interface() {
     ns.ip(DEFAULT_ROUTE);
     let laptop = Host::start(ns, AUTOMATIC, &[]);
     laptop.join(&first);
-    wait_members(&[&first, &laptop]);
+    wait_settled(&[&first, &laptop]);
     fabric.narrow(1300);
     let [here, there] = connect(&first, &laptop);
     wait_until("the low path MTU is known", || laptop.nodes().iter().any(|n| n.path_mtu.is_some_and(|m| m <= 1300)));
@@ -159,7 +159,7 @@ fn routed_pair(family: Family) -> (Netns, [Host; 2]) {
     let ping = format!("ping -c 1 -W 1 {}", hosts[1].vtep);
     wait_until("the router forwards", || hosts[0].ns.try_run(&ping).ok());
     hosts[1].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     (router, hosts)
 }
 

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use vxmesh::api::Event;
 
-use support::cluster::container;
+use support::cluster::{container, wait_settled};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::netns::Output;
 use support::{root, tool, wait_until};
 
@@ -52,7 +52,7 @@ fn clocks_that_are_a_day_off_break_nothing() {
     let early = host_with_clock(&fabric, 2, clocks[1].path());
     let right = fabric.host(3);
     [&early, &right].into_iter().for_each(|host| host.join(&late));
-    wait_members(&[&late, &early, &right]);
+    wait_settled(&[&late, &early, &right]);
 
     late.ok("network create plain");
     early.ok("network create sealed --opt encrypted");

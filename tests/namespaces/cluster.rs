@@ -190,7 +190,7 @@ fn joins_that_would_lose_something_are_refused() {
 fn addresses_and_networks_come_from_any_host() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts: [Host; 3] = fabric.cluster();
+    let hosts: [Host; 3] = fabric.unsettled_cluster();
     hosts[1].ok(RED);
     wait_network("red", &hosts.each_ref());
     let first: Vec<_> = hosts.iter().map(|host| container(host, "red", "")).collect();
@@ -244,7 +244,7 @@ fn addresses_and_networks_come_from_any_host() {
 fn what_was_just_created_is_known_wherever_it_is_named() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts: [Host; 3] = fabric.cluster();
+    let hosts: [Host; 3] = fabric.unsettled_cluster();
     let sandbox = Netns::new("box");
     for n in 0..20 {
         let [first, second, third] = [n, n + 1, n + 2].map(|i| &hosts[i % 3]);
@@ -264,7 +264,7 @@ fn what_was_just_created_is_known_wherever_it_is_named() {
 fn a_network_is_used_up_by_all_hosts_together() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts: [Host; 3] = fabric.cluster();
+    let hosts: [Host; 3] = fabric.unsettled_cluster();
     hosts[0].ok("network create red --subnet 10.1.0.0/28");
     wait_network("red", &hosts.each_ref());
     let sandbox = Netns::new("box");
@@ -299,7 +299,7 @@ fn a_network_is_used_up_by_all_hosts_together() {
 fn a_moved_endpoint_is_followed() {
     need!(root());
     let fabric = Fabric::new();
-    let hosts: [Host; 3] = fabric.cluster();
+    let hosts: [Host; 3] = fabric.unsettled_cluster();
     hosts[0].ok(RED);
     wait_network("red", &hosts.each_ref());
     let watcher = container(&hosts[2], "red", "");

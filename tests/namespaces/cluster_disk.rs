@@ -10,7 +10,7 @@ use std::process::Command;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
 
-use support::cluster::{all_ping, container, wait_agreement};
+use support::cluster::{all_ping, container, wait_agreement, wait_settled};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{one_host, wait_members, wait_network};
@@ -111,7 +111,7 @@ fn a_full_disk_is_said_and_recovered_from() {
     let host = Host::start_on(fabric.plug(1), Fabric::vtep(1), &[], Some(disk.path()));
     let other = fabric.host(2);
     other.join(&host);
-    wait_members(&[&host, &other]);
+    wait_settled(&[&host, &other]);
     host.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &[&other]);
     let before = [&host, &other].map(|host| container(host, "red", ""));
@@ -175,7 +175,7 @@ fn a_host_is_killed_with_a_full_disk() {
     let mut host = Host::start_on(fabric.plug(1), Fabric::vtep(1), &[], Some(disk.path()));
     let other = fabric.host(2);
     other.join(&host);
-    wait_members(&[&host, &other]);
+    wait_settled(&[&host, &other]);
     host.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &[&other]);
     let boxes = [&host, &other].map(|host| container(host, "red", ""));

@@ -17,7 +17,6 @@ fn lab() -> (Fabric, [Host; 3]) {
     let hosts: [Host; 3] = fabric.cluster();
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &hosts.each_ref());
-    wait_until("all vote", || hosts[0].nodes().iter().all(|node| node.votes));
     (fabric, hosts)
 }
 

@@ -146,7 +146,6 @@ fn hosts_that_return_together_after_a_recovery_are_told_to_leave() {
     need!(root());
     let fabric = Fabric::new();
     let [survivor, mut second, mut third]: [Host; 3] = fabric.cluster();
-    wait_until("all vote", || [&survivor, &second, &third].iter().all(|h| h.nodes().iter().all(|n| n.votes)));
     second.kill_9();
     third.kill_9();
     [&second, &third].into_iter().for_each(|lost| wait_down(&survivor, lost));

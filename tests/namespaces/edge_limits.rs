@@ -4,9 +4,10 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use crate::edges::{AddressMirror, OUTSIDE, PORT, see, see_large, see_udp, v6};
+use support::cluster::wait_settled;
 use support::fabric::Fabric;
 use support::host::{Host, with_memory, without_ipv6};
-use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::lab::{UNDERLAY, wait_network};
 use support::netns::Netns;
 use support::transfer::{SOME, Transfer};
 use support::{SHORT_WAIT, holds_within, root, wait_until};
@@ -71,7 +72,7 @@ fn narrow(mtu: u16, vteps: fn(u8) -> IpAddr, options: &str) {
     };
     let hosts = [1, 2].map(|number| Host::start(plug(number), vteps(number), &[]));
     hosts[1].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     let outside = plug(OUTSIDE);
     hosts[0].ok(&format!("network create red --subnet 10.1.0.0/24 --subnet fd01::/64 {options}"));
     wait_network("red", &hosts.each_ref());

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use support::cluster::{all_ping, container};
+use support::cluster::{all_ping, container, wait_settled};
 use support::fabric::Fabric;
 use support::frames::{IPV4, UDP, ethernet, ipv4, udp, vxlan};
 use support::host::Host;
@@ -381,7 +381,7 @@ fn sessions_pass_a_translator_of_addresses() {
     let a = Host::start(a, Ipv4Addr::new(10, 98, 0, 1), &[]);
     let b = Host::start(b, Ipv4Addr::new(10, 99, 0, 2), &[]);
     b.join(&a);
-    support::lab::wait_members(&[&a, &b]);
+    wait_settled(&[&a, &b]);
     let pair = Pair { a, b };
     pair.create("gold", VNI, GOLD);
     let (from, to) = (Netns::new("from"), Netns::new("to"));

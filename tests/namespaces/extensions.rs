@@ -5,9 +5,9 @@ use vxmesh::host::storage::store::{NODE, Store};
 use vxmesh_controlplane::cluster::entry::{EntryBody, EntryKey, EntryVersion, ExtensionKey, Realm, SignedEntry};
 use vxmesh_controlplane::cluster::secret::identity::NodeIdentity;
 
+use support::cluster::wait_settled;
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::wait_members;
 use support::{root, wait_until};
 
 /// Writes an entry into a host's state, as a later version would have.
@@ -39,7 +39,7 @@ fn an_entry_of_an_unknown_kind_is_kept_and_passed_on() {
     let host = |number| Host::start(fabric.plug(number), Fabric::vtep(number), &["-v"]);
     let [mut first, mut second, mut third] = [host(1), host(2), host(3)];
     [&second, &third].into_iter().for_each(|host| host.join(&first));
-    wait_members(&[&first, &second, &third]);
+    wait_settled(&[&first, &second, &third]);
     third.terminate();
     first.terminate();
     let entry = extend(&Store::open(&first.data_dir()).unwrap());

@@ -8,11 +8,11 @@ use serde_json::Value;
 use vxmesh::api::NodeDetails;
 use vxmesh::api::ProblemDetails;
 
-use support::cluster::{container, wait_agreement, wait_backends, wait_down};
+use support::cluster::{container, wait_agreement, wait_backends, wait_down, wait_settled};
 use support::dns::{can, code, data, wait_name};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::netns::Netns;
 use support::pages::{Page, calls};
 use support::problems::{self, wait_over};
@@ -153,7 +153,6 @@ fn a_dead_host_keeps_its_names_and_ports_from_another_network_until_it_is_remove
     hosts[0].ok("network create web --subnet 10.2.0.0/24");
     hosts[0].ok("service create other --network web --alias db");
     wait_agreement(&hosts.each_ref());
-    wait_until("all hosts vote", || hosts.iter().all(|host| host.nodes().iter().all(|node| node.votes)));
 
     let options = "--alias db --service shop --publish 5432:80 --publish mode=host,published=6379,target=80";
     let own = Page::start_with(&hosts[1], "red", options);
@@ -196,7 +195,7 @@ fn a_backend_that_fails_beside_a_hanging_disk_gets_no_clients() {
     let (disk, fabric) = (Disk::new(), Fabric::new());
     let hosts = [disk.host(&fabric), fabric.host(2)];
     hosts[1].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     create_shop(&hosts, "--health tcp:80,interval=500ms");
     let [mut failing, _sound] = hosts.each_ref().map(|host| Page::start(host, "red", "shop"));
     wait_backends([&hosts[1]], "shop", 2);

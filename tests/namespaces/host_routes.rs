@@ -6,9 +6,10 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use crate::edges::{AddressMirror, EgressLab, PORT, addresses, see};
+use support::cluster::wait_settled;
 use support::fabric::Fabric;
 use support::host::{Host, with_resolver};
-use support::lab::{UNDERLAY, one_host, wait_members};
+use support::lab::{UNDERLAY, one_host};
 use support::netns::{Netns, cable};
 use support::problems::{wait_named, wait_over};
 use support::{root, tool, wait_until};
@@ -141,7 +142,7 @@ fn an_automatic_subnet_keeps_away_from_what_any_member_depends_on() {
 
     let second = fabric.host(2);
     second.join(&first);
-    wait_members(&[&first, &second]);
+    wait_settled(&[&first, &second]);
     // A host that answers too late is not waited for, as a busy machine may show.
     wait_until("another member keeps away, too", || {
         second.ok("network create other");

@@ -123,8 +123,6 @@ fn a_foreign_vtep_does_not_speak_for_the_clusters_endpoints() {
 fn a_member_is_a_stranger_once_it_is_removed() {
     need!(root());
     let mut lab = lab();
-    // The removal needs the vote of the third host, which gets its seat a moment after it has joined.
-    wait_until("all vote", || lab.host.nodes().iter().all(|node| node.votes));
     lab.others[0].kill_9();
     wait_down(&lab.host, &lab.others[0]);
     wait_down(&lab.others[1], &lab.others[0]);

@@ -8,7 +8,7 @@ use std::thread;
 
 use tempfile::TempDir;
 
-use support::cluster::{Container, all_ping, container};
+use support::cluster::{Container, all_ping, container, wait_settled};
 use support::fabric::Fabric;
 use support::host::Host;
 use support::lab::{UNDERLAY, wait_members, wait_network};
@@ -150,7 +150,7 @@ fn pair_by_interface(fabric: &Fabric) -> ([Host; 2], [Container; 2]) {
     let first = fabric.host(1);
     let second = Host::start(fabric.plug(2), Fabric::vtep(2), &["--advertise", UNDERLAY]);
     second.join(&first);
-    wait_members(&[&first, &second]);
+    wait_settled(&[&first, &second]);
     first.ok("network create app --opt encrypted");
     wait_network("app", &[&second]);
     let boxes = [&first, &second].map(|host| container(host, "app", ""));
@@ -201,7 +201,7 @@ fn two_hosts_with_one_address_have_a_problem() {
     let ([first, mut second], _boxes) = pair_by_interface(&fabric);
     let third = fabric.host(3);
     third.join(&first);
-    wait_members(&[&first, &second, &third]);
+    wait_settled(&[&first, &second, &third]);
     readdress(&mut second, 3);
     let [at_second, at_third] =
         [&second, &third].map(|host| problems::wait_named(host, "address_*", &["10.99.0.3 too"]));

@@ -3,9 +3,10 @@
 
 use vxmesh_controlplane::node::TapKind;
 
+use support::cluster::wait_settled;
 use support::faulty_cable::{Faults, FaultyCable};
 use support::host::{Host, binary};
-use support::lab::{Family, Pair, kernel_vtep, wait_members};
+use support::lab::{Family, Pair, kernel_vtep};
 use support::netns::Netns;
 use support::root;
 use support::transfer::transfer;
@@ -16,7 +17,7 @@ fn cluster(kind: TapKind, program: &str, arguments: &[&str]) -> (FaultyCable, Pa
     let a = Host::start(a, Family::V4.vtep(1), arguments);
     let b = Host::start_program(program.as_ref(), b, Family::V4.vtep(2), arguments, None);
     a.join(&b);
-    wait_members(&[&a, &b]);
+    wait_settled(&[&a, &b]);
     (cable, Pair { a, b })
 }
 

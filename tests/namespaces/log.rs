@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use support::cluster::{container, wait_down};
+use support::cluster::{container, wait_down, wait_settled};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::{CONVERGENCE_WAIT, holds_within, root, wait_until};
 
 /// Returns the lines of a host's log. Each line must be one JSON object with these four keys.
@@ -49,7 +49,7 @@ fn the_log_tells_of_members_keys_and_the_token() {
     let [first, second, third] = hosts.each_ref().map(|host| host.ns.name().to_owned());
     hosts[1].join(&hosts[0]);
     hosts[2].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     wait_line(&hosts[0], "info", "node joined", node(&second));
     wait_line(&hosts[1], "info", "node joined", node(&third));
     wait_line(&hosts[2], "info", "joined a cluster", ("nodes", "3"));

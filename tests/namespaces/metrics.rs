@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_udp};
-use support::cluster::{Container, container};
+use support::cluster::{Container, container, wait_settled};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::{root, tool, wait_until};
 
 /// Returns the value of a metric with its labels.
@@ -74,7 +74,7 @@ fn readable_hosts(fabric: &Fabric) -> [Host; 2] {
         Host::start(fabric.plug(number), Fabric::vtep(number), &options)
     });
     hosts[1].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     hosts
 }
 
@@ -193,7 +193,7 @@ fn containers_read_no_metrics_unless_somebody_allows_it() {
         Host::start(fabric.plug(number), Fabric::vtep(number), options)
     });
     hosts[1].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     hosts[0].ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &[&hosts[1]]);
     let [closed, open] = hosts.each_ref().map(|host| container(host, "red", ""));

@@ -6,11 +6,11 @@ use std::time::Duration;
 use serde_json::Value;
 use vxmesh::api::{BackendState, Service};
 
-use support::cluster::{Container, container, wait_backends};
+use support::cluster::{Container, container, wait_backends, wait_settled};
 use support::dns::{can, data};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::netns::Netns;
 use support::pages::{Page, ask_udp, calls};
 use support::problems::{wait_named, wait_over};
@@ -85,7 +85,7 @@ fn a_hanging_disk_does_not_stop_the_failover() {
     let (disk, fabric) = (Disk::new(), Fabric::new());
     let hosts = [disk.host(&fabric), fabric.host(2), fabric.host(3)];
     hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     let pages = stocked(&hosts, "", "");
     let (client, ending) = (client(&hosts), container(&hosts[0], "red", ""));
     wait_backends([&hosts[0]], "shop", 2);

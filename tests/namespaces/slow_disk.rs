@@ -5,7 +5,7 @@ use std::thread;
 
 use vxmesh::api::NodeState;
 
-use support::cluster::{all_ping, container, wait_agreement};
+use support::cluster::{all_ping, container, wait_agreement, wait_settled};
 use support::dns::{self, wait_name};
 use support::fabric::Fabric;
 use support::lab::{wait_members, wait_network};
@@ -20,7 +20,7 @@ fn a_disk_that_hangs_delays_nobody_else() {
     let (disk, fabric) = (Disk::new(), Fabric::new());
     let (host, other) = (disk.host(&fabric), fabric.host(2));
     other.join(&host);
-    wait_members(&[&host, &other]);
+    wait_settled(&[&host, &other]);
     host.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &[&other]);
     let here = container(&host, "red", "");
@@ -84,7 +84,7 @@ fn a_host_is_killed_while_its_disk_hangs() {
     let (disk, fabric) = (Disk::new(), Fabric::new());
     let (mut host, other) = (disk.host(&fabric), fabric.host(2));
     other.join(&host);
-    wait_members(&[&host, &other]);
+    wait_settled(&[&host, &other]);
     host.ok("network create red --subnet 10.1.0.0/24");
     wait_network("red", &[&other]);
     let before = container(&host, "red", "");

@@ -9,11 +9,11 @@ use std::{fs, thread};
 use nix::sys::signal::{Signal, kill};
 use vxmesh::api::{BackendState, NodeState};
 
-use support::cluster::container;
+use support::cluster::{container, wait_settled};
 use support::dns::{self, wait_name};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::problems::{wait_named, wait_over};
 use support::{CONVERGENCE_WAIT, SHORT_WAIT, holds_within_no_backoff, http, resumed, root, wait_until};
 
@@ -42,7 +42,7 @@ fn names_gossip_and_lists_go_on_while_commands_wait_for_the_worker() {
     let fabric = Fabric::new();
     let [host, other] = [1, 2].map(|n| fabric.host(n));
     other.join(&host);
-    wait_members(&[&host, &other]);
+    wait_settled(&[&host, &other]);
     host.ok("network create red --subnet 10.1.0.0/24");
     host.ok("service create shop --network red --drain 600");
     wait_network("red", &[&other]);

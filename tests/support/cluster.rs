@@ -5,8 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::Value;
 use vxmesh::api::{Capacity, Endpoint, Holder, NodeState};
+use vxmesh_controlplane::cluster::voting::MAX_VOTERS;
 
 use crate::host::Host;
+use crate::lab::wait_members;
 use crate::netns::Netns;
 use crate::{CONVERGENCE_WAIT, holds_within};
 
@@ -56,6 +58,24 @@ fn held(hosts: &[&Host]) -> BTreeSet<Shown> {
     let of =
         |host: &&Host| -> Vec<Shown> { host.endpoints().iter().filter(|e| local(e)).map(|e| shown(host, e)).collect() };
     hosts.iter().flat_map(of).collect()
+}
+
+/// Waits until a new cluster is at rest: these hosts are its members and up, the voters are seated, and all show the
+/// same tables. Hosts that join after a restart of the voters get their seats only after a day.
+#[track_caller]
+pub fn wait_settled(hosts: &[&Host]) {
+    wait_members(hosts);
+
+    let steady = hosts.iter().filter(|host| !host.arguments.iter().any(|it| it == "--intermittent"));
+    let seats = steady.count().min(MAX_VOTERS);
+    for host in hosts {
+        let are_seated = holds_within(CONVERGENCE_WAIT, || host.nodes().iter().filter(|it| it.votes).count() == seats);
+        assert!(are_seated, "{} does not see {seats} voters: {:#?}", host.ns.name(), host.nodes());
+    }
+
+    let views = || Vec::from_iter(hosts.iter().map(|host| view(host)));
+    let are_equal = holds_within(CONVERGENCE_WAIT, || views().windows(2).all(|pair| pair[0] == pair[1]));
+    assert!(are_equal, "the hosts show different tables: {:#?}", views());
 }
 
 /// In a larger cluster, two given hosts compare their tables too seldom to wait for it.

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
 
+use crate::cluster::wait_settled;
 use crate::host::Host;
 use crate::lab::{Family, UNDERLAY, wait_members};
 use crate::netns::Netns;
@@ -50,8 +51,15 @@ impl Fabric {
         Host::start(self.plug(number), Fabric::vtep(number), &[])
     }
 
-    /// Starts the daemons 1 to `N` as one cluster.
+    /// Starts the daemons 1 to `N` as one cluster, and waits until it has settled.
     pub fn cluster<const N: usize>(&self) -> [Host; N] {
+        let hosts = self.unsettled_cluster();
+        wait_settled(&hosts.each_ref());
+        hosts
+    }
+
+    /// As [`Fabric::cluster`], but returns once all are up, for tests of what users do right after a join.
+    pub fn unsettled_cluster<const N: usize>(&self) -> [Host; N] {
         let hosts = std::array::from_fn(|i| self.host(i as u8 + 1));
         hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
         wait_members(&hosts.each_ref());

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use vxmesh::api::{Endpoint, NodeState};
 
+use crate::cluster::wait_settled;
 use crate::host::Host;
 use crate::netns::{Netns, cable};
 use crate::{CONVERGENCE_WAIT, holds_within, wait_until};
@@ -65,13 +66,13 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts two hosts with these further arguments for the daemons. The second joins the first.
+    /// Starts two hosts with these further arguments for the daemons. The second joins the first, and they settle.
     pub fn start(family: Family, a_arguments: &[&str], b_arguments: &[&str]) -> Pair {
         let (a, b) = underlay(family);
         let a = Host::start(a, family.vtep(1), a_arguments);
         let b = Host::start(b, family.vtep(2), b_arguments);
         b.join(&a);
-        wait_members(&[&a, &b]);
+        wait_settled(&[&a, &b]);
         Pair { a, b }
     }
 
@@ -92,7 +93,8 @@ impl Pair {
     }
 }
 
-/// Waits until the cluster's nodes are exactly these hosts, and all are up.
+/// Waits until the cluster's nodes are exactly these hosts, and all are up. After the joins that make a cluster, use
+/// [`wait_settled`].
 pub fn wait_members(hosts: &[&Host]) {
     let count = hosts.len();
     for host in hosts {

@@ -11,11 +11,11 @@ use std::{fmt, thread};
 
 use nix::sched::{CloneFlags, setns};
 
-use crate::cluster::{Container, container, wait_backends};
+use crate::cluster::{Container, container, wait_backends, wait_settled};
 use crate::dns::{self, ELSEWHERE, Manner, Upstream};
 use crate::fabric::Fabric;
 use crate::host::Host;
-use crate::lab::{UNDERLAY, wait_members, wait_network};
+use crate::lab::{UNDERLAY, wait_network};
 use crate::netns::Netns;
 use crate::pages::{PORT, Page, Server};
 use crate::{SHORT_WAIT, resumed, wait_until};
@@ -95,7 +95,7 @@ impl RestartLab {
         for host in &hosts[1..] {
             host.join(&hosts[0]);
         }
-        wait_members(&hosts.each_ref());
+        wait_settled(&hosts.each_ref());
         hosts[0].ok(&format!("network create red --subnet 10.1.0.0/24 {network}"));
         wait_network("red", &hosts.each_ref());
 

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use super::{assert_leads_to, can_run, restart_with, try_join, wait_ok};
 use support::SHORT_WAIT;
-use support::cluster::container;
+use support::cluster::{container, wait_settled};
 use support::internet::{Internet, NatKind};
 use support::lab::{Family, UNDERLAY, wait_members, wait_network};
 use support::problems::wait_named;
@@ -18,7 +18,7 @@ fn hosts_with_the_same_private_address_are_members(family: Family) {
     assert!(first.ok("cluster token").contains(&first.vtep.to_string()));
     let joined = try_join(&second, &first);
     assert!(joined.ok() && !joined.err.contains("NAT"), "{joined:?}");
-    wait_members(&[&first, &second]);
+    wait_settled(&[&first, &second]);
     let underlay = second.status().underlay;
     assert_eq!((underlay.vtep, underlay.local_address), (routers[1].public, Some(routers[1].private(2))));
 

@@ -9,7 +9,7 @@ use tempfile::NamedTempFile;
 use vxmesh::api::NodeState;
 
 use super::{assert_leads_to, can_run, path, restart_with, wait_ok};
-use support::cluster::{all_ping, capacity, container, wait_down};
+use support::cluster::{all_ping, capacity, container, wait_down, wait_settled};
 use support::host::{Host, with_mount};
 use support::internet::{Internet, NatKind};
 use support::lab::{Family, UNDERLAY, wait_members, wait_network};
@@ -50,7 +50,7 @@ fn a_home_invites_its_first_server_and_replaces_it() {
         assert!(invited.out.contains("one of 2 nodes") && !invited.err.contains("warning"), "{invited:?}");
     }
     let other = routers[1].hidden_member(3, &first);
-    wait_until("all vote", || home.nodes().iter().filter(|node| node.votes).count() == 3);
+    wait_settled(&[&home, &first, &other]);
     wait_until("the homes have a direct path", || path(&home, &other).address.is_some());
     let lost = first.nodes()[0].id[..12].to_owned();
 

@@ -9,9 +9,10 @@ use std::process::Command;
 
 use super::{Running, at, named};
 use crate::edges::{AddressMirror, PORT, see};
+use support::cluster::wait_settled;
 use support::fabric::Fabric;
 use support::host::{Host, binary};
-use support::lab::{wait_members, wait_network};
+use support::lab::wait_network;
 use support::netns::{Netns, Output};
 use support::transfer::transfer;
 use support::{root, tool, wait_until};
@@ -22,7 +23,7 @@ fn lab(fabric: &Fabric, options: &str) -> ([Host; 2], [Netns; 2]) {
         Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name, "--remote-capture", remote])
     });
     hosts[1].join(&hosts[0]);
-    wait_members(&hosts.each_ref());
+    wait_settled(&hosts.each_ref());
     hosts[0].ok(&format!("network create red --subnet 10.1.0.0/24 {options}"));
     wait_network("red", &hosts.each_ref());
     let boxes = [(0, "web"), (1, "db")].map(|(host, name)| named(&hosts, host, "red", name, ""));

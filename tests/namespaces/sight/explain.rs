@@ -5,10 +5,11 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use vxmesh::api::{Explanation, StepResult};
 
 use super::{at, named};
+use support::cluster::wait_settled;
 use support::dns::{ELSEWHERE, Manner, Upstream};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::lab::{UNDERLAY, wait_network};
 use support::netns::Netns;
 use support::problems::wait_named;
 use support::{root, tool, wait_until};
@@ -33,7 +34,7 @@ impl WebAndDb {
             Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name, "--dns", "10.99.0.99"])
         });
         hosts[1].join(&hosts[0]);
-        wait_members(&hosts.each_ref());
+        wait_settled(&hosts.each_ref());
         hosts[0].ok(&format!("network create red --subnet 10.1.0.0/24 {options}"));
         wait_network("red", &hosts.each_ref());
         let [web, db] = [(0, "web"), (1, "db")].map(|(host, name)| named(&hosts, host, "red", name, ""));

@@ -206,6 +206,8 @@ impl Host {
         let token = hosts[0].run("vxmesh cluster token --quiet");
         hosts[1].run(&format!("vxmesh cluster join {} --token {token}", hosts[0].address()));
         hosts[0].run("vxmesh network create web --subnet 10.9.0.0/24");
+        let is_settled = r#"vxmesh network inspect web; ! vxmesh node ls --format json | grep '"votes": *false'"#;
+        wait_until("the cluster has settled", || hosts.iter().all(|host| host.try_run(is_settled).status.success()));
         hosts
     }
 

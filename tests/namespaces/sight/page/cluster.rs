@@ -9,9 +9,10 @@ mod long {
     use crate::sight::at;
     use crate::sight::browser::Browser;
     use crate::sight::page::{Served, can_browse};
+    use support::cluster::wait_settled;
     use support::fabric::Fabric;
     use support::host::Host;
-    use support::lab::{one_host, wait_members};
+    use support::lab::one_host;
     use support::netns::Netns;
     use support::wait_until;
 
@@ -54,7 +55,7 @@ mod long {
         on_each_screen(&browser, "empty", || assert_eq!(browser.text("#verdict"), "no problems"));
 
         hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
-        wait_members(&Vec::from_iter(&hosts));
+        wait_settled(&Vec::from_iter(&hosts));
         let _other_program = hosts[2].ns.bind(|| TcpListener::bind(("0.0.0.0", 8080)));
         hosts[0].ok("network create shop --subnet 10.1.0.0/24");
         hosts[0].ok("network create vault --subnet 10.2.0.0/24 --internal --opt encrypted");

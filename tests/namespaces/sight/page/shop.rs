@@ -9,10 +9,11 @@ use serde_json::Value;
 use super::{bytes_shown, can_browse, group, send, widest_line};
 use crate::sight::browser::{Browser, ENTER, ESCAPE};
 use crate::sight::{Running, at, named};
+use support::cluster::wait_settled;
 use support::dns::{self, ELSEWHERE, Manner, Upstream};
 use support::fabric::Fabric;
 use support::host::Host;
-use support::lab::{UNDERLAY, wait_members, wait_network};
+use support::lab::{UNDERLAY, wait_network};
 use support::netns::Netns;
 use support::{SHORT_WAIT, wait_until};
 
@@ -48,7 +49,7 @@ impl Shop {
         };
         let hosts: Vec<Host> = (1..).zip(["host-a", "host-b", "host-c"]).map(start).collect();
         hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
-        wait_members(&hosts.iter().collect::<Vec<_>>());
+        wait_settled(&hosts.iter().collect::<Vec<_>>());
         hosts[0].ok("network create shop --subnet 10.1.0.0/24");
         hosts[0].ok("network create data --subnet 10.2.0.0/24 --opt encrypted");
         hosts[0].ok("network create tools --subnet 10.3.0.0/24");
