@@ -208,12 +208,6 @@ fn status_number(status: &str, name: &str) -> usize {
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-#[test]
-fn two_hundred_containers_leave_nothing() {
-    need!(root());
-    check_nothing_is_left(200);
-}
-
 mod long {
     use super::*;
 
@@ -222,6 +216,13 @@ mod long {
     fn a_thousand_containers_leave_nothing() {
         need!(root());
         check_nothing_is_left(1000);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn two_hundred_containers_leave_nothing() {
+        need!(root());
+        check_nothing_is_left(200);
     }
 }
 

@@ -105,31 +105,6 @@ fn upgrade(machine: &mut Machine, from: &str, to: &str) {
 }
 
 #[test]
-fn the_package_of_0_1_is_upgraded_under_connections() {
-    upgrade_released("0.1");
-}
-
-#[test]
-fn the_package_of_0_2_is_upgraded_under_connections() {
-    upgrade_released("0.2");
-}
-
-#[test]
-fn the_package_of_0_3_is_upgraded_and_downgraded_under_connections() {
-    upgrade_released("0.3");
-}
-
-#[test]
-fn the_package_of_0_4_is_upgraded_and_downgraded_under_connections() {
-    upgrade_released("0.4");
-}
-
-#[test]
-fn the_package_of_0_5_is_upgraded_and_downgraded_under_connections() {
-    upgrade_released("0.5");
-}
-
-#[test]
 fn the_package_of_0_6_is_upgraded_and_downgraded_under_connections() {
     upgrade_released("0.6");
 }
@@ -242,4 +217,38 @@ fn the_unit_lets_the_daemon_do_everything() {
     let log = machine.run("cat /run/vxmesh.log");
     let expected = |line: &&str| !line.contains("WARN") || line.contains("port 9000/tcp is closed");
     assert_eq!(log.lines().find(|line| !expected(line)), None, "{log}");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_package_of_0_1_is_upgraded_under_connections() {
+        upgrade_released("0.1");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_package_of_0_2_is_upgraded_under_connections() {
+        upgrade_released("0.2");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_package_of_0_3_is_upgraded_and_downgraded_under_connections() {
+        upgrade_released("0.3");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_package_of_0_4_is_upgraded_and_downgraded_under_connections() {
+        upgrade_released("0.4");
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_package_of_0_5_is_upgraded_and_downgraded_under_connections() {
+        upgrade_released("0.5");
+    }
 }

@@ -84,93 +84,6 @@ fn talk((client, server): &mut Pair) {
     }
 }
 
-#[test]
-fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
-    need!(root());
-    let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
-    let mut pairs = vec![lab.connect(80), lab.connect(9000)];
-    pairs.iter_mut().for_each(talk);
-    lab.upgrade(binary().as_ref());
-    pairs.iter_mut().for_each(talk);
-    let [old] = lab.others(binary())[..] else { panic!("{:?}", lab.others(binary())) };
-
-    // The process of before serves new connections and ports too.
-    lab.host.ok("service update web --publish-add 9001:9001");
-    pairs.extend([lab.connect(80), lab.connect(9001)]);
-    pairs.iter_mut().for_each(talk);
-    wait_until("status names the connections", || {
-        let problem = lab.problem().unwrap_or_default();
-        problem.contains("vxmesh 0.1") && problem.contains("its 4 connections")
-    });
-    assert!(lab.problem().unwrap().contains(&format!("\"kill {old}\"")), "{:?}", lab.problem());
-
-    drop(pairs);
-    wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
-    wait_until("status is content", || lab.problem().is_none());
-    [80, 9000, 9001].map(|port| lab.connect(port)).iter_mut().for_each(talk);
-}
-
-#[test]
-fn status_says_that_an_edge_process_of_0_1_ignores_udp_gso_off() {
-    need!(root());
-    let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
-    let mut pair = lab.connect(80);
-    lab.host.arguments.push("--udp-gso=off".to_owned());
-    lab.upgrade(binary().as_ref());
-    talk(&mut pair);
-    wait_until("status names the setting", || {
-        let words = "may still use UDP_SEGMENT (switched off by --udp-gso off)";
-        lab.problem().is_some_and(|problem| problem.contains(words))
-    });
-}
-
-#[test]
-fn an_edge_process_of_0_2_hands_its_connections_over() {
-    let released = released!("0.2");
-    let mut lab = HostWithPublishedPorts::new(&released);
-    let mut pairs = [80, 9000].map(|port| lab.connect(port));
-    pairs.iter_mut().for_each(talk);
-    lab.upgrade(binary().as_ref());
-    wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
-    pairs.iter_mut().for_each(talk);
-    assert_eq!(lab.problem(), None);
-}
-
-#[test]
-fn udp_flows_outlive_the_upgrade_from_0_2_and_the_way_back() {
-    need!(root());
-    let released = released!("0.2");
-    let mut lab = HostWithPublishedPorts::new(&released);
-    lab.host.ok("service update web --publish-add 5060:5060/udp");
-    let bind = |ns: &Netns, port: u16| {
-        let socket = ns.bind(|| UdpSocket::bind(("0.0.0.0", port)));
-        socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
-        socket
-    };
-    // Both ends are connected, so they hear each other only while no port changes.
-    let begin = |first: UdpSocket, to: (IpAddr, u16), second: UdpSocket| {
-        first.connect(to).unwrap();
-        first.send(b"first").unwrap();
-        second.connect(second.recv_from(&mut [0; 9]).unwrap().1).unwrap();
-        [first, second]
-    };
-    lab.container.ping(Fabric::vtep(OUTSIDE));
-    let mut flows = vec![begin(bind(&lab.container, 0), (Fabric::vtep(OUTSIDE), 7000), bind(&lab.outside, 7000))];
-    for program in [binary().as_ref(), released.as_path()] {
-        lab.upgrade(program);
-        wait_until("the edge process is renewed", || lab.others(program.to_str().unwrap()).is_empty());
-        lab.container.ping(Fabric::vtep(OUTSIDE));
-        if flows.len() == 1 {
-            flows.push(begin(bind(&lab.container, 5060), (Fabric::vtep(OUTSIDE), 7001), bind(&lab.outside, 7001)));
-            assert_eq!(flows[1][1].peer_addr().unwrap().port(), 5060);
-        }
-        for (from, to) in flows.iter().flat_map(|[inside, outside]| [(outside, inside), (inside, outside)]) {
-            from.send(b"still?").unwrap();
-            to.recv(&mut [0; 9]).unwrap();
-        }
-    }
-}
-
 fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too(version: &str) {
     need!(root());
     let released = released!(version);
@@ -192,3 +105,98 @@ fn an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too(ver
 }
 
 for_each_release!(an_idle_edge_process_is_renewed_at_once_and_serves_the_earlier_daemon_too,);
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn connections_outlive_the_upgrade_and_then_the_edge_process_is_renewed() {
+        need!(root());
+        let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
+        let mut pairs = vec![lab.connect(80), lab.connect(9000)];
+        pairs.iter_mut().for_each(talk);
+        lab.upgrade(binary().as_ref());
+        pairs.iter_mut().for_each(talk);
+        let [old] = lab.others(binary())[..] else { panic!("{:?}", lab.others(binary())) };
+
+        // The process of before serves new connections and ports too.
+        lab.host.ok("service update web --publish-add 9001:9001");
+        pairs.extend([lab.connect(80), lab.connect(9001)]);
+        pairs.iter_mut().for_each(talk);
+        wait_until("status names the connections", || {
+            let problem = lab.problem().unwrap_or_default();
+            problem.contains("vxmesh 0.1") && problem.contains("its 4 connections")
+        });
+        assert!(lab.problem().unwrap().contains(&format!("\"kill {old}\"")), "{:?}", lab.problem());
+
+        drop(pairs);
+        wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
+        wait_until("status is content", || lab.problem().is_none());
+        [80, 9000, 9001].map(|port| lab.connect(port)).iter_mut().for_each(talk);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn status_says_that_an_edge_process_of_0_1_ignores_udp_gso_off() {
+        need!(root());
+        let mut lab = HostWithPublishedPorts::new(&released!("0.1"));
+        let mut pair = lab.connect(80);
+        lab.host.arguments.push("--udp-gso=off".to_owned());
+        lab.upgrade(binary().as_ref());
+        talk(&mut pair);
+        wait_until("status names the setting", || {
+            let words = "may still use UDP_SEGMENT (switched off by --udp-gso off)";
+            lab.problem().is_some_and(|problem| problem.contains(words))
+        });
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn an_edge_process_of_0_2_hands_its_connections_over() {
+        let released = released!("0.2");
+        let mut lab = HostWithPublishedPorts::new(&released);
+        let mut pairs = [80, 9000].map(|port| lab.connect(port));
+        pairs.iter_mut().for_each(talk);
+        lab.upgrade(binary().as_ref());
+        wait_until("the edge process is renewed", || lab.others(binary()).is_empty());
+        pairs.iter_mut().for_each(talk);
+        assert_eq!(lab.problem(), None);
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn udp_flows_outlive_the_upgrade_from_0_2_and_the_way_back() {
+        need!(root());
+        let released = released!("0.2");
+        let mut lab = HostWithPublishedPorts::new(&released);
+        lab.host.ok("service update web --publish-add 5060:5060/udp");
+        let bind = |ns: &Netns, port: u16| {
+            let socket = ns.bind(|| UdpSocket::bind(("0.0.0.0", port)));
+            socket.set_read_timeout(Some(SHORT_WAIT)).unwrap();
+            socket
+        };
+        // Both ends are connected, so they hear each other only while no port changes.
+        let begin = |first: UdpSocket, to: (IpAddr, u16), second: UdpSocket| {
+            first.connect(to).unwrap();
+            first.send(b"first").unwrap();
+            second.connect(second.recv_from(&mut [0; 9]).unwrap().1).unwrap();
+            [first, second]
+        };
+        lab.container.ping(Fabric::vtep(OUTSIDE));
+        let mut flows = vec![begin(bind(&lab.container, 0), (Fabric::vtep(OUTSIDE), 7000), bind(&lab.outside, 7000))];
+        for program in [binary().as_ref(), released.as_path()] {
+            lab.upgrade(program);
+            wait_until("the edge process is renewed", || lab.others(program.to_str().unwrap()).is_empty());
+            lab.container.ping(Fabric::vtep(OUTSIDE));
+            if flows.len() == 1 {
+                flows.push(begin(bind(&lab.container, 5060), (Fabric::vtep(OUTSIDE), 7001), bind(&lab.outside, 7001)));
+                assert_eq!(flows[1][1].peer_addr().unwrap().port(), 5060);
+            }
+            for (from, to) in flows.iter().flat_map(|[inside, outside]| [(outside, inside), (inside, outside)]) {
+                from.send(b"still?").unwrap();
+                to.recv(&mut [0; 9]).unwrap();
+            }
+        }
+    }
+}

@@ -86,22 +86,31 @@ macro_rules! for_each_release {
         // A new release needs a test below.
         const _: () = assert!($crate::RELEASED.len() == 6);
         $($crate::for_releases!(
-            $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5",
+            $test: with_0_1 = "0.1", with_0_2 = "0.2", with_0_3 = "0.3", with_0_4 = "0.4", with_0_5 = "0.5";
             with_0_6 = "0.6"
         );)+
     };
 }
 use for_each_release;
 
-/// As [`for_each_release`], for a function that holds for some releases only.
+/// As [`for_each_release`], for a function that holds for some releases only. The gate tests the last release, which
+/// stands after a semicolon, since each release must be built.
 macro_rules! for_releases {
-    ($test:ident: $($name:ident = $version:literal),+) => {
-        mod $test {$(
-            #[test]
-            fn $name() {
-                super::$test($version);
-            }
-        )+}
+    ($test:ident: $($name:ident = $version:literal),+ $(; $last_name:ident = $last_version:literal)?) => {
+        mod $test {
+            $(#[test]
+            fn $last_name() {
+                super::$test($last_version);
+            })?
+
+            mod long {$(
+                #[test]
+                #[ignore = "tests/long runs it"]
+                fn $name() {
+                    super::super::$test($version);
+                }
+            )+}
+        }
     };
 }
 use for_releases;

@@ -160,56 +160,63 @@ fn hosts_of_a_release_and_all_later_versions_are_one_cluster(version: &str) {
     }
 }
 
-#[test]
-fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
-    let mixed = Mixed::new(&released!("0.1"), &released!("0.2"));
-    let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
-    old.ok("network create red --subnet 10.1.0.0/24");
-    wait_network("red", &mixed.all());
-    let (client, server) = (container(old, "red", ""), container(new, "red", ""));
-    client.ns.ping(server.ip);
-    wait_until("the server's host tells of the old host's client", || {
-        mixed.hosts[3].ok(&format!("flows --from {}", client.name())).contains(server.name())
-    });
-    let why = format!("host {} runs vxmesh 0.1, which does not watch traffic", old.ns.name());
-    let top = new.try_line("top");
-    assert!(top.ok() && top.out.contains(server.name()) && top.err.contains(&why), "{top:?}");
-    for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {
-        let refused = new.try_line(&line);
-        assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
-    }
-    // What the hosts of 0.1 and 0.2 cannot tell is not ok.
-    let middle = container(&mixed.hosts[2], "red", "");
-    let ways = [(&server, &client, "interface"), (&server, &middle, "interface"), (&middle, &server, "source")];
-    for (from, to, step) in ways {
-        let is_untried = |row: &str| row.starts_with(step) && row.contains("untried") && row.contains("runs vxmesh");
-        let line = format!("explain {} {}", from.name(), to.ip);
-        wait_until(&line, || new.try_line(&line).out.lines().any(is_untried));
-    }
-}
-
-#[test]
-fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_report() {
-    let (released, fabric) = (released!("0.2"), Fabric::new());
-    let (old, new) = (&host_of(&released, &fabric, 1), &host_of(binary().as_ref(), &fabric, 2));
-    new.join(old);
-    wait_members(&[old, new]);
-    old.ok("network create red --subnet 10.1.0.0/24");
-    wait_network("red", &[old, new]);
-    let (a, b) = (container(old, "red", "--alias first"), container(new, "red", ""));
-    a.ns.ping(b.ip);
-    b.ns.ping(a.ip);
-    let has = |host: &Host, filter: &str| host.ok(&format!("flows {filter}")).lines().count() > 1;
-    wait_until("the alias finds the old host's flow", || has(new, "--from first --to 10.1.0.0/24 --protocol icmp"));
-    assert!(!has(new, "--from first --protocol tcp"));
-    wait_until("the old host reads the new one's flow", || has(old, &format!("--from {}", b.name())));
-    assert!(old.ok("top").contains(b.name()) && new.ok("top").contains(a.name()));
-    assert!(new.try_line("flows --dns").err.contains("upgrade it"));
-    let mut ping =
-        a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).stdout(Stdio::null()).spawn().unwrap());
-    let captured = new.try_line(&format!("capture {} --protocol icmp -s 40 -c 1 --format json", a.name()));
-    ping.kill().and_then(|()| ping.wait()).unwrap();
-    assert_eq!(serde_json::from_str::<Value>(&captured.out).unwrap()["length"], 98, "{captured:?}");
-}
-
 for_each_release!(hosts_of_a_release_and_all_later_versions_are_one_cluster,);
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn traffic_is_shown_without_the_hosts_that_do_not_watch_it() {
+        let mixed = Mixed::new(&released!("0.1"), &released!("0.2"));
+        let (old, new) = (&mixed.hosts[0], &mixed.hosts[1]);
+        old.ok("network create red --subnet 10.1.0.0/24");
+        wait_network("red", &mixed.all());
+        let (client, server) = (container(old, "red", ""), container(new, "red", ""));
+        client.ns.ping(server.ip);
+        wait_until("the server's host tells of the old host's client", || {
+            mixed.hosts[3].ok(&format!("flows --from {}", client.name())).contains(server.name())
+        });
+        let why = format!("host {} runs vxmesh 0.1, which does not watch traffic", old.ns.name());
+        let top = new.try_line("top");
+        assert!(top.ok() && top.out.contains(server.name()) && top.err.contains(&why), "{top:?}");
+        for line in [format!("capture {}", client.name()), format!("explain {} db:1", client.name())] {
+            let refused = new.try_line(&line);
+            assert!(!refused.ok() && refused.err.contains(&why), "{refused:?}");
+        }
+        // What the hosts of 0.1 and 0.2 cannot tell is not ok.
+        let middle = container(&mixed.hosts[2], "red", "");
+        let ways = [(&server, &client, "interface"), (&server, &middle, "interface"), (&middle, &server, "source")];
+        for (from, to, step) in ways {
+            let is_untried =
+                |row: &str| row.starts_with(step) && row.contains("untried") && row.contains("runs vxmesh");
+            let line = format!("explain {} {}", from.name(), to.ip);
+            wait_until(&line, || new.try_line(&line).out.lines().any(is_untried));
+        }
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn hosts_of_0_2_are_filtered_by_what_they_do_not_know_and_read_what_later_hosts_report() {
+        let (released, fabric) = (released!("0.2"), Fabric::new());
+        let (old, new) = (&host_of(&released, &fabric, 1), &host_of(binary().as_ref(), &fabric, 2));
+        new.join(old);
+        wait_members(&[old, new]);
+        old.ok("network create red --subnet 10.1.0.0/24");
+        wait_network("red", &[old, new]);
+        let (a, b) = (container(old, "red", "--alias first"), container(new, "red", ""));
+        a.ns.ping(b.ip);
+        b.ns.ping(a.ip);
+        let has = |host: &Host, filter: &str| host.ok(&format!("flows {filter}")).lines().count() > 1;
+        wait_until("the alias finds the old host's flow", || has(new, "--from first --to 10.1.0.0/24 --protocol icmp"));
+        assert!(!has(new, "--from first --protocol tcp"));
+        wait_until("the old host reads the new one's flow", || has(old, &format!("--from {}", b.name())));
+        assert!(old.ok("top").contains(b.name()) && new.ok("top").contains(a.name()));
+        assert!(new.try_line("flows --dns").err.contains("upgrade it"));
+        let mut ping =
+            a.ns.enter(|| command(&format!("ping -q -i 0.05 -w 60 {}", b.ip)).stdout(Stdio::null()).spawn().unwrap());
+        let captured = new.try_line(&format!("capture {} --protocol icmp -s 40 -c 1 --format json", a.name()));
+        ping.kill().and_then(|()| ping.wait()).unwrap();
+        assert_eq!(serde_json::from_str::<Value>(&captured.out).unwrap()["length"], 98, "{captured:?}");
+    }
+}

@@ -18,60 +18,69 @@ const LATER_RULES: [(&str, &str); 4] = [
     ("deny", "gist.github.com"),
 ];
 
-#[test]
-fn a_host_of_0_3_is_named_before_a_later_rule_and_keeps_its_subject_closed() {
-    let (released, fabric) = (released!("0.3"), Fabric::new());
-    let (mut old, new, outside) = (host_of(&released, &fabric, 1), fabric.host(2), fabric.plug(99));
-    new.join(&old);
-    wait_members(&[&old, &new]);
-    old.ok("network create red --subnet 10.1.0.0/24 --allow any,host:5432");
-    wait_network("red", &[&old, &new]);
-    let _server = outside.bind(|| TcpListener::bind("0.0.0.0:81"));
-    let reaches =
-        |from: &Netns, to: (_, u16), wait| from.enter(|| TcpStream::connect_timeout(&to.into(), wait)).is_ok();
-    let boxes = [0, 1, 2, 3].map(|n| Netns::new(&format!("box{n}")));
-    let file = tempfile::NamedTempFile::new().unwrap();
-    for (container, (action, target)) in boxes.iter().zip(LATER_RULES) {
-        old.attach("red", container, "");
-        std::fs::write(file.path(), format!("[[rules]]\nsubject = 'red'\n{action} = '{target}'")).unwrap();
-        for line in [
-            format!("policy {action} red {target}"),
-            format!("network create blue --{action} {target}"),
-            format!("attach red --netns {} --{action} {target}", outside.name()),
-            format!("apply --dry-run -f {}", file.path().display()),
-        ] {
-            let told = new.try_line(&line);
-            assert!(!told.ok() && told.err.contains(&format!("upgrade {} first", old.ns.name())), "{line}: {told:?}");
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_host_of_0_3_is_named_before_a_later_rule_and_keeps_its_subject_closed() {
+        let (released, fabric) = (released!("0.3"), Fabric::new());
+        let (mut old, new, outside) = (host_of(&released, &fabric, 1), fabric.host(2), fabric.plug(99));
+        new.join(&old);
+        wait_members(&[&old, &new]);
+        old.ok("network create red --subnet 10.1.0.0/24 --allow any,host:5432");
+        wait_network("red", &[&old, &new]);
+        let _server = outside.bind(|| TcpListener::bind("0.0.0.0:81"));
+        let reaches =
+            |from: &Netns, to: (_, u16), wait| from.enter(|| TcpStream::connect_timeout(&to.into(), wait)).is_ok();
+        let boxes = [0, 1, 2, 3].map(|n| Netns::new(&format!("box{n}")));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (container, (action, target)) in boxes.iter().zip(LATER_RULES) {
+            old.attach("red", container, "");
+            std::fs::write(file.path(), format!("[[rules]]\nsubject = 'red'\n{action} = '{target}'")).unwrap();
+            for line in [
+                format!("policy {action} red {target}"),
+                format!("network create blue --{action} {target}"),
+                format!("attach red --netns {} --{action} {target}", outside.name()),
+                format!("apply --dry-run -f {}", file.path().display()),
+            ] {
+                let told = new.try_line(&line);
+                assert!(
+                    !told.ok() && told.err.contains(&format!("upgrade {} first", old.ns.name())),
+                    "{line}: {told:?}"
+                );
+            }
         }
-    }
-    new.ok("policy allow red @pypi");
-    assert!(old.ok("policy ls").contains("files.pythonhosted.org:443"));
+        new.ok("policy allow red @pypi");
+        assert!(old.ok("policy ls").contains("files.pythonhosted.org:443"));
 
-    // The rule of 0.3 is about a container that is called host, also in an export.
-    let id_of_host_rule =
-        |host: &Host| host.ok("policy ls red").lines().find(|it| it.contains(" host:5432")).unwrap()[..12].to_owned();
-    let id = id_of_host_rule(&old);
-    change(&mut old, binary().as_ref());
-    assert!(id_of_host_rule(&old) == id && old.ok("export").contains("name:host:5432"));
-    let _of_host = old.ns.bind(|| TcpListener::bind("0.0.0.0:5432"));
-    for (container, (action, target)) in boxes.iter().zip(LATER_RULES) {
-        wait_until("the outside is open", || reaches(container, (Fabric::vtep(99), 81), SHORT_WAIT));
-        assert!(!reaches(container, (Fabric::vtep(1), 5432), SHORT_WAIT));
-        wait_until("all hosts read the rule", || {
-            new.try_line(&format!("policy {action} {} {target}", container.name())).ok()
-        });
-    }
+        // The rule of 0.3 is about a container that is called host, also in an export.
+        let id_of_host_rule = |host: &Host| {
+            host.ok("policy ls red").lines().find(|it| it.contains(" host:5432")).unwrap()[..12].to_owned()
+        };
+        let id = id_of_host_rule(&old);
+        change(&mut old, binary().as_ref());
+        assert!(id_of_host_rule(&old) == id && old.ok("export").contains("name:host:5432"));
+        let _of_host = old.ns.bind(|| TcpListener::bind("0.0.0.0:5432"));
+        for (container, (action, target)) in boxes.iter().zip(LATER_RULES) {
+            wait_until("the outside is open", || reaches(container, (Fabric::vtep(99), 81), SHORT_WAIT));
+            assert!(!reaches(container, (Fabric::vtep(1), 5432), SHORT_WAIT));
+            wait_until("all hosts read the rule", || {
+                new.try_line(&format!("policy {action} {} {target}", container.name())).ok()
+            });
+        }
 
-    change(&mut old, &released);
-    let free = Netns::new("free");
-    old.attach("red", &free, "");
-    wait_until("other containers are open", || reaches(&free, (Fabric::vtep(99), 81), SHORT_WAIT));
-    for container in &boxes {
-        let before = old.drops("policy-pending");
-        let socket = container.bind(|| std::net::UdpSocket::bind("0.0.0.0:0"));
-        socket.send_to(b"closed", (Fabric::vtep(99), 81)).unwrap();
-        old.wait_drop("policy-pending", before, container.name());
+        change(&mut old, &released);
+        let free = Netns::new("free");
+        old.attach("red", &free, "");
+        wait_until("other containers are open", || reaches(&free, (Fabric::vtep(99), 81), SHORT_WAIT));
+        for container in &boxes {
+            let before = old.drops("policy-pending");
+            let socket = container.bind(|| std::net::UdpSocket::bind("0.0.0.0:0"));
+            socket.send_to(b"closed", (Fabric::vtep(99), 81)).unwrap();
+            old.wait_drop("policy-pending", before, container.name());
+        }
+        old.ok(&format!("policy rm {} --all", boxes[0].name()));
+        wait_until("the container is open again", || reaches(&boxes[0], (Fabric::vtep(99), 81), SHORT_WAIT));
     }
-    old.ok(&format!("policy rm {} --all", boxes[0].name()));
-    wait_until("the container is open again", || reaches(&boxes[0], (Fabric::vtep(99), 81), SHORT_WAIT));
 }

@@ -131,24 +131,6 @@ fn wait_level(hosts: &[Host; 3], released: &str) {
     }
 }
 
-#[test]
-fn names_that_differ_only_in_case_stay_and_are_a_problem() {
-    let released = released!("0.1");
-    let fabric = Fabric::new();
-    let mut host = host_of(&released, &fabric, 1);
-    host.ok("network create red --subnet 10.1.0.0/24");
-    let _containers = ["cap", "CAP"].map(|name| {
-        let container = Netns::new("box");
-        host.ok(&format!("attach red --netns {} --name {name}", container.name()));
-        container
-    });
-    host.terminate();
-    host.program = binary().into();
-    host.restart();
-    wait_named(&host, "endpoint_namesakes", &["red"]);
-    assert_eq!(host.endpoints().len(), 2);
-}
-
 for_each_release!(an_upgrade_host_by_host_loses_no_connection_and_no_request,);
 
 /// The release binds the VXLAN port before it asks for what today's daemon has left open.
@@ -245,27 +227,47 @@ mod long {
         let mut lab = RestartLab::start(&released, "", &[3, 1]);
         assert_no_failure(&lab.restart_in_turn(&[binary().as_ref(), &released]));
     }
-}
 
-#[test]
-fn a_followed_container_keeps_its_policy_over_a_restart_under_0_2() {
-    let released = released!("0.2");
-    let (fabric, job) = (Fabric::new(), Netns::new("job"));
-    let mut host = fabric.host(1);
-    host.ok("network create red");
-    host.ok(&format!(
-        "attach red --netns {} --name job --follow --label tier=agent --deny private --rate 5mbit",
-        job.name()
-    ));
-    host.ok("policy deny job 203.0.113.9");
-    change(&mut host, &released);
-    for (verb, endpoints) in [("del", 0), ("add", 1)] {
-        assert!(std::process::Command::new("ip").args(["netns", verb, job.name()]).status().unwrap().success());
-        wait_until("the endpoint follows its container", || host.ok("endpoint ls -q").lines().count() == endpoints);
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn names_that_differ_only_in_case_stay_and_are_a_problem() {
+        let released = released!("0.1");
+        let fabric = Fabric::new();
+        let mut host = host_of(&released, &fabric, 1);
+        host.ok("network create red --subnet 10.1.0.0/24");
+        let _containers = ["cap", "CAP"].map(|name| {
+            let container = Netns::new("box");
+            host.ok(&format!("attach red --netns {} --name {name}", container.name()));
+            container
+        });
+        host.terminate();
+        host.program = binary().into();
+        host.restart();
+        wait_named(&host, "endpoint_namesakes", &["red"]);
+        assert_eq!(host.endpoints().len(), 2);
     }
-    wait_until("the container has its interface", || job.has_interface("eth0"));
-    change(&mut host, binary().as_ref());
-    let (shown, rules) = (host.ok("endpoint inspect job"), host.ok("policy ls job"));
-    assert!(shown.contains("agent") && shown.contains("5000000"), "{shown}");
-    assert!(rules.contains("private") && rules.contains("203.0.113.9"), "{rules}");
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn a_followed_container_keeps_its_policy_over_a_restart_under_0_2() {
+        let released = released!("0.2");
+        let (fabric, job) = (Fabric::new(), Netns::new("job"));
+        let mut host = fabric.host(1);
+        host.ok("network create red");
+        host.ok(&format!(
+            "attach red --netns {} --name job --follow --label tier=agent --deny private --rate 5mbit",
+            job.name()
+        ));
+        host.ok("policy deny job 203.0.113.9");
+        change(&mut host, &released);
+        for (verb, endpoints) in [("del", 0), ("add", 1)] {
+            assert!(std::process::Command::new("ip").args(["netns", verb, job.name()]).status().unwrap().success());
+            wait_until("the endpoint follows its container", || host.ok("endpoint ls -q").lines().count() == endpoints);
+        }
+        wait_until("the container has its interface", || job.has_interface("eth0"));
+        change(&mut host, binary().as_ref());
+        let (shown, rules) = (host.ok("endpoint inspect job"), host.ok("policy ls job"));
+        assert!(shown.contains("agent") && shown.contains("5000000"), "{shown}");
+        assert!(rules.contains("private") && rules.contains("203.0.113.9"), "{rules}");
+    }
 }

@@ -249,19 +249,24 @@ fn todays_command_line_works_at_a_released_daemon(version: &str) {
     every_verb_works(binary().as_ref(), &released);
 }
 
-#[test]
-fn newer_verbs_say_that_a_released_daemon_must_be_restarted() {
-    let released = released!("0.1");
-    let fabric = Fabric::new();
-    let mut host = host_of(&released, &fabric, 1);
-    host.ok("network create red --internal");
-    let web = Netns::new("web");
-    host.ok(&format!("attach red --name web --netns {}", web.name()));
-    host.program = binary().into();
-    for (verb, rest) in NEWER {
-        let told = host.try_line(&format!("{verb} {rest}"));
-        assert!(!told.ok() && told.err.contains("the daemon still runs vxmesh 0.1"), "{told:?}");
+for_each_release!(a_released_command_line_works_at_a_daemon_of_today, todays_command_line_works_at_a_released_daemon,);
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn newer_verbs_say_that_a_released_daemon_must_be_restarted() {
+        let released = released!("0.1");
+        let fabric = Fabric::new();
+        let mut host = host_of(&released, &fabric, 1);
+        host.ok("network create red --internal");
+        let web = Netns::new("web");
+        host.ok(&format!("attach red --name web --netns {}", web.name()));
+        host.program = binary().into();
+        for (verb, rest) in NEWER {
+            let told = host.try_line(&format!("{verb} {rest}"));
+            assert!(!told.ok() && told.err.contains("the daemon still runs vxmesh 0.1"), "{told:?}");
+        }
     }
 }
-
-for_each_release!(a_released_command_line_works_at_a_daemon_of_today, todays_command_line_works_at_a_released_daemon,);

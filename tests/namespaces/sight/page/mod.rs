@@ -77,45 +77,6 @@ fn group(name: &str) -> String {
 }
 
 #[test]
-fn five_hundred_containers_are_filtered_and_names_stay_text() {
-    need!(can_browse());
-    let (fabric, name) = (Fabric::new(), "<img><script>alert(1)</script>&amp;");
-    let host = Host::start(fabric.plug(1), Fabric::vtep(1), &["--name", name]);
-    host.ok("network create red --subnet 10.1.0.0/22");
-    // Machines are attached faster than namespaces.
-    for n in 0..500 {
-        let machine =
-            serde_json::json!({"network": "red", "sandbox": {"tap": format!("vm{n}")}, "name": format!("box-{n}")});
-        assert_eq!(host.api("POST", "/v1/endpoints", &machine).status, 201);
-    }
-    let served = Served::start(&host);
-    let browser = Browser::start(&served.ns);
-    browser.screen((1280, 900), "light");
-    browser.open(&served.url);
-    browser.wait_text("#count", "Workloads (500)");
-    assert!(browser.text("#workloads").contains("and 300 more") && browser.text("#summary").ends_with(name));
-    assert_eq!(browser.text("#workloads td:nth-child(2)"), name);
-    browser.picture("many");
-    for (typed, found) in [("/ox-49", 11), ("9", 1), ("9", 0)] {
-        browser.press(typed);
-        assert_eq!(browser.count("#workloads tbody tr"), found, "{typed}");
-    }
-    browser.open(&format!("{}#container=box-7", served.url));
-    browser.wait_text("#panel", &format!("on {name}"));
-    browser.open(&format!("{}#container=<b>x</b>&open=<img>&filter=<img>", served.url));
-    browser.wait_text("#panel h2", "<b>x</b>");
-    // Should a later change of the script try it, the browser itself refuses to read a string as HTML.
-    assert_eq!(
-        browser.value("(() => { try { document.body.innerHTML = '<b>' } catch (error) { return error.name } })()"),
-        "TypeError"
-    );
-    browser.value("document.getElementById('from').focus()");
-    browser.press(&format!("<b>x</b>{TAB}db:1{ENTER}"));
-    browser.wait_text("#cause", "\"<b>x</b>\"");
-    assert_eq!(browser.count("img, b, main script"), 0);
-}
-
-#[test]
 fn the_page_is_only_at_its_secret_address_and_changes_nothing() {
     need!(root().and(tool("curl")));
     let host = one_host();
@@ -145,4 +106,48 @@ fn the_page_is_only_at_its_secret_address_and_changes_nothing() {
     assert!(served.curl(&format!("--request POST {}state", served.url)).starts_with("HTTP/1.1 405"));
     assert!(served.ns.run("ss --tcp --listening --numeric --no-header").contains(&root["http://".len()..]));
     assert!(served.ui.child.try_wait().unwrap().is_none());
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn five_hundred_containers_are_filtered_and_names_stay_text() {
+        need!(can_browse());
+        let (fabric, name) = (Fabric::new(), "<img><script>alert(1)</script>&amp;");
+        let host = Host::start(fabric.plug(1), Fabric::vtep(1), &["--name", name]);
+        host.ok("network create red --subnet 10.1.0.0/22");
+        // Machines are attached faster than namespaces.
+        for n in 0..500 {
+            let machine =
+                serde_json::json!({"network": "red", "sandbox": {"tap": format!("vm{n}")}, "name": format!("box-{n}")});
+            assert_eq!(host.api("POST", "/v1/endpoints", &machine).status, 201);
+        }
+        let served = Served::start(&host);
+        let browser = Browser::start(&served.ns);
+        browser.screen((1280, 900), "light");
+        browser.open(&served.url);
+        browser.wait_text("#count", "Workloads (500)");
+        assert!(browser.text("#workloads").contains("and 300 more") && browser.text("#summary").ends_with(name));
+        assert_eq!(browser.text("#workloads td:nth-child(2)"), name);
+        browser.picture("many");
+        for (typed, found) in [("/ox-49", 11), ("9", 1), ("9", 0)] {
+            browser.press(typed);
+            assert_eq!(browser.count("#workloads tbody tr"), found, "{typed}");
+        }
+        browser.open(&format!("{}#container=box-7", served.url));
+        browser.wait_text("#panel", &format!("on {name}"));
+        browser.open(&format!("{}#container=<b>x</b>&open=<img>&filter=<img>", served.url));
+        browser.wait_text("#panel h2", "<b>x</b>");
+        // Should a later change of the script try it, the browser itself refuses to read a string as HTML.
+        assert_eq!(
+            browser.value("(() => { try { document.body.innerHTML = '<b>' } catch (error) { return error.name } })()"),
+            "TypeError"
+        );
+        browser.value("document.getElementById('from').focus()");
+        browser.press(&format!("<b>x</b>{TAB}db:1{ENTER}"));
+        browser.wait_text("#cause", "\"<b>x</b>\"");
+        assert_eq!(browser.count("img, b, main script"), 0);
+    }
 }

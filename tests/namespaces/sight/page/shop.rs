@@ -148,60 +148,6 @@ impl Shop {
     }
 }
 
-#[test]
-fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
-    need!(can_browse().and(dns::can()));
-    let (fabric, desk) = (Fabric::new(), Netns::new("desk"));
-    // The browser starts first, because the traffic is shown for a minute.
-    let browser = Browser::start(&desk);
-    let mut shop = Shop::start(&fabric);
-    let ui = desk.enter(|| Running::start(&mut shop.hosts[0].command(&["ui"])));
-    let url = ui.line_with("http://127.0.0.1:");
-    browser.screen((1280, 798), "light");
-    shop.make_traffic();
-    browser.open(&url);
-    browser.wait_text("#summary", "3 hosts, 30 containers");
-    browser.wait_text("#links li", "backup → files:873");
-    browser.wait_text("#refused", "6 times by agent-1, agent-2 and 4 more");
-    browser.wait_text("#refused", "the host keeps this destination closed");
-    browser.wait_text("#map", "outside");
-    browser.picture("light");
-    // What is on the screen stays, however long the rest takes.
-    browser.click("#pause");
-
-    the_map_has_workloads_from_clients_to_servers(&browser);
-    boxes_have_the_colours_of_their_networks(&browser);
-    each_refusal_has_one_cause(&browser);
-    the_page_fits_other_screens(&browser);
-    the_keyboard_opens_a_group_and_a_container(&browser, &shop);
-    let (hash, back) = (|| browser.value("location.hash"), || browser.value("history.back()"));
-    assert_eq!(hash(), "#open=agent");
-    back();
-    browser.wait_text("#panel h2", "agent-5");
-
-    browser.press(&format!("{ESCAPE}{ESCAPE}/host-b:22"));
-    assert_eq!((hash(), browser.count("#map .line")), ("#filter=host-b%3A22".into(), 1));
-    browser.tab_to("#refused .button");
-    browser.press(ENTER);
-    browser.wait_text("#cause", "allow-egress");
-    browser.picture("explain");
-
-    browser.open("about:blank");
-    browser.open(&format!("{url}#open=proxy&container=proxy-2"));
-    browser.wait_text("#facts", "published 443 → 8443");
-    browser.wait_text("#rules", "No rule");
-    assert_eq!(browser.count("#workloads .replica"), 2);
-    assert_eq!(browser.complaints(), [Value::Null; 0]);
-    let foreign = format!("performance.getEntriesByType('resource').filter(it => !it.name.startsWith({url:?}))");
-    assert_eq!(browser.value(&format!("{foreign}.length")), 0);
-
-    shop.hosts[2].kill_9();
-    browser.wait_text("#problems", "node host-c does not answer");
-    shop.hosts[0].kill_9();
-    browser.wait_text("#failure", "Not up to date: the daemon does not answer");
-    assert_eq!(browser.text("#verdict"), "");
-}
-
 fn the_map_has_workloads_from_clients_to_servers(browser: &Browser) {
     // A line for each relation, whatever the number of replicas.
     assert_eq!((browser.count("#map .line"), browser.count("#map .line.refused")), (12, 2), "{}", browser.text("main"));
@@ -290,4 +236,63 @@ fn the_keyboard_opens_a_group_and_a_container(browser: &Browser, shop: &Shop) {
         browser.value("[document.getElementById('panel').hidden, document.activeElement.title].join()"),
         "true,agent-5"
     );
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "tests/long runs it"]
+    fn the_page_shows_which_service_fills_the_line_and_which_is_refused() {
+        need!(can_browse().and(dns::can()));
+        let (fabric, desk) = (Fabric::new(), Netns::new("desk"));
+        // The browser starts first, because the traffic is shown for a minute.
+        let browser = Browser::start(&desk);
+        let mut shop = Shop::start(&fabric);
+        let ui = desk.enter(|| Running::start(&mut shop.hosts[0].command(&["ui"])));
+        let url = ui.line_with("http://127.0.0.1:");
+        browser.screen((1280, 798), "light");
+        shop.make_traffic();
+        browser.open(&url);
+        browser.wait_text("#summary", "3 hosts, 30 containers");
+        browser.wait_text("#links li", "backup → files:873");
+        browser.wait_text("#refused", "6 times by agent-1, agent-2 and 4 more");
+        browser.wait_text("#refused", "the host keeps this destination closed");
+        browser.wait_text("#map", "outside");
+        browser.picture("light");
+        // What is on the screen stays, however long the rest takes.
+        browser.click("#pause");
+
+        the_map_has_workloads_from_clients_to_servers(&browser);
+        boxes_have_the_colours_of_their_networks(&browser);
+        each_refusal_has_one_cause(&browser);
+        the_page_fits_other_screens(&browser);
+        the_keyboard_opens_a_group_and_a_container(&browser, &shop);
+        let (hash, back) = (|| browser.value("location.hash"), || browser.value("history.back()"));
+        assert_eq!(hash(), "#open=agent");
+        back();
+        browser.wait_text("#panel h2", "agent-5");
+
+        browser.press(&format!("{ESCAPE}{ESCAPE}/host-b:22"));
+        assert_eq!((hash(), browser.count("#map .line")), ("#filter=host-b%3A22".into(), 1));
+        browser.tab_to("#refused .button");
+        browser.press(ENTER);
+        browser.wait_text("#cause", "allow-egress");
+        browser.picture("explain");
+
+        browser.open("about:blank");
+        browser.open(&format!("{url}#open=proxy&container=proxy-2"));
+        browser.wait_text("#facts", "published 443 → 8443");
+        browser.wait_text("#rules", "No rule");
+        assert_eq!(browser.count("#workloads .replica"), 2);
+        assert_eq!(browser.complaints(), [Value::Null; 0]);
+        let foreign = format!("performance.getEntriesByType('resource').filter(it => !it.name.startsWith({url:?}))");
+        assert_eq!(browser.value(&format!("{foreign}.length")), 0);
+
+        shop.hosts[2].kill_9();
+        browser.wait_text("#problems", "node host-c does not answer");
+        shop.hosts[0].kill_9();
+        browser.wait_text("#failure", "Not up to date: the daemon does not answer");
+        assert_eq!(browser.text("#verdict"), "");
+    }
 }
