@@ -9,7 +9,7 @@
 //! | `sh engine`, `ini engine` | `tests/engines/pages/` uses the block |
 //! | `sh not-run` | does not run; [`NOT_RUN`] counts these blocks |
 //! | `ini`, `json`, `plain`, `powershell` | does not run |
-//! | `yaml` | `tests/namespaces/metrics.rs` checks the one for Prometheus, and [`joining`] that for cloud-init |
+//! | `yaml` | `tests/namespaces/monitoring/metrics.rs` checks the one for Prometheus, and [`joining`] that for cloud-init |
 //! | `text` | must be in the output of the commands before it |
 //!
 //! Each page has two hosts of its own. Those in [`OWN_TEST`] start with bare hosts, or as their

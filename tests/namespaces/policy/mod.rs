@@ -1,5 +1,6 @@
 //! Policy: each way around a rule that a client could try.
 
+mod basics;
 mod between;
 mod lab;
 mod long;

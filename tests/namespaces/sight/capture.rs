@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::{Running, at, named};
-use crate::edges::{AddressMirror, PORT, see};
+use crate::edge::basics::{AddressMirror, PORT, see};
 use support::cluster::wait_settled;
 use support::fabric::Fabric;
 use support::host::{Host, binary};

@@ -8,7 +8,7 @@ use serde_json::Value;
 use vxmesh::api::{FlowReport, FlowState, PartyKind, TrafficReport, Verdict};
 
 use super::{Running, at, flows, named, wait_flow};
-use crate::edges::{AddressMirror, PORT, see, see_udp};
+use crate::edge::basics::{AddressMirror, PORT, see, see_udp};
 use support::dns::{self, ELSEWHERE, Manner, Upstream};
 use support::host::Host;
 use support::lab::one_host;

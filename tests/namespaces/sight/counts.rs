@@ -7,7 +7,7 @@ use std::time::Duration;
 use vxmesh::api::{Flow, PartyKind, Verdict};
 
 use super::{Running, at, flows, iperf, named, top, top_of, vip, wait_flow};
-use crate::edges::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_large, see_udp, v6};
+use crate::edge::basics::{AddressMirror, EgressLab, OUTSIDE, PORT, see, see_large, see_udp, v6};
 use support::cluster::wait_down;
 use support::fabric::Fabric;
 use support::host::Host;

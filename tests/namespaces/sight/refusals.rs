@@ -3,7 +3,7 @@
 use vxmesh::api::{FlowReport, TrafficReport, Verdict};
 
 use super::{at, named};
-use crate::edges::{AddressMirror, EgressLab, PORT, see};
+use crate::edge::basics::{AddressMirror, EgressLab, PORT, see};
 use support::dns;
 use support::wait_until;
 

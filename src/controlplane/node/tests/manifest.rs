@@ -1,4 +1,4 @@
-//! The plans of manifests. `tests/namespaces/apply.rs` carries plans out.
+//! The plans of manifests. `tests/namespaces/commands/apply.rs` carries plans out.
 
 use serde_json::{Value, json};
 

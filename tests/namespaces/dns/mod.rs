@@ -1,0 +1,5 @@
+//! DNS in containers.
+
+mod basics;
+mod hostile;
+mod resolv_conf;

@@ -1,0 +1,12 @@
+//! Egress, published ports, and the host's routes to containers.
+
+pub(crate) mod basics;
+mod faults;
+mod host_routes;
+mod limits;
+mod nat_compare;
+mod ports;
+mod process;
+mod publish;
+mod tcp;
+mod udp;

@@ -1,0 +1,9 @@
+//! Hostile containers, members and datagrams, and a compromised daemon.
+
+mod captured_member;
+mod confined;
+mod hostile_container;
+mod hostile_member;
+mod hostile_wire;
+mod neighbours;
+mod root_helper;

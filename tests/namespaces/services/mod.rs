@@ -1,0 +1,8 @@
+//! Load balancing, health checks and failover.
+
+mod balance;
+mod basics;
+mod grey_failures;
+mod pauses;
+pub(crate) mod reachability;
+mod rolling;
