@@ -10,7 +10,7 @@ use super::traffic::Fate;
 
 /// Starts a capture, or polls it for more frames. A capture that is not polled for ten seconds ends.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct CaptureRequest {
     /// [`Capture::id`] of the previous response; `None` starts a capture.
@@ -20,7 +20,7 @@ pub struct CaptureRequest {
 
 /// The next frames of a capture. If there are none, the daemon waits briefly before it responds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Capture {
     /// The capture's secret id, which the next request must carry.
     pub id: String,
@@ -34,7 +34,7 @@ pub struct Capture {
 
 /// A frame as its container has sent or received it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct CapturedFrame {
     /// The capture time, in microseconds since the Unix epoch.
     pub time_microseconds: u64,
@@ -45,13 +45,13 @@ pub struct CapturedFrame {
     pub fate: Fate,
     /// The frame, in Base64.
     #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub bytes: Vec<u8>,
 }
 
 /// A [`CaptureRequest`] with options, which must be the same in all requests of a capture.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct CapturePoll {
@@ -65,13 +65,13 @@ pub struct CapturePoll {
 
 /// Which frames to capture, and how much of each. A frame must meet all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct CaptureOptions {
     /// The source or the destination is in one of these subnets.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub hosts: Vec<IpNet>,
     /// As [`super::FlowQuery::port`].
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -110,7 +110,7 @@ const MAX_CAPTURE_HOSTS: usize = 1024;
 
 /// A [`Capture`] whose frames may be cut short.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct CaptureBatch {
     /// The capture's secret id, which the next request must carry.
@@ -125,7 +125,7 @@ pub struct CaptureBatch {
 
 /// A frame, or its beginning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct CapturedPacket {
     /// The frame, up to the snap length.

@@ -9,12 +9,12 @@ use super::{DataPath, MissingNode, NatPath, ProbeLoss, Session};
 
 /// The settings of a new cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterInit {
     /// The pools from which the daemon chooses subnets; 10.0.0.0/8 if empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub default_addr_pool: Vec<Ipv4Net>,
     /// The prefix length of chosen subnets; 24 if not given.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -23,7 +23,7 @@ pub struct ClusterInit {
 
 /// A cluster to join.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ClusterJoin {
     /// From `vxmesh cluster token` on a member.
@@ -41,7 +41,7 @@ impl std::fmt::Debug for ClusterJoin {
 
 /// A public host to admit, whose daemon waits with the cluster's token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ClusterInvite {
@@ -58,7 +58,7 @@ impl ClusterInvite {
 
 /// Options for leaving the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterLeave {
     /// Leave even if no member can take over this node's address ranges. They stay unusable until `vxmesh node rm` is
@@ -69,7 +69,7 @@ pub struct ClusterLeave {
 
 /// The secret with which hosts join the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Token {
     /// The secret, as text.
     pub token: String,
@@ -91,7 +91,7 @@ fn first_level() -> String {
 
 /// The response to a join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Joined {
     /// The joined cluster. In JSON, its fields are flattened into this object.
     #[serde(flatten)]
@@ -103,12 +103,12 @@ pub struct Joined {
 
 /// A cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Cluster {
     /// 16 hexadecimal digits, the same on every member.
     pub id: String,
     /// The pools from which the daemon chooses subnets.
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub default_addr_pool: Vec<Ipv4Net>,
     /// The prefix length of chosen subnets.
     pub default_addr_pool_mask_length: u8,
@@ -125,7 +125,7 @@ pub struct Cluster {
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Node {
     /// The node's verifying key, as 64 hexadecimal digits.
     pub id: String,
@@ -167,7 +167,7 @@ pub struct Node {
 
 /// A member of the cluster, with what later versions have added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct NodeDetails {
     /// What daemons of all versions show.
@@ -189,7 +189,7 @@ impl From<Node> for NodeDetails {
 
 /// A change of a node. Fields that are left out change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeUpdate {
     /// As in [`Node::drained`].
@@ -199,7 +199,7 @@ pub struct NodeUpdate {
 
 /// Options for draining a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct NodeDrain {
     /// How long running connections may go on, in seconds; each service's drain timeout if not given.
@@ -209,7 +209,7 @@ pub struct NodeDrain {
 
 /// The result of draining a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct DrainedNode {
     /// The node's name.
     pub name: String,
@@ -223,7 +223,7 @@ pub struct DrainedNode {
 
 /// The state of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
     /// The node answers.
@@ -247,7 +247,7 @@ pub enum NodeState {
 
 /// The cluster as one host sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ClusterState {
     /// 16 hexadecimal digits.
     pub id: String,
@@ -277,7 +277,7 @@ pub struct ClusterState {
 
 /// Refused input from one source, for one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Refused {
     /// The sending node's name; empty if the sender is unknown.
     pub node: String,
@@ -289,7 +289,7 @@ pub struct Refused {
 
 /// The usage of one IPAM resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Capacity {
     /// `vni`, `subnets`, or a network's name and subnet.
     pub resource: String,
@@ -303,7 +303,7 @@ pub struct Capacity {
 
 /// A node's part of a resource.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Share {
     /// The node's name.
     pub node: String,

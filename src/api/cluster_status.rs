@@ -16,7 +16,7 @@ const ANSWER_FRAME_BYTES: usize = 64;
 
 /// The problems of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ClusterStatus {
     /// The names of the hosts that have told their problems, this one first.
@@ -31,7 +31,7 @@ pub struct ClusterStatus {
 
 /// A problem, and who has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ClusterProblem {
     /// The problem, as one of `hosts` has it.

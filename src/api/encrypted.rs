@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Encrypted networks, and the sessions that encrypt their frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Encrypted {
     /// The ciphers that this host offers, in order of preference.
     pub ciphers: Vec<Cipher>,
@@ -19,7 +19,7 @@ pub struct Encrypted {
 
 /// A cipher that this host offers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Cipher {
     /// `AEGIS-256X2`, `AES-256-GCM` or `ChaCha20-Poly1305`.
     pub name: String,
@@ -29,7 +29,7 @@ pub struct Cipher {
 
 /// The traffic of an encrypted network between this host and the underlay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct EncryptedNetwork {
     /// The network's name.
     pub name: String,
@@ -52,7 +52,7 @@ pub struct EncryptedNetwork {
 
 /// A host that an encrypted network does not reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Unreachable {
     /// The host's name.
     pub node: String,
@@ -62,7 +62,7 @@ pub struct Unreachable {
 
 /// The encrypted session with another host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Session {
     /// The other host's name.
     pub node: String,

@@ -12,7 +12,7 @@ use vxmesh_datapath::wire::protocol::Protocol;
 
 /// A request to trace the path from a container to a destination.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Explain {
     /// The container: an endpoint's name or id.
@@ -23,7 +23,7 @@ pub struct Explain {
 
 /// A request to try a published port as clients outside the cluster do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ExplainIngress {
@@ -138,7 +138,7 @@ impl fmt::Display for Destination {
 /// The steps from a container to a destination, up to the first that fails. A step may have several rows: for each
 /// address, backend or host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Explanation {
     /// The steps, in the order that a packet takes.
     pub steps: Vec<Step>,
@@ -148,7 +148,7 @@ pub struct Explanation {
 
 /// One step of an [`Explanation`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Step {
     /// `source`, `name`, `route`, `backend`, `port`, `path`, `interface`, `policy`, `listener` or `connect`.
     pub step: String,
@@ -163,7 +163,7 @@ pub struct Step {
 named! {
     /// The result of a step.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "lowercase")]
     pub enum StepResult {
         /// The step found no problem.

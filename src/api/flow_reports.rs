@@ -10,7 +10,7 @@ use super::traffic::{ContainerTraffic, Flow, FlowFilter, Link, MissingNode, Part
 
 /// Chooses connections or DNS queries. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct FlowQuery {
@@ -59,7 +59,7 @@ impl From<FlowFilter> for FlowQuery {
 
 /// The rule that refuses a connection or a DNS query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct RefusingRule {
     /// The rule, or why no rule allows it, for display; `None` if no rule stands in the way.
@@ -76,7 +76,7 @@ pub struct RefusingRule {
 /// The workloads of both ends. A workload is a service, or else a service of Compose as `project-service`. Other
 /// containers have none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Workloads {
     /// The client's.
@@ -90,7 +90,7 @@ pub struct Workloads {
 named! {
     /// How far a connection whose packets pass has come.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "kebab-case")]
     #[non_exhaustive]
     pub enum FlowState {
@@ -112,7 +112,7 @@ named! {
 
 /// One connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct FlowReport {
     /// The ends, the verdict and the traffic.
@@ -131,7 +131,7 @@ pub struct FlowReport {
 
 /// What a list of connections or DNS queries lacks, and how it goes on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ListCoverage {
     /// The number of matches that were omitted.
@@ -153,7 +153,7 @@ pub struct ListCoverage {
 
 /// Connections of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct FlowList {
     /// The connections, sorted by the time of their first packets.
@@ -165,7 +165,7 @@ pub struct FlowList {
 
 /// A container's DNS query, with its result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct DnsQuery {
     /// The time of the answer: RFC 3339, UTC.
@@ -190,7 +190,7 @@ pub struct DnsQuery {
 
 /// DNS queries of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct DnsQueryList {
     /// The queries, the oldest first.
@@ -202,7 +202,7 @@ pub struct DnsQueryList {
 
 /// Chooses the detail of a [`TrafficReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct TrafficQuery {
@@ -216,7 +216,7 @@ pub struct TrafficQuery {
 
 /// The traffic of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct TrafficReport {
     /// All endpoints, the busiest first.
@@ -239,7 +239,7 @@ pub struct TrafficReport {
 
 /// An endpoint's traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ContainerReport {
     /// The endpoint, and its counters.
@@ -255,7 +255,7 @@ pub struct ContainerReport {
 
 /// The last minute's connections between two ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct LinkReport {
     /// The ends, the verdict and the traffic.

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 /// A value in a response, for which a newer daemon may have forms that this version cannot parse.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema), schemars(inline))]
 #[serde(untagged)]
 pub enum KnownOrLater<T> {
     /// A value that this version knows.

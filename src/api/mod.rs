@@ -107,6 +107,7 @@ mod known;
 mod nat;
 mod network;
 #[cfg(test)]
+#[cfg(feature = "testing")]
 mod openapi;
 mod path;
 mod peer_query;
@@ -182,7 +183,7 @@ pub const DEFAULT_SOCKET: &str = "/run/vxmesh/vxmesh.sock";
 
 /// Filters a list of endpoints. An endpoint must match all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct EndpointFilter {
     /// Only endpoints on this network, by name or id.
@@ -198,7 +199,7 @@ pub struct EndpointFilter {
 
 /// A container interface on a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Endpoint {
     /// 64 hexadecimal digits.
     pub id: String,
@@ -211,7 +212,7 @@ pub struct Endpoint {
     /// The endpoint's MAC.
     pub mac: Mac,
     /// The addresses with the subnets' prefix lengths.
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub addresses: Vec<IpNet>,
     /// The gateway for each address; empty on internal networks.
     pub gateways: Vec<IpAddr>,
@@ -236,7 +237,7 @@ pub struct Endpoint {
     pub closed: Vec<ClosedPort>,
     /// Addresses that the container may use besides its own.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Vec<String>"))]
     pub allowed: Vec<IpNet>,
     /// Metadata from the container engine's plug-in. Only for local endpoints.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -253,7 +254,7 @@ pub struct Endpoint {
 
 /// An endpoint, with what only its inspection shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct EndpointDetails {
     /// What a list of endpoints has too.
@@ -269,7 +270,7 @@ pub struct EndpointDetails {
 
 /// The endpoint that a name stands for in `explain`, `ping` and `capture`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ChosenEndpoint {
     /// The endpoint's id.
@@ -290,7 +291,7 @@ impl ChosenEndpoint {
 
 /// The host that has an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Holder {
     /// This host.
@@ -317,7 +318,7 @@ pub enum Holder {
 
 /// The state of the daemon.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Status {
     /// The daemon's vxmesh version.
     pub version: String,
@@ -363,7 +364,7 @@ pub struct Status {
 
 /// The state of the daemon, with what later versions have added.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct StatusDetails {
     /// What all versions have.
@@ -391,7 +392,7 @@ pub struct StatusDetails {
 
 /// What restricts a daemon that has given up root.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Confinement {
     /// The user that the daemon has become.
@@ -406,7 +407,7 @@ pub struct Confinement {
 
 /// What a full uplink has carried in the last second.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct FullUplink {
     /// The rate of all senders, with the outer headers.
@@ -421,7 +422,7 @@ pub struct FullUplink {
 
 /// A sender that has a share of a full uplink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct UplinkSender {
     /// An endpoint's name, or `(published ports)`, `(relayed)` or `(this host)`.
@@ -461,7 +462,7 @@ fn megabits(bits_per_second: u64) -> String {
 
 /// A worker thread of the data plane.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Worker {
     /// A number from 1 up. With several workers, the one called `common` handles egress, ingress, the gateways and
     /// handshakes.
@@ -503,7 +504,7 @@ impl<'de> Deserialize<'de> for StatusWithCodes {
 
 /// The underlay of this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Underlay {
     /// This host's VTEP.
     pub vtep: IpAddr,
@@ -523,7 +524,7 @@ pub struct Underlay {
 
 /// The state of one offload or optional kernel feature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct OffloadState {
     /// `tap`, `udp-gso` or `udp-gro`. Others, such as `bpf-queue-limit`, are listed only while they are missing.
     pub name: String,
@@ -535,7 +536,7 @@ pub struct OffloadState {
 
 /// A log record of a node, at level `info` or above.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Event {
     /// The event's id. A node's ids increase, also across restarts.
     pub id: u64,
@@ -553,7 +554,7 @@ pub struct Event {
 
 /// Frames dropped for one reason.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Drop {
     /// The reason's name.
     pub reason: String,

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The state of a host that runs with `--behind-nat`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct BehindNat {
     /// Where a public member sees this host's datagrams come from; `None` until one has answered.
@@ -19,7 +19,7 @@ pub struct BehindNat {
 /// The way of the frames between two nodes, of which one or both are behind NAT. Without `address` and `relay`, there
 /// is none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct NatPath {
     /// The other end of a direct path.

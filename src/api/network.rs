@@ -13,7 +13,7 @@ use vxmesh_datapath::wire::vxlan::Vni;
 
 /// A network, in the shape of `docker network inspect`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Network {
     /// The network's name.
@@ -55,7 +55,7 @@ pub struct Network {
 
 /// Address management of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Ipam {
     /// Always `default`.
@@ -68,15 +68,15 @@ pub struct Ipam {
 
 /// A subnet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct IpamConfig {
     /// The subnet.
-    #[cfg_attr(test, schemars(with = "String"))]
+    #[cfg_attr(feature = "testing", schemars(with = "String"))]
     pub subnet: IpNet,
     /// The part of the subnet from which addresses are allocated, if limited.
     #[serde(rename = "IPRange", skip_serializing_if = "Option::is_none", default)]
-    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    #[cfg_attr(feature = "testing", schemars(with = "Option<String>"))]
     pub ip_range: Option<IpNet>,
     /// The router's address.
     pub gateway: IpAddr,
@@ -84,7 +84,7 @@ pub struct IpamConfig {
 
 /// An endpoint on this host, as Docker shows it inside a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct Container {
     /// The endpoint's name.
@@ -104,7 +104,7 @@ pub struct Container {
 
 /// A VTEP of a network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(rename_all = "PascalCase")]
 pub struct NetworkVtep {
     /// The node's name, or the address of a foreign VTEP.
@@ -116,7 +116,7 @@ pub struct NetworkVtep {
 
 /// Networks that were removed because they were unused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Pruned {
     /// The names of these networks.
     pub networks: Vec<String>,

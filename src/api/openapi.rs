@@ -1,6 +1,6 @@
 //! Generates `docs/reference/openapi.json` from the API's types, and checks it against the router.
 //!
-//! The types derive `JsonSchema` in unit tests only, so the binary carries none of this.
+//! The types derive `JsonSchema` only with the feature `testing`, so the binary carries none of this.
 
 use std::collections::BTreeSet;
 use std::{env, fs};
@@ -236,33 +236,37 @@ fn document() -> Value {
     })
 }
 
-#[test]
-fn the_reference_is_up_to_date() {
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/openapi.json");
-    let generated = serde_json::to_string_pretty(&document()).unwrap() + "\n";
-    if env::var_os("VXMESH_UPDATE_DOCS").is_some() {
-        fs::write(file, &generated).unwrap();
-    }
-    assert!(
-        fs::read_to_string(file).is_ok_and(|committed| committed == generated),
-        "{file} is out of date: run `VXMESH_UPDATE_DOCS=1 tests/quick --lib --test docs -- reference`"
-    );
-}
+mod schemas {
+    use super::*;
 
-/// Reads the router's source, since axum cannot list its routes.
-#[test]
-fn the_reference_has_the_routes_of_the_router() {
-    let document = document();
-    let mut served = BTreeSet::new();
-    for route in include_str!("../daemon/server/mod.rs").split(".route(").skip(1) {
-        let (path, rest) = route.trim_start()[1..].split_once('"').unwrap();
-        let handlers = rest.split(".fallback(").next().unwrap();
-        let methods = ["get", "post", "put", "patch", "delete"].into_iter();
-        let methods = methods.filter(|method| handlers.contains(&format!("{method}(")));
-        served.extend(methods.map(|method| (path, method)));
+    #[test]
+    fn the_reference_is_up_to_date() {
+        let file = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/openapi.json");
+        let generated = serde_json::to_string_pretty(&document()).unwrap() + "\n";
+        if env::var_os("VXMESH_UPDATE_DOCS").is_some() {
+            fs::write(file, &generated).unwrap();
+        }
+        assert!(
+            fs::read_to_string(file).is_ok_and(|committed| committed == generated),
+            "{file} is out of date: run `VXMESH_UPDATE_DOCS=1 tests/quick --lib --test docs -- reference`"
+        );
     }
-    let described = document["paths"].as_object().unwrap().iter().flat_map(|(path, methods)| {
-        methods.as_object().unwrap().keys().map(move |method| (path.as_str(), method.as_str()))
-    });
-    assert_eq!(described.collect::<BTreeSet<_>>(), served);
+
+    /// Reads the router's source, since axum cannot list its routes.
+    #[test]
+    fn the_reference_has_the_routes_of_the_router() {
+        let document = document();
+        let mut served = BTreeSet::new();
+        for route in include_str!("../daemon/server/mod.rs").split(".route(").skip(1) {
+            let (path, rest) = route.trim_start()[1..].split_once('"').unwrap();
+            let handlers = rest.split(".fallback(").next().unwrap();
+            let methods = ["get", "post", "put", "patch", "delete"].into_iter();
+            let methods = methods.filter(|method| handlers.contains(&format!("{method}(")));
+            served.extend(methods.map(|method| (path, method)));
+        }
+        let described = document["paths"].as_object().unwrap().iter().flat_map(|(path, methods)| {
+            methods.as_object().unwrap().keys().map(move |method| (path.as_str(), method.as_str()))
+        });
+        assert_eq!(described.collect::<BTreeSet<_>>(), served);
+    }
 }

@@ -8,7 +8,7 @@ use super::nat::NatPath;
 
 /// The state of the VXLAN path between this node and another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct DataPath {
     /// The round-trip time of the last probe, in microseconds; `None` if it got no reply.
     pub round_trip: Option<u64>,
@@ -26,7 +26,7 @@ pub struct DataPath {
 
 /// The result of `vxmesh ping`. Times are round-trip times in microseconds, and `None` if there was no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Ping {
     /// The node's name.
     pub node: String,
@@ -119,7 +119,7 @@ fn closed_port_advice(port: &str) -> String {
 
 /// The loss on the VXLAN path between this node and another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProbeLoss {
     /// The share of probes that are lost on the way there or back.
@@ -130,7 +130,7 @@ pub struct ProbeLoss {
 
 /// The result of `vxmesh ping`, with what later versions have added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct PingDetails {
     /// What daemons of all versions show.
@@ -143,7 +143,7 @@ pub struct PingDetails {
 
 /// The result of pinging an endpoint from the daemon's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct EndpointPing {
     /// The endpoint's name.
     pub name: String,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A problem that needs attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Problem {
     /// The problem, and what to do: one sentence.
     pub what: String,
@@ -22,7 +22,7 @@ pub struct Problem {
 
 /// A problem, with what later versions have added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProblemDetails {
     /// What all versions have.
@@ -61,7 +61,7 @@ impl ProblemDetails {
 
 /// The parts of a problem. They begin in lower case, and have commands between backticks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ProblemParts {
     /// What is wrong, in about twelve words. Absent before version 0.6, as are `effect`, `cause` and `remedies`.
@@ -101,7 +101,7 @@ fn capitalized(text: &str) -> String {
 
 /// One thing to do about a problem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct Remedy {
     /// The case in which it applies, such as `if both hosts run`; `or` for an alternative to the remedy before.

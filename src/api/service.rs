@@ -11,7 +11,7 @@ use super::KnownOrLater;
 
 /// A named group of backends, with DNS records and, in mode `vip`, a virtual IP on each of its networks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Service {
     /// 64 hexadecimal digits.
     pub id: String,
@@ -55,7 +55,7 @@ pub struct Service {
 
 /// A service, with the settings that version 0.4 and later ones have added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ServiceDetails {
     /// What daemons of all versions show.
@@ -71,7 +71,7 @@ pub struct ServiceDetails {
 
 /// A published port that is not open on a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ClosedPort {
     /// The port.
     pub port: KnownOrLater<Published>,
@@ -81,7 +81,7 @@ pub struct ClosedPort {
 
 /// A network of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ServiceNetwork {
     /// The network's name.
     pub name: String,
@@ -93,7 +93,7 @@ pub struct ServiceNetwork {
 
 /// An endpoint of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Backend {
     /// The endpoint's name.
     pub name: String,
@@ -117,7 +117,7 @@ pub struct Backend {
 named! {
     /// The state of an endpoint as a backend of its service.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "snake_case")]
     pub enum BackendState {
         /// The endpoint accepts new flows, unless its weight is 0.
@@ -140,7 +140,7 @@ named! {
 
 /// The service of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Membership {
     /// The service's name.
     pub name: String,

@@ -14,7 +14,7 @@ use vxmesh_datapath::core::stats::traffic;
 named! {
     /// What is at one end of a connection.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "lowercase")]
     pub enum PartyKind {
         /// An endpoint of the cluster.
@@ -37,7 +37,7 @@ named! {
 
 /// One end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Party {
     /// What this end is.
     pub kind: PartyKind,
@@ -59,7 +59,7 @@ pub struct Party {
 
 /// The service that a client has called.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct CalledService {
     /// The service's name.
     pub name: String,
@@ -68,7 +68,7 @@ pub struct CalledService {
 named! {
     /// The outcome of a connection.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[cfg_attr(test, derive(schemars::JsonSchema))]
+    #[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
     #[serde(rename_all = "UPPERCASE")]
     pub enum Verdict {
         /// The packets pass.
@@ -87,7 +87,7 @@ named! {
 
 /// A verdict with its cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Fate {
     /// The verdict.
     pub verdict: Verdict,
@@ -101,7 +101,7 @@ pub struct Fate {
 
 /// Byte and packet counters for both directions. For a connection, "sent" is from the client to the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Amounts {
     /// Bytes sent.
     pub sent_bytes: u64,
@@ -140,7 +140,7 @@ impl From<traffic::TrafficTotals> for Amounts {
 
 /// One connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Flow {
     /// The time of the first packet: RFC 3339, UTC.
     pub time: String,
@@ -175,7 +175,7 @@ pub struct Flow {
 
 /// The addresses of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct FlowAddresses {
     /// The client's address.
     pub source: IpAddr,
@@ -191,7 +191,7 @@ pub struct FlowAddresses {
 
 /// The ports of a connection, if its protocol has ports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct FlowPorts {
     /// The client's port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -206,7 +206,7 @@ pub const MOST_FLOWS: usize = 3000;
 
 /// Filters a list of connections. A connection must match all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct FlowFilter {
     /// The client: the name of a container, service or host, an address, or `outside`.
@@ -229,7 +229,7 @@ pub struct FlowFilter {
 
 /// Connections of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Flows {
     /// The connections, sorted by the time of their first packets.
     pub flows: Vec<Flow>,
@@ -243,7 +243,7 @@ pub struct Flows {
 
 /// A node that did not answer the query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct MissingNode {
     /// The host's name.
     pub node_name: String,
@@ -253,7 +253,7 @@ pub struct MissingNode {
 
 /// The traffic of all hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Traffic {
     /// All containers, the busiest first.
     pub containers: Vec<ContainerTraffic>,
@@ -265,7 +265,7 @@ pub struct Traffic {
 
 /// An endpoint's traffic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct ContainerTraffic {
     /// The container.
     #[serde(flatten)]
@@ -295,7 +295,7 @@ impl ContainerTraffic {
 
 /// An aggregate of the last minute's connections that differ only in the client's port.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Link {
     /// The client.
     pub source: Party,

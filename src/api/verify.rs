@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The options of `network verify`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Verify {
     /// The only host to verify the network with; all hosts with endpoints on it if not given.
@@ -16,7 +16,7 @@ pub struct Verify {
 
 /// What `network verify` found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Verification {
     /// The network's name.
     pub network: String,
@@ -28,7 +28,7 @@ pub struct Verification {
 
 /// The result between this host and another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct PeerVerification {
     /// The other host's name.
     pub node: String,
@@ -40,7 +40,7 @@ pub struct PeerVerification {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 pub struct Check {
     /// The condition that is checked.
     pub name: String,

@@ -1,6 +1,6 @@
 use super::read::ManifestFiles;
 use super::write;
-use crate::api::{Manifest, NetworkSpec, ServiceSpec};
+use crate::api::Manifest;
 
 /// Every key, and every form of a value that `write` makes.
 const FULL: &str = r#"# The networks, services and rules of a cluster, for `vxmesh apply -f`.
@@ -71,13 +71,19 @@ fn what_is_read_is_written_again() {
     assert_eq!(write::file(&read(FULL)), FULL);
 }
 
-/// The types are `#[non_exhaustive]` in another crate, so the compiler does not name a new field.
-#[test]
-fn every_field_is_written() {
-    let fields = |schema: schemars::Schema| schema.get("properties").unwrap().as_object().unwrap().len();
-    let full = read(FULL);
-    assert_eq!(write::network(&full.networks["web"]).len(), fields(schemars::schema_for!(NetworkSpec)));
-    assert_eq!(write::service(&full.services["shop"]).len(), fields(schemars::schema_for!(ServiceSpec)));
+#[cfg(feature = "testing")]
+mod schemas {
+    use super::*;
+    use crate::api::{NetworkSpec, ServiceSpec};
+
+    /// The types are `#[non_exhaustive]` in another crate, so the compiler does not name a new field.
+    #[test]
+    fn every_field_is_written() {
+        let fields = |schema: schemars::Schema| schema.get("properties").unwrap().as_object().unwrap().len();
+        let full = read(FULL);
+        assert_eq!(write::network(&full.networks["web"]).len(), fields(schemars::schema_for!(NetworkSpec)));
+        assert_eq!(write::service(&full.services["shop"]).len(), fields(schemars::schema_for!(ServiceSpec)));
+    }
 }
 
 #[test]

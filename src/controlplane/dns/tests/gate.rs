@@ -1,18 +1,26 @@
 //! Which names a client's rules let out, and what an answer opens.
 
+use std::sync::Arc;
+
 use hickory_proto::rr::rdata::{CNAME, SRV};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::plan::PortId;
-use vxmesh_datapath::core::policy::EndpointPolicy;
+use vxmesh_datapath::core::policy::{EndpointPolicy, RuleSet, Subject};
 
 use super::*;
 use crate::dns::aliases::Aliases;
 use crate::dns::gate::{GatedPort, NameGate, ReviewedAnswer, as_server_failure};
 
+fn policy(rules: &[&str]) -> Arc<EndpointPolicy> {
+    let rules = rules.iter().map(|rule| rule.parse().unwrap()).collect();
+    let set = RuleSet::new(7, &Subject::Label("a".into(), "b".into()), rules, false);
+    Arc::new(EndpointPolicy::new(vec![Arc::new(set)]).unwrap())
+}
+
 /// The gate of a client whose interfaces have these rules, and are internal or not.
 fn gate(ports: &[(&[&str], bool)]) -> Option<NameGate> {
     let ports = ports.iter().zip(0..).map(|((rules, internal), port)| {
-        let policy = (!rules.is_empty()).then(|| EndpointPolicy::of(rules));
+        let policy = (!rules.is_empty()).then(|| policy(rules));
         GatedPort { port: PortId(port), internal: *internal, policy }
     });
     NameGate::new(ports.collect())

@@ -427,6 +427,7 @@ fn host_with_a_port_is_the_own_host_unless_a_container_has_that_name() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
 fn ten_thousand_rules_fit_and_cost_an_attach_nothing() {
     let (mut hosts, network) = cluster();
     let subject = Subject::Network(network);

@@ -105,6 +105,7 @@ fn tables_that_follow_changes_equal_those_that_are_built_anew() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
 fn a_new_backend_costs_the_same_beside_many_other_services_backends() {
     let cost = |services: u8| {
         let mut tables = with_services(services);

@@ -111,22 +111,23 @@ impl<T: Clone> SortedList<T> {
     }
 }
 
-#[cfg(any(test, feature = "testing"))]
 thread_local! {
     static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
+#[inline]
 fn count_step() {
-    #[cfg(any(test, feature = "testing"))]
-    STEPS.set(STEPS.get() + 1);
+    if super::work::IS_COUNTED {
+        STEPS.set(STEPS.get().wrapping_add(1));
+    }
 }
 
 /// Runs `work`, and returns how often it has searched an index or stepped to the next item of one.
-#[cfg(any(test, feature = "testing"))]
+/// Always 0 in a release build.
 pub fn steps_of(work: impl FnOnce()) -> usize {
     let before = STEPS.get();
     work();
-    STEPS.get() - before
+    STEPS.get().wrapping_sub(before)
 }
 
 #[cfg(test)]

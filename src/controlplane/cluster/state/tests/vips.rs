@@ -216,6 +216,7 @@ fn a_new_leader_of_an_engine_replaces_what_the_last_one_wrote() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
 fn a_service_changes_at_the_same_cost_among_many() {
     let mut mesh = mesh();
     let (now, host) = (mesh.now, &mut mesh.hosts[0]);
