@@ -162,6 +162,7 @@ mod tests {
         /// Three proposers want different changes. Messages get lost, and arrive in any order. No two
         /// changes get the votes of more than half of the voters.
         #[test]
+        #[ignore = "slow: the gate runs it"]
         fn only_one_change_is_decided(
             voters in 1usize..=7,
             steps in prop::collection::vec(steps(), 0..120),

@@ -124,7 +124,7 @@ fn address(n: u32) -> IpAddr {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
+#[ignore = "slow: the gate runs it"]
 fn an_attach_costs_another_host_the_same_in_a_large_network() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let _context = runtime.enter();

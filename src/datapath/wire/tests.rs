@@ -134,6 +134,7 @@ proptest! {
 
     /// A super-frame cut and joined again is the same super-frame, bit by bit.
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn joining_undoes_splitting(packet in packets(30_000), size in 500u16..1_500) {
         let flags = packet.flags & !flag::CWR;
         let packet = Packet { extras: 0, flags, ..packet };

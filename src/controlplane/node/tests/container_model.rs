@@ -272,6 +272,7 @@ fn describe(host: &mut NodeState, endpoint: &EndpointRecord) {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_container_has_its_rules_on_each_new_endpoint() {
     for seed in 0..SEEDS {
         ContainerModel::run(seed, false);
@@ -279,6 +280,7 @@ fn a_container_has_its_rules_on_each_new_endpoint() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_container_takes_its_rules_along_to_other_networks() {
     for seed in 0..SEEDS {
         ContainerModel::run(seed, true);

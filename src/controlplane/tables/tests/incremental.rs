@@ -85,6 +85,7 @@ fn answers(tables: &mut Tables) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn tables_that_follow_changes_equal_those_that_are_built_anew() {
     let mut tables = with_services(2);
     for step in 0..300 {

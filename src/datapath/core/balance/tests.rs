@@ -191,6 +191,7 @@ proptest! {
 
     /// The fuzz target `balance` runs the same model.
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn the_switch_does_what_a_naive_model_does(
         input in proptest::collection::vec(any::<u8>(), 0..600),
     ) {

@@ -82,6 +82,7 @@ fn two_islands_heal_within_seconds() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn pairs_heal_too() {
     for seed in 0..8 {
         let mut sim = Sim::settled(2, seed);
@@ -109,6 +110,7 @@ fn a_run_repeats_byte_by_byte() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn load_per_host_does_not_grow_with_the_cluster() {
     let rate = |hosts| {
         let mut sim = Sim::settled(hosts, 1);

@@ -146,6 +146,7 @@ fn a_host_knows_after_a_restart_what_it_has_stored() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn there_are_only_so_many_members() {
     let mut replicas = cluster(2);
     let made_up = |n: usize, by: u8| {

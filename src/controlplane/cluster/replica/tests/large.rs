@@ -58,6 +58,7 @@ fn a_network_of_a_hundred_thousand_endpoints_converges() {
 
 /// Each replica has more entries than fit into a part, and all differ.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_sync_by_buckets_goes_on_in_parts() {
     let mut replicas = current_cluster(2);
     for n in 0..4400 {

@@ -500,6 +500,7 @@ fn a_joiner_may_be_told_of_after_what_it_says() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn what_was_deleted_long_ago_does_not_come_back() {
     let mut replicas = cluster(3);
     let (old, kept) = (20, u16::MAX);

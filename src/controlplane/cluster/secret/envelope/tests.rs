@@ -51,6 +51,7 @@ fn no_nonce_twice_and_none_after_the_last() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_machine_that_runs_twice_repeats_no_nonce() {
     let mut copies = [sealer(), sealer()];
     let mut opener = EnvelopeOpener::default();

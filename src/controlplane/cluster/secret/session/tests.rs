@@ -13,6 +13,7 @@ fn pair() -> (RpcSession, RpcSession) {
 const FULL: usize = 65_535 - 17;
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn messages_of_all_sizes() {
     let (mut a, mut b) = pair();
     let sizes = [0, 1, FULL - 1, FULL, FULL + 1, 65_535, 65_536, 2 * FULL, MAX_RPC_MESSAGE_LEN];
@@ -27,6 +28,7 @@ fn messages_of_all_sizes() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn too_long_on_either_end() {
     let (mut a, mut b) = pair();
     assert_eq!(a.seal(&vec![0; MAX_RPC_MESSAGE_LEN + 1]), Err(NoiseError::TooLong));
@@ -117,6 +119,7 @@ proptest! {
 
     /// The bytes arrive in pieces of any size, and more messages follow.
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn in_pieces(
         sizes in prop::collection::vec(0usize..70_000, 1..4),
         piece in prop::sample::select(vec![1usize, 2, 3, 17, 1_000, 65_537, 300_000]),

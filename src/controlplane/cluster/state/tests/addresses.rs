@@ -13,6 +13,7 @@ fn claim(mesh: &mut Mesh, victim: usize) {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_member_cannot_take_anothers_address() {
     // Host 0 was admitted before the attacker, host 2 after it.
     for victim in [0, 2] {

@@ -138,6 +138,7 @@ fn a_restored_server_recovers_and_keeps_its_absent_laptop() {
 
 /// Two hosts run as one node, and a partition hides them from each other.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn after_a_partition_neither_allocates_until_one_starts_again() {
     let mut mesh = Mesh::new(4);
     // Hosts 1 and 4 have the same directory, each on its side.

@@ -189,6 +189,7 @@ fn a_voter_gains_no_vote_by_falling_silent() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn a_seat_stays_vacant_for_an_hour() {
     let mut mesh = fleet(5);
     (3..5).for_each(|n| lose(&mut mesh, n));

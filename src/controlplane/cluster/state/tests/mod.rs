@@ -403,6 +403,7 @@ fn only_who_says_who_it_is_is_admitted() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn addresses_are_never_owned_twice(
         steps in proptest::collection::vec((0usize..3, 0usize..3, 0u128..256, any::<bool>()), 1..20),
     ) {

@@ -392,6 +392,7 @@ fn a_host_does_not_decide_its_own_removal() {
 /// Members that a captured member makes up do not vote until the voters have known them for a day. The first
 /// hour of the cluster, in which all members vote at once, is over.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn made_up_members_do_not_vote() {
     let mut mesh = Mesh::new(3);
     mesh.now += Duration::from_secs(2 * 3600);
@@ -408,6 +409,7 @@ fn made_up_members_do_not_vote() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn another_member_votes_in_the_place_of_one_that_is_away() {
     let mut mesh = Mesh::new(9);
     mesh.run(5000);

@@ -89,7 +89,7 @@ fn costs(program: &str, entries: u16) -> [usize; 5] {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "a release build counts no work")]
+#[ignore = "slow: the gate runs it"]
 fn a_sync_and_a_received_change_cost_the_same_with_many_entries_as_with_few() {
     let (few, many) = (costs("0.3.0", 10), costs("0.3.0", 3000));
     assert_eq!((many[0], many[4]), (few[0], few[4]), "{few:?} and {many:?}");

@@ -113,6 +113,7 @@ fn nothing_is_taken_twice() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn replays_make_no_more_than_a_handshake_in_five_seconds() {
     for backend in BACKENDS {
         let mut world = SealTestWorld::pair(backend);

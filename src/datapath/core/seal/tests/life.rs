@@ -44,6 +44,7 @@ fn handshakes_that_cross_settle_on_one_session() {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn ten_rekeys_lose_nothing() {
     for backend in BACKENDS {
         let mut world = SealTestWorld::pair(backend);

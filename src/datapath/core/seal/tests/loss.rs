@@ -109,6 +109,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn any_underlay(
         ring: bool, lost in 0u64..15, doubled in 0u64..30, delay in 1u64..700, luck in 1u64..,
     ) {

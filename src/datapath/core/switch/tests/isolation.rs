@@ -144,6 +144,7 @@ fn labs() -> impl Strategy<Value = (bool, bool)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn nothing_leaks(
         (multicast, open) in labs(),
         arrivals in proptest::collection::vec(

@@ -110,6 +110,7 @@ fn live(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn swarms_come_and_go_and_nothing_is_lost() {
     (0..8).for_each(live);
 }

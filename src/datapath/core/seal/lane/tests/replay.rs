@@ -43,6 +43,7 @@ fn the_window_is_as_long_as_it_says() {
 
 /// All datagrams of a window arrive backwards, and then again. Each opens once.
 #[test]
+#[ignore = "slow: the gate runs it"]
 fn any_order_within_the_window_is_good() {
     for mut ends in every_ends() {
         let mut datagrams: Vec<_> = (0..LANE_REPLAY_WINDOW).map(|_| ends.seal(b"f")).collect();
@@ -63,6 +64,7 @@ proptest! {
     /// Compares the window with a set of all counters. Within the window each opens once, and
     /// beyond it none.
     #[test]
+    #[ignore = "slow: the gate runs it"]
     fn like_a_set(steps in prop::collection::vec((any::<bool>(), 0..LANE_REPLAY_WINDOW * 3 / 2), 1..60)) {
         for mut ends in every_ends() {
             let (mut seen, mut top) = (BTreeSet::new(), 0);
