@@ -15,7 +15,7 @@ jobs:
       matrix:
         parts: [tests, docker, checked, simulator, kernels packages benchmarks rustdoc, fuzz]
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     # tests/install installs Debian 12's packages, and the tests make namespaces, mounts and cgroups.
     container:
       # A fixed version, so that a new lint does not fail an old commit. All workflows name the same one.

@@ -362,3 +362,18 @@ fn files_under_cfg_test_are_known() {
     assert!(source.test_modules().contains("tests"));
     assert!(!source.test_modules().contains("a"));
 }
+
+/// Cargo finds no test program by itself here.
+#[test]
+fn each_test_program_is_in_a_manifest() {
+    let root = Path::new(support::ROOT);
+    let manifests =
+        ["Cargo.toml", "tests/Cargo.toml"].map(|file| fs::read_to_string(root.join(file)).unwrap()).concat();
+    for entry in fs::read_dir(root.join("tests")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|it| it == "rs") || path.join("main.rs").exists() {
+            let name = path.file_stem().unwrap().display();
+            assert!(manifests.contains(&format!("[[test]]\nname = \"{name}\"")), "nothing runs {}", path.display());
+        }
+    }
+}
