@@ -7,7 +7,7 @@ use serde_json::Value;
 use vxmesh::api::{Capacity, Endpoint, Holder, NodeState};
 use vxmesh_controlplane::cluster::voting::MAX_VOTERS;
 
-use crate::host::Host;
+use crate::host::{AUTOMATIC, Host};
 use crate::lab::wait_members;
 use crate::netns::Netns;
 use crate::{CONVERGENCE_WAIT, holds_within};
@@ -28,6 +28,7 @@ type View = (BTreeSet<Shown>, BTreeSet<(String, String, Vec<(String, IpAddr)>)>,
 
 fn shown(host: &Host, endpoint: &Endpoint) -> Shown {
     let vtep = match &endpoint.holder {
+        Holder::Local { .. } if host.vtep == AUTOMATIC => host.nodes().iter().find(|node| node.this).unwrap().vtep,
         Holder::Local { .. } => host.vtep,
         Holder::Remote { vtep, .. } => *vtep,
         Holder::Later(holder) => panic!("{holder}"),
