@@ -42,7 +42,7 @@ pub(in crate::daemon) fn start(control: &Arc<Control>, events: Receiver<Dataplan
     // Look for other clusters with the same token.
     tokio::spawn(survey::run(control.clone()));
     // Record the data plane's reports about connections.
-    tokio::spawn(control.observer.clone().follow_reports(control.dataplane.reports()));
+    tokio::spawn(control.observer.clone().follow_reports());
 
     // The thread gets a weak reference, because it waits for events until the process exits. A strong one would keep
     // `Control` from being dropped, and only that closes the store cleanly.

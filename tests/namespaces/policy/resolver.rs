@@ -148,6 +148,27 @@ fn a_job_passes_under_the_rules_that_are_suggested_for_it() {
     job();
 }
 
+/// Once a second, the workers hand the connections that have ended to the daemon.
+#[test]
+fn a_connection_is_suggested_at_every_moment_after_its_end() {
+    need!(can());
+    let sites = Sites::allowing("--ingress any", &[]);
+    for port in 8000..8003 {
+        drop(sites.pair(&sites.listen(port), "203.0.113.5"));
+        let target = format!("203.0.113.5:{port}");
+        let is_missing = || {
+            let answer = sites.host.api("GET", "/v1/policy/suggestions?subject=box", &serde_json::Value::Null);
+            !answer.body["targets"].to_string().contains(&target)
+        };
+        wait_until("the container has its name", || !is_missing());
+
+        let end = std::time::Instant::now() + std::time::Duration::from_millis(1600);
+        while std::time::Instant::now() < end {
+            assert!(!is_missing(), "{target}");
+        }
+    }
+}
+
 #[test]
 fn policy_check_agrees_with_the_packet_about_the_host_and_about_private_addresses() {
     need!(can());

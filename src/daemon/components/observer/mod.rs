@@ -9,6 +9,7 @@
 //! | `directory` | maps addresses to parties |
 //! | `dns` | DNS queries, and the names that they give to addresses outside |
 //! | `parties` | connections and links with named ends |
+//! | `report_queue` | the shards' reports on their way to the history |
 //! | `history` | totals, links, recent connections and queries of each container |
 //! | `filter`, `search` | tests against the conditions of `flows`; the latest matches, and names that nothing has |
 //! | `refusals` | the texts of rules, and refusals that two hosts have seen |
@@ -29,6 +30,7 @@ mod older_hosts;
 mod parties;
 mod probe_watches;
 mod refusals;
+mod report_queue;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -39,7 +41,6 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::OptionFuture;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::mpsc::Receiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 use vxmesh_controlplane::dns::DnsSummary;
@@ -60,6 +61,7 @@ use self::named::NamedParty;
 pub(in crate::daemon) use self::older_hosts::OlderHosts;
 use self::parties::NamedFlow;
 pub(in crate::daemon) use self::refusals::{join_refused_flows, join_refused_links};
+use self::report_queue::ReportQueue;
 use self::search::FlowSearch;
 pub(in crate::daemon) use self::search::{HostList, explain_unknown};
 use super::policy_events::rule_text;
@@ -86,6 +88,7 @@ const UNNAMED_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::daemon) struct TrafficObserver {
     shared: Arc<DaemonShared>,
     history: Mutex<TrafficHistory>,
+    reports: ReportQueue,
     /// The plan at the last name snapshot, and the earliest time for the next. Held while a snapshot is taken.
     last_snapshot: Mutex<(Weak<Plan>, Instant)>,
     /// DNS answers whose containers are not in the snapshot yet. Held while answers are taken, so that no connection is
@@ -136,6 +139,7 @@ impl TrafficObserver {
         Ok(TrafficObserver {
             // Numbers rise across restarts, so a client's cursor stays valid.
             history: Mutex::new(TrafficHistory::new(generation())),
+            reports: ReportQueue::new(shared.dataplane.reports()),
             last_snapshot: Mutex::new((Weak::new(), Instant::now())),
             unnamed_answers: Mutex::default(),
             crowded: Mutex::default(),
@@ -158,12 +162,12 @@ impl TrafficObserver {
 
     /// Consumes the shards' reports. Short work stays on the runtime's thread, because each additional blocking thread
     /// keeps memory of its own.
-    pub(in crate::daemon) async fn follow_reports(self: Arc<Self>, mut reports: Receiver<Vec<ConnectionReport>>) {
+    pub(in crate::daemon) async fn follow_reports(self: Arc<Self>) {
         let mut job = self.shared.supervisor.runner(Job::OBSERVER);
         loop {
             let observer = self.clone();
             let work = tokio::select! {
-                Some(taken) = reports.recv() => Some(spawn_blocking(move || observer.take(taken))),
+                () = self.reports.arrival() => Some(spawn_blocking(move || observer.take_reports())),
                 () = job.pause() => {
                     self.expire();
                     if self.captures.end_abandoned() {
@@ -250,6 +254,11 @@ impl TrafficObserver {
         }
     }
 
+    /// Returns once the history has all reports that the shards have sent.
+    fn take_reports(&self) {
+        self.reports.drain(&mut |reports| self.take(reports));
+    }
+
     /// Adds the shards' reports to the history, and their ended connections to the flow log.
     fn take(&self, reports: Vec<ConnectionReport>) {
         self.catch_up();
@@ -323,6 +332,7 @@ impl TrafficObserver {
     ) -> Result<HostList<api::FlowReport>, Error> {
         let conditions = FlowConditions::new(query).map_err(Error::invalid)?;
         self.catch_up();
+        self.take_reports();
 
         let mut search = FlowSearch::new(&conditions);
         let now = self.shared.dataplane.now();
@@ -375,15 +385,16 @@ impl TrafficObserver {
     pub(in crate::daemon) fn calls(&self, query: &api::FlowQuery) -> Result<api::Calls, Error> {
         let conditions = FlowConditions::new(query).map_err(Error::invalid)?;
         self.catch_up();
-        let mut calls = locked(&self.history).calls(&|named| is_selected(named, &conditions));
 
-        // The connections of the last second are in no report yet.
+        // A connection moves from its shard through a report into the history. Reading in that order misses none.
         let mut present = BTreeSet::new();
         self.each_present(&mut |flow, history| {
             if flow.connection.outgoing && is_selected(flow.own(), &conditions) {
                 present.extend(history.calls_of(&flow));
             }
         });
+        self.take_reports();
+        let mut calls = locked(&self.history).calls(&|named| is_selected(named, &conditions));
         calls.calls.extend(present);
 
         calls.calls.sort_unstable();
