@@ -9,6 +9,7 @@
 //! | [`manual`] | the commands of Docker's own pages |
 //! | [`long`] | tests that only `tests/long` runs |
 //! | [`plain`] | Docker without Swarm |
+//! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
 //! | [`beside_docker`] | dockerd's bridges, resolver, firewall and socket |
 //! | [`files`] | files that vxmesh has not made stay |
@@ -47,6 +48,7 @@ mod policy;
 mod policy_names;
 mod ports;
 mod proxy;
+mod recreated;
 mod run_inside;
 mod swarm;
 mod user;

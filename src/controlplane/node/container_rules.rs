@@ -46,9 +46,8 @@ impl NodeState {
             self.change_rules(now, &Subject::Endpoint(id), &rules, &[])?;
         }
 
-        // The endpoint has the rules now, so delete the copy that was parked on this network.
         if let Some(engine_id) = &endpoint.container {
-            self.write_parked(now, network, engine_id, &[]);
+            self.unpark_rules(now, network, engine_id);
         }
 
         // Write the labels and the rate limit first, so that they are sent before the endpoint's own entry. Peers keep

@@ -21,7 +21,7 @@
 //! | `rule_notes` | what a command has closed and opened, in words |
 //! | `container_identity` | which endpoints and records are one container's |
 //! | `container_rules` | publishes each endpoint with its container's own rules |
-//! | `parked_rules` | the rules of an engine's stopped containers |
+//! | `parked_rules`, `parked_table` | the rules of an engine's stopped containers |
 //! | `orphans` | endpoints that a restore has left without their interfaces |
 //! | `default_route` | which of a container's networks has the default route |
 //! | [`health`] | when local backends are probed, and which state follows |
@@ -45,6 +45,7 @@ mod network_seed;
 mod networks;
 mod orphans;
 mod parked_rules;
+mod parked_table;
 mod peer_states;
 mod range_request;
 mod reconcile;
@@ -77,6 +78,7 @@ pub use self::endpoint_owners::{EndpointOwner, EndpointOwners};
 pub use self::endpoints::interface_exists;
 pub use self::given_settings::GivenSettings;
 pub use self::networks::NetworkUpdate;
+pub use self::parked_table::{ParkedContainer, ParkedTable};
 pub use self::range_request::{Allocation, AllocationStep, PeerRpc};
 use self::rule_follower::RuleFollower;
 pub use self::rule_follower::{DepartedEndpoint, OwnRuleChange};
@@ -109,6 +111,8 @@ pub struct NodeState {
     pub attachments: BTreeMap<Id, Attachment>,
     /// This host's latest former endpoints whose containers may come back.
     pub departed: BTreeMap<Id, DepartedEndpoint>,
+    /// The rules of an engine's containers that have left a network.
+    pub parked: ParkedTable,
     /// Whether the data plane needs a new plan.
     pub stale: bool,
     /// Live nodes that lack a needed encrypted session, and since when.
@@ -149,6 +153,8 @@ pub struct DirtyRecords {
     pub endpoint_owners: BTreeSet<Id>,
     /// Changed keys of [`NodeState::departed`].
     pub departed: BTreeSet<Id>,
+    /// Containers whose [`ParkedTable::stored`] rows have changed.
+    pub parked: BTreeSet<Id>,
 }
 
 /// An undo log: the old values of everything that a change has touched.
@@ -156,6 +162,7 @@ pub struct DirtyRecords {
 pub struct UndoLog {
     entries: ReplacedEntries,
     attachments: BTreeMap<Id, Option<Attachment>>,
+    parked: BTreeMap<Id, Option<ParkedContainer>>,
     /// Foreign VTEPs by network.
     vteps: BTreeMap<Id, BTreeSet<IpAddr>>,
     /// The cluster's state before this host joined or left a cluster.
@@ -174,6 +181,7 @@ impl NodeState {
             must_use_own_ranges: false,
             attachments,
             departed: BTreeMap::new(),
+            parked: ParkedTable::default(),
             stale: false,
             no_session_since: BTreeMap::new(),
             faulty_since: BTreeMap::new(),

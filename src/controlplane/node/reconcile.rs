@@ -68,7 +68,8 @@ impl NodeState {
     /// Whether this host itself has made one of these changes.
     pub fn has_made(&self, changes: &DirtyRecords) -> bool {
         let replica = self.machine.replica();
-        let has_local_records = !changes.attachments.is_empty() || !changes.vteps.is_empty();
+        let has_local_records =
+            !changes.attachments.is_empty() || !changes.vteps.is_empty() || !changes.parked.is_empty();
         let mut entries = changes.entries.iter().filter_map(|key| replica.entry(key));
         has_local_records || entries.any(|entry| entry.author == replica.me())
     }
@@ -94,6 +95,7 @@ impl NodeState {
             self.apply_peer_states(now);
         }
         self.stale |= self.rules.apply(&self.machine, &mut self.tables, changed);
+        self.apply_parked(changed);
         if changed.iter().any(may_change_drains) {
             self.apply_drains();
         }
@@ -149,6 +151,9 @@ impl NodeState {
             let piece = keys.by_ref().take(KEYS_PER_PIECE).into_set();
             self.apply(now, &piece);
         }
+
+        // A host that has left its cluster has lost the networks without a change of their entries.
+        self.review_parked();
 
         // Stored rules are no news.
         self.rules.changes.clear();

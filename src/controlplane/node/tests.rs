@@ -5,6 +5,7 @@ mod block_mtu;
 mod container_model;
 mod endpoint_owners;
 mod manifest;
+mod parked_rules;
 mod rules;
 mod updates;
 

@@ -58,6 +58,9 @@ impl NodeState {
             };
             self.changes.attachments.insert(id);
         }
+        for (id, row) in before.parked {
+            self.put_parked(id, row);
+        }
         self.stale |= !before.vteps.is_empty();
         self.changes.vteps.extend(before.vteps.keys().cloned());
         self.tables.restore(before.vteps);

@@ -1,4 +1,4 @@
-//! Foresees which containers have rules or rates among their labels.
+//! Foresees which containers have rules or rates among their labels, or rules from an earlier run.
 //!
 //! Join names no container, and dockerd describes one only when its process runs. But the event of its creation comes
 //! long before Join, and has the labels. On the networks of such containers, Join therefore pauses each new endpoint
@@ -77,15 +77,33 @@ impl DockerDriver {
         })
     }
 
-    /// Keeps the list of containers with settings among their labels, for as long as the stream of events lasts.
+    /// Whether a stopped container has rules. No event tells when it is connected to another network, so it counts for
+    /// all. Rules that are left of removed containers or of Podman's must not cost new containers Docker's bridge.
+    pub(super) fn expects_parked_rules(&self) -> bool {
+        let containers = self.known().containers.clone();
+        self.control.read_node(|node, _| match &containers {
+            Some(containers) => node.has_stopped_with_rules(containers),
+            None => node.parked.has_rows_without_network(),
+        })
+    }
+
+    /// Keeps the lists of all containers and of those with settings, for as long as the stream of events lasts.
     async fn follow_creations(self: &Arc<DockerDriver>) -> Result<(), DockerApiError> {
         let mut events = DockerEvents::new(self.api.open(Method::GET, CREATION_EVENTS_PATH, "", Bytes::new()).await?);
         let listed: Vec<ListedContainer> = self.api.get(ALL_CONTAINERS_PATH).await?;
+        self.known().containers = Some(listed.iter().map(|container| container.id.clone()).into_set());
         self.known().labelled = listed.into_iter().filter_map(ListedContainer::labelled).into_map();
         tokio::spawn(self.clone().store_labelled());
 
         while let Some(event) = events.next().await {
             let DockerEventActor { id, attributes } = event.actor;
+            if event.action == "create" {
+                self.known().containers.get_or_insert_default().insert(id.clone());
+            } else {
+                self.known().containers.get_or_insert_default().remove(&id);
+                self.control.forget_container(&id);
+            }
+
             if first_setting(attributes.keys()).is_none() {
                 continue;
             }

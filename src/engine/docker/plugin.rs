@@ -255,6 +255,7 @@ impl DockerDriver {
         self.expects_labels(docker_id, &name)
             || self.control.has_label_rules()
             || self.control.awaits_description(network)
+            || self.expects_parked_rules()
     }
 
     /// Records the interface, on a new thread, once dockerd has moved it into the container.

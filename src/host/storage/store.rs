@@ -51,6 +51,8 @@ pub const FOLLOWED: StoreTable = TableDefinition::new("followed");
 pub(crate) const FOLLOWED_POLICY: StoreTable = TableDefinition::new("followed_policy");
 /// [`DepartedEndpoint`](vxmesh_controlplane::node::DepartedEndpoint) by endpoint id.
 pub(crate) const DEPARTED: StoreTable = TableDefinition::new("departed");
+/// [`ParkedContainer`](vxmesh_controlplane::node::ParkedContainer) by a hash of the container's id.
+pub(crate) const PARKED_RULES: StoreTable = TableDefinition::new("parked_rules");
 /// The cluster's tag, and the hosts that `vxmesh cluster join` was given for it, under `hosts`.
 pub(crate) const JOIN_HOSTS: StoreTable = TableDefinition::new("join_hosts");
 /// The id of each service that has had a backend, by that id.
@@ -252,7 +254,7 @@ impl StoreTransaction<'_> {
         for table in [ATTACHMENTS, VTEPS, RESOLV_CONFS, ENGINE_NETWORKS, ENGINE_STATE, FOLLOWED, NODE] {
             self.0.open_table(table).map_err(write_error)?;
         }
-        for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS, SERVED_SERVICES] {
+        for table in [ENDPOINT_OWNERS, FOLLOWED_POLICY, DEPARTED, JOIN_HOSTS, SERVED_SERVICES, PARKED_RULES] {
             self.0.open_table(table).map_err(write_error)?;
         }
         self.0.open_table(ENTRIES).map_err(write_error)?;

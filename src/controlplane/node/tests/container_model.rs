@@ -80,7 +80,7 @@ impl ContainerModel {
         let is_running = !self.containers[c].endpoints.is_empty();
         let is_connected = self.containers[c].endpoints.contains_key(&network);
 
-        match self.below(20) {
+        match self.below(24) {
             0..7 if !is_running && !self.may_move => self.connect(c, 0),
             0..7 if !is_connected => self.connect(c, network),
             0..7 if network != 0 || self.may_move => self.disconnect(c, network),
@@ -90,6 +90,8 @@ impl ContainerModel {
             15..17 => self.sync(),
             17 => self.restart_daemon(),
             18 => self.withdraw_orphans(c),
+            19..22 => self.recreate_network(network),
+            22 if !is_connected => self.connect_on_full_disk(c, network),
             _ => self.restore(),
         }
     }
@@ -137,6 +139,50 @@ impl ContainerModel {
         if is_docker {
             describe(host, &EndpointRecord { name: name.clone(), container: Some(name), ..endpoint });
         }
+    }
+
+    /// The disk refuses an attach, which is rolled back after it has taken effect.
+    fn connect_on_full_disk(&mut self, c: usize, network: usize) {
+        if self.containers[c].attacher != Attacher::Podman || !self.orphans(c).is_empty() {
+            return;
+        }
+        self.log.push(format!("the disk is full while c{c} connects to {network}"));
+        let mut id = Id([0; 32]);
+        self.rng.fill_bytes(&mut id.0);
+
+        let host = &mut self.hosts[0];
+        let new = NewEndpoint { name: Some(format!("c{c}")), ..Default::default() };
+        let attachment = attachment(&id.short());
+        let network = self.networks[network];
+        let endpoint = decide(host, |host, now| host.attach(now, &network, &new, &id, &attachment, CREATED));
+        let named = EndpointRecord { container: new.name, ..endpoint.clone() };
+
+        host.begin();
+        host.complete_attach(NOW, named, Default::default(), |_| ()).unwrap();
+        let before = host.end();
+        host.update_tables(NOW);
+
+        host.put_back(NOW, before);
+        host.update_tables(NOW);
+        host.abandon_attach(&endpoint);
+        host.update_tables(NOW);
+    }
+
+    /// As Compose does after an edit of the network's options.
+    fn recreate_network(&mut self, network: usize) {
+        for c in 0..self.containers.len() {
+            self.stop(c);
+            self.withdraw_orphans(c);
+        }
+        self.log.push(format!("network {network} is recreated"));
+        let host = &mut self.hosts[0];
+        host.withdraw_network(NOW, &self.networks[network]).unwrap();
+        host.update_tables(NOW);
+
+        let mut seed = [0; 32];
+        self.rng.fill_bytes(&mut seed);
+        let new = NewNetwork { name: format!("n{network}"), ..NewNetwork::default() };
+        self.networks[network] = decide(host, |host, now| host.create_network(now, &new, seed, CREATED, &[])).id;
     }
 
     fn disconnect(&mut self, c: usize, network: usize) {
@@ -213,6 +259,7 @@ impl ContainerModel {
     fn restart_daemon(&mut self) {
         self.log.push("the daemon restarts".into());
         let host = &mut self.hosts[0];
+        host.parked.rows.retain(|_, row| row.copies.is_empty());
         host.rebuild_tables(NOW);
         host.update_tables(NOW);
 

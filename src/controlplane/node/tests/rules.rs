@@ -82,7 +82,7 @@ fn team(name: &str) -> Labels {
 }
 
 /// Attaches the endpoint `c{n}` with the TAP `n` to the container `n % 100`.
-fn join(host: &mut NodeState, network: &Id, n: u8, labels: Labels, service: Option<Id>) -> EndpointRecord {
+pub(super) fn join(host: &mut NodeState, network: &Id, n: u8, labels: Labels, service: Option<Id>) -> EndpointRecord {
     let backing = service.map(|service| host.service_membership(network, &service, None).unwrap());
     let new = NewEndpoint { default_name: Some(format!("c{n}")), backing, ..NewEndpoint::default() };
     let namespace = NamespaceId { dev: 4, ino: (n % 100).into() };

@@ -131,6 +131,14 @@ impl Control {
         })
     }
 
+    /// Drops the rules of a container that its engine has removed.
+    pub(crate) fn forget_container(&self, engine_id: &str) {
+        let has_rules = self.lock().node.has_parked_rules(engine_id);
+        if has_rules {
+            self.change_nowait(|state| state.node.park_rules(self.now(), engine_id, None, &[]));
+        }
+    }
+
     /// Whether a network has rules, also if they have not arrived yet.
     pub(crate) fn network_has_rules(&self, id: &Id) -> bool {
         self.lock().node.tables.rule_set(&Subject::Network(*id)).is_some()

@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use tokio::sync::watch;
 use vxmesh_controlplane::cluster::entry::{EntryKey, EntryVersion, NodeId, SignedEntry};
 use vxmesh_controlplane::compact::CollectBTree;
-use vxmesh_controlplane::node::{self, Attachment, DepartedEndpoint, EndpointOwner, NodeState};
+use vxmesh_controlplane::node::{self, Attachment, DepartedEndpoint, EndpointOwner, NodeState, ParkedContainer};
 use vxmesh_controlplane::tables::Id;
 
 use super::{ClusterRuntime, StoredIdentity};
@@ -74,6 +74,7 @@ impl Journal {
         self.changes.entries.extend(changes.entries);
         self.changes.attachments.extend(changes.attachments);
         self.changes.vteps.extend(changes.vteps);
+        self.changes.parked.extend(changes.parked);
         self.changes.departed.extend(changes.departed);
         self.changes.endpoint_owners.extend(changes.endpoint_owners);
     }
@@ -140,6 +141,7 @@ impl Journal {
             entries: batch.entries.into_iter().map(|(key, _)| key).into_set(),
             attachments: batch.attachments.into_iter().map(|(id, _)| id).into_set(),
             departed: batch.departed.into_iter().map(|(id, _)| id).into_set(),
+            parked: batch.parked.into_iter().map(|(id, _)| id).into_set(),
             vteps: batch.vteps.into_iter().map(|(id, _)| id).into_set(),
             endpoint_owners: batch.endpoint_owners.into_iter().map(|(id, _)| id).into_set(),
         });
@@ -178,6 +180,7 @@ impl Journal {
             attachments: changes.attachments.into_iter().map(|id| (id, node.attachments.get(&id).cloned())).collect(),
             // Former endpoints of this host whose containers may come back.
             departed: changes.departed.into_iter().map(|id| (id, node.departed.get(&id).cloned())).collect(),
+            parked: changes.parked.into_iter().map(|id| (id, node.parked.stored(&id).cloned())).collect(),
             // For each network, the VTEPs that were added by hand.
             vteps: changes.vteps.into_iter().map(|id| (id, node.tables.foreign(&id))).collect(),
             endpoint_owners: changes.endpoint_owners.into_iter().map(|id| (id, node.endpoint_owners.of(&id))).collect(),
@@ -200,6 +203,7 @@ pub(in crate::daemon) struct JournalBatch {
     entries: Vec<(EntryKey, Option<SignedEntry>)>,
     attachments: Vec<(Id, Option<Attachment>)>,
     departed: Vec<(Id, Option<DepartedEndpoint>)>,
+    parked: Vec<(Id, Option<ParkedContainer>)>,
     vteps: Vec<(Id, BTreeSet<IpAddr>)>,
     endpoint_owners: Vec<(Id, Vec<EndpointOwner>)>,
     served: Vec<(Id, bool)>,
@@ -212,7 +216,11 @@ impl JournalBatch {
 
     fn is_empty(&self) -> bool {
         let records = self.attachments.len() + self.departed.len() + self.vteps.len() + self.endpoint_owners.len();
-        self.rewrite_all.is_none() && self.entries.is_empty() && self.served.is_empty() && records == 0
+        self.rewrite_all.is_none()
+            && self.entries.is_empty()
+            && self.served.is_empty()
+            && self.parked.is_empty()
+            && records == 0
     }
 
     /// Adds this batch to a transaction of the store, which the caller commits. A key without a value is deleted.
@@ -234,6 +242,9 @@ impl JournalBatch {
         }
         for (id, departed) in &self.departed {
             changes.set(store::DEPARTED, id, departed.as_ref())?;
+        }
+        for (id, parked) in &self.parked {
+            changes.set(store::PARKED_RULES, id, parked.as_ref())?;
         }
         for (network, vteps) in &self.vteps {
             changes.set(store::VTEPS, network, Some(vteps).filter(|vteps| !vteps.is_empty()))?;
