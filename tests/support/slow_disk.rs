@@ -36,6 +36,15 @@ int fsync(int fd) { hold(); return syscall(SYS_fsync, fd); }
 int fdatasync(int fd) { hold(); return syscall(SYS_fdatasync, fd); }
 "#;
 
+const REFUSED_WRITE: &str = r#"
+#include <errno.h>
+ssize_t pwrite64(int fd, const void *bytes, size_t count, off_t offset) {
+    if (access(getenv("HELD"), F_OK) != 0) return syscall(SYS_pwrite64, fd, bytes, count, offset);
+    errno = ENOSPC;
+    return -1;
+}
+"#;
+
 const HELD_TCP_TABLE: &str = r#"
 #include <string.h>
 int open64(const char *path, int flags, int mode) {
@@ -56,6 +65,11 @@ impl Disk {
     /// Holds the reads of /proc/net/tcp instead of writes.
     pub fn of_tcp_table() -> Disk {
         Disk::replacing(HELD_TCP_TABLE)
+    }
+
+    /// Refuses all writes of the state while it is held. A real disk that is full still takes some.
+    pub fn full_while_held() -> Disk {
+        Disk::replacing(REFUSED_WRITE)
     }
 
     fn replacing(functions: &str) -> Disk {

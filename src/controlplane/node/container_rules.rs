@@ -12,7 +12,7 @@ use vxmesh_datapath::wire::frame::protocol::TCP;
 
 use super::records::{self, EndpointRate};
 use super::rule_entries::{EndpointLabels, RulesKey};
-use super::rule_follower::{DepartedEndpoint, OwnRuleChange};
+use super::rule_follower::{self, DepartedEndpoint, OwnRuleChange};
 use super::{ContainerIdentity, NodeState};
 use crate::cluster::entry::{EntryBody, EntryKey, Realm};
 use crate::tables::{EndpointBody, EndpointRecord, Id, Refusal};
@@ -196,6 +196,11 @@ impl NodeState {
         }
     }
 
+    /// Whether this node has peers, and has not compared its entries with any since its start.
+    pub fn awaits_first_sync(&self) -> bool {
+        rule_follower::awaits_first_sync(&self.machine)
+    }
+
     /// The changes that other hosts have made to the rules of departed endpoints.
     pub fn late_rules(&self) -> Vec<(DepartedEndpoint, OwnRuleChange)> {
         let mut changes = Vec::new();
@@ -211,7 +216,13 @@ impl NodeState {
     /// Gives a late change to its container, and deletes its entries.
     pub fn pass_on_rules(&mut self, now: Now, late: &OwnRuleChange) -> Result<(), Refusal> {
         self.change_container_rules(now, late)?;
-        RulesKey::of(&Subject::Endpoint(late.endpoint)).delete(&mut self.machine, now);
+
+        // A further edit may have arrived while the daemon stored this change. It stays for the next round.
+        let key = RulesKey::of(&Subject::Endpoint(late.endpoint));
+        let (add, remove) = key.read_edits(&self.machine);
+        if add == late.add && remove == late.remove {
+            key.delete(&mut self.machine, now);
+        }
         Ok(())
     }
 

@@ -298,7 +298,7 @@ fn has_rule(sorted: &[Rule], rule: &Rule) -> bool {
     sorted.binary_search(rule).is_ok()
 }
 
-fn awaits_first_sync(machine: &ClusterState) -> bool {
+pub(super) fn awaits_first_sync(machine: &ClusterState) -> bool {
     machine.counters().syncs == 0 && machine.replica().others().next().is_some()
 }
 

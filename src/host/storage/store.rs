@@ -3,11 +3,12 @@
 //!
 //! A change is atomic, and durable when [`Store::commit`] returns.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -85,12 +86,17 @@ pub struct Store {
     path: PathBuf,
     /// `None` after an error, until the database is opened again.
     database: Mutex<Option<Database>>,
+    /// See [`Store::stage`].
+    staged: Mutex<StagedRecords>,
     /// Repeats the number of the last commit, without a sync. After a power cut, redb cannot tell a torn commit from a
     /// finished one that was damaged since, and silently goes back to the one before.
     last_commit: File,
     has_lost_commit: bool,
     lock: Arc<File>,
 }
+
+/// JSON by the table's name and the record's id.
+type StagedRecords = BTreeMap<(String, Id), Vec<u8>>;
 
 pub(crate) const LOCK_FILE: &str = "lock";
 const STATE_FILE: &str = "state.redb";
@@ -120,6 +126,7 @@ impl Store {
         let mut store = Store {
             path,
             database: Mutex::new(Some(database)),
+            staged: Mutex::default(),
             last_commit,
             has_lost_commit: false,
             lock: Arc::new(lock),
@@ -192,15 +199,30 @@ impl Store {
         })
     }
 
+    /// As [`StoreTransaction::set`], as the first step of every commit until one succeeds. A nearly full disk may
+    /// refuse one commit and take the next, which must not overtake this record.
+    pub(crate) fn stage<T: Serialize>(&self, table: StoreTable, id: &Id, record: &T) -> Result<(), Error> {
+        let json = serde_json::to_vec(&(id, record)).map_err(write_error)?;
+        self.lock_staged().insert((table.name().to_owned(), *id), json);
+        Ok(())
+    }
+
+    fn lock_staged(&self) -> MutexGuard<'_, StagedRecords> {
+        self.staged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Makes all changes at once, or none on an error.
     pub fn commit(&self, change: impl FnOnce(&StoreTransaction<'_>) -> Result<(), Error>) -> Result<(), Error> {
         self.with(|database| {
             let transaction = database.begin_write().map_err(write_error)?;
             let changes = StoreTransaction(&transaction);
+            let staged = self.lock_staged().clone();
+            changes.write_staged(&staged)?;
             change(&changes)?;
             let number = changes.commit_number()?.wrapping_add(1);
             changes.put(FORMATS_TABLE, "commit", &number)?;
             transaction.commit().map_err(write_error)?;
+            self.lock_staged().retain(|key, json| staged.get(key) != Some(&*json));
             // A number that lags behind only hides a loss.
             let _ = disk_reserve::write_all_at(&self.last_commit, &number.to_le_bytes(), 0);
             Ok(())
@@ -309,6 +331,14 @@ impl StoreTransaction<'_> {
             Some(record) => self.put(table, &id.to_string(), &(id, record)),
             None => self.delete(table, &id.to_string()),
         }
+    }
+
+    fn write_staged(&self, staged: &StagedRecords) -> Result<(), Error> {
+        for ((table, id), json) in staged {
+            let mut table = self.0.open_table(TableDefinition::<&str, &[u8]>::new(table)).map_err(write_error)?;
+            table.insert(id.to_string().as_str(), json.as_slice()).map_err(write_error)?;
+        }
+        Ok(())
     }
 
     pub fn put_entry(&self, entry: &SignedEntry) -> Result<(), Error> {
@@ -705,5 +735,24 @@ mod tests {
         fs::create_dir(&path).unwrap();
         let refused = Store::open(dir.path()).unwrap_err();
         assert!(matches!(refused, Error::Failed(_)), "{refused:?}");
+    }
+
+    #[test]
+    fn a_staged_record_goes_with_the_first_commit_that_succeeds() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let count = || store.all::<(Id, u8)>(FOLLOWED).unwrap().len();
+
+        store.stage(FOLLOWED, &Id::FIRST, &7).unwrap();
+        store.commit(|_| Err(write_error("full"))).unwrap_err();
+        assert_eq!(count(), 0);
+        store.commit(|_| Ok(())).unwrap();
+        assert_eq!(count(), 1);
+
+        // A later deletion wins for good.
+        store.stage(FOLLOWED, &Id::FIRST, &8).unwrap();
+        store.commit(|changes| changes.set::<u8>(FOLLOWED, &Id::FIRST, None)).unwrap();
+        store.commit(|_| Ok(())).unwrap();
+        assert_eq!(count(), 0);
     }
 }

@@ -221,3 +221,30 @@ fn a_resolv_conf_that_cannot_be_restored_is_a_problem() {
     fs::remove_file(&file).unwrap();
     wait_over(&host, &problem);
 }
+
+#[test]
+fn a_rule_that_arrives_on_a_full_disk_outlives_its_endpoint_and_the_daemon() {
+    need!(root().and_then(|()| tool("cc")));
+    let (disk, fabric) = (Disk::full_while_held(), Fabric::new());
+    let (mut host, other) = (disk.host(&fabric), fabric.host(2));
+    other.join(&host);
+    support::lab::wait_members(&[&host, &other]);
+    host.ok("network create red --subnet 10.1.0.0/24");
+    let container = Netns::new("box");
+    let endpoint = host.attach("red", &container, "--follow");
+    wait_until("the other host knows the container", || other.knows(&endpoint));
+    let has_rule = |host: &Host| host.ok("policy ls").contains("203.0.113.9");
+
+    disk.hold();
+    other.ok(&format!("policy deny container:{} 203.0.113.9", container.name()));
+    wait_until("the rule applies", || has_rule(&host));
+    end(&container);
+    wait_until("the endpoint goes with the container", || host.endpoints().is_empty());
+    disk.release();
+    wait_until("the other host drops the endpoint and its rule", || !other.knows(&endpoint) && !has_rule(&other));
+    host.kill_9();
+    host.restart();
+    start(&container);
+
+    wait_until("the container is back with its rule", || has_rule(&host));
+}

@@ -620,3 +620,23 @@ fn a_label_that_ends_as_a_port_does_gets_a_note() {
     change(host, &Subject::Endpoint(client.id), &["deny image=redis:7:1-65535"], &[]);
     assert!(!reaches(host, &client, cache.addresses[0], 6379));
 }
+
+#[test]
+fn a_late_rule_stays_if_it_arrives_while_an_earlier_one_is_stored() {
+    let (mut hosts, network) = cluster();
+    let job = attach(&mut hosts[0], &network, 2);
+    sync(&mut hosts);
+    hosts[0].record_departure(&job.id);
+    hosts[0].detach(NOW, &job);
+    hosts[0].update_tables(NOW);
+
+    let [first, both] = ["deny private", "deny internet"].map(|rule| {
+        change(&mut hosts[1], &Subject::Endpoint(job.id), &[rule], &[]);
+        send(&mut hosts, 1, |_| true);
+        hosts[0].late_rules()
+    });
+    hosts[0].pass_on_rules(NOW, &first[0].1).unwrap();
+    hosts[0].update_tables(NOW);
+
+    assert_eq!(hosts[0].late_rules(), both);
+}

@@ -9,6 +9,7 @@ mod record;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{EndpointRecord, Id};
@@ -21,6 +22,9 @@ use crate::daemon::shared::state::{DaemonShared, DaemonState, locked};
 use crate::host::error::Error;
 use crate::host::sandbox::restarted;
 use crate::host::storage::store::{self, StoreTransaction};
+
+/// How long after the daemon's start a container waits for a peer's entries. All peers may be down.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The containers that were attached with `--follow`.
 #[derive(Debug)]
@@ -116,6 +120,10 @@ impl Reattacher {
             return Ok(());
         }
 
+        // Once the container has ended, only this record has its rules. If the deletion of its endpoint reached the
+        // disk without the record, the next daemon would reattach the container open.
+        self.shared.store.stage(store::FOLLOWED, id, &followed)?;
+
         let obsolete_copy = if followed.copied_from.is_none() { before.copied_from } else { None };
         let stored = self.shared.store.commit(|changes| write_record(changes, id, Some(&followed), obsolete_copy));
         locked(&self.all).entry(*id).and_modify(|known| known.is_unsaved = stored.is_err());
@@ -188,6 +196,11 @@ impl Reattacher {
         }
 
         self.set_reserved(followed, true);
+        // Peers may have rules for the container that the last daemon has missed, or could not store.
+        if self.shared.now() < FIRST_SYNC_TIMEOUT && self.shared.lock().node.awaits_first_sync() {
+            return Ok(None);
+        }
+
         let cgroup = followed.cgroup.as_deref();
         let found = restarted::find(&followed.request.sandbox, cgroup, self.shared.own.id());
         let Some(sandbox) = found else { return Ok(None) };
