@@ -194,6 +194,12 @@ pub(super) fn take_network_rules(options: &mut BTreeMap<String, String>) -> Resu
     Ok(rules)
 }
 
+/// A target as a user would write it. The daemon has written the kind before a name that is a network's, or looks like
+/// a domain.
+pub(super) fn bare_target(target: &str) -> String {
+    target.trim_start_matches("network:").trim_start_matches("name:").replace("host:self", "host")
+}
+
 /// The first of these labels that is or resembles a setting.
 pub(super) fn first_setting<'a>(labels: impl IntoIterator<Item = &'a String>) -> Option<&'a String> {
     labels.into_iter().find(|key| SettingSource::Label.meant(key).is_some())

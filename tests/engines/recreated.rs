@@ -1,9 +1,10 @@
 //! Networks that are removed and created again, as Compose does after an edit.
 
 use serde_json::Value;
-use support::engines::{self, Host, Underlay};
+use support::engines::{self, Host, Underlay, wait_until};
 
-use crate::swarm::{self, eventually};
+use crate::beside_docker::CONTEXT;
+use crate::swarm::eventually;
 
 const CREATE: &str = "network create -d vxmesh --ipam-driver vxmesh";
 
@@ -14,10 +15,17 @@ pub(crate) fn problem(host: &Host, code: &str) -> Option<String> {
     found["what"].as_str().map(str::to_owned)
 }
 
+/// Waits for a problem, and returns the command among its remedies that begins with `start`.
+pub(crate) fn advised_command(host: &Host, code: &str, start: &str) -> String {
+    wait_until(&format!("status reports {code}"), || problem(host, code).is_some());
+    problem(host, code).unwrap().split('`').find(|part| part.starts_with(start)).unwrap().to_owned()
+}
+
 #[test]
 fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
     need!(engines::can_run());
-    let [host] = &swarm::installed(&Underlay::new());
+    let host = &Host::start(&Underlay::new(), 1);
+    host.start_vxmesh();
     host.run(&format!("docker {CREATE} jobs"));
     let probe = "ping -c 1 -w 3 192.0.2.254 >/dev/null && echo open || echo closed; exec web";
     host.run(&format!("docker run --detach --name agent --network jobs busybox sh -c '{probe}'"));
@@ -37,4 +45,25 @@ fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
     // Without that container, new ones get Docker's bridge again.
     host.run("docker rm --force agent");
     eventually(host, "docker run --rm --network jobs busybox ip link show eth1");
+}
+
+#[test]
+fn an_older_network_does_not_replace_one_with_other_settings() {
+    need!(engines::can_run());
+    let host = &Host::start(&Underlay::new(), 1);
+    host.start_vxmesh();
+    // The network stays in the cluster when Docker removes it, as one of another host does.
+    let project = "--label com.docker.compose.project=shop";
+    host.run(&format!("vxmesh network create {project} shop; docker create {project} busybox"));
+    let recreate = |docker: &str, options: &str| format!("docker network rm shop; {docker} {CREATE} {options} shop");
+
+    eventually(host, &format!("{} 2>&1 | grep 'is not internal'", recreate(CONTEXT, "--internal")));
+
+    eventually(host, &recreate("docker", "--subnet 10.9.0.0/24"));
+    let remedy = advised_command(host, "network_differs", "vxmesh network rm");
+    host.run("docker network inspect shop | grep 10.9.0.0/24");
+
+    host.run(&remedy);
+    eventually(host, "vxmesh network inspect shop | grep 10.9.0.0/24");
+    wait_until("the problem is over", || problem(host, "network_differs").is_none());
 }

@@ -1,5 +1,6 @@
 //! The daemon's side of the Docker context `vxmesh`: binds the socket, and keeps a context process serving it.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs;
 use std::io;
@@ -7,8 +8,11 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
+use super::network_settings::NetworkSettings;
 use super::paths;
-use super::proxy::{self, DockerProxy, FindContainerPorts};
+use super::proxy::{self, DaemonLookups, DockerProxy};
 use super::state::DockerDriver;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::Job;
@@ -17,6 +21,13 @@ use crate::host::process::context_process::{ContextProcess, path_of};
 use crate::host::process::mounts;
 
 const CONTEXT_JOB: Job = Job::new("docker-context", "calls in Docker's context vxmesh hang or break off");
+
+/// What the proxy in the root helper asks the daemon: one variant for each of [`DaemonLookups`].
+#[derive(Serialize, Deserialize)]
+pub(super) enum ProxyQuestion {
+    FindPorts(BTreeSet<String>),
+    CheckNetwork(NetworkSettings),
+}
 
 /// The listener, the process that serves it, and the proxy that gets the changed calls. Call the methods inside the
 /// tokio runtime.
@@ -34,7 +45,7 @@ impl ContextSocket {
         data_dir: &Path,
         path: &Path,
         dockerd: &Path,
-        find: Box<FindContainerPorts>,
+        lookups: DaemonLookups,
     ) -> io::Result<ContextSocket> {
         let (listener, earlier) = match ContextProcess::find(data_dir) {
             Ok((listener, process)) if path_of(&listener)? == path => (listener, process.unless_outdated()?),
@@ -42,7 +53,7 @@ impl ContextSocket {
             _ => (listen(path)?, None),
         };
 
-        let proxy = Arc::new(DockerProxy::new(dockerd, Some(path), find));
+        let proxy = Arc::new(DockerProxy::new(dockerd, Some(path), lookups));
         let mut socket = ContextSocket { listener, process: None, proxy };
         // `keep_process` tries again, and reports the error.
         let _ = match earlier {

@@ -1,7 +1,6 @@
 //! Docker's part of the root helper. dockerd's socket is as good as root, so all that has it runs here: the filter for
 //! the daemon's own calls, and the proxy of Docker's context, which creates containers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -9,12 +8,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::poll::{PollFd, PollFlags, poll};
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use vxmesh_controlplane::tables::Published;
 
 use super::api::DockerApi;
-use super::context_socket::ContextSocket;
+use super::context_socket::{ContextSocket, ProxyQuestion};
+use super::proxy::DaemonLookups;
 use super::{call_filter, paths, sockets};
 use crate::host::helper::DockerRequest;
 use crate::host::helper::channel::{HelperChannel, HelperReply};
@@ -94,11 +94,13 @@ impl DockerHelper {
         }
 
         let (ours, theirs) = UnixStream::pair()?;
-        let lookup = Mutex::new(PortLookup { daemon: HelperChannel(ours), is_answer_due: false });
-        let find = move |ids: &BTreeSet<String>| {
-            lookup.lock().unwrap_or_else(PoisonError::into_inner).ask(ids).unwrap_or_default()
+        let line = Arc::new(Mutex::new(DaemonLine { daemon: HelperChannel(ours), is_answer_due: false }));
+        let for_ports = line.clone();
+        let lookups = DaemonLookups {
+            find_ports: Box::new(move |ids| ask_or_default(&for_ports, &ProxyQuestion::FindPorts(ids.clone()))),
+            check_network: Box::new(move |new| ask_or_default(&line, &ProxyQuestion::CheckNetwork(new.clone()))),
         };
-        *context = Some(ContextSocket::open(&self.data_dir, path, self.api.socket(), Box::new(find))?);
+        *context = Some(ContextSocket::open(&self.data_dir, path, self.api.socket(), lookups)?);
         HelperReply::of_fd(theirs)
     }
 
@@ -107,28 +109,33 @@ impl DockerHelper {
     }
 }
 
-/// The connection on which the proxy asks the daemon for containers' ports.
-struct PortLookup {
+/// A network that passes unchecked for lack of an answer is still compared once dockerd has created it.
+fn ask_or_default<T: DeserializeOwned + Default>(line: &Mutex<DaemonLine>, question: &ProxyQuestion) -> T {
+    line.lock().unwrap_or_else(PoisonError::into_inner).ask(question).unwrap_or_default()
+}
+
+/// The connection on which the proxy asks the daemon.
+struct DaemonLine {
     daemon: HelperChannel,
     /// Whether the last question is still unanswered.
     is_answer_due: bool,
 }
 
-impl PortLookup {
+impl DaemonLine {
     /// Blocks the runtime while the daemon waits for its state's lock, as it does without a helper. Fails if the daemon
     /// hangs, so that `docker ps` goes on without the ports.
-    fn ask(&mut self, ids: &BTreeSet<String>) -> io::Result<BTreeMap<String, Vec<Published>>> {
-        // A late answer is about other containers.
+    fn ask<T: DeserializeOwned>(&mut self, question: &ProxyQuestion) -> io::Result<T> {
+        // A late answer belongs to another question.
         if self.is_answer_due {
-            self.receive_within(0)?;
+            self.receive_within::<IgnoredAny>(0)?;
         }
 
-        self.daemon.send(ids, &[])?;
+        self.daemon.send(question, &[])?;
         self.is_answer_due = true;
         self.receive_within(CONTAINER_PORTS_TIMEOUT_MS)
     }
 
-    fn receive_within(&mut self, milliseconds: u16) -> io::Result<BTreeMap<String, Vec<Published>>> {
+    fn receive_within<T: DeserializeOwned>(&mut self, milliseconds: u16) -> io::Result<T> {
         if poll(&mut [PollFd::new(self.daemon.0.as_fd(), PollFlags::POLLIN)], milliseconds)? == 0 {
             return Err(io::ErrorKind::TimedOut.into());
         }

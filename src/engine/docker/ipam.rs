@@ -9,7 +9,7 @@ use vxmesh_controlplane::tables::Refusal;
 use vxmesh_datapath::core::ipam::default_gateway;
 
 use super::messages::{IpamAddressRequest, IpamPoolRequest, read};
-use super::state::DockerDriver;
+use super::state::{DockerDriver, PendingPool};
 use crate::host::Error;
 
 /// The name of this allocator's address space in Docker.
@@ -31,7 +31,7 @@ impl DockerDriver {
             "IpamDriver.RequestPool" => self.request_pool(&read(body)?),
             "IpamDriver.ReleasePool" => {
                 let request: IpamAddressRequest = read(body)?;
-                self.known().subnets.retain(|(net, _)| *net != request.pool);
+                self.known().subnets.retain(|pending| pending.net != request.pool);
                 Ok(json!({}))
             }
             "IpamDriver.RequestAddress" => self.request_address(&read(body)?),
@@ -54,7 +54,7 @@ impl DockerDriver {
                 return Err(Error::invalid("vxmesh has no IPv6 subnet of its own to give: choose one with --subnet"));
             }
             "" => {
-                let taken: Vec<IpNet> = self.known().subnets.iter().map(|(net, _)| *net).collect();
+                let taken: Vec<IpNet> = self.known().subnets.iter().map(|pending| pending.net).collect();
                 self.control.offer_subnet(&taken)?
             }
             pool => pool
@@ -78,7 +78,7 @@ impl DockerDriver {
         if known.subnets.len() >= MAX_PENDING_POOLS {
             known.subnets.remove(0);
         }
-        known.subnets.push((pool, range));
+        known.subnets.push(PendingPool { net: pool, range, is_named: !request.pool.is_empty() });
         Ok(json!({ "PoolID": pool, "Pool": pool, "Data": {} }))
     }
 

@@ -20,6 +20,7 @@
 //! | `options` | the options of networks |
 //! | `ipam` | the IPAM driver, for standalone Docker |
 //! | `standalone` | reconciles networks with a standalone dockerd |
+//! | `network_settings` | whether an older network of the same name can stand in for a new one |
 //! | `containers` | names, aliases and services of this host's containers |
 //! | `events` | reads dockerd's event stream |
 //! | `labelled`, `container_labels` | foresees containers with rules among their labels; applies labels |
@@ -53,6 +54,7 @@ pub mod install;
 mod ipam;
 mod labelled;
 mod messages;
+mod network_settings;
 mod old_overlays;
 mod options;
 mod paths;

@@ -1,7 +1,6 @@
 //! The unix listeners for Docker: one for the standalone driver, one for the relay of the managed plug-in that Swarm
 //! requires, and one for the context `vxmesh`.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::future::pending;
 use std::io;
@@ -14,7 +13,8 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::time::sleep;
 
-use super::context_socket::{self, ContextSocket};
+use super::context_socket::{self, ContextSocket, ProxyQuestion};
+use super::proxy::DaemonLookups;
 use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
 use super::state::{DockerDriver, DockerSocketRole};
 use super::{paths, plugin};
@@ -88,9 +88,8 @@ impl DockerSocketRole {
                 Ok(DockerListener::Plugin(listener, scope, SocketFile::adopt(path)))
             }
             (DockerSocketRole::Clients, None) => {
-                let control = docker.control.clone();
-                let find = Box::new(move |ids: &BTreeSet<String>| control.ports_of_containers(ids));
-                let socket = ContextSocket::open(docker.control.data_dir(), path, docker.api.socket(), find)?;
+                let lookups = lookups(docker.control.clone());
+                let socket = ContextSocket::open(docker.control.data_dir(), path, docker.api.socket(), lookups)?;
                 Ok(DockerListener::Proxy(socket))
             }
             (DockerSocketRole::Clients, Some(helper)) => start_proxy_in(helper, Arc::downgrade(&docker.control)),
@@ -135,13 +134,25 @@ impl DockerSocketRole {
     }
 }
 
-/// Has the root helper run the proxy, and answers the proxy's questions about containers' ports.
+fn lookups(control: Arc<Control>) -> DaemonLookups {
+    let for_ports = control.clone();
+    DaemonLookups {
+        find_ports: Box::new(move |ids| for_ports.ports_of_containers(ids)),
+        check_network: Box::new(move |network| control.read_node(|node, _| network.refusal(node))),
+    }
+}
+
+/// Has the root helper run the proxy, and answers the proxy's questions.
 fn start_proxy_in(helper: &HelperClient, control: Weak<Control>) -> io::Result<DockerListener> {
     let proxy = HelperChannel(helper.open(&HelperRequest::Docker(DockerRequest::ServeContext))?.into());
     thread::Builder::new().name("docker-ports".to_owned()).spawn(move || -> io::Result<()> {
         loop {
-            let (ids, _) = proxy.receive(usize::MAX)?;
-            proxy.send(&control.upgrade().map(|control| control.ports_of_containers(&ids)).unwrap_or_default(), &[])?;
+            let (question, _) = proxy.receive(usize::MAX)?;
+            let Some(daemon) = control.upgrade().map(lookups) else { return Ok(()) };
+            match question {
+                ProxyQuestion::FindPorts(ids) => proxy.send(&(daemon.find_ports)(&ids), &[])?,
+                ProxyQuestion::CheckNetwork(network) => proxy.send(&(daemon.check_network)(&network), &[])?,
+            }
         }
     })?;
     Ok(DockerListener::ProxyInHelper)

@@ -14,9 +14,11 @@ use vxmesh_controlplane::tables::{AddressAllocator, Id, NetworkRecord};
 
 use super::api::DockerApiError;
 use super::ipam::IPAM_ADDRESS_SPACE;
+use super::network_settings::NetworkSettings;
 use super::state::{DockerDriver, provide_network};
 use super::{ids, messages, options};
-use crate::daemon::monitor::problem::codes;
+use crate::client::encode;
+use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::Error;
 use crate::host::error::blocking;
@@ -31,6 +33,12 @@ const OWN_NETWORKS_PATH: &str = "/networks?filters=%7B%22driver%22%3A%5B%22vxmes
 /// The prefix of labels that carry rules and ignored options to other hosts: Compose refuses a network whose options
 /// differ from its file. Hosts of earlier versions refuse a record with such options.
 const IGNORED_OPTION_LABEL: &str = "vxmesh.option.";
+/// The subnets that the user has chosen, which dockerd lists like automatic ones. A record has this label only until it
+/// gets its name.
+const NAMED_SUBNETS_LABEL: &str = "vxmesh.named-subnets";
+const COMPOSE_PROJECT_LABEL: &str = "com.docker.compose.project";
+/// How long Compose may take from removing a network to creating it again.
+const RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -39,11 +47,24 @@ struct NetworkListItem {
     id: String,
     #[serde(default)]
     scope: String,
+    #[serde(default)]
+    internal: bool,
     labels: Option<BTreeMap<String, String>>,
     options: Option<BTreeMap<String, String>>,
 }
 
 impl NetworkListItem {
+    /// What the user has asked for. `record` is the cluster's record of this network.
+    fn settings(&self, record: &NetworkRecord) -> NetworkSettings {
+        let named = record.labels.get(NAMED_SUBNETS_LABEL).into_iter().flat_map(|list| list.split(','));
+        NetworkSettings {
+            name: self.name.clone(),
+            internal: self.internal,
+            options: self.options.clone().unwrap_or_default(),
+            subnets: named.filter_map(|subnet| subnet.parse().ok()).collect(),
+        }
+    }
+
     /// The labels of the cluster's record, with the options that vxmesh ignores.
     fn cluster_labels(&self) -> BTreeMap<String, String> {
         let ignored = self.options.iter().flatten().filter(|(key, _)| options::is_only_in_docker(key));
@@ -70,6 +91,7 @@ pub(super) async fn run(docker: Arc<DockerDriver>) {
         // Before the comparison: a network that is created meanwhile starts the next one.
         known = docker.control.all_networks().into_iter().map(|network| network.id).into_set();
         declined.retain(|id, _| known.contains(id));
+        docker.known().unlisted_since.retain(|id, _| known.contains(id));
         job.run(async { docker.reconcile_networks(&mut declined).await.or_else(DockerApiError::unless_away) }).await;
     }
 }
@@ -89,7 +111,8 @@ impl DockerDriver {
             None => self.create_cluster_network(new)?,
         };
 
-        self.known().subnets.retain(|(net, _)| !has_subnet(&network, *net));
+        self.known().subnets.retain(|pending| !has_subnet(&network, pending.net));
+        self.known().unlisted_since.insert(network.id, None);
         self.remember_network(&new.id, network.id)?;
         self.networks_changed.notify_one();
         Ok(())
@@ -113,21 +136,26 @@ impl DockerDriver {
     }
 
     fn create_cluster_network(&self, new: &messages::DriverNetworkRequest) -> Result<NetworkRecord, Error> {
-        let ranges: BTreeMap<IpNet, Option<IpNet>> = self.known().subnets.iter().copied().into_map();
+        let pending = self.known().subnets.iter().map(|pending| (pending.net, *pending)).into_map();
         for pool in new.pools() {
-            let range = ranges.get(&pool.pool).copied().flatten().unwrap_or(pool.pool);
+            let range = pending.get(&pool.pool).and_then(|pending| pending.range).unwrap_or(pool.pool);
             for (name, address) in &pool.aux_addresses {
                 options::check_auxiliary(name, address.addr(), range)?;
             }
         }
 
-        let record = new.request(provisional(&new.id), AddressAllocator::Vxmesh);
+        let mut record = new.request(provisional(&new.id), AddressAllocator::Vxmesh);
+        let named = record.subnets.iter().filter(|net| pending.get(*net).is_none_or(|pending| pending.is_named));
+        let named: Vec<String> = named.map(IpNet::to_string).collect();
+        if !named.is_empty() {
+            record.labels.insert(NAMED_SUBNETS_LABEL.to_owned(), named.join(","));
+        }
         let network = provide_network(&self.control, &new.id, record)?;
 
         // In Docker, each subnet can have a range.
         self.control.revise_network(&network.id, |record| {
             for pool in &mut record.pools {
-                pool.range = ranges.get(&pool.net).copied().flatten();
+                pool.range = pending.get(&pool.net).and_then(|pending| pending.range);
             }
         })?;
         Ok(network)
@@ -187,28 +215,56 @@ impl DockerDriver {
             let name = of_docker.name.clone();
             // Another network of the cluster may have had the name first. Its allocator of addresses tells whether it
             // is Swarm's (`Engine`) or a standalone one (`Vxmesh`).
-            match self.older_namesake(&id, &name).map(|namesake| namesake.allocator) {
+            match self.older_namesake(&id, &name) {
                 None => {
                     in_docker.insert(id);
+                    self.known().unlisted_since.insert(id, None);
                     // Docker does not tell a driver a new network's name, so the cluster learns it here.
                     self.name_network(id, of_docker).await;
                 }
                 // A network of Swarm cannot be created in this dockerd, so only report the conflict.
-                Some(AddressAllocator::Engine) => conflicts.push(codes::network_named_as_swarms(name)),
-                // Make way for the older network. The removal fails while containers use the newer one.
-                Some(AddressAllocator::Vxmesh) => {
-                    if self.remove_network(&of_docker).await {
-                        tracing::warn!(
-                            "Docker's new network {name} is replaced by the cluster's older one of this name"
-                        );
-                    } else {
-                        conflicts.push(codes::network_created_twice(name));
-                    }
+                Some(older) if older.allocator == AddressAllocator::Engine => {
+                    conflicts.push(codes::network_named_as_swarms(name))
                 }
+                Some(older) => conflicts.extend(self.make_way(&id, &of_docker, &older).await),
             }
         }
         self.known().name_conflicts = conflicts;
         in_docker
+    }
+
+    /// Removes Docker's network `newer`, which is `id` in the cluster, so that `older` can take its place. Returns the
+    /// problem if it stays.
+    async fn make_way(&self, id: &Id, newer: &NetworkListItem, older: &NetworkRecord) -> Option<ActiveProblem> {
+        let name = &newer.name;
+        let settings = newer.settings(&self.control.known_network(id)?);
+        // The older network would silently drop what the user has just added, such as encryption.
+        if let Some(difference) = self.control.read_node(|node, _| settings.difference(node, older)) {
+            return Some(codes::network_differs(name, difference, older.id.short()));
+        }
+
+        // The removal fails while containers use the network.
+        if !self.remove_network(newer).await {
+            return Some(codes::network_created_twice(name));
+        }
+        self.known().unlisted_since.remove(&older.id);
+        tracing::warn!("Docker's new network {name} is replaced by the cluster's older one of this name");
+        None
+    }
+
+    /// Whether Compose may be about to create a network with new settings in place of this one. If the old one were
+    /// back first, Compose would use that. `compose down` removes the containers too, and the next `up` needs the old
+    /// network at once.
+    async fn may_be_recreated(&self, network: &NetworkRecord) -> Result<bool, DockerApiError> {
+        // DeleteNetwork cannot start this clock: dockerd drops a network from its list before that call.
+        let since = self.known().unlisted_since.get_mut(&network.id).map(|at| *at.get_or_insert_with(Instant::now));
+        let is_just_removed = since.is_some_and(|at| at.elapsed() < RECREATION_TIMEOUT);
+        let Some(project) = network.labels.get(COMPOSE_PROJECT_LABEL).filter(|_| is_just_removed) else {
+            return Ok(false);
+        };
+        let filters = encode(&json!({ "label": [format!("{COMPOSE_PROJECT_LABEL}={project}")] }).to_string());
+        let containers: Vec<Value> = self.api.get(&format!("/containers/json?all=1&filters={filters}")).await?;
+        Ok(!containers.is_empty())
     }
 
     /// Creates in Docker each standalone network of the cluster that is not `in_docker`. `declined` has the networks
@@ -233,6 +289,10 @@ impl DockerDriver {
             // The name must be final and its own. It is a placeholder until the host that created the network has
             // learned the real one, and of two networks with one name only the older is created.
             if is_provisional(&network.name) || self.older_namesake(&network.id, &network.name).is_some() {
+                continue;
+            }
+
+            if self.may_be_recreated(&network).await? {
                 continue;
             }
 

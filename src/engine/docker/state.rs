@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use ipnet::IpNet;
 use tokio::sync::Notify;
@@ -43,8 +44,10 @@ pub(super) struct DockerDriverState {
     pub(super) created: BTreeMap<String, DriverEndpointInterface>,
     /// Docker's ids of networks that Swarm has removed.
     pub(super) freed: BTreeSet<String>,
-    /// Pools from RequestPool whose networks do not exist yet, each with its `--ip-range`.
-    pub(super) subnets: Vec<(IpNet, Option<IpNet>)>,
+    /// Pools from RequestPool whose networks do not exist yet.
+    pub(super) subnets: Vec<PendingPool>,
+    /// The networks without Swarm that dockerd has had, and since when its list lacks them.
+    pub(super) unlisted_since: BTreeMap<Id, Option<Instant>>,
     /// Why the cluster has refused networks that containers here need, by Docker's ids.
     pub(super) refused: BTreeMap<String, String>,
     /// On the Swarm leader: the problems of its networks and services.
@@ -63,6 +66,15 @@ pub(super) struct DockerDriverState {
     pub(super) stopped_containers: BTreeMap<String, ActiveProblem>,
     /// Why sockets are missing.
     pub(super) socket_problems: BTreeMap<DockerSocketRole, ActiveProblem>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingPool {
+    pub(super) net: IpNet,
+    /// `--ip-range`.
+    pub(super) range: Option<IpNet>,
+    /// Whether the user has chosen the subnet.
+    pub(super) is_named: bool,
 }
 
 /// Who connects to a socket.

@@ -11,6 +11,7 @@ use crate::api::{self, NetworkCreate};
 use crate::client::{Client, path};
 use crate::engine::dual_stack;
 use crate::engine::podman_labels::network_rules;
+use crate::engine::settings::bare_target;
 
 /// Docker's name for the option `mtu`.
 const DOCKER_MTU_OPTION: &str = "com.docker.network.driver.mtu";
@@ -74,12 +75,6 @@ fn check_rules(asked: &[api::RuleSpec], known: &[api::PolicyRule], network: &str
         "network {network} exists already, {with_or_without} the rule \"{action} {target}\": leave the rules out, \
          or change them as `vxmesh policy --help` shows"
     );
-}
-
-/// A target as a user would write it. The daemon has written the kind before a name that is a network's, or looks like
-/// a domain.
-fn bare_target(target: &str) -> String {
-    target.trim_start_matches("network:").trim_start_matches("name:").replace("host:self", "host")
 }
 
 /// How an existing network differs from a request, as parts of the error's sentence.

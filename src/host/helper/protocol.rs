@@ -171,7 +171,7 @@ pub(crate) enum DockerRequest {
     ListenPlugin {
         is_managed: bool,
     },
-    /// Starts the API proxy. The reply is the connection on which the proxy asks for containers' ports.
+    /// Starts the API proxy. The reply is the connection on which the proxy asks the daemon.
     ServeContext,
     SuperviseContext,
     ShareContext,

@@ -18,6 +18,7 @@ const BY_ARGUMENT: &[(&str, &str)] = &[
     ("container", "web"),
     ("containers", "web"),
     ("count", "3"),
+    ("difference", "is not encrypted"),
     ("directory", "/var/lib/vxmesh"),
     ("dockerd", "/var/run/docker.sock"),
     ("endpoint", "web"),

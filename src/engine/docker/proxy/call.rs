@@ -80,7 +80,7 @@ pub(super) async fn answer(proxy: &DockerProxy, request: Request<Incoming>) -> R
     let dockerd = &proxy.dockerd;
     let call = ProxyRoute::of(request.method(), request.uri().path());
     match call {
-        ProxyRoute::CreateNetwork => create_network(dockerd, request).await,
+        ProxyRoute::CreateNetwork => create_network(proxy, request).await,
 
         ProxyRoute::CreateContainer => {
             let (head, mut container) = read(request).await?;
@@ -110,10 +110,8 @@ pub(super) async fn answer(proxy: &DockerProxy, request: Request<Incoming>) -> R
 }
 
 /// Creates a network, with vxmesh's driver in place of `overlay`.
-async fn create_network(
-    dockerd: &DockerdUpstream,
-    request: Request<Incoming>,
-) -> Result<Response<ProxyBody>, ProxyError> {
+async fn create_network(proxy: &DockerProxy, request: Request<Incoming>) -> Result<Response<ProxyBody>, ProxyError> {
+    let dockerd = &proxy.dockerd;
     let (head, mut network) = read(request).await?;
     networks::replace_overlay_driver(&mut network);
     // That is the driver for Swarm. vxmesh has others for a dockerd outside a swarm.
@@ -121,7 +119,22 @@ async fn create_network(
         networks::use_standalone_drivers(&mut network);
     }
     options::check(&network)?;
+    check_namesake(proxy, &network).await?;
     dockerd.ask(Request::from_parts(head, body::json(&network))).await
+}
+
+/// Refuses a network without Swarm if the cluster has a different one of the same name.
+async fn check_namesake(proxy: &DockerProxy, network: &Value) -> Result<(), ProxyError> {
+    let Some(why) = networks::standalone_settings(network).and_then(|new| (proxy.check_network)(&new)) else {
+        return Ok(());
+    };
+    // If dockerd has the name too, scripts rely on its own answer.
+    let mut known = proxy.dockerd.read("", "/networks").await?;
+    if each(&mut known).iter().any(|other| other["Name"] == network["Name"]) {
+        return Ok(());
+    }
+    // Not 409, which clients take to mean that the network is there to use.
+    Err(ProxyError(StatusCode::FORBIDDEN, why))
 }
 
 async fn show_networks(proxy: &DockerProxy, mut request: Request<Incoming>) -> Result<Response<ProxyBody>, ProxyError> {

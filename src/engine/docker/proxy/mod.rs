@@ -41,7 +41,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 pub use containers::FindContainerPorts;
 pub use label::{PUBLISH_LABEL, published};
-pub(super) use state::DockerProxy;
+pub(super) use state::{DaemonLookups, DockerProxy};
 
 use super::context::router::{DaemonPresence, Routing, accept_clients};
 pub use super::ids::SWARM_DRIVER;
@@ -60,7 +60,8 @@ pub async fn serve(listener: UnixListener, docker: PathBuf, find: Box<FindContai
         Err(error) => return tracing::error!("cannot create a socket pair for the Docker API proxy: {error}"),
     };
 
-    let proxy = Arc::new(DockerProxy::new(&docker, path_of(&listener).ok().as_deref(), find));
+    let lookups = DaemonLookups { find_ports: find, check_network: Box::new(|_| None) };
+    let proxy = Arc::new(DockerProxy::new(&docker, path_of(&listener).ok().as_deref(), lookups));
     let daemon = DaemonPresence::Connected(Arc::new(to_proxy));
     let routing = watch::Sender::new(Routing { setup: Arc::new(context_setup(&proxy)), daemon });
     tokio::spawn(serve_calls(proxy, from_router));

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::error::ProxyError;
 use super::fields::{at, remove_label, set_label};
 use crate::engine::docker::ids::{STANDALONE_DRIVER, SWARM_DRIVER};
+use crate::engine::docker::network_settings::NetworkSettings;
 
 const OVERLAY_DRIVER: &str = "overlay";
 const DEFAULT_IPAM_DRIVER: &str = "default";
@@ -37,6 +38,20 @@ pub(super) fn use_standalone_drivers(network: &mut Value) {
     {
         *ipam = STANDALONE_DRIVER.into();
     }
+}
+
+/// What a request asks of a network without Swarm. `None` for other networks.
+pub(super) fn standalone_settings(network: &Value) -> Option<NetworkSettings> {
+    if network["Driver"] != STANDALONE_DRIVER {
+        return None;
+    }
+    let pools = network["IPAM"]["Config"].as_array().into_iter().flatten();
+    Some(NetworkSettings {
+        name: network["Name"].as_str()?.to_owned(),
+        internal: network["Internal"] == true,
+        options: serde_json::from_value(network["Options"].clone()).unwrap_or_default(),
+        subnets: pools.filter_map(|pool| pool["Subnet"].as_str()?.parse().ok()).collect(),
+    })
 }
 
 /// Refuses a service on a network that was made without Swarm. The context shows it as an overlay, so dockerd's own
