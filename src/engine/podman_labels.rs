@@ -326,9 +326,9 @@ impl CallingPodman {
         let mut command = Command::new(&self.program);
         command.args(&self.options).args(arguments);
 
-        let (status, answer) = podman_command::output(&mut command, &line, PODMAN_TIMEOUT)?;
-        ensure!(status.success(), "{line} has failed");
-        serde_json::from_slice(&answer).with_context(|| format!("the answer of {line} cannot be read"))
+        let output = podman_command::output(&mut command, &line, PODMAN_TIMEOUT)?;
+        ensure!(output.status.success(), "{line} has failed");
+        serde_json::from_slice(&output.stdout).with_context(|| format!("the answer of {line} cannot be read"))
     }
 }
 

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Context;
-use nix::errno::Errno;
-use nix::unistd::{AccessFlags, access, geteuid};
+use nix::unistd::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::containers::nullable;
-use super::{declared, podman_command};
+use super::declared;
+use super::podman_command::{self, PodmanOutput};
 use crate::host::config::user_dirs;
 use crate::host::helper::{self, HelperRequest};
 use crate::host::sandbox::netns::is_nowhere;
@@ -180,19 +180,20 @@ impl PodmanInspect {
 
 fn ask<T: DeserializeOwned>(verb: &str, ids: &[String]) -> io::Result<T> {
     let line = format!("`podman {verb}`");
-    let mut command = podman()?;
+    let mut command = podman();
     command.args(verb.split(' ')).args(ids);
 
+    let output = podman_command::output(&mut command, &line, REPORT_TIMEOUT);
+    let PodmanOutput { status, stdout, error } = output.map_err(|e| io::Error::other(format!("{e:#}")))?;
     // Podman fails if it misses one container, and prints the others all the same.
-    let answer = podman_command::output(&mut command, &line, REPORT_TIMEOUT).and_then(|(status, answer)| {
-        serde_json::from_slice(&answer).with_context(|| format!("{line} has no usable answer ({status})"))
-    });
-    answer.map_err(|e| io::Error::other(format!("{e:#}")))
+    serde_json::from_slice(&stdout).map_err(|e| match error.is_empty() {
+        true => io::Error::other(format!("{line} has no usable answer ({status}): {e}")),
+        false => io::Error::other(format!("{line} says: {error}")),
+    })
 }
 
-/// Prepares a `podman` command that sees the local containers of the daemon's user. Fails if the daemon can reach
-/// neither Podman's run directory nor, from a read-only sandbox, its socket.
-fn podman() -> io::Result<Command> {
+/// Prepares a `podman` command that sees the local containers of the daemon's user.
+fn podman() -> Command {
     let mut command = Command::new("podman");
     // With these variables, Podman would report to systemd in the daemon's name, or ask a remote Podman.
     for variable in ["NOTIFY_SOCKET", "CONTAINER_HOST", "CONTAINER_CONNECTION"] {
@@ -204,19 +205,14 @@ fn podman() -> io::Result<Command> {
         command.env("_CONTAINERS_USERNS_CONFIGURED", "done");
         command.env("_CONTAINERS_ROOTLESS_UID", uid.to_string());
         command.env("_CONTAINERS_ROOTLESS_GID", gid.to_string());
-        return Ok(command);
+        return command;
     }
 
-    match access(PODMAN_RUN_DIR, AccessFlags::W_OK) {
-        Ok(()) => {}
-        // In the read-only mounts of vxmesh.service, Podman cannot take its locks, so go through its API socket.
-        Err(Errno::EROFS) if fs::exists(PODMAN_SOCKET)? => _ = command.arg(format!("--url=unix://{PODMAN_SOCKET}")),
-        Err(Errno::EROFS) => {
-            return Err(io::Error::other(format!("{PODMAN_SOCKET} is missing: run `systemctl start podman.socket`")));
-        }
-        Err(e) => return Err(io::Error::other(format!("cannot write to {PODMAN_RUN_DIR}: {e}"))),
+    // In the sandbox of vxmesh.service, Podman cannot write to its store, and works only as a client of its socket.
+    if UnixStream::connect(PODMAN_SOCKET).is_ok() {
+        command.arg(format!("--url=unix://{PODMAN_SOCKET}"));
     }
-    Ok(command)
+    command
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use vxmesh_controlplane::node::NodeState;
 use super::declared::{self, ContainerEngine, LabelComparison, ReportedContainer};
 use super::podman_report::{self, ContainerMonitor, MAX_INSPECTED_AT_ONCE, PodmanInspect};
 use crate::daemon::Control;
-use crate::daemon::monitor::problem::ProblemSource;
+use crate::daemon::monitor::problem::{ProblemSource, codes};
 use crate::daemon::monitor::supervisor::Job;
 use crate::host::Error;
 use crate::host::error::{blocking, failed};
@@ -21,8 +21,11 @@ use crate::host::error::{blocking, failed};
 const PODMAN_JOB: Job = Job::new("podman-labels", "labels of Podman's containers that do nothing go unnoticed")
     .every(Duration::from_secs(2))
     .may_hang("each command of Podman has a timeout");
-/// How long a Podman that has failed is left alone.
-const PODMAN_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// A Podman that keeps failing is left alone for this much longer each time.
+const PODMAN_BACKOFF_STEP: Duration = Duration::from_secs(3);
+const MAX_PODMAN_BACKOFF: Duration = Duration::from_secs(30);
+/// A single command may time out on the lock of a container that is starting.
+const FAILURES_UNTIL_PROBLEM: u32 = 3;
 
 /// `None` for a container that has ended, or is in another store than the default one.
 type KnownContainers = BTreeMap<ContainerMonitor, Option<ReportedContainer>>;
@@ -33,7 +36,7 @@ pub(super) async fn run(control: Arc<Control>) {
     let mut watch = PodmanWatch {
         known: KnownContainers::new(),
         comparison: LabelComparison::new(ContainerEngine::Podman),
-        failed_at: None,
+        failure: None,
     };
     loop {
         job.pause().await;
@@ -44,7 +47,14 @@ pub(super) async fn run(control: Arc<Control>) {
 struct PodmanWatch {
     known: KnownContainers,
     comparison: LabelComparison,
-    failed_at: Option<Instant>,
+    failure: Option<PodmanFailure>,
+}
+
+/// The last of `count` failures in a row.
+struct PodmanFailure {
+    why: io::Error,
+    count: u32,
+    next_attempt: Instant,
 }
 
 impl PodmanWatch {
@@ -52,6 +62,7 @@ impl PodmanWatch {
         // A Podman that does not use this daemon is left alone.
         if !control.read_node(|node, _| has_plugin_endpoints(node)) {
             self.known.clear();
+            self.failure = None;
             control.report_problems(ProblemSource::Podman, Vec::new());
             return Ok(());
         }
@@ -68,27 +79,33 @@ impl PodmanWatch {
         let mut containers: Vec<ReportedContainer> = self.known.values().flatten().cloned().collect();
         // Problems name a member of a pod, since users do not know its infra container.
         containers.order_by_key(|container| container.id == container.network_owner);
-        let problems = self.comparison.compare(control, &containers);
+        let mut problems = self.comparison.compare(control, &containers);
+        if let Some(failure) = self.failure.as_ref().filter(|failure| failure.count >= FAILURES_UNTIL_PROBLEM) {
+            problems.push(codes::podman_labels_unchecked(&failure.why));
+        }
         control.report_problems(ProblemSource::Podman, problems);
         Ok(())
     }
 
-    /// Asks Podman about containers. Its failure harms no container, so it is logged, and is no problem of `status`.
+    /// Asks Podman about containers.
     async fn learn(&mut self, monitors: Vec<ContainerMonitor>) -> Result<(), Error> {
-        if monitors.is_empty() || self.failed_at.is_some_and(|at| at.elapsed() < PODMAN_RETRY_DELAY) {
+        if monitors.is_empty() {
+            self.failure = None;
+            return Ok(());
+        }
+        if self.failure.as_ref().is_some_and(|failure| Instant::now() < failure.next_attempt) {
             return Ok(());
         }
 
         match blocking(move || Ok(describe(&monitors))).await? {
             Ok(described) => {
                 self.known.extend(described);
-                self.failed_at = None;
+                self.failure = None;
             }
-            Err(e) => {
-                if self.failed_at.is_none() {
-                    tracing::warn!("cannot check the labels of Podman's containers: {e}");
-                }
-                self.failed_at = Some(Instant::now());
+            Err(why) => {
+                let count = self.failure.as_ref().map_or(1, |failure| failure.count.saturating_add(1));
+                let backoff = PODMAN_BACKOFF_STEP.saturating_mul(count - 1).min(MAX_PODMAN_BACKOFF);
+                self.failure = Some(PodmanFailure { why, count, next_attempt: Instant::now() + backoff });
             }
         }
         Ok(())

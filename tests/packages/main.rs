@@ -219,6 +219,14 @@ fn the_unit_lets_the_daemon_do_everything() {
     assert_eq!(log.lines().find(|line| !expected(line)), None, "{log}");
 }
 
+#[test]
+fn the_labels_of_podmans_containers_are_checked_under_the_unit() {
+    need!(["podman", "busybox"].into_iter().try_for_each(support::tool));
+    let Some(mut machine) = machine() else { return };
+    unpack(&mut machine);
+    machine.run(include_str!("podman.sh"));
+}
+
 mod long {
     use super::*;
 

@@ -397,6 +397,13 @@ problems! {
             Why "{why}";
         labels_unread[container]() => "container {container} runs without its labels, and any rules among them"
             Do "see why `podman generate spec {container}` fails, and restart the container";
+        podman_labels_unchecked(why) => "the labels of Podman's containers cannot be checked"
+            So "a rule among them may not be in force"
+            Why "{why}"
+            When "under vxmesh.service"
+            Do "run `systemctl start podman.socket`"
+            When "otherwise"
+            Do "make `podman ps` work for the daemon";
         labels_too_many[container](key) => "container {container} has too many labels"
             So "rules do not see {key}"
             Do "give it fewer";

@@ -143,6 +143,7 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("docker_user_missed", "command", "iptables -I INPUT -p tcp --dport 8080 -i eth0 -j DROP"),
     ("docker_user_unchecked", "why", "cannot run iptables: Permission denied (os error 13)"),
     ("container_stopped", "why", "Docker says: network blue not found"),
+    ("podman_labels_unchecked", "why", "`podman container inspect` does not answer"),
     ("container_undescribed", "why", "this host cannot write its state at present"),
     ("labels_refused", "why", "there is no label \"vxmesh.alow\": write \"vxmesh.allow\""),
     ("labels_too_many", "key", "team"),
