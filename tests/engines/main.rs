@@ -12,6 +12,7 @@
 //! | [`recreated`] | networks that are removed and created again |
 //! | [`options`] | Docker's commands and options beside those of tutorials |
 //! | [`beside_docker`] | dockerd's bridges, resolver, firewall and socket |
+//! | [`beside_swarm`] | subnets, ports and names that vxmesh shares with Swarm |
 //! | [`files`] | files that vxmesh has not made stay |
 //! | [`firewalls`] | names beside Docker's resolver, with iptables and with nftables |
 //! | [`podman`] | Podman 4, by the CNI plug-in |
@@ -31,6 +32,7 @@
 extern crate support;
 
 mod beside_docker;
+mod beside_swarm;
 mod containerd;
 mod context;
 mod files;

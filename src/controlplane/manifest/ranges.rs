@@ -67,11 +67,8 @@ impl RangeForecast {
         };
         claims.push(vni);
 
-        if new.subnets.is_empty()
-            && let Some(pools) = node.machine.pools()
-        {
-            let nets: Vec<IpNet> = pools.pools.iter().map(|pool| (*pool).into()).collect();
-            let subnet = self.view(node, now, IpamResource::Ipv4).subnet(&nets, pools.length, routes)?;
+        if new.subnets.is_empty() && node.machine.pools().is_some() {
+            let subnet = node.find_subnet_in(&self.view(node, now, IpamResource::Ipv4), routes)?;
             claims.push(of_subnet(subnet));
         }
         Ok(claims)

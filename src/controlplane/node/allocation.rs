@@ -1,10 +1,10 @@
 //! IPAM: allocates addresses, virtual IPs, subnets and VNIs from the ranges that this node owns.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use vxmesh_datapath::core::Now;
 use vxmesh_datapath::wire::vxlan::Vni;
 
@@ -16,6 +16,23 @@ use crate::tables::{AddressAllocator, EndpointRecord, Id, NetworkRecord, NewNetw
 
 /// How long an address stays reserved for an endpoint that an engine is about to create.
 const ADDRESS_RESERVATION_TIME: Duration = Duration::from_secs(60);
+
+/// Swarm's default address pool, which is also ours.
+const SWARM_DEFAULT_POOL: IpNet = within_10(0, 8);
+/// The parts of that pool that other programs use without asking vxmesh.
+const SUBNETS_OF_ENGINES: [IpNet; 4] = [
+    // Swarm counts up from 10.0.0.0/24. k3s has 10.42.0.0/15.
+    within_10(0, 10),
+    // Podman.
+    within_10(88, 15),
+    // Kubernetes' services and pods.
+    within_10(96, 12),
+    within_10(244, 16),
+];
+
+const fn within_10(second_byte: u8, prefix_len: u8) -> IpNet {
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, second_byte, 0, 0), prefix_len))
+}
 
 impl NodeState {
     /// A snapshot of a resource, from which to choose a VNI or a subnet.
@@ -31,12 +48,25 @@ impl NodeState {
 
     /// Chooses a subnet for a network that an engine is about to create here. The subnet overlaps none of `taken`.
     pub fn find_subnet(&self, now: Now, taken: &[IpNet]) -> IpamResult<IpNet> {
+        self.find_subnet_in(&self.ipam_view(now, IpamResource::Ipv4), taken)
+    }
+
+    /// Chooses an automatic subnet among the free ones of `view`.
+    pub(crate) fn find_subnet_in(&self, view: &IpamView, taken: &[IpNet]) -> IpamResult<IpNet> {
         let Some(pools) = self.machine.pools() else {
             let why = "the cluster has no address pools: see `vxmesh cluster init`";
             return Err(Refusal::Conflict(why.to_owned()).into());
         };
         let nets: Vec<IpNet> = pools.pools.iter().map(|p| (*p).into()).collect();
-        self.ipam_view(now, IpamResource::Ipv4).subnet(&nets, pools.length, taken)
+
+        // Swarm does not know our subnets, and starts no task on a network that gets one of them.
+        if self.serves_docker && nets == [SWARM_DEFAULT_POOL] {
+            let preferred = view.subnet(&nets, pools.length, &[taken, &SUBNETS_OF_ENGINES].concat());
+            if !matches!(preferred, Err(IpamError::Refused(_))) {
+                return preferred;
+            }
+        }
+        view.subnet(&nets, pools.length, taken)
     }
 
     /// Reserves an address for an endpoint that an engine is about to create here: the one asked for, or the

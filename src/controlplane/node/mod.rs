@@ -113,6 +113,8 @@ pub struct NodeState {
     pub departed: BTreeMap<Id, DepartedEndpoint>,
     /// The rules of an engine's containers that have left a network.
     pub parked: ParkedTable,
+    /// Whether the daemon serves Docker. Automatic subnets then keep away from Swarm's.
+    pub serves_docker: bool,
     /// Whether the data plane needs a new plan.
     pub stale: bool,
     /// Live nodes that lack a needed encrypted session, and since when.
@@ -182,6 +184,7 @@ impl NodeState {
             attachments,
             departed: BTreeMap::new(),
             parked: ParkedTable::default(),
+            serves_docker: false,
             stale: false,
             no_session_since: BTreeMap::new(),
             faulty_since: BTreeMap::new(),

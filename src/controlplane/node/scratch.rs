@@ -22,6 +22,7 @@ pub struct RecordsCopy {
     node: NodeBody,
     underlay: LocalUnderlay,
     pools: Option<DefaultPools>,
+    serves_docker: bool,
     networks: Vec<NetworkRecord>,
     services: Vec<ServiceRecord>,
     /// By network and service.
@@ -51,6 +52,7 @@ impl NodeState {
             node: self.own_description().clone(),
             underlay: tables.underlay(),
             pools: self.machine.pools().cloned(),
+            serves_docker: self.serves_docker,
             networks: tables.networks().cloned().collect(),
             services: tables.services().cloned().collect(),
             vips,
@@ -95,6 +97,7 @@ impl RecordsCopy {
 
         let hash_seed = 0;
         let mut node = NodeState::new(machine, Tables::new(hash_seed, self.underlay), BTreeMap::new());
+        node.serves_docker = self.serves_docker;
         node.rebuild_tables(now);
 
         // Rules are set by the node's own command. It writes entries too, which `update_tables` then applies.

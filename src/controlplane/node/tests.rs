@@ -352,3 +352,23 @@ fn another_hosts_endpoints_are_one_container_if_the_engine_says_so() {
         assert_eq!(other.endpoints_meant(NOW, "web").ok().map(|all| all.len()), count);
     }
 }
+
+#[test]
+fn beside_docker_automatic_subnets_avoid_those_of_other_engines() {
+    for (serves_docker, pool, routes, expected) in [
+        (false, "10.0.0.0/8", "", "10.0.0.0/24"),
+        (true, "10.0.0.0/8", "", "10.64.0.0/24"),
+        (true, "10.0.0.0/8", "10.64.0.0/12 10.80.0.0/13", "10.90.0.0/24"),
+        (true, "10.0.0.0/8", "10.64.0.0/11", "10.112.0.0/24"),
+        (true, "10.0.0.0/8", "10.64.0.0/10 10.128.0.0/9", "10.0.0.0/24"),
+        (true, "10.0.0.0/9", "", "10.0.0.0/24"),
+    ] {
+        let mut host = start(1, Vec::new());
+        host.serves_docker = serves_docker;
+        let pools = crate::cluster::entry::DefaultPools { pools: vec![pool.parse().unwrap()], length: 24 };
+        host.machine.write(NOW, EntryKey::Pools, Some(crate::cluster::entry::EntryBody::Pools(pools)));
+
+        let routes: Vec<_> = routes.split_whitespace().map(|net| net.parse().unwrap()).collect();
+        assert_eq!(host.find_subnet(NOW, &routes).unwrap().to_string(), expected, "{pool} beside {routes:?}");
+    }
+}

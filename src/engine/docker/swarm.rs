@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use vxmesh_controlplane::tables::AddressAllocator;
 
 use self::objects::{SwarmNetwork, SwarmTask};
 use self::reconcile::{ListedService, SwarmCommand, SwarmLists, SwarmPlan, SwarmReconciler, SwarmReport};
@@ -155,7 +156,7 @@ impl DockerDriver {
                 let failure = self.provide_listed_network(&network, swarm.as_deref()).err();
                 failure.map(|why| match self.find_network(&network.id) {
                     Some(_) => codes::swarm_network_misnamed(&network.name, why),
-                    None => codes::swarm_network_refused(&network.name, why),
+                    None => self.refusal_problem(&network, &why),
                 })
             }
             SwarmCommand::ProvideService(wanted) => {
@@ -191,6 +192,21 @@ impl DockerDriver {
             self.control.set_swarm_of_network(&id, swarm)?;
         }
         self.control.revise_network(&id, |record| network.revise(record))
+    }
+
+    /// The problem of a network that the cluster has refused. The error's own advice, to choose another subnet, does
+    /// not help a user who has chosen none.
+    fn refusal_problem(&self, network: &SwarmNetwork, why: &Error) -> ActiveProblem {
+        let mut others = self.control.all_networks();
+        others.retain(|other| other.allocator == AddressAllocator::Vxmesh);
+        for subnet in network.as_new().subnets {
+            for other in &others {
+                if other.pools.iter().any(|pool| pool.net.contains(&subnet) || subnet.contains(&pool.net)) {
+                    return codes::swarm_subnet_taken(&network.name, subnet, &other.name);
+                }
+            }
+        }
+        codes::swarm_network_refused(&network.name, why)
     }
 
     fn is_freed(&self, network: &SwarmNetwork) -> bool {

@@ -331,6 +331,10 @@ problems! {
             Do "move services with `docker service update --network-add` to a network with a larger --subnet";
         swarm_network_refused[network](why) => "network {network} of Docker carries no containers"
             Why "{why}";
+        swarm_subnet_taken[network](subnet, other) => "network {network} of Docker carries no containers"
+            Why "subnet {subnet} overlaps network {other}, which Swarm does not know"
+            Do "remove the containers of {other}, run `vxmesh network rm {other}`, and create it again"
+            Or "recreate {network} with a --subnet that `vxmesh network ls` does not list";
         swarm_network_misnamed[network](why) => "network {network} of Docker has another name here"
             Why "{why}";
         swarm_network_stays[network](why) => "network {network}, which Docker has removed, keeps its subnet"

@@ -130,6 +130,7 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("docker_job_hangs", "job", "docker-check"),
     ("docker_job_hangs", "harm", "problems with Docker go unnoticed"),
     ("swarm_network_refused", "why", "subnet 10.1.0.0/24 overlaps 10.1.0.0/16 of network red: choose another subnet"),
+    ("swarm_subnet_taken", "other", "red"),
     ("swarm_network_misnamed", "why", "network blue exists already (8d02c6e1f7a9): choose another name, or remove it \
         first"),
     ("swarm_network_stays", "why", "container web still runs on it; remove that"),

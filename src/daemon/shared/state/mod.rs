@@ -308,6 +308,7 @@ impl DaemonShared {
         dns.service.gates.connect(&dataplane);
 
         let mut node = NodeState::new(machine, tables, attachments);
+        node.serves_docker = options.docker.is_some();
         // Former endpoints of this host whose containers may come back.
         node.departed = store.all(store::DEPARTED)?.into_iter().map(|(_, record)| record).into_map();
         node.parked.restore(store.all(store::PARKED_RULES)?.into_iter().map(|(_, record)| record));
