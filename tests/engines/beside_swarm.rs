@@ -12,6 +12,8 @@ fn clashes_with_swarm_are_avoided_or_reported() {
     let Swarm { a, b, .. } = &Swarm::start();
 
     subnets(a, b);
+    a.run("docker network create -d overlay old");
+    ports(a);
 }
 
 fn subnets(manager: &Host, worker: &Host) {
@@ -25,4 +27,15 @@ fn subnets(manager: &Host, worker: &Host) {
     manager.run(&advised_command(manager, "swarm_subnet_taken", "vxmesh network rm"));
     eventually(manager, "vxmesh network inspect late && docker run --rm --network late busybox true");
     wait_until("the problem is over", || problem(manager, "swarm_subnet_taken").is_none());
+}
+
+fn ports(manager: &Host) {
+    let create = "service create --detach --no-resolve-image --replicas 0 --publish 8080:80";
+    manager.run(&format!("{CONTEXT} {create} --name shop --network new busybox web"));
+    let admin = format!("{create} --name admin --network old busybox web");
+    manager.refuses(&format!("{CONTEXT} {admin}"), "published by service shop");
+
+    manager.run(&format!("docker {admin}"));
+    wait_until("status reports the port", || problem(manager, "swarm_port_shared").is_some());
+    eventually(manager, &format!("{CONTEXT} service scale --detach shop=0 admin=0"));
 }

@@ -342,6 +342,9 @@ problems! {
         /// The service is not balanced, has ports that stay closed, or has a wrong label.
         swarm_service_fault[service](fault) => "service {service} of Docker does not work as declared"
             Says "service {service} of Docker {fault}";
+        swarm_port_shared[service](other, port) => "services {service} and {other} of Docker both publish port {port}"
+            So "clients reach only one of them"
+            Do "give one of them another port, in the context vxmesh";
         swarm_service_stays[service](why) =>
             "service {service}, which Docker has removed, keeps its ports and addresses"
             Why "{why}";

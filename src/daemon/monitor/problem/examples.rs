@@ -136,6 +136,8 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("swarm_network_stays", "why", "container web still runs on it; remove that"),
     ("swarm_service_fault", "fault", "has the label \"vxmesh.allow\", which its containers do not get: give it with \
         --container-label, or in a stack under labels, not under deploy"),
+    ("swarm_port_shared", "other", "admin"),
+    ("swarm_port_shared", "port", "8080/tcp"),
     ("swarm_service_stays", "why", "this host cannot write its state at present"),
     ("network_label_wrong", "why", "the label \"vxmesh.allow\" does nothing on a network: give it to containers, or \
         rules as in --opt allow=pypi.org"),

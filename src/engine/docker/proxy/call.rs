@@ -177,13 +177,12 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
     if !is_foreign || has_change(ORIGINAL_SOCKET_LABEL) {
         proxy.mounts.redirect(&mut typed);
     }
-    if is_foreign && !has_change(ingress::INGRESS_LABEL) && typed["Labels"].get(PUBLISH_LABEL).is_none() {
-        return dockerd.ask(Request::from_parts(head, body::json(&typed))).await;
-    }
+    let stays_with_docker =
+        is_foreign && !has_change(ingress::INGRESS_LABEL) && typed["Labels"].get(PUBLISH_LABEL).is_none();
 
     let mut spec = typed.clone();
-    let ports = services::take_ports(&mut spec)?;
-    if ports.is_empty() {
+    let ports = if stays_with_docker { Vec::new() } else { services::take_ports(&mut spec)? };
+    if ports.is_empty() && !services::has_mesh_ports(&spec) {
         return dockerd.ask(Request::from_parts(head, body::json(&spec))).await;
     }
 
@@ -194,11 +193,15 @@ async fn change_service(proxy: &DockerProxy, head: Parts, mut typed: Value) -> R
     for service in each(&mut services) {
         services::show(service);
     }
-    services::put_label(&mut spec, ports, services.as_array().map_or(&[], Vec::as_slice))?;
+    let services = services.as_array().map_or(&[][..], Vec::as_slice);
 
-    // If vxmesh cannot open the ports, as for a service on the network `bridge`, leave them to Docker.
-    if !ingress::join(dockerd, version, &mut spec).await? {
+    if !stays_with_docker {
+        services::put_label(&mut spec, ports, services)?;
+    }
+    // If vxmesh cannot open the ports, as for a service on the network `bridge`, leave them to Docker too.
+    if stays_with_docker || !ingress::join(dockerd, version, &mut spec).await? {
         spec = typed;
+        services::number_in_place(&mut spec, services)?;
     }
     dockerd.ask(Request::from_parts(head, body::json(&spec))).await
 }

@@ -44,6 +44,30 @@ pub(super) fn put_label(spec: &mut Value, mut ports: Vec<Published>, services: &
     Ok(())
 }
 
+/// Whether a specification has ports of the routing mesh that dockerd accepts.
+pub(super) fn has_mesh_ports(spec: &Value) -> bool {
+    spec["EndpointSpec"]["Mode"] != "dnsrr" && mesh_ports(&spec["EndpointSpec"]).next().is_some()
+}
+
+/// Checks and numbers the ports that stay with Docker, since Swarm does not know those in labels. `services` are as for
+/// [`put_label`].
+pub(super) fn number_in_place(spec: &mut Value, services: &[Value]) -> Result<(), ProxyError> {
+    let mut numbered: Vec<Published> = mesh_ports(&spec["EndpointSpec"]).collect();
+    allocate_ports(&mut numbered, &spec["Name"], services)?;
+
+    // A port that Swarm has numbered stays as it is, so that `service scale` changes nothing else.
+    let own = services.iter().filter(|service| service["Spec"]["Name"] == spec["Name"]);
+    let stored: Vec<Published> = own.flat_map(|service| mesh_ports(&service["Spec"]["EndpointSpec"])).collect();
+
+    let listed = spec.pointer_mut("/EndpointSpec/Ports").and_then(Value::as_array_mut).into_iter().flatten();
+    for ((typed, json), port) in listed.filter_map(|json| Some((from_docker(json)?, json))).zip(numbered) {
+        if !stored.contains(&typed) {
+            json["PublishedPort"] = port.published.into();
+        }
+    }
+    Ok(())
+}
+
 /// Shows a service as Docker does: the ports of its label as ports, and no network for them.
 pub(super) fn show(service: &mut Value) {
     for spec in ["Spec", "PreviousSpec"] {
@@ -79,6 +103,11 @@ fn allocate_ports(ports: &mut [Published], name: &Value, services: &[Value]) -> 
         }
     }
 
+    // A service keeps a number that another one has too, or neither could be updated. `status` reports the clash.
+    for port in &old_ports {
+        taken.remove(&(port.protocol, port.published));
+    }
+
     // The given numbers come first, so that none of them is allocated to another port.
     for port in ports.iter().filter(|port| port.published.is_some()) {
         if let Some(owner) = taken.insert((port.protocol, port.published), name) {
@@ -110,9 +139,14 @@ fn conflict(message: String) -> ProxyError {
     ProxyError(StatusCode::CONFLICT, message)
 }
 
-/// A service's ports of the routing mesh.
+/// A service's numbered ports of the routing mesh. Those of a new service are only in its specification at first.
 fn ports_of(service: &Value) -> impl Iterator<Item = Published> {
-    service["Endpoint"]["Ports"].as_array().into_iter().flatten().filter_map(from_docker)
+    let ports = mesh_ports(&service["Endpoint"]).chain(mesh_ports(&service["Spec"]["EndpointSpec"]));
+    ports.filter(|port| port.published.is_some())
+}
+
+fn mesh_ports(endpoint: &Value) -> impl Iterator<Item = Published> {
+    endpoint["Ports"].as_array().into_iter().flatten().filter_map(from_docker)
 }
 
 /// Reads a port of the routing mesh. Docker takes the names of protocols and modes in any case.

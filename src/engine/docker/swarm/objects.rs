@@ -257,7 +257,7 @@ impl SwarmService {
 
     /// The routing mesh's ports, which all hosts open. With IPVS, dockerd opens those that it knows of itself.
     pub(super) fn mesh_ports(&self, has_ip_vs: bool) -> MeshPorts {
-        let mut of_vxmesh = self.label().and_then(proxy::published).unwrap_or_default();
+        let mut of_vxmesh = self.ports_in_label();
         let mut of_docker = self.ports_known_to_docker();
         if !has_ip_vs {
             of_vxmesh.append(&mut of_docker);
@@ -269,8 +269,12 @@ impl SwarmService {
         MeshPorts { of_vxmesh, of_docker: PortRange::join(of_docker) }
     }
 
+    pub(super) fn ports_in_label(&self) -> Vec<Published> {
+        self.label().and_then(proxy::published).unwrap_or_default()
+    }
+
     /// Leaves out the ports of mode `host`, which belong to endpoints.
-    fn ports_known_to_docker(&self) -> Vec<Published> {
+    pub(super) fn ports_known_to_docker(&self) -> Vec<Published> {
         let ports = self.endpoint.ports.iter().flatten();
         ports
             .filter(|port| port.publish_mode == PublishMode::Ingress)

@@ -54,6 +54,24 @@ pub(super) struct SwarmLists {
 }
 
 impl SwarmLists {
+    /// A problem for each service to which Swarm has given a port that another one has in its label.
+    fn port_clashes(&self) -> Vec<ActiveProblem> {
+        let services = self.services.iter().filter_map(|service| service.parsed.as_ref().ok());
+        let mut owners = BTreeMap::new();
+        for service in services.clone() {
+            owners.extend(service.ports_in_label().iter().map(|port| ((port.protocol, port.published), service)));
+        }
+
+        let clashes = services.filter_map(|service| {
+            service.ports_known_to_docker().iter().find_map(|port| {
+                let owner = owners.get(&(port.protocol, port.published)).filter(|owner| owner.id != service.id)?;
+                let port = format!("{}/{}", port.published?, port.protocol);
+                Some(codes::swarm_port_shared(&service.spec.name, &owner.spec.name, port))
+            })
+        });
+        clashes.collect()
+    }
+
     /// The tasks that are to stop, or have stopped, by Docker's id of their service.
     fn stopping_by_service(&self) -> BTreeMap<&str, Vec<&SwarmTask>> {
         let mut by_service: BTreeMap<&str, Vec<&SwarmTask>> = BTreeMap::new();
@@ -211,6 +229,7 @@ impl SwarmReconciler {
                 plan.remove_unlisted_networks(&view, &mut timer, node);
                 plan.provide_networks(swarm, lists, node);
                 plan.provide_services(swarm, lists, node);
+                plan.problems.extend(lists.port_clashes());
             }
             _ => {}
         }

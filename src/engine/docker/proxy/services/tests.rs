@@ -140,3 +140,27 @@ fn labels_of_a_strange_form_do_no_harm() {
     put_label(&mut spec, ports, &[]).unwrap();
     assert_eq!(spec["Labels"], 7);
 }
+
+#[test]
+fn ports_that_stay_with_docker_avoid_those_in_labels() {
+    let shop = shown(sent(spec("shop", &[port(8080, 80, "tcp"), port(0, 81, "tcp")]), &[]).unwrap());
+    let admin = json!({"Spec": spec("admin", &[port(0, 80, "tcp")]), "Endpoint": {"Ports": [port(30001, 80, "tcp")]}});
+    let services = [shop, admin];
+
+    let refused = number_in_place(&mut spec("admin", &[port(8080, 80, "tcp")]), &services).unwrap_err();
+    assert!(refused.1.contains("by service shop already"), "{}", refused.1);
+
+    let mut grown = spec("admin", &[port(0, 80, "tcp"), port(0, 90, "tcp"), port(8080, 53, "udp")]);
+    number_in_place(&mut grown, &services).unwrap();
+    assert_eq!(grown, spec("admin", &[port(0, 80, "tcp"), port(30002, 90, "tcp"), port(8080, 53, "udp")]));
+}
+
+#[test]
+fn services_that_already_share_a_port_can_be_updated() {
+    let ports = [port(30000, 80, "tcp")];
+    let services = [shown(sent(spec("web", &ports), &[]).unwrap()), shown(spec("admin", &ports))];
+
+    assert_eq!(label_of(&ports, &services), "30000:80/tcp");
+    assert_eq!(label_of(&[port(0, 80, "tcp")], &services), "30000:80/tcp");
+    number_in_place(&mut spec("admin", &ports), &services).unwrap();
+}
