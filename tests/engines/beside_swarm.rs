@@ -14,6 +14,7 @@ fn clashes_with_swarm_are_avoided_or_reported() {
     subnets(a, b);
     a.run("docker network create -d overlay old");
     ports(a);
+    names(a, b);
 }
 
 fn subnets(manager: &Host, worker: &Host) {
@@ -38,4 +39,12 @@ fn ports(manager: &Host) {
     manager.run(&format!("docker {admin}"));
     wait_until("status reports the port", || problem(manager, "swarm_port_shared").is_some());
     eventually(manager, &format!("{CONTEXT} service scale --detach shop=0 admin=0"));
+}
+
+fn names(manager: &Host, worker: &Host) {
+    manager.run("vxmesh network create old");
+    eventually(worker, "docker network inspect old");
+
+    manager.run(&advised_command(manager, "overlay_namesake", "vxmesh network rm"));
+    eventually(worker, "! docker network inspect old");
 }

@@ -1,6 +1,6 @@
 //! Finds networks that stay on Docker's overlay driver although their stack was deployed in the context `vxmesh`, or
 //! although their virtual IPs cannot work. `docker stack deploy` creates only missing networks, and the context shows
-//! both drivers as `overlay`.
+//! both drivers as `overlay`. Also finds those that a network of vxmesh hides from workers.
 
 use std::fs;
 use std::io;
@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
-use vxmesh_controlplane::tables::listed;
+use vxmesh_controlplane::tables::{AddressAllocator, NetworkRecord, listed};
 
 use super::api::{DockerApi, DockerApiError};
 use super::proxy::stacks::CONTEXT_LABEL;
@@ -30,17 +30,37 @@ struct OverlayNetwork {
     ingress: bool,
 }
 
-/// A problem for each such network. Only a manager can ask.
-pub(super) async fn problems(api: &DockerApi) -> Result<Vec<ActiveProblem>, DockerApiError> {
+/// A problem for each such network. `ours` are the cluster's networks. Only a manager can ask.
+pub(super) async fn problems(api: &DockerApi, ours: &[NetworkRecord]) -> Result<Vec<ActiveProblem>, DockerApiError> {
     let mut networks: Vec<OverlayNetwork> = api.get(OVERLAY_NETWORKS_PATH).await?;
+    let mut problems = namesakes(api, &networks, ours).await?;
+
     networks.retain(|network| !network.ingress);
     if networks.is_empty() {
-        return Ok(Vec::new());
+        return Ok(problems);
     }
     let services: Vec<Value> = api.get("/services").await?;
     // An error does not show that the module is missing.
     let has_ip_vs = blocking(|| Ok(can_have_ip_vs().unwrap_or(true))).await.unwrap_or(true);
-    Ok(networks.iter().filter_map(|network| problem(network, &services, has_ip_vs)).collect())
+    problems.extend(networks.iter().filter_map(|network| problem(network, &services, has_ip_vs)));
+    Ok(problems)
+}
+
+/// A worker's dockerd learns of an overlay only with its first task. By then, it has given the name to our network.
+async fn namesakes(
+    api: &DockerApi,
+    overlays: &[OverlayNetwork],
+    ours: &[NetworkRecord],
+) -> Result<Vec<ActiveProblem>, DockerApiError> {
+    let standalone = ours.iter().filter(|network| network.allocator == AddressAllocator::Vxmesh);
+    let clashing = standalone.filter(|network| overlays.iter().any(|overlay| overlay.name == network.name));
+    let mut problems: Vec<ActiveProblem> = clashing.map(|network| codes::overlay_namesake(&network.name)).collect();
+
+    // A lone manager suffers no harm, since its dockerd has refused our network.
+    if !problems.is_empty() && api.get::<Vec<Value>>("/nodes").await?.len() == 1 {
+        problems.clear();
+    }
+    Ok(problems)
 }
 
 fn problem(network: &OverlayNetwork, services: &[Value], has_ip_vs: bool) -> Option<ActiveProblem> {

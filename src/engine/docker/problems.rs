@@ -129,7 +129,7 @@ impl DockerDriver {
             }
         }
         if swarm.control_available {
-            problems.extend(old_overlays::problems(&self.api).await?);
+            problems.extend(old_overlays::problems(&self.api, &self.control.all_networks()).await?);
         }
         Ok(problems)
     }

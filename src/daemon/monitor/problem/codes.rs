@@ -351,6 +351,9 @@ problems! {
         overlay_left_behind[network]() => "network {network} still has Docker's own overlay driver"
             Because "it existed before its stack was deployed in the context vxmesh"
             Do "give the network another `name:` in the stack's file, and deploy it again";
+        overlay_namesake[network]() => "network {network} of vxmesh has the name of one of Docker's overlay networks"
+            So "workers cannot start tasks on Docker's network"
+            Do "run `vxmesh network rm {network}`, and create it under another name";
         overlay_without_ip_vs[network](services) => "virtual IPs on network {network} do not answer"
             Because "it has Docker's own overlay driver, and this kernel has no ip_vs"
             Do "move {services} to a network of vxmesh with `docker service update --network-add NEW --network-rm \
