@@ -34,7 +34,7 @@ pub(super) fn error_response(ProxyError(status, message): ProxyError) -> Respons
 /// Reads JSON of at most `max` bytes. Errors begin with `whose`.
 pub(super) async fn read(body: ProxyBody, max: usize, whose: &str) -> Result<Value, ProxyError> {
     match Limited::new(body, max).collect().await {
-        Ok(collected) => parse(&collected.to_bytes(), whose),
+        Ok(collected) => serde_json::from_slice(&collected.to_bytes()).map_err(|e| not_json(whose, &e)),
         Err(error) if error.is::<LengthLimitError>() => Err(too_long(whose, max)),
         Err(error) => Err(ProxyError(StatusCode::BAD_GATEWAY, format!("{whose} broke off: {error}"))),
     }
@@ -45,9 +45,8 @@ pub(super) fn too_long(whose: &str, max: usize) -> ProxyError {
     ProxyError(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 
-/// Errors begin with `whose`.
-pub(super) fn parse(bytes: &[u8], whose: &str) -> Result<Value, ProxyError> {
-    serde_json::from_slice(bytes).map_err(|e| ProxyError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {e}")))
+pub(super) fn not_json(whose: &str, why: &serde_json::Error) -> ProxyError {
+    ProxyError(StatusCode::BAD_REQUEST, format!("{whose} is not JSON: {why}"))
 }
 
 /// Removes the framing headers of a body that has been replaced, so that hyper sets them again.

@@ -13,7 +13,7 @@ use super::fields::each;
 use super::label::PUBLISH_LABEL;
 use super::mounts::ORIGINAL_SOCKET_LABEL;
 use super::state::DockerProxy;
-use super::{ingress, networks, options, services, stacks};
+use super::{field_names, ingress, networks, options, services, stacks};
 use crate::engine::docker::context::http::{path_matches, without_version};
 use crate::host::http::bodies;
 use crate::host::process::context_process::ChangedRoute;
@@ -273,7 +273,7 @@ async fn read(request: Request<Incoming>) -> Result<(Parts, Value), ProxyError> 
         StatusCode::PAYLOAD_TOO_LARGE => body::too_long("the request", MAX_REWRITTEN_REQUEST),
         _ => ProxyError(status, why),
     })?;
-    let json = body::parse(&read.bytes, "the request")?;
+    let json = field_names::parse(&read.bytes).map_err(|e| body::not_json("the request", &e))?;
     body::forget_length(&mut head.headers);
     Ok((head, json))
 }

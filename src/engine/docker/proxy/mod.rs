@@ -19,6 +19,7 @@ mod containers;
 mod dockerd;
 mod early_response;
 mod error;
+mod field_names;
 mod fields;
 mod ingress;
 mod label;
