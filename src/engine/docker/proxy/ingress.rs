@@ -19,6 +19,9 @@ use crate::engine::docker::ids::SWARM_DRIVER;
 /// The label of a service that the proxy has put on the network. Its value is the network's id.
 pub(super) const INGRESS_LABEL: &str = "vxmesh.ingress";
 
+/// From API 1.44 on, dockerd may ignore the `Networks` beside a service's template.
+const FIRST_MINOR_WITHOUT_OLD_NETWORKS: u32 = 44;
+
 /// Swarm allocates a network within milliseconds, unless it has no leader or no free subnet.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 const ALLOCATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -38,6 +41,7 @@ enum IngressReachability {
 /// Puts a service on the network, if clients from outside cannot reach the service otherwise.
 /// Returns whether vxmesh can open the service's ports.
 pub(super) async fn join(dockerd: &DockerdUpstream, version: &str, spec: &mut Value) -> Result<bool, ProxyError> {
+    move_networks_into_template(version, spec);
     let known = read_allocated_networks(dockerd, version, spec, Instant::now() + ALLOCATION_TIMEOUT).await?;
     let known = known.as_array().map_or(&[][..], Vec::as_slice);
     match reachability(spec, known) {
@@ -156,6 +160,19 @@ fn find_network<'a>(known: &'a [Value], target: &str) -> Option<&'a Value> {
 fn list(spec: &Value) -> &'static str {
     let is_of_old_client = has_items(spec, "/Networks") && !has_items(spec, "/TaskTemplate/Networks");
     if is_of_old_client { "/Networks" } else { "/TaskTemplate/Networks" }
+}
+
+/// Puts the networks where dockerd reads them in this version of its API. The service would otherwise show its ports,
+/// and have no network for them. A call without a version gets dockerd's latest.
+fn move_networks_into_template(version: &str, spec: &mut Value) {
+    let minor = version.strip_prefix("/v1.").and_then(|minor| minor.parse::<u32>().ok());
+    if list(spec) != "/Networks" || minor.is_some_and(|minor| minor < FIRST_MINOR_WITHOUT_OLD_NETWORKS) {
+        return;
+    }
+    let networks = spec["Networks"].take();
+    if let Some(place) = at(spec, &["TaskTemplate", "Networks"]) {
+        *place = networks;
+    }
 }
 
 fn has_items(spec: &Value, pointer: &str) -> bool {
@@ -293,6 +310,21 @@ mod tests {
             assert!(changed.to_string().contains(r#"{"Target":"id"}"#), "{changed}");
             hide(&mut changed);
             assert_eq!(changed, spec);
+        }
+    }
+
+    #[tokio::test]
+    async fn networks_beside_the_template_move_into_it_from_api_1_44_on() {
+        let in_template = "/TaskTemplate/Networks";
+        for (version, place) in [("/v1.43", "/Networks"), ("/v1.44", in_template), ("", in_template)] {
+            let directory = tempfile::tempdir().unwrap();
+            let socket = directory.path().join("docker.sock");
+            let listener = UnixListener::bind(&socket).unwrap();
+            std::thread::spawn(move || serve(&listener, &[json!([{"Name": "shop", "Driver": SWARM_DRIVER}])]));
+
+            let mut spec = json!({"Networks": [{"Target": "shop"}], "TaskTemplate": {}});
+            assert!(join(&DockerdUpstream::new(socket), version, &mut spec).await.unwrap());
+            assert_eq!(spec.pointer(place), Some(&json!([{"Target": "shop"}])), "{version}");
         }
     }
 }
