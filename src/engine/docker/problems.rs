@@ -88,9 +88,10 @@ async fn check(
     }
 
     problems.extend(docker.recorded_problems());
-    problems.extend(sockets::problems(docker));
     let driver = docker.clone();
     let checked = blocking(move || driver.host_problems()).await.map(|found| problems.extend(found));
+    // After `host_problems`, which forgets the stopped containers that had mounted the socket.
+    problems.extend(sockets::problems(docker));
     docker.control.report_problems(ProblemSource::Docker, problems);
     checked
 }

@@ -1,6 +1,7 @@
 //! The unix listeners for Docker: one for the standalone driver, one for the relay of the managed plug-in that Swarm
 //! requires, and one for the context `vxmesh`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::future::pending;
 use std::io;
@@ -8,15 +9,16 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::net::UnixListener;
 use tokio::time::sleep;
+use vxmesh_controlplane::compact::CollectBTree;
 
 use super::context_socket::{self, ContextSocket, ProxyQuestion};
 use super::proxy::DaemonLookups;
 use super::replies::{DriverScope, MAX_PLUGIN_CALL_SIZE};
-use super::state::{DockerDriver, DockerSocketRole};
+use super::state::{DockerDriver, DockerDriverState, DockerSocketRole, UndoneChmod};
 use super::{paths, plugin};
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::{ActiveProblem, ProblemSource, codes};
@@ -26,6 +28,8 @@ use crate::host::http::unix;
 use crate::host::os::socket_file::{self, SocketFile};
 
 const PLUGIN_BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A container can run `chmod` before dockerd has told the daemon of its mounts.
+const MOUNTER_DISCOVERY_TIME: Duration = Duration::from_secs(8);
 
 /// A listener, with what decides how long its file stays.
 enum DockerListener {
@@ -165,19 +169,43 @@ pub(super) fn problems(docker: &DockerDriver) -> Vec<ActiveProblem> {
     let path = DockerSocketRole::Clients.path(docker);
     let dockerd = docker.api.socket();
     let is_ours = !docker.known().socket_problems.contains_key(&DockerSocketRole::Clients);
-    if is_ours && let Err(why) = share(&path, dockerd) {
-        problems.push(codes::context_for_root_only(path.display(), dockerd.display(), why));
+    if !is_ours {
+        return problems;
     }
+
+    match share(&path, dockerd) {
+        Ok(None) => {}
+        Ok(Some(group)) => {
+            docker.known().undone_chmod = Some(UndoneChmod { group, at: Instant::now(), suspects: BTreeSet::new() });
+        }
+        Err(why) => problems.push(codes::context_for_root_only(path.display(), dockerd.display(), why)),
+    }
+    problems.extend(chmod_problem(&mut docker.known(), &path));
     problems
 }
 
-/// Copies the owner, group and mode of dockerd's socket to the socket at `path`, if both exist.
-pub(super) fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
+/// Reports an undone `chmod` until one of the containers that may have run it stops. To wait for all of them would
+/// keep the problem for as long as Traefik runs, after the culprit was fixed.
+fn chmod_problem(known: &mut DockerDriverState, path: &Path) -> Option<ActiveProblem> {
+    let mounters = known.socket_mounters.keys().copied().into_set();
+    let chmod = known.undone_chmod.as_mut()?;
+    if chmod.at.elapsed() < MOUNTER_DISCOVERY_TIME {
+        chmod.suspects.extend(mounters);
+    } else if chmod.suspects.is_empty() || !chmod.suspects.is_subset(&mounters) {
+        known.undone_chmod = None;
+        return None;
+    }
+    Some(codes::context_chmod_undone(path.display(), chmod.group))
+}
+
+/// Copies the owner, group and mode of dockerd's socket to the socket at `path`, if both exist. The socket is as
+/// powerful as root, so other users get no access. If somebody had given them some, returns the group to use instead.
+pub(super) fn share(path: &Path, dockerd: &Path) -> io::Result<Option<u32>> {
     if let Some(helper) = helper::client() {
         return helper.ask(&HelperRequest::Docker(DockerRequest::ShareContext));
     }
     let (own, model) = match (fs::metadata(path), fs::metadata(dockerd)) {
-        (Err(e), _) | (_, Err(e)) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        (Err(e), _) | (_, Err(e)) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         (own, model) => (own?, model?),
     };
 
@@ -188,7 +216,8 @@ pub(super) fn share(path: &Path, dockerd: &Path) -> io::Result<()> {
     if (own.uid(), own.gid()) != (model.uid(), model.gid()) {
         chown(path, Some(model.uid()), Some(model.gid()))?;
     }
-    Ok(())
+    let was_open_to_all = own.mode() & 0o002 != 0;
+    Ok(was_open_to_all.then_some(model.gid()))
 }
 
 /// Listens with mode 0600. The file is removed when the daemon exits: dockerd probes all plug-in sockets, for example
@@ -229,5 +258,26 @@ mod tests {
             let shared = fs::metadata(&own).unwrap();
             assert_eq!((shared.gid(), shared.mode() & 0o777), (group, expected), "beside mode {theirs:o}");
         }
+    }
+
+    #[test]
+    fn an_undone_chmod_is_a_problem_until_a_container_with_the_socket_stops() {
+        let directory = tempfile::tempdir().unwrap();
+        let [own, dockerd] = ["own", "dockerd"].map(|name| directory.path().join(name));
+        let _listeners = [&own, &dockerd].map(|path| UnixListener::bind(path).unwrap());
+        fs::set_permissions(&own, fs::Permissions::from_mode(0o666)).unwrap();
+        let group = share(&own, &dockerd).unwrap().unwrap();
+        assert_eq!(share(&own, &dockerd).unwrap(), None);
+
+        let at = Instant::now().checked_sub(MOUNTER_DISCOVERY_TIME).unwrap();
+        let mut known = DockerDriverState {
+            socket_mounters: [(1, "traefik".to_owned()), (2, "ci".to_owned())].into(),
+            undone_chmod: Some(UndoneChmod { group, at, suspects: [1, 2].into() }),
+            ..Default::default()
+        };
+        assert_eq!(chmod_problem(&mut known, &own), Some(codes::context_chmod_undone(own.display(), group)));
+
+        known.socket_mounters.remove(&2);
+        assert_eq!(chmod_problem(&mut known, &own), None);
     }
 }

@@ -56,6 +56,7 @@ pub(super) struct DockerDriverState {
     pub(super) name_conflicts: Vec<ActiveProblem>,
     /// The names of containers that mount the proxy's socket, by their process ids.
     pub(super) socket_mounters: BTreeMap<u32, String>,
+    pub(super) undone_chmod: Option<UndoneChmod>,
     /// The containers with settings among their labels, by id, each with its networks once they are known.
     pub(super) labelled: BTreeMap<String, Option<BTreeSet<String>>>,
     /// The ids of all containers, also stopped ones. `None` until dockerd has listed them.
@@ -75,6 +76,16 @@ pub(super) struct PendingPool {
     pub(super) range: Option<IpNet>,
     /// Whether the user has chosen the subnet.
     pub(super) is_named: bool,
+}
+
+/// Somebody has opened the proxy's socket to all users, and the daemon has closed it again.
+#[derive(Debug)]
+pub(super) struct UndoneChmod {
+    /// The socket's group.
+    pub(super) group: u32,
+    pub(super) at: Instant,
+    /// The process ids of the containers that had the socket mounted then.
+    pub(super) suspects: BTreeSet<u32>,
 }
 
 /// Who connects to a socket.

@@ -304,6 +304,10 @@ problems! {
         context_for_root_only[path](dockerd, why) => "only root can use Docker's context vxmesh"
             Why "{path} cannot have the group of {dockerd}: {why}"
             Do "the daemon needs CAP_CHOWN, which the vxmesh.service of this version gives it";
+        context_chmod_undone[path](group) => "vxmesh has undone a chmod that opened {path} to all users"
+            So "a container that relies on it cannot reach Docker"
+            Because "the socket is as powerful as root"
+            Do "run the container with `--group-add {group}`, and without the chmod";
         context_mount_dead[container]() =>
             "container {container} has mounted an earlier socket of Docker's context vxmesh"
             And "that socket no longer answers"

@@ -124,6 +124,8 @@ pub(super) const BY_CODE: &[(&str, &str, &str)] = &[
     ("context_socket_missing", "remedy", "end that process"),
     ("context_for_root_only", "path", "/run/vxmesh/docker.sock"),
     ("context_for_root_only", "why", "Operation not permitted (os error 1)"),
+    ("context_chmod_undone", "path", "/run/vxmesh/docker.sock"),
+    ("context_chmod_undone", "group", "999"),
     ("docker_job_fails", "job", "docker-events"),
     ("docker_job_fails", "harm", "new containers get no names or rules"),
     ("docker_job_fails", "why", "Docker's answer to /events cannot be read: EOF while parsing a value"),
