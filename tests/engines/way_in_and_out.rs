@@ -86,6 +86,10 @@ fn the_context_comes_and_goes_without_harm() {
     assert!(said.contains("container panel mounts") && said.contains("service router mounts"), "{said}");
     assert!(!said.contains("front"), "{said}");
     host.run(&format!("! {ada} docker context inspect vxmesh"));
+
+    // Swarm still has the usual ports.
+    host.stop_vxmesh();
+    host.start_daemon("");
 }
 
 fn a_service_on_dockers_overlay_stays_untouched(host: &Host) {

@@ -131,12 +131,22 @@ fn swarm_knows_plugin(dockerd: &BlockingDockerApi) -> Option<bool> {
 pub fn uninstall(host: &DockerInstallTarget<'_>, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let status = host.status();
     let served = status.ok().and_then(|status| status.docker);
-    let socket = host.socket(&served.unwrap_or_default())?;
+    let socket = host.socket(served.as_deref().unwrap_or_default())?;
     let dockerd = BlockingDockerApi::new(&socket)?;
     managed::uninstall(&dockerd, steps)?;
     context::uninstall(steps)?;
     for note in socket_mounters::notes(&dockerd, &paths::proxy(host.daemon.socket(), &socket))? {
         steps.note(&note);
+    }
+
+    // Without Docker, the daemon would move to the usual ports. Swarm has those, and peers expect the present ones.
+    let info: Option<Value> = dockerd.find("/info")?;
+    let is_in_swarm = info.is_some_and(|info| info["Swarm"]["LocalNodeState"] != "inactive");
+    let has_peers = host.daemon.get::<Vec<Value>>(&path(&["nodes"])).is_ok_and(|nodes| nodes.len() > 1);
+    // A daemon with a socket of its own reads the default configuration only if its unit says so.
+    let reads_config = systemd::is_in_charge() || host.daemon.socket() == Path::new(api::DEFAULT_SOCKET);
+    if reads_config && (is_in_swarm || has_peers) {
+        systemd::keep_ports(served.is_some(), steps)?;
     }
 
     if systemd::is_in_charge() {

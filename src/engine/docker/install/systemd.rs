@@ -8,7 +8,7 @@ use anyhow::{Context, ensure};
 
 use crate::engine::docker::paths;
 use crate::engine::steps::{InstallSteps, put, read_if_present, wait_for};
-use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, DaemonSettings, docker_socket};
+use crate::host::config::{DEFAULT_DATA_DIR, DEFAULT_DOCKER, DaemonSettings, default_ports, docker_socket};
 
 /// The configuration that the unit gives to the daemon.
 const UNIT_CONFIG: &str = "/etc/vxmesh/vxmesh.toml";
@@ -63,6 +63,27 @@ fn install_drop_ins(data_dir: &Path, steps: &InstallSteps<'_>) -> anyhow::Result
     Ok(changed)
 }
 
+/// Writes the ports that a daemon has beside Docker into the configuration, unless that names others. `is_running` says
+/// that such a daemon runs, which may have `--docker` instead of the key.
+pub(super) fn keep_ports(is_running: bool, steps: &InstallSteps<'_>) -> anyhow::Result<()> {
+    let file = Path::new(UNIT_CONFIG);
+    let settings = if read_if_present(file)?.is_some() { DaemonSettings::load(file)? } else { Default::default() };
+    if !is_running && settings.docker.is_none() {
+        return Ok(());
+    }
+
+    let (data_port, gossip_port) = default_ports(true);
+    for (key, named, default) in
+        [("data-port", settings.data_port, data_port), ("gossip-port", settings.gossip_port, gossip_port)]
+    {
+        let line = format!("{key} = {}", named.unwrap_or(default));
+        steps.take(&format!("{line} in {UNIT_CONFIG}"), named.is_some(), || {
+            put(file, &with_line(&read_if_present(file)?.unwrap_or_default(), &line))
+        })?;
+    }
+    Ok(())
+}
+
 /// Removes what [`install`] has written.
 pub(super) fn uninstall(steps: &InstallSteps<'_>) -> anyhow::Result<()> {
     let config = read_if_present(Path::new(UNIT_CONFIG))?.unwrap_or_default();
@@ -107,10 +128,14 @@ ReadWritePaths=/run/docker/plugins
 ExecStopPost=+/bin/rm -f /run/docker/plugins/vxmesh.sock
 ";
 
-/// The file has no TOML tables, so a key can be appended.
 fn with_key(config: &str, docker: &str) -> String {
+    with_line(config, &format!("docker = {docker:?}"))
+}
+
+/// The file has no TOML tables, so a key can be appended.
+fn with_line(config: &str, line: &str) -> String {
     let end = if config.is_empty() || config.ends_with('\n') { "" } else { "\n" };
-    format!("{config}{end}docker = {docker:?}\n")
+    format!("{config}{end}{line}\n")
 }
 
 fn without_key(config: &str) -> String {
