@@ -7,6 +7,9 @@ echo 'flow-log = "/var/log/vxmesh/flows.json"' >>/etc/vxmesh/vxmesh.toml
 if [[ -n ${VXMESH_TEST_USER-} ]]; then echo "user = \"$VXMESH_TEST_USER\"" >>/etc/vxmesh/vxmesh.toml; fi
 systemctl daemon-reload
 systemctl enable --now vxmesh
+# Real time is forbidden, but not by a filter that also refuses short time slices.
+systemctl show --property RestrictRealtime vxmesh | grep =no
+grep -E 'realtime priority +0 +0' "/proc/$(systemctl show --property MainPID --value vxmesh)/limits"
 
 # Another host, whose daemon has no limits.
 on-b() { vxmesh --socket /run/b.sock "$@"; }
