@@ -213,7 +213,38 @@ impl HelperRequest {
             }
             // Only a daemon that does not serve Docker may end the context process.
             HelperRequest::DismissContext => require(setup.dockerd.is_none(), "keeps the context of its Docker"),
-            _ => Ok(()),
+
+            // These name no path, process or container.
+            HelperRequest::ProcessNamespaces
+            | HelperRequest::InNamespace(
+                NamespaceRequest::OpenTun | NamespaceRequest::SteerDns | NamespaceRequest::Iptables(_),
+            )
+            | HelperRequest::LoadQueueFilter
+            | HelperRequest::ReadSystemFile(_)
+            | HelperRequest::StartEdge
+            | HelperRequest::FindEdges
+            | HelperRequest::ConnectEdge
+            | HelperRequest::StartFdStore
+            | HelperRequest::PortHolder { .. }
+            | HelperRequest::ListenApi
+            | HelperRequest::OpenFlowLog { .. }
+            | HelperRequest::Docker(
+                DockerRequest::RootOfDockerd
+                | DockerRequest::ListenPlugin { .. }
+                | DockerRequest::ServeContext
+                | DockerRequest::SuperviseContext
+                | DockerRequest::ShareContext,
+            )
+            | HelperRequest::PodmanMonitors => Ok(()),
+            // Any argument may be right here. The function that answers limits what it reveals or changes.
+            HelperRequest::OpenNamespace(_)
+            | HelperRequest::NamespacesAt(_)
+            | HelperRequest::DeviceAbove(_)
+            | HelperRequest::ResolverFilesOf(_)
+            | HelperRequest::KillEdge(_)
+            | HelperRequest::RunsOwnBinary(_)
+            | HelperRequest::AllocateBlocks { .. }
+            | HelperRequest::InspectPodman(_) => Ok(()),
         }
     }
 }
