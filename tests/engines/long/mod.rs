@@ -1,5 +1,6 @@
 //! Tests that only `tests/long` runs.
 
+mod compose_edits;
 mod life;
 mod losses;
 mod restarts;
