@@ -446,24 +446,41 @@ impl Control {
 
     /// Removes an endpoint whose interface is gone from the local tables and from the cluster.
     pub(in crate::daemon) fn forget(&self, endpoint: &EndpointRecord) {
-        if let Err(e) = self.reattacher.keep_policy(&endpoint.id) {
-            tracing::warn!(endpoint = endpoint.name, "cannot store the rules for the container's return: {e}");
-        }
-
-        let is_followed = self.reattacher.is_followed(&endpoint.id);
-        let detached = self.change_without_rollback(|state| {
-            if is_followed || state.endpoint_here(&endpoint.id).is_some_and(|known| known.container.is_some()) {
-                state.node.record_departure(&endpoint.id);
-            }
-            Ok(state.node.detach(self.now(), endpoint))
-        });
-
-        match detached {
+        match self.detach_keeping_rules(endpoint) {
             Ok(Some(heir)) => self.set_default_route(&heir),
             Ok(None) => {}
             // The next start finds no interface for it, and releases it then.
             Err(e) => {
                 tracing::warn!(endpoint = endpoint.name, "cannot remove the endpoint from the stored state yet: {e}");
+            }
+        }
+    }
+
+    /// Deletes an endpoint's entries, once the reattacher has its rules. Returns the heir of its default route.
+    fn detach_keeping_rules(&self, endpoint: &EndpointRecord) -> Result<Option<EndpointRecord>, Error> {
+        /// A peer that keeps changing the rules must not keep the endpoint alive.
+        const MAX_ATTEMPTS: usize = 8;
+
+        let mut attempt = 1;
+        loop {
+            if let Err(e) = self.reattacher.keep_policy(&endpoint.id) {
+                tracing::warn!(endpoint = endpoint.name, "cannot store the rules for the container's return: {e}");
+            }
+
+            let is_followed = self.reattacher.is_followed(&endpoint.id);
+            let detached = self.change_without_rollback(|state| {
+                // A rule that has arrived during that write would be deleted with the endpoint.
+                if attempt < MAX_ATTEMPTS && self.reattacher.lags_behind(state, &endpoint.id) {
+                    return Err(Error::conflict("its rules have changed"));
+                }
+                if is_followed || state.endpoint_here(&endpoint.id).is_some_and(|known| known.container.is_some()) {
+                    state.node.record_departure(&endpoint.id);
+                }
+                Ok(state.node.detach(self.now(), endpoint))
+            });
+            match detached {
+                Err(Error::Refused(_)) => attempt += 1,
+                done => return done,
             }
         }
     }

@@ -23,8 +23,10 @@ use crate::host::error::Error;
 use crate::host::sandbox::restarted;
 use crate::host::storage::store::{self, StoreTransaction};
 
-/// How long after the daemon's start a container waits for a peer's entries. All peers may be down.
-const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after the daemon's start a container waits for any peer to answer. All of them may be down.
+const FIRST_PEER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it waits for the entries of a peer that answers.
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The containers that were attached with `--follow`.
 #[derive(Debug)]
@@ -112,17 +114,17 @@ impl Reattacher {
             let Some(known) = all.get_mut(id) else { return Ok(()) };
             let before = known.clone();
             change(known);
+
+            let is_same = before.labels == known.labels && before.rules == known.rules;
+            if is_same && before.copied_from.is_none() && !before.is_unsaved {
+                return Ok(());
+            }
+
+            // Once the container has ended, only this record has its rules. If the deletion of its endpoint reached the
+            // disk without the record, the next daemon would reattach the container open.
+            self.shared.store.stage(store::FOLLOWED, id, &*known)?;
             (before, known.clone())
         };
-
-        let is_same = before.labels == followed.labels && before.rules == followed.rules;
-        if is_same && before.copied_from.is_none() && !before.is_unsaved {
-            return Ok(());
-        }
-
-        // Once the container has ended, only this record has its rules. If the deletion of its endpoint reached the
-        // disk without the record, the next daemon would reattach the container open.
-        self.shared.store.stage(store::FOLLOWED, id, &followed)?;
 
         let obsolete_copy = if followed.copied_from.is_none() { before.copied_from } else { None };
         let stored = self.shared.store.commit(|changes| write_record(changes, id, Some(&followed), obsolete_copy));
@@ -196,8 +198,7 @@ impl Reattacher {
         }
 
         self.set_reserved(followed, true);
-        // Peers may have rules for the container that the last daemon has missed, or could not store.
-        if self.shared.now() < FIRST_SYNC_TIMEOUT && self.shared.lock().node.awaits_first_sync() {
+        if self.awaits_rules_of_peers() {
             return Ok(None);
         }
 
@@ -208,6 +209,14 @@ impl Reattacher {
         self.set_reserved(followed, false);
         let ReattachRecord { request, labels, rules, rate, .. } = followed.clone();
         Ok(Some(api::AttachWithPolicy { labels, rules, rate, ..api::Attach { sandbox, ..request }.into() }))
+    }
+
+    /// Whether peers may yet bring rules that the last daemon has missed, or could not store.
+    fn awaits_rules_of_peers(&self) -> bool {
+        let node = &self.shared.lock().node;
+        let has_live_peer = node.machine.replica().others().any(|id| node.machine.is_up(&id));
+        let timeout = if has_live_peer { FIRST_SYNC_TIMEOUT } else { FIRST_PEER_TIMEOUT };
+        node.awaits_first_sync() && self.shared.now() < timeout
     }
 
     /// Reserves the container's addresses, or releases them.

@@ -6,7 +6,7 @@ use vxmesh_datapath::core::policy::{Labels, RuleSpec, Subject};
 
 use super::Reattacher;
 use crate::api::{self, Bandwidth};
-use crate::daemon::shared::state::locked;
+use crate::daemon::shared::state::{DaemonState, locked};
 use crate::host::error::{Error, failed};
 
 impl Reattacher {
@@ -74,6 +74,13 @@ impl Reattacher {
             known.rules = specs;
             known.seen_rules = Some(rules);
         })
+    }
+
+    /// Whether a followed endpoint's rules have changed since [`Reattacher::keep_policy`].
+    pub(in crate::daemon) fn lags_behind(&self, state: &DaemonState, id: &Id) -> bool {
+        let all = locked(&self.all);
+        let seen = all.get(id).and_then(|known| known.seen_rules.as_deref());
+        seen.is_some_and(|seen| seen != state.node.tables.rules_of(&Subject::Endpoint(*id)))
     }
 
     /// Changes the rules with which a stopped container will return.
