@@ -240,7 +240,8 @@ impl DockerDriver {
         let settings = newer.settings(&self.control.known_network(id)?);
         // The older network would silently drop what the user has just added, such as encryption.
         if let Some(difference) = self.control.read_node(|node, _| settings.difference(node, older)) {
-            return Some(codes::network_differs(name, difference, older.id.short()));
+            // By their ids, since an older dockerd may have both networks under the one name.
+            return Some(codes::network_differs(name, difference, older.id.short(), format!("{:.12}", newer.id)));
         }
 
         // The removal fails while containers use the network.

@@ -366,14 +366,14 @@ problems! {
             "network {network} of this host's Docker is not the network {network} of other hosts"
             Because "the two were created at the same moment"
             Do "remove its containers here, and start them again";
-        network_differs[network](difference, id) =>
+        network_differs[network](difference, id, docker_id) =>
             "network {network} of this host's Docker differs from the cluster's network {network}"
             So "containers on one cannot reach those on the other"
             Why "the cluster's network {difference}"
             When "to change it"
             Do "run `docker compose down` on all hosts, then `vxmesh network rm {id}`, and start the containers again"
             When "to keep it"
-            Do "remove the containers here, and run `docker network rm {network}`";
+            Do "remove the containers here, and run `docker network rm {docker_id}`";
         network_named_as_swarms[network]() => "network {network} of this host's Docker stays unknown to other hosts"
             Because "a network of Swarm has its name"
             When "if that swarm has ended"

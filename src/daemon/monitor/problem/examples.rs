@@ -20,6 +20,7 @@ const BY_ARGUMENT: &[(&str, &str)] = &[
     ("count", "3"),
     ("difference", "is not encrypted"),
     ("directory", "/var/lib/vxmesh"),
+    ("docker_id", "8d02c6e1f7a9"),
     ("dockerd", "/var/run/docker.sock"),
     ("endpoint", "web"),
     ("holder", "host-c"),
