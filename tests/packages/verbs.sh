@@ -8,7 +8,7 @@ if [[ -n ${VXMESH_TEST_USER-} ]]; then echo "user = \"$VXMESH_TEST_USER\"" >>/et
 systemctl daemon-reload
 systemctl enable --now vxmesh
 # Real time is forbidden, but not by a filter that also refuses short time slices.
-systemctl show --property RestrictRealtime vxmesh | grep =no
+systemctl show --property RestrictRealtime vxmesh | grep RestrictRealtime=no
 grep -E 'realtime priority +0 +0' "/proc/$(systemctl show --property MainPID --value vxmesh)/limits"
 
 # Another host, whose daemon has no limits.
