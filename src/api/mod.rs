@@ -42,6 +42,7 @@
 //! | GET /v1/endpoints/{endpoint}/ping | – | [`EndpointPing`] |
 //! | POST /v1/endpoints/{endpoint}/capture | [`CapturePoll`] | [`CaptureBatch`]; 403 unless the caller is root |
 //! | POST /v1/endpoints/{endpoint}/hosts | [`StaticHosts`] | 204 |
+//! | POST /v1/endpoints/{endpoint}/flush | – | a list of [`ConnectionBacklog`] |
 //! | GET /v1/traffic?{detail} | [`TrafficQuery`], as parameters | [`TrafficReport`] |
 //! | GET /v1/flows?{filter} | [`FlowQuery`], as parameters | [`FlowList`] |
 //! | GET /v1/dns/queries?{filter} | [`FlowQuery`], as parameters | [`DnsQueryList`] |
@@ -151,8 +152,8 @@ pub use policy::{
 pub use problem::{Problem, ProblemDetails, ProblemParts, Remedy};
 pub use service::{Backend, BackendState, ClosedPort, Membership, Service, ServiceDetails, ServiceNetwork};
 pub use traffic::{
-    Amounts, CalledService, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts, Flows, Link,
-    MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
+    Amounts, CalledService, ConnectionBacklog, ContainerTraffic, Fate, Flow, FlowAddresses, FlowFilter, FlowPorts,
+    Flows, Link, MOST_FLOWS, MissingNode, Party, PartyKind, Traffic, Verdict,
 };
 pub use verify::{Check, PeerVerification, Verification, Verify};
 

@@ -133,6 +133,8 @@ fn add_routes(api: &mut OpenApi) {
     api.add("GET /v1/endpoints/{endpoint}/ping", "Ping an endpoint").returns::<EndpointPing>();
     api.add("POST /v1/endpoints/{endpoint}/hosts", "Tell the rules of names in /etc/hosts")
         .takes::<StaticHosts>().returns_nothing();
+    api.add("POST /v1/endpoints/{endpoint}/flush", "Before a detach, list what the edge process has yet to deliver")
+        .returns::<Vec<ConnectionBacklog>>();
     api.add("POST /v1/endpoints/{endpoint}/capture", "Capture frames; root only")
         .takes::<CapturePoll>().returns::<CaptureBatch>();
 

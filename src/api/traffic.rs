@@ -4,7 +4,7 @@
 //! Byte counts are payload only, without Ethernet, IP, TCP and UDP headers.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -171,6 +171,17 @@ pub struct Flow {
     /// The traffic so far.
     #[serde(flatten)]
     pub amounts: Amounts,
+}
+
+/// What a TCP connection of a container has yet to deliver.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ConnectionBacklog {
+    /// The other end.
+    pub peer: SocketAddr,
+    /// The container's bytes that the peer has not acknowledged. 0 if only the container's FIN is missing.
+    pub bytes: u64,
 }
 
 /// The addresses of a connection.

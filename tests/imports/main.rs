@@ -28,7 +28,7 @@ const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("engine", &["api", "client", "controlplane", "core", "daemon", "host", "wire"]),
     ("lab", &["api", "client", "controlplane", "core", "host", "wire"]),
     ("root_helper", &["controlplane", "core", "engine", "host", "workers"]),
-    ("run", &["api", "client", "controlplane", "core", "host", "wire"]),
+    ("run", &["api", "client", "controlplane", "core", "host", "sys", "wire"]),
     (
         "cli",
         &[
@@ -94,6 +94,7 @@ const UNSAFE: &[&str] = &[
     "src/host/os/static_glibc.rs",
     "src/datapath/core/seal/cipher/wiped.rs",
     "src/datapath/sys/priority.rs",
+    "src/datapath/sys/tcp_state.rs",
     "src/datapath/workers/bpf.rs",
     "src/datapath/workers/queue_limit.rs",
     "src/datapath/workers/mmsg.rs",
@@ -101,7 +102,6 @@ const UNSAFE: &[&str] = &[
     "src/datapath/workers/read_ahead.rs",
     "src/datapath/workers/tap.rs",
     "src/datapath/workers/udp.rs",
-    "src/datapath/edge/keepalive.rs",
     "src/datapath/edge/relay.rs",
     "src/datapath/edge/udp_drops.rs",
     "src/lab/cleanup.rs",

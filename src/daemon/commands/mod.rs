@@ -6,9 +6,11 @@
 //! | `policy` | rules: list, change, check, suggest |
 //! | `manifest` | `apply` and `export` |
 //! | `node_drain` | drains all backends of a node |
+//! | `flush` | lists what the edge process has yet to deliver for an endpoint |
 //! | `view` | records as the API shows them |
 //! | [`reload`] | SIGHUP |
 
+mod flush;
 mod manifest;
 mod networks;
 mod node_drain;

@@ -107,6 +107,7 @@ pub fn router(control: Arc<Control>) -> Router {
         .route("/v1/endpoints/{endpoint}/ping", get(named(Control::ping_endpoint)))
         .route("/v1/endpoints/{endpoint}/capture", post(capture))
         .route("/v1/endpoints/{endpoint}/hosts", post(open_static_hosts))
+        .route("/v1/endpoints/{endpoint}/flush", post(named(Control::flush_endpoint)))
         // Traffic, and tracing its paths.
         .route("/v1/traffic", get(traffic))
         .route("/v1/flows", get(flows))

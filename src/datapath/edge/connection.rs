@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use mio::event::Event;
-use rustix::io::{Errno, Result};
+use rustix::io::{Errno, Result, ioctl_fionread};
 use rustix::net::{Shutdown, shutdown, sockopt};
 
 use super::handover_socket::ago;
@@ -16,6 +16,7 @@ use crate::core::edge::EdgeFlowId;
 use crate::core::edge::handover::{self, HandoverItem, ProxyStage};
 use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::EdgeFlowOrigin;
+use crate::sys::tcp_state::unacknowledged_bytes;
 
 /// How long the container may take to complete its handshake, after the server outside has accepted.
 const INNER_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -255,6 +256,22 @@ impl ProxyConnection {
         } else {
             ProxyOutcome::Again
         })
+    }
+
+    /// Prepares for the container's end. Returns how many of its bytes the peer outside has yet to acknowledge, or
+    /// `None` if there is nothing to wait for, not even the container's FIN.
+    pub(super) fn flush(&self) -> Option<u64> {
+        let inner = self.inner.as_ref().filter(|_| self.stage == ProxyStage::Open)?;
+        let [out, _] = &self.directions;
+        let unacknowledged = unacknowledged_bytes(&self.outer.socket);
+        if !out.is_over() {
+            let unread = ioctl_fionread(&inner.socket).unwrap_or(0);
+            return Some(unread + out.backlog_len() as u64 + unacknowledged);
+        }
+
+        // The stream is complete. After an RST, the peer could discard what it has acknowledged but not read yet.
+        let _ = reset_at_close(&self.outer.socket, false);
+        if unacknowledged > 0 { Some(unacknowledged) } else { None }
     }
 
     /// Describes the connection for the new process, and lists its descriptors.

@@ -4,11 +4,13 @@
 //! keepalive every two minutes. It also sends one for each keepalive of the container, which the switch holds back
 //! until the peer has answered ([`crate::core::edge::proxied_tcp`]).
 
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use rustix::io::Result;
 use rustix::net::sockopt;
+
+use crate::sys::tcp_state::{TCP_CLOSE, tcp_info};
 
 /// No common NAT forgets a TCP connection within four minutes.
 const DEFAULT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(120);
@@ -24,8 +26,6 @@ const ANSWER_POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duratio
 const KEEPALIVE_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retransmission timeouts in a row that make a stall. They take 1.4 s or more, and a lossy link rarely has them.
 const STALL_RETRANSMISSIONS: u8 = 3;
-/// `tcpi_state` after both FINs (include/net/tcp_states.h).
-const TCP_CLOSE: u8 = 7;
 
 /// Watches the peer of an outer socket.
 #[derive(Debug, Default)]
@@ -141,16 +141,4 @@ fn keep_alive(socket: &OwnedFd) -> Result<()> {
 /// The time since the peer's last segment.
 fn silence(info: &libc::tcp_info) -> Duration {
     Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into())
-}
-
-/// TCP_INFO. Fields that the kernel does not have are 0: `tcpi_notsent_bytes` came with Linux 4.6.
-fn tcp_info(socket: &OwnedFd) -> Option<libc::tcp_info> {
-    // SAFETY: tcp_info is integers, for which 0 is a value.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let mut length = size_of_val(&info) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes to `info`, which is that long.
-    let result = unsafe {
-        libc::getsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length)
-    };
-    if result == 0 { Some(info) } else { None }
 }

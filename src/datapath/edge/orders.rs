@@ -1,13 +1,15 @@
 //! Serves the daemon: reports all listeners and flows when it connects, then executes its orders.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
+
+use rustix::net::{SendFlags, send};
 
 use super::state::EdgeState;
 use crate::core::edge::EdgeFlowId;
 use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::{
-    ContainerSocket, EchoMessage, EdgeOrder, EdgeReport, EdgeShortage, EgressFailure, IngressMapping,
+    ContainerSocket, EchoMessage, EdgeOrder, EdgeReport, EdgeShortage, EgressFailure, IngressMapping, encode,
 };
 
 impl EdgeState {
@@ -95,6 +97,7 @@ impl EdgeState {
             // The daemon has chosen a backend for a client. Stored here, the choice survives the daemon's restart.
             EdgeOrder::Placed { flow, at } => self.store_backend(flow, at),
             EdgeOrder::End { flow } => self.end_flow(flow),
+            EdgeOrder::Flush { vni, addresses } => self.flush_container(vni, &addresses, socket.take()),
             // The list of the host's addresses comes in parts, of which `first` and `last` mark the ends.
             EdgeOrder::HostAddresses { addresses, first, last } => {
                 let lost_addresses = self.host_addresses.update(addresses, first, last);
@@ -184,6 +187,20 @@ impl EdgeState {
         self.tcp.end(flow, &mut self.shared);
         self.datagrams.end(flow, &mut self.shared);
         self.pings.end(flow, &mut self.shared);
+    }
+
+    /// Answers [`EdgeOrder::Flush`] on the socket `reply`.
+    fn flush_container(&mut self, vni: u32, addresses: &[IpAddr], reply: Option<OwnedFd>) {
+        let Some(reply) = reply else { return };
+        // The kernel acknowledges data for a connection that is still in the accept queue.
+        for inside in &self.inside {
+            self.tcp.accept_inner(&inside.listener, &mut self.shared);
+        }
+
+        let mut message = Vec::new();
+        encode(&self.tcp.flush(vni, addresses), &mut message);
+        // This fails only if the daemon has stopped waiting.
+        let _ = send(reply, &message, SendFlags::NOSIGNAL | SendFlags::DONTWAIT);
     }
 
     /// Serves a published port on `socket`, which the daemon has passed.

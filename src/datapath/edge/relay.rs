@@ -103,6 +103,15 @@ impl RelayDirection {
         self.eof && matches!(self.rest, RelayBacklog::None)
     }
 
+    /// The bytes that have been read, and not written yet.
+    pub(super) fn backlog_len(&self) -> usize {
+        match &self.rest {
+            RelayBacklog::None => 0,
+            RelayBacklog::Bytes(bytes, done) => bytes.len() - done,
+            RelayBacklog::Pipe(_, length) => *length,
+        }
+    }
+
     /// Moves bytes until there are no more, or the reader takes no more. Returns `false` if it
     /// stopped earlier and has to be called again. An error means that one end has been reset.
     pub(super) fn run(

@@ -81,8 +81,12 @@ fn program() -> Result<BpfProgram, Error> {
     let other_options = vec![argument(2, Ne, libc::IP_HDRINCL)?, argument(2, Ne, libc::IPV6_HDRINCL)?];
     rules.insert(libc::SYS_setsockopt, vec![SeccompRule::new(other_options)?]);
 
-    // The only ioctl finds the mark of TCP urgent data.
-    rules.insert(libc::SYS_ioctl, vec![SeccompRule::new(vec![argument(1, Eq, SIOCATMARK)?])?]);
+    // These ioctls find the mark of TCP urgent data, and read the lengths of a socket's queues.
+    let mut ioctls = Vec::new();
+    for request in [SIOCATMARK, libc::FIONREAD as _, libc::TIOCOUTQ as _] {
+        ioctls.push(SeccompRule::new(vec![argument(1, Eq, request)?])?);
+    }
+    rules.insert(libc::SYS_ioctl, ioctls);
 
     let refusal = SeccompAction::Errno(libc::EPERM as u32);
     let filter = SeccompFilter::new(rules, refusal, SeccompAction::Allow, ARCH.try_into()?)?;

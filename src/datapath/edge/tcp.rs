@@ -25,12 +25,14 @@ use crate::core::collections::map::{SeededMap, map};
 use crate::core::edge::handover::{self, ProxyStage};
 use crate::core::edge::inspector::NameInspector;
 use crate::core::edge::message::{
-    ContainerSocket, EdgeFlowOrigin, EdgeReport, EdgeShortage, EgressFailure, IngressMapping,
+    ContainerSocket, EdgeBacklog, EdgeFlowOrigin, EdgeReport, EdgeShortage, EgressFailure, IngressMapping,
 };
 use crate::core::edge::{EDGE_FLOW_PORT, EdgeFlowId};
 
 /// Four bytes each at most, which fits `MAX_EDGE_MESSAGE_LEN`.
 const FLOWS_PER_REPORT: usize = 4096;
+/// 30 bytes each at most, which fits `MAX_EDGE_MESSAGE_LEN`.
+const MAX_LISTED_BACKLOGS: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct TcpProxy {
@@ -405,6 +407,25 @@ impl TcpProxy {
         for flow in flows {
             self.end(flow, shared);
         }
+    }
+
+    /// Calls [`ProxyConnection::flush`] for the container with these addresses. Returns the largest backlogs.
+    pub(super) fn flush(&self, vni: u32, addresses: &[IpAddr]) -> Vec<EdgeBacklog> {
+        let mut backlogs = Vec::new();
+        for connection in self.connections.values() {
+            let (network, container, peer) = match connection.origin {
+                EdgeFlowOrigin::Container { from, to, .. } => (from.vni, from.at.ip(), to),
+                EdgeFlowOrigin::Client { client, placed: Some(at), .. } => (at.service.vni, at.backend, client),
+                EdgeFlowOrigin::Client { placed: None, .. } => continue,
+            };
+            if network == vni && addresses.contains(&container) {
+                backlogs.extend(connection.flush().map(|bytes| EdgeBacklog { peer, bytes }));
+            }
+        }
+
+        backlogs.sort_unstable_by_key(|backlog| Reverse(backlog.bytes));
+        backlogs.truncate(MAX_LISTED_BACKLOGS);
+        backlogs
     }
 
     fn flows_where(&self, is_wanted: impl Fn(&ProxyConnection) -> bool) -> Vec<EdgeFlowId> {

@@ -2,3 +2,4 @@
 
 pub mod fd_passing;
 pub(crate) mod priority;
+pub mod tcp_state;

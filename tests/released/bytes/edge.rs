@@ -9,9 +9,9 @@ use vxmesh_datapath::core::edge::handover::{
 };
 use vxmesh_datapath::core::edge::inspector::NameInspector;
 use vxmesh_datapath::core::edge::message::{
-    ContainerSocket, EchoMessage, EdgeFlowOrigin as Origin, EdgeOrder as Order, EdgePortRoom, EdgeQuotaOwner as Sharer,
-    EdgeQuotaReached, EdgeReport as Report, EdgeShortage as Shortage, EgressFailure as Failure, IngressMapping,
-    RelayedIcmpError,
+    ContainerSocket, EchoMessage, EdgeBacklog, EdgeFlowOrigin as Origin, EdgeOrder as Order, EdgePortRoom,
+    EdgeQuotaOwner as Sharer, EdgeQuotaReached, EdgeReport as Report, EdgeShortage as Shortage,
+    EgressFailure as Failure, IngressMapping, RelayedIcmpError,
 };
 
 use super::{Sample, at, each, v4, v6};
@@ -43,7 +43,9 @@ pub(super) fn samples() -> Vec<Sample> {
         Release: Order::Release { flow },
         ConnectHttp: Order::ConnectHttp { flow, from, to },
         ReleaseName: Order::ReleaseName { flow, name: Some("a.org".to_owned()) },
+        Flush: Order::Flush { vni: 4096, addresses: vec![v4(9), v6(9)] },
     });
+    all.push(Sample::postcard("Backlogs", vec![EdgeBacklog { peer: to, bytes: 300 }]));
     let failure = Failure::Refused;
     all.extend(each!(Report {
         Hello: Report::Hello,

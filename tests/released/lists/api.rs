@@ -141,6 +141,7 @@ fn policy(host: &Host, lines: &mut BTreeSet<String>) {
     call("GET /v1/policy/suggestions?subject={subject}", &["agent"], Value::Null);
     call("POST /v1/policy/check", &[], json!({ "subject": "agent", "target": "pypi.org", "direction": "egress" }));
     call("POST /v1/endpoints/{endpoint}/hosts", &["agent"], json!({ "names": { "pypi.org": ["203.0.113.5"] } }));
+    call("POST /v1/endpoints/{endpoint}/flush", &["agent"], Value::Null);
     let add = json!([{ "action": "deny", "target": "private" }]);
     call("POST /v1/policy", &[], json!({ "subject": "agent", "add": add, "remove": ["pypi.org"], "replace": false }));
     call("DELETE /v1/endpoints/{endpoint}", &["agent"], Value::Null);

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::{Id, InterfaceAddress, ListenSocket, PublishedPortState};
-use vxmesh_datapath::core::edge::message::{EdgeOrder, EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
+use vxmesh_datapath::core::edge::message::{EdgeBacklog, EdgeOrder, EdgeQuotaOwner, EdgeQuotaReached, EdgeReport};
 use vxmesh_datapath::core::edge::{EDGE_V4, EDGE_V6, FLOWS_V4, FLOWS_V6};
 use vxmesh_datapath::core::plan::{IngressTarget, PortId};
 use vxmesh_datapath::core::shard::ShardId;
@@ -216,6 +216,14 @@ impl EdgeSupervisor {
         {
             running.vacate(ports.iter().copied());
         }
+    }
+
+    /// Sends [`EdgeOrder::Flush`], and waits for the answer.
+    pub(in crate::daemon) fn flush(&self, vni: u32, addresses: Vec<IpAddr>) -> Result<Vec<EdgeBacklog>, Error> {
+        let control = locked(&self.state).running.as_ref().map(|running| running.socket.try_clone());
+        let Some(control) = control else { return Ok(Vec::new()) };
+        let backlogs = control.and_then(|control| orders::flush(&control, vni, addresses));
+        backlogs.map_err(failed("cannot ask the edge process for undelivered data"))
     }
 
     /// The counters of the edge process's TAP. `None` if there is none. Blocks.

@@ -200,6 +200,26 @@ pub enum EdgeOrder {
         /// As in [`EdgeReport::ServerName`].
         name: Option<String>,
     },
+    /// A container is about to go: list its TCP connections that have more to deliver to the outside. Those whose FIN
+    /// has been passed on are no longer reset when they end, since their peers may not have read everything yet.
+    ///
+    /// The answer is one message with a `Vec<EdgeBacklog>`, on the socket that comes with this message (SCM_RIGHTS).
+    /// An edge before version 0.7 closes that socket without an answer.
+    Flush {
+        /// The VNI of the container's network.
+        vni: u32,
+        /// The container's addresses.
+        addresses: Vec<IpAddr>,
+    },
+}
+
+/// What the edge has yet to deliver to one peer outside, for [`EdgeOrder::Flush`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EdgeBacklog {
+    /// The server, or the client of a published port.
+    pub peer: SocketAddr,
+    /// The container's bytes that the peer has not acknowledged. 0 if only the container's FIN is missing.
+    pub bytes: u64,
 }
 
 /// What the NAT leaves unchanged in an ICMP echo request or reply.
