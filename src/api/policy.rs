@@ -134,6 +134,10 @@ pub struct PolicyDecision {
 pub struct StaticHosts {
     /// The addresses of each name. For a day, rules by domain take them for answers of the resolver.
     pub names: BTreeMap<String, Vec<IpAddr>>,
+    /// The short forms of each name, such as `mirror` for `mirror.corp.example`. At the name's addresses, such a TLS
+    /// server name or HTTP host counts as the name itself, until the daemon restarts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub aliases: BTreeMap<String, Vec<String>>,
 }
 
 /// The rules that would allow what a subject has done.

@@ -7,6 +7,8 @@ use crate::daemon::Control;
 use crate::host::error::Error;
 
 const STATIC_HOSTS_TTL: Duration = Duration::from_secs(24 * 3600);
+/// RFC 1035, section 2.3.4. The data plane keeps each alias, so its size is bounded.
+const MAX_DOMAIN_LEN: usize = 253;
 
 impl Control {
     /// The rules still judge each connection, as after an answer of the resolver.
@@ -20,6 +22,7 @@ impl Control {
         let Some(policy) = tables.endpoint_policy(&endpoint.id) else { return Ok(()) };
         drop(state);
 
+        let too_many = || Error::conflict(format!("the worker of {reference} takes no more names: send fewer"));
         for (name, addresses) in hosts.names {
             let name = name.to_ascii_lowercase();
             // The resolver would refuse a denied name. Here, only its addresses can be closed.
@@ -27,7 +30,19 @@ impl Control {
                 continue;
             }
             if !self.dataplane.open_addresses(port, name.into(), addresses, STATIC_HOSTS_TTL) {
-                return Err(Error::conflict(format!("the worker of {reference} takes no more names: send fewer")));
+                return Err(too_many());
+            }
+        }
+
+        for (name, aliases) in hosts.aliases {
+            let name = name.to_ascii_lowercase();
+            if !policy.needs_addresses_of(&name) {
+                continue;
+            }
+            for alias in aliases.into_iter().filter(|alias| alias.len().max(name.len()) <= MAX_DOMAIN_LEN) {
+                if !self.dataplane.alias_name(port, name.as_str().into(), alias.into()) {
+                    return Err(too_many());
+                }
             }
         }
         Ok(())

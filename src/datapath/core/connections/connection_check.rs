@@ -163,7 +163,10 @@ impl ConnectionCheck<'_> {
 
         // A client can claim any name, so an `allow` counts only for one that it has resolved to this server. A `deny`
         // holds for any name. Note which kind this is, and then apply the rules again (`decide`).
-        let resolved = name.and_then(|name| self.find_resolved_name(record, name));
+        let resolved = name.and_then(|name| {
+            let mut meanings = std::iter::once(name).chain(self.firewall.names_with_alias(name));
+            meanings.find_map(|name| self.find_resolved_name(record, name))
+        });
         if resolved.is_some() {
             record.connmark.server_name = ServerNameState::Resolved;
             record.name = resolved.clone();

@@ -71,6 +71,14 @@ pub struct DeniedAttempt {
 /// What the resolver has done with a container's query.
 #[derive(Clone, Debug)]
 pub(crate) enum ResolverOutcome {
-    Answered { addresses: Vec<IpAddr>, ttl: Duration },
-    Refused { cause: RefusalCause, dry_run: bool },
+    Answered {
+        addresses: Vec<IpAddr>,
+        ttl: Duration,
+    },
+    Refused {
+        cause: RefusalCause,
+        dry_run: bool,
+    },
+    /// The container's C library finds the name under this alias too, by a search domain or in /etc/hosts.
+    Aliased(Box<str>),
 }

@@ -1,6 +1,7 @@
 //! What the table keeps for containers with rules, beside their records.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::connmark::{NO_RULES_EPOCH, UNCACHED_EPOCH};
@@ -21,6 +22,8 @@ const MAX_ANNOUNCED_DENIALS: usize = 32;
 const REJECTION_RATE: TokenRate = TokenRate::per_second(5000, 1000);
 /// Fragmented packets of one direction that may be under way together.
 const MAX_FRAGMENTED_PACKETS: usize = 64;
+/// Further aliases of a container are not recorded, so their connections are refused.
+const MAX_SERVER_NAME_ALIASES: usize = 1024;
 /// Linux's `ipfrag_time`.
 const FIRST_FRAGMENT_TIMEOUT: Duration = Duration::from_secs(30);
 const ALLOWED_CALL_SLOTS: usize = 32;
@@ -42,6 +45,8 @@ struct FirstFragment {
 /// The policy state of one container.
 pub(super) struct FirewallState {
     pub(super) opened: OpenedAddresses,
+    /// Each name with a server name that stands for it. Only `vxmesh run` registers them, and they are not saved.
+    aliases: Vec<(Arc<str>, Box<str>)>,
     /// Most new connections go where the last ones went, and need not ask the rules again. Emptied with each plan.
     pub(super) allowed: [Option<AllowedCall>; ALLOWED_CALL_SLOTS],
     /// By direction, the latest last.
@@ -53,6 +58,17 @@ pub(super) struct FirewallState {
 }
 
 impl FirewallState {
+    pub(super) fn add_alias(&mut self, name: Arc<str>, alias: Box<str>) {
+        if self.aliases.len() < MAX_SERVER_NAME_ALIASES && !self.names_with_alias(&alias).any(|known| *known == *name) {
+            self.aliases.push((name, alias));
+        }
+    }
+
+    /// The names for which a TLS server name or an HTTP host stands, such as `mirror.corp.example` for `mirror`.
+    pub(super) fn names_with_alias(&self, server_name: &str) -> impl Iterator<Item = &str> {
+        self.aliases.iter().filter(move |(_, alias)| alias.eq_ignore_ascii_case(server_name)).map(|(name, _)| &**name)
+    }
+
     pub(super) fn record_first_fragment(&mut self, direction: TapDirection, id: u32, key: ConnectionKey, now: Now) {
         let fragments = &mut self.fragments[direction as usize];
         if fragments.len() == MAX_FRAGMENTED_PACKETS {
@@ -166,6 +182,7 @@ impl PolicyState {
         let firewall = self.firewalls[at].get_or_insert_with(|| {
             Box::new(FirewallState {
                 opened: OpenedAddresses::new(self.seed),
+                aliases: Vec::new(),
                 allowed: [None; ALLOWED_CALL_SLOTS],
                 fragments: Default::default(),
                 rejections: [Now::ZERO; 2],

@@ -143,6 +143,10 @@ impl ConnectionTable {
                 let name = Arc::new(name);
                 addresses.into_iter().map(|ip| firewall.opened.open(&name, ip, ttl, now)).sum()
             }
+            ResolverOutcome::Aliased(alias) => {
+                firewall.add_alias(name, alias);
+                0
+            }
             ResolverOutcome::Refused { cause, dry_run } => {
                 let denial = Denial { cause: DenialCause::Rule(cause), direction: Direction::Egress, dry_run };
                 if firewall.may_announce(denial, true, now) {

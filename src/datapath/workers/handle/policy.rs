@@ -24,6 +24,12 @@ impl Dataplane {
         self.tell_of_query(port, name, ResolverOutcome::Answered { addresses, ttl })
     }
 
+    /// Lets a container send `alias` as the server name to the addresses that it has got for `name`. Never waits.
+    /// `false` if the shard is stalled.
+    pub fn alias_name(&self, port: PortId, name: Arc<str>, alias: Box<str>) -> bool {
+        self.tell_of_query(port, name, ResolverOutcome::Aliased(alias))
+    }
+
     /// Reports that the resolver has refused a name to a container, or would have. Never waits.
     pub fn refuse_name(&self, port: PortId, name: Arc<str>, cause: RefusalCause, dry_run: bool) {
         self.tell_of_query(port, name, ResolverOutcome::Refused { cause, dry_run });
