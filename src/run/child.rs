@@ -36,12 +36,15 @@ const PASSED_SIGNALS: [Signal; 11] = [
     Signal::SIGTTIN,
     Signal::SIGTTOU,
 ];
+const TERMINATING_SIGNALS: [i32; 4] = [libc::SIGHUP, libc::SIGINT, libc::SIGQUIT, libc::SIGTERM];
 
 /// Dropping it ends all processes of the init's PID namespace.
 #[derive(Debug)]
 pub(super) struct InitChild {
     process: Child,
     control: UnixStream,
+    /// Whether a signal has asked the program to exit. It may have handled that, and exited with any status.
+    pub(super) was_told_to_exit: bool,
 }
 
 pub(super) fn init_command() -> Command {
@@ -100,7 +103,7 @@ impl InitChild {
             }
         }
         fs::remove_file(socket)?;
-        Ok(InitChild { process, control: listener.accept()?.0 })
+        Ok(InitChild { process, control: listener.accept()?.0, was_told_to_exit: false })
     }
 
     /// An init that has failed does not hear this. Its status tells.
@@ -154,8 +157,9 @@ impl InitChild {
                 return Ok(self.read_status()?);
             }
 
-            // The program is in this process group, and has got the terminal's signals already.
             let signal = signals.read_signal()?.context("a signal is lost")?;
+            self.was_told_to_exit |= TERMINATING_SIGNALS.contains(&signal.ssi_signo.cast_signed());
+            // The program is in this process group, and has got the terminal's signals already.
             if !is_from_terminal(&signal) {
                 self.send(signal.ssi_signo as u8);
             }

@@ -10,6 +10,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::relay::{self, LOCALHOST, Relays};
+use super::relayed_connection::{CommandRole, RelayedConnection};
 use crate::host::sandbox::netns::Namespace;
 
 /// Each port takes two sockets, and one poll(2) waits for all of them.
@@ -62,11 +63,11 @@ impl ForwardedPorts {
 
         let on_host = std::mem::take(&mut self.listeners_on_host);
         let inside = namespace.run_io(|| {
-            relays.serve(on_host, Arc::new(forward))?;
+            relays.serve(on_host, CommandRole::Server, Arc::new(forward))?;
             self.of_host.iter().map(|port| listen(*port)).collect::<io::Result<Vec<_>>>()
         });
         let inside = inside.context("cannot listen at the ports of --host-port")?;
-        Ok(relays.serve(inside.into_iter().flatten().collect(), Arc::new(forward))?)
+        Ok(relays.serve(inside.into_iter().flatten().collect(), CommandRole::Client, Arc::new(forward))?)
     }
 }
 
@@ -99,9 +100,10 @@ fn unpublished(port: u16, error: &io::Error) -> anyhow::Error {
 }
 
 /// Connects a client to the same port of the calling thread's localhost.
-fn forward(client: &TcpStream) -> io::Result<()> {
+fn forward(connection: &RelayedConnection) -> io::Result<()> {
+    let client = &connection.client;
     let port = client.local_addr()?.port();
-    let server = TcpStream::connect(&LOCALHOST.map(|ip| SocketAddr::new(ip, port))[..])?;
+    let server = connection.set_server(TcpStream::connect(&LOCALHOST.map(|ip| SocketAddr::new(ip, port))[..])?);
     server.set_nodelay(true)?;
-    relay::both_ways(client, &server, || relay::copy(client, &server), || relay::copy(&server, client))
+    relay::both_ways(client, server, || relay::copy(client, server), || relay::copy(server, client))
 }

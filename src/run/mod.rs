@@ -23,6 +23,7 @@
 //! | `network` | sets up all of the following |
 //! | `rules`, `hosts_file`, `short_names` | localhost, the names of /etc/hosts, and those without a dot in rules |
 //! | `host_ports`, `proxy`, `relay` | `--host-port` and `--publish`; the HTTP proxy; their connections |
+//! | `drain`, `relayed_connection` | waits for the command's last bytes; what a relay holds of them |
 //! | `follower`, `endpoint`, `localhost_watch` | collects refusals: from the daemon, and at the command's localhost |
 //! | `advice`, `summary`, `learning` | the option for each refusal; the summary; `--learn` |
 //! | `refusal_log`, `output_file` | `--log`; writes where the command can put links |
@@ -34,6 +35,7 @@ mod allow_file;
 mod background;
 mod capabilities;
 mod child;
+mod drain;
 mod endpoint;
 mod follower;
 mod hidden_directories;
@@ -51,6 +53,7 @@ mod process_ids;
 mod proxy;
 mod refusal_log;
 mod relay;
+mod relayed_connection;
 mod resolv_conf;
 mod rules;
 mod sandbox;
@@ -69,8 +72,6 @@ use std::os::unix::fs::FileTypeExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -78,12 +79,12 @@ use nix::unistd::getegid;
 
 use self::allow_file::{AllowFile, LearnedFile, mistaken_file_warning};
 use self::child::InitChild;
-use self::follower::{RefusalFollower, Summary};
+use self::drain::{Drain, DrainOutcome};
+use self::follower::Summary;
 pub(crate) use self::init::InitArgs;
 use self::init::{PROGRAM_NOT_FOUND, PROGRAM_UNUSABLE};
 use self::network::{CommandNetwork, NetworkArgs};
 use self::own_daemon::{OWN_NETWORK, OwnDaemon};
-use self::relay::Relays;
 use self::survey::{HostSurvey, SurveyChild};
 use self::target_list::{allowed_targets, targets};
 use crate::api::{self, Action, Direction, RuleSpec};
@@ -98,9 +99,6 @@ const RUN_FAILED: i32 = 125;
 const SOMETHING_REFUSED: i32 = 123;
 /// An allowlist with only this target opens nothing: no packet is forwarded to that address.
 const NO_SERVER: &str = "0.0.0.0";
-/// How long connections may stand still after the command's end. A server need not close its side.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Run a command under an allowlist, or on a network
 ///
@@ -211,10 +209,16 @@ impl RunArgs {
         let endpoint = self.attach(client, &daemon.netns_path, &command_net.rules.specs)?;
         let follower = command_net.start_network_services(&namespace, client, &endpoint, self.learn)?;
         let status = init.run()?;
+        let is_interrupted = init.was_told_to_exit || status.signal().is_some();
         // The end of the init also ends the processes that the command has left behind.
         drop(init);
 
-        let summary = drain_and_print_summary(client, &endpoint.id, &command_net.relays, follower, daemon.own.as_ref());
+        let relays = &command_net.relays;
+        let drain =
+            Drain { namespace: &namespace, relays, client, endpoint: &endpoint.id, uses_host_daemon, is_interrupted };
+        let drained = drain.run();
+        let summary = follower.finish();
+        print_summary(&summary, &drained, daemon.own.as_ref());
         if uses_host_daemon {
             // Detach at once. If this fails, the host's daemon does it a second after this process has ended.
             _ = client.delete(&format!("{}?drain=0", path(&["endpoints", &endpoint.id])));
@@ -226,15 +230,15 @@ impl RunArgs {
         if let Some(file) = learned_file {
             file.write(summary.learned.as_ref().context("nothing was learned for --allow-file: try again")?)?;
         }
-        Ok(self.final_status(status, &summary))
+        Ok(self.final_status(status, &summary, &drained))
     }
 
-    /// The command's status, unless that would hide a refusal from a job that asks for them.
-    fn final_status(&self, of_command: ExitStatus, summary: &Summary) -> ExitStatus {
+    /// The command's status, unless that would hide lost data, or a refusal from a job that asks for them.
+    fn final_status(&self, of_command: ExitStatus, summary: &Summary, drained: &DrainOutcome) -> ExitStatus {
         let is_in_doubt = summary.is_log_file_wrong || (self.fail_on_refusal && summary.failure.is_some());
         let code = match of_command.code() {
             Some(_) if self.fail_on_refusal && summary.has_refusals => SOMETHING_REFUSED,
-            Some(0) if is_in_doubt => RUN_FAILED,
+            Some(0) if is_in_doubt || drained.loss.is_some() => RUN_FAILED,
             // A death by a signal is always passed on, or Ctrl-C would not end the calling script.
             _ => return of_command,
         };
@@ -356,43 +360,14 @@ fn new_network_namespace() -> anyhow::Result<Namespace> {
     Ok(namespace)
 }
 
-/// Lets the ended command's connections finish, and prints those that were refused. A failure is only printed, so that
-/// `run` can still exit with the command's status.
-fn drain_and_print_summary(
-    client: &Client,
-    endpoint: &str,
-    relays: &Relays,
-    refusals: RefusalFollower,
-    own_daemon: Option<&OwnDaemon>,
-) -> Summary {
-    let drained = drain(client, endpoint, relays);
-    let summary = refusals.finish();
+/// Prints what was refused or not delivered. A failure is only printed, so that `run` can still exit with the command's
+/// status.
+fn print_summary(summary: &Summary, drained: &DrainOutcome, own_daemon: Option<&OwnDaemon>) {
     summary::print(&summary.lines);
-    if let Some(error) = drained.as_ref().err().or(summary.failure.as_ref()) {
+    summary::print(drained.loss.as_slice());
+    if let Some(error) = drained.failure.as_ref().or(summary.failure.as_ref()) {
         // If the command's own daemon has failed, that is the cause to report.
         let cause = own_daemon.and_then(OwnDaemon::failure);
         stderr::print_error(&format!("{:#}", cause.as_ref().unwrap_or(error)));
     }
-    summary
-}
-
-/// Waits until the command's last bytes have left. They would be lost with the namespace, or with the edge process.
-fn drain(client: &Client, endpoint: &str, relays: &Relays) -> anyhow::Result<()> {
-    let mut sent = 0;
-    let mut moved_at = Instant::now();
-    while moved_at.elapsed() < DRAIN_TIMEOUT {
-        let list: api::FlowList = client.get(&format!("{}?from={endpoint}&protocol=tcp", path(&["flows"])))?;
-        let open: Vec<_> = list.flows.iter().map(|report| &report.flow).filter(|flow| flow.open).collect();
-        if open.is_empty() && !relays.is_sending() {
-            break;
-        }
-
-        let now_sent: u64 = open.iter().map(|flow| flow.amounts.sent_bytes).sum();
-        if now_sent != sent {
-            sent = now_sent;
-            moved_at = Instant::now();
-        }
-        sleep(DRAIN_POLL_INTERVAL);
-    }
-    Ok(())
 }

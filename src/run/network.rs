@@ -19,6 +19,7 @@ use super::localhost_watch::LocalhostWatch;
 use super::proxy::{self, OuterProxy, ProxyJudge, ProxyReport};
 use super::refusal_log::RefusalLog;
 use super::relay::{LOCALHOST, Relays};
+use super::relayed_connection::{CommandRole, RelayedConnection};
 use super::rules::{CommandRules, allows_own_name, written_rules};
 use super::short_names;
 use super::summary::RefusalTally;
@@ -208,7 +209,8 @@ impl CommandNetwork {
         let judge = Arc::new(ProxyJudge::new(endpoint.clone(), self.hosts.clone(), sender));
         for (listener, users_proxy) in self.proxy_listeners.drain(..).zip(self.proxies.iter().cloned()) {
             let judge = judge.clone();
-            self.relays.serve(vec![listener], Arc::new(move |stream| proxy::serve(stream, &users_proxy, &judge)))?;
+            let handler = move |connection: &RelayedConnection| proxy::serve(connection, &users_proxy, &judge);
+            self.relays.serve(vec![listener], CommandRole::Client, Arc::new(handler))?;
         }
         Ok(reports)
     }

@@ -3,8 +3,8 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::SockRef;
 
 use super::background;
+use super::relayed_connection::{CommandRole, RelayedConnection};
+use crate::api::ConnectionBacklog;
 
 pub(super) const LOCALHOST: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 /// A connection takes two threads, and two of the usual 1,024 descriptors.
@@ -22,23 +24,30 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const FLUSH_TIMEOUT_MS: u16 = 5000;
 
 /// Serves a client. After an error, the client gets a reset.
-pub(super) type ConnectionHandler = Arc<dyn Fn(&TcpStream) -> io::Result<()> + Send + Sync>;
+pub(super) type ConnectionHandler = Arc<dyn Fn(&RelayedConnection) -> io::Result<()> + Send + Sync>;
 
 /// All listeners that are served.
 #[derive(Debug, Default)]
 pub(super) struct Relays {
-    /// For each listener, a count that this list, its thread and each of its connections hold.
-    connections: Vec<Arc<()>>,
+    listeners: Vec<Arc<Listener>>,
 }
 
+#[derive(Debug)]
 struct Listener {
     socket: TcpListener,
-    connections: Arc<()>,
+    role: CommandRole,
+    /// Each connection belongs to its thread.
+    connections: Mutex<Vec<Weak<RelayedConnection>>>,
 }
 
 impl Relays {
     /// Starts a thread. The handler runs in the caller's network namespace, whichever the listeners are in.
-    pub(super) fn serve(&mut self, sockets: Vec<TcpListener>, handler: ConnectionHandler) -> io::Result<()> {
+    pub(super) fn serve(
+        &mut self,
+        sockets: Vec<TcpListener>,
+        role: CommandRole,
+        handler: ConnectionHandler,
+    ) -> io::Result<()> {
         if sockets.is_empty() {
             return Ok(());
         }
@@ -46,25 +55,35 @@ impl Relays {
         let mut listeners = Vec::new();
         for socket in sockets {
             socket.set_nonblocking(true)?;
-            let connections = Arc::new(());
-            self.connections.push(connections.clone());
-            listeners.push(Listener { socket, connections });
+            listeners.push(Arc::new(Listener { socket, role, connections: Mutex::default() }));
         }
+        self.listeners.extend_from_slice(&listeners);
         background::spawn(move || accept_forever(&listeners, &handler))?;
         Ok(())
     }
 
-    /// Whether a connection has not ended yet.
-    pub(super) fn is_sending(&self) -> bool {
-        self.connections.iter().any(|count| open_connections(count) > 0)
+    /// What the connections have taken from the command, and have yet to deliver.
+    pub(super) fn backlogs(&self) -> Vec<ConnectionBacklog> {
+        self.open_connections().iter().filter_map(|connection| connection.backlog()).collect()
+    }
+
+    /// Makes this process's exit a reset for the peers that lack a part of the command's stream.
+    pub(super) fn reset_unfinished(&self) {
+        for outer in self.open_connections().iter().filter_map(|connection| connection.unfinished_outer()) {
+            reset(outer);
+        }
+    }
+
+    fn open_connections(&self) -> Vec<Arc<RelayedConnection>> {
+        let mut open = Vec::new();
+        for listener in &self.listeners {
+            open.extend(listener.connections().iter().filter_map(Weak::upgrade));
+        }
+        open
     }
 }
 
-fn open_connections(count: &Arc<()>) -> usize {
-    Arc::strong_count(count).saturating_sub(2)
-}
-
-fn accept_forever(listeners: &[Listener], handler: &ConnectionHandler) {
+fn accept_forever(listeners: &[Arc<Listener>], handler: &ConnectionHandler) {
     let mut polled: Vec<_> = listeners.iter().map(|it| PollFd::new(it.socket.as_fd(), PollFlags::POLLIN)).collect();
     loop {
         if poll(&mut polled, PollTimeout::NONE).is_err() {
@@ -80,18 +99,24 @@ fn accept_forever(listeners: &[Listener], handler: &ConnectionHandler) {
 impl Listener {
     fn accept(&self, handler: &ConnectionHandler) {
         let Ok((client, _)) = self.socket.accept() else { return thread::sleep(ACCEPT_RETRY_INTERVAL) };
-        if open_connections(&self.connections) >= MAX_CONNECTIONS_PER_LISTENER {
+        let mut connections = self.connections();
+        connections.retain(|connection| connection.strong_count() > 0);
+        if connections.len() >= MAX_CONNECTIONS_PER_LISTENER {
             return reset(&client);
         }
 
-        let connection = self.connections.clone();
+        let connection = Arc::new(RelayedConnection::new(client, self.role));
+        connections.push(Arc::downgrade(&connection));
         let handler = handler.clone();
         _ = thread::Builder::new().spawn(move || {
-            if client.set_nodelay(true).and_then(|()| handler(&client)).is_err() {
-                reset(&client);
+            if connection.client.set_nodelay(true).and_then(|()| handler(&connection)).is_err() {
+                reset(&connection.client);
             }
-            drop(connection);
         });
+    }
+
+    fn connections(&self) -> MutexGuard<'_, Vec<Weak<RelayedConnection>>> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,13 +1,14 @@
 //! Sockets in a container's namespace: opens new ones for health checks and probes, and lists its own.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 use vxmesh_controlplane::node::Attachment;
 use vxmesh_datapath::core::connections::{EstablishedSocket, MAX_RECORDS_PER_CONTAINER};
+use vxmesh_datapath::sys::tcp_state::{TCP_CLOSE, TCP_ESTABLISHED, TCP_LISTEN};
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::netns::{self, Namespace};
@@ -16,16 +17,13 @@ use crate::host::error::{Error, failed};
 /// The limit of rows per address family. A container can open any number of sockets.
 const MAX_PROC_NET_ROWS: usize = 10_000;
 
-// From net/tcp_states.h.
-const TCP_ESTABLISHED: u8 = 1;
-const TCP_CLOSE: u8 = 7;
-const TCP_LISTEN: u8 = 10;
-
 /// A row of /proc/net/tcp or udp.
 pub(crate) struct ProcSocket {
     pub(crate) own: SocketAddr,
-    peer: SocketAddr,
-    state: u8,
+    pub(crate) peer: SocketAddr,
+    pub(crate) state: u8,
+    pub(crate) send_queue: u32,
+    pub(crate) receive_queue: u32,
     pub(crate) inode: u64,
 }
 
@@ -55,6 +53,25 @@ pub(crate) fn bound_here(protocol: Protocol) -> Result<impl Iterator<Item = Proc
     // The listeners come first, and a busy host has thousands of connections behind them.
     let is_bound = move |row: &ProcSocket| protocol != Protocol::Tcp || row.state == TCP_LISTEN;
     Ok(tables(protocol)?.into_iter().flat_map(move |table| rows(table).take(MAX_PROC_NET_ROWS).take_while(is_bound)))
+}
+
+/// The TCP connections in the calling thread's namespace with something in a queue, including those that their
+/// processes have closed.
+pub(crate) fn tcp_with_queues_here() -> Result<Vec<ProcSocket>, Error> {
+    if has_no_tcp_sockets() {
+        return Ok(Vec::new());
+    }
+    let connections = tables(Protocol::Tcp)?.into_iter().flat_map(rows).filter(|row| row.state != TCP_LISTEN);
+    Ok(connections.filter(|row| row.send_queue > 0 || row.receive_queue > 0).take(MAX_PROC_NET_ROWS).collect())
+}
+
+/// Asks the namespace's counters. Even an empty /proc/net/tcp takes milliseconds, since the kernel walks a hash table
+/// that all namespaces share.
+fn has_no_tcp_sockets() -> bool {
+    ["", "6"].into_iter().all(|family| match fs::read_to_string(format!("/proc/thread-self/net/sockstat{family}")) {
+        Ok(counters) => counters.contains(&format!("TCP{family}: inuse 0")),
+        Err(e) => e.kind() == io::ErrorKind::NotFound && family == "6",
+    })
 }
 
 /// The interfaces to which the first `max` AF_PACKET sockets of the calling thread's namespace are bound.
@@ -92,11 +109,18 @@ fn namespace(place: &Attachment) -> Result<Namespace, Error> {
 
 fn rows(table: impl BufRead) -> impl Iterator<Item = ProcSocket> {
     table.lines().skip(1).map_while(Result::ok).filter_map(|line| {
-        let [_, own, peer, state, _, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
+        let [_, own, peer, state, queues, _, _, _, _, inode, ..] = Vec::from_iter(line.split_whitespace())[..] else {
             return None;
         };
-        let state = u8::from_str_radix(state, 16).ok()?;
-        Some(ProcSocket { own: address(own)?, peer: address(peer)?, state, inode: inode.parse().ok()? })
+        let (send_queue, receive_queue) = queues.split_once(':')?;
+        Some(ProcSocket {
+            own: address(own)?,
+            peer: address(peer)?,
+            state: u8::from_str_radix(state, 16).ok()?,
+            send_queue: u32::from_str_radix(send_queue, 16).ok()?,
+            receive_queue: u32::from_str_radix(receive_queue, 16).ok()?,
+            inode: inode.parse().ok()?,
+        })
     })
 }
 

@@ -14,12 +14,14 @@ use super::judge::ProxyJudge;
 use super::outer::OuterProxy;
 use super::stream::HeldStream;
 use crate::run::relay;
+use crate::run::relayed_connection::RelayedConnection;
 
 const INVALID_REQUEST: &str = "the proxy has got no HTTP request, or one that servers could read in different ways";
 /// A close with unread bytes is a reset, which may overtake the answer. So this much of a refused upload is read.
 const MAX_DISCARDED_LEN: u64 = 1 << 20;
 
 struct Session<'a> {
+    connection: &'a RelayedConnection,
     client: HeldStream<'a>,
     reader: RequestReader,
     outer: &'a OuterProxy,
@@ -29,14 +31,16 @@ struct Session<'a> {
 /// Serves one connection to the HTTP proxy that `run` offers to its sandboxed command. If the firewall rules allow the
 /// server of the first request, the connection is relayed to `outer`, the real proxy that the user's environment names,
 /// as in `$https_proxy`. `judge` applies the rules, and records failures for the final summary.
-pub(in crate::run) fn serve(client: &TcpStream, outer: &OuterProxy, judge: &ProxyJudge) -> io::Result<()> {
+pub(in crate::run) fn serve(connection: &RelayedConnection, outer: &OuterProxy, judge: &ProxyJudge) -> io::Result<()> {
+    let client = &connection.client;
     let reader = RequestReader::new(outer.authorization.clone());
-    let mut session = Session { client: HeldStream::new(client), reader, outer, judge };
+    let mut session = Session { connection, client: HeldStream::new(client), reader, outer, judge };
 
     let Some(request) = session.next_allowed_request()? else { return Ok(()) };
+    connection.set_in_handshake(request.is_tunnel && session.client.held().len() == request.len);
 
     let upstream = match outer.connect() {
-        Ok(upstream) => upstream,
+        Ok(upstream) => connection.set_server(upstream),
         Err(e) => {
             let reason = format!("cannot connect to the proxy {} of ${}: {e}", outer.server, outer.variables[0]);
             judge.report_closed(&request.server, reason.clone());
@@ -45,10 +49,10 @@ pub(in crate::run) fn serve(client: &TcpStream, outer: &OuterProxy, judge: &Prox
     };
     // A CONNECT request turns the connection into a tunnel to its server.
     if request.is_tunnel {
-        return session.tunnel(request, &upstream);
+        return session.tunnel(request, upstream);
     }
     // With plain HTTP, `pass_requests` checks each further request too. Responses are copied unparsed.
-    relay::both_ways(client, &upstream, || session.pass_requests(request, &upstream), || relay::copy(&upstream, client))
+    relay::both_ways(client, upstream, || session.pass_requests(request, upstream), || relay::copy(upstream, client))
 }
 
 impl Session<'_> {
@@ -112,6 +116,7 @@ impl Session<'_> {
             self.pass_request(&request, server.socket)?;
             let response = read_response(server)?;
             if response.is_open {
+                self.connection.set_in_handshake(false);
                 server.pass(response.len as u64, client)?;
                 return Ok(Some(request.server));
             }
@@ -177,7 +182,9 @@ impl Session<'_> {
             allowance = Some(0);
         }
         while inspector.awaits_server() {
+            self.connection.set_in_handshake(self.client.held().is_empty());
             let is_last = !server.fill()?;
+            self.connection.set_in_handshake(false);
             inspector.read_server(server.held(), is_last);
         }
 

@@ -281,9 +281,10 @@ fn signals_and_input_reach_the_command_and_its_end_is_kept() {
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).unwrap();
     assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
 
-    // The server never closes, and the user does not wait for that.
-    let _server = lab.outside.bind(|| TcpListener::bind("[::]:9"));
-    let mut child = lab.spawn("--allow any", "trap '' TERM; echo >/dev/tcp/203.0.113.5/9; echo");
+    // The server never reads, and the user does not wait for that.
+    let server = lab.outside.bind(|| TcpListener::bind("[::]:9"));
+    socket2::SockRef::from(&server).set_recv_buffer_size(4096).unwrap();
+    let mut child = lab.spawn("--allow any", "trap '' TERM; head -c 50000 /dev/zero >/dev/tcp/203.0.113.5/9; echo");
     let pid = Pid::from_raw(child.id().cast_signed());
     wait_until("it ends", || kill(pid, Signal::SIGTERM).is_ok() && child.try_wait().unwrap().is_some());
     assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));

@@ -2,6 +2,7 @@
 
 mod advice;
 mod basics;
+mod drain;
 mod job;
 mod ports;
 mod proxy;
