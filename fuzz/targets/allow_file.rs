@@ -12,6 +12,8 @@ fuzz_target!(|input: &[u8]| {
     let text = String::from_utf8_lossy(input);
     let Ok(lists) = lists_in_file(&text) else { return };
 
-    assert_eq!(lists_in_file(&lists.join("\n")).as_ref(), Ok(&lists));
+    let mut lines = lists.allowed.clone();
+    lines.extend(lists.ignored.iter().map(|list| format!("ignore {list}")));
+    assert_eq!(lists_in_file(&lines.join("\n")).as_ref(), Ok(&lists));
     assert_eq!(lists_in_file(&text.replace('\n', "#,any\n")), Ok(lists));
 });

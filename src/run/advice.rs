@@ -4,9 +4,8 @@ use std::cell::{LazyCell, OnceCell};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use vxmesh_controlplane::dns::CLUSTER_DOMAIN;
-use vxmesh_controlplane::dns::stub::StubConfig;
 use vxmesh_datapath::core::policy::{HOST_WORD, Peer, Ports, Target, is_public};
 use vxmesh_datapath::core::stats::drops::DropReason;
 use vxmesh_datapath::wire::frame::protocol::{ICMP, UDP};
@@ -14,21 +13,19 @@ use vxmesh_datapath::wire::http_proxy::Authority;
 use vxmesh_datapath::wire::protocol::Protocol;
 
 use super::endpoint::CommandEndpoint;
-use super::hosts_file::{HostsFile, is_own_address, own_host_name};
+use super::hosts_file::{HostsFile, is_own_address};
 use super::proxy::{OuterProxy, ProxyReport, ProxyVerdict};
 use super::relay::LOCALHOST;
 use super::short_names;
 use super::summary::{Refusal, Remedy};
+use super::verdict::{Call, LookupVerdict, RefusalJudge, without_search_domain};
 use crate::api::{DnsQuery, FlowReport, PartyKind};
-use crate::host::dns::sandbox_resolv_conf;
 
 /// A name that was refused has no port yet.
 const LIKELY_PORT: u16 = 443;
 const QUIC_PORTS: Ports = Ports { protocol: Some(UDP), range: Some((443, 443)) };
-/// apt asks for these SRV records before each server's address, and does without them.
-const OPTIONAL_SERVICES: [&str; 2] = ["_http._tcp.", "_https._tcp."];
-/// The only part of .arpa with servers (RFC 8375).
-const HOME_DOMAIN: &str = ".home.arpa";
+/// How long a search through the search domains may take. The C library repeats a lost query after 5 s.
+const DOMAIN_SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The recent queries of the command. They are fetched only if some refusal needs them.
 type RecentQueries<'a> = LazyCell<Vec<DnsQuery>, &'a dyn Fn() -> Vec<DnsQuery>>;
@@ -41,42 +38,59 @@ pub(super) struct Advisor {
     pub(super) unresolved_names: BTreeSet<String>,
     pub(super) is_learning: bool,
     pub(super) is_on_network: bool,
-    pub(super) has_allowlist: OnceCell<bool>,
-    pub(super) resolv_conf: OnceCell<StubConfig>,
-}
-
-/// What the command has tried to reach.
-#[derive(Clone, Copy)]
-struct Call<'a> {
-    /// A name or an address. The command has chosen it.
-    host: &'a str,
-    address: Option<IpAddr>,
-    ports: Ports,
-    is_own_host: bool,
+    pub(super) judge: RefusalJudge,
+    /// The targets of the endpoint's `allow` rules, once the daemon has told them.
+    pub(super) allowed: OnceCell<Vec<Target>>,
 }
 
 impl Advisor {
-    /// Leaves out the queries that the C library has made up.
-    pub(super) fn of_flows(&self, flows: &[FlowReport]) -> Vec<Refusal> {
-        // Without the queries, the advice is only less exact.
-        let fetch = || self.endpoint.dns_queries().unwrap_or_default();
+    /// Turns `flows` into refusals, without the queries that the C library has made up. While the command runs, a query
+    /// stays in `flows` if it may yet turn out to be one of those.
+    pub(super) fn take_refusals(&self, flows: &mut Vec<FlowReport>, is_running: bool) -> Vec<Refusal> {
+        // Without the queries, the advice is less exact, and more lookups count.
+        let fetch = || self.endpoint.dns_queries(None).map(|list| list.queries).unwrap_or_default();
         let queries: RecentQueries = LazyCell::new(&fetch);
 
         let mut refusals = Vec::new();
-        for report in flows {
+        for report in std::mem::take(flows) {
             let Some((protocol, ports)) = report.flow.l4.first_key_value() else { continue };
-            if protocol == "DNS" {
-                refusals.extend(self.of_query(report, &queries));
-            } else {
-                refusals.push(self.of_connection(report, protocol, ports.destination_port, &queries));
+            if protocol != "DNS" {
+                let is_ignored = self.ignores_connection(&report, protocol, ports.destination_port);
+                let refusal = self.of_connection(&report, protocol, ports.destination_port, &queries);
+                refusals.push(Refusal { is_ignored, ..refusal });
+                continue;
+            }
+
+            match self.of_query(&report, &queries) {
+                Some(_) if is_running && self.awaits_search(&report, &queries) => flows.push(report),
+                refusal => refusals.extend(refusal),
             }
         }
         refusals
     }
 
+    fn ignores_connection(&self, report: &FlowReport, protocol: &str, port: Option<u16>) -> bool {
+        let Some(ports) = ports_of(protocol, port) else { return false };
+        let host = &destination_name_or_address(report);
+        let address = Some(report.flow.ip.destination);
+        self.judge.ignores(Call { host, address, ports, is_own_host: is_to_own_host(report) })
+    }
+
+    fn awaits_search(&self, report: &FlowReport, queries: &RecentQueries) -> bool {
+        let age = humantime::parse_rfc3339(&report.flow.time).map(|time| time.elapsed().unwrap_or_default());
+        age.is_ok_and(|age| age < DOMAIN_SEARCH_TIMEOUT)
+            && self.judge.is_search_open(&report.flow.destination.name, self.allowed_instead_of(report), queries)
+    }
+
+    /// The targets that the command may have meant by a refused query. None excuses a name that a `deny` has.
+    fn allowed_instead_of(&self, report: &FlowReport) -> &[Target] {
+        if denying_rule(report).is_some() { &[] } else { self.allowed().unwrap_or_default() }
+    }
+
     fn of_query(&self, report: &FlowReport, queries: &RecentQueries) -> Option<Refusal> {
         let name = &*report.flow.destination.name;
-        if self.is_incidental(name) || self.is_search_step(name, queries) {
+        let verdict = self.judge.judge_lookup(name, self.allowed_instead_of(report), queries);
+        if verdict == LookupVerdict::Incidental || self.is_other_name_meant(name, queries) {
             return None;
         }
 
@@ -89,59 +103,26 @@ impl Advisor {
         } else {
             self.allow(Call { host: name, address: None, ports: tcp_port(LIKELY_PORT), is_own_host: false })
         };
-        Some(Refusal { server: name.to_owned(), protocol: "DNS".to_owned(), remedy })
+        let is_ignored = verdict == LookupVerdict::Ignored;
+        Some(Refusal { is_ignored, server: name.to_owned(), protocol: "DNS".to_owned(), remedy })
     }
 
-    /// Whether a query is no attempt to reach a server. git and others look up their host's own name, and the C library
-    /// asks for the address family that a short name lacks in /etc/hosts.
-    fn is_incidental(&self, name: &str) -> bool {
-        OPTIONAL_SERVICES.iter().any(|service| name.starts_with(service))
-            || name == own_host_name()
-            || (!name.contains('.') && self.hosts.has(name))
-    }
-
-    /// The host's search domains.
-    fn search_domains(&self) -> impl Iterator<Item = &String> {
-        let config = self.resolv_conf.get_or_init(|| StubConfig::parse(&sandbox_resolv_conf()));
-        config.search_domains().iter().filter(|domain| ![CLUSTER_DOMAIN, "."].contains(&domain.as_str()))
-    }
-
-    /// Whether the C library has asked for a name only on its way through the search domains.
-    fn is_search_step(&self, name: &str, queries: &RecentQueries) -> bool {
-        // For a name without a dot, the copies are meant, unless they all turn out not to exist.
+    /// Whether another name of the same search through the search domains stands for this one in the summary.
+    fn is_other_name_meant(&self, name: &str, queries: &RecentQueries) -> bool {
+        // For a name without a dot, the completions are meant, unless they all turn out not to exist.
         if !name.contains('.') {
             let is_bare = self.is_on_network || self.unresolved_names.contains(name);
-            return !is_bare && !self.search_domains().all(|domain| is_missing_in(name, domain, queries));
+            return !is_bare && !self.judge.search_domains().iter().all(|domain| is_missing_in(name, domain, queries));
         }
 
-        let mut originals = self.search_domains().filter_map(|domain| without_search_domain(name, domain));
-        originals.any(|original| {
-            let mut asked = queries.iter().filter(|query| query.name == original);
-            if self.is_incidental(original) || self.unresolved_names.contains(original) {
+        self.judge.stems(name).any(|stem| {
+            let mut asked = queries.iter().filter(|query| query.name == stem);
+            if self.unresolved_names.contains(stem) {
                 return asked.next().is_some();
             }
-            // An original that is allowed and does not exist leaves its copy as the name that was meant.
-            original.contains('.') && asked.any(is_refused_or_resolved)
+            // A stem that is allowed and does not exist leaves its completion as the name that was meant.
+            stem.contains('.') && asked.any(is_refused_or_resolved)
         })
-    }
-
-    /// For `--learn`: the names among the command's latest queries that would count as refusals without a rule.
-    pub(super) fn names_looked_up(&self) -> anyhow::Result<BTreeSet<String>> {
-        let queries = self.endpoint.dns_queries()?;
-        let mut names: BTreeSet<String> = queries.iter().map(|query| query.name.clone()).collect();
-        names.retain(|name| !self.is_incidental(name) && !is_reverse_lookup(name) && !name.ends_with(CLUSTER_DOMAIN));
-
-        // Of a name and its copies in the search domains, the one with an address is meant, or else the original.
-        for query in &queries {
-            for original in self.search_domains().filter_map(|domain| without_search_domain(&query.name, domain)) {
-                if query.rcode == "NOERROR" {
-                    names.remove(original);
-                } else if queries.iter().any(|query| query.name == original) {
-                    names.remove(&query.name);
-                }
-            }
-        }
-        Ok(names)
     }
 
     /// Explains a failed connection of the command that `run` has sandboxed, for the summary at its end. Returns the
@@ -220,22 +201,27 @@ impl Advisor {
             ProxyVerdict::Allowed => return None,
             ProxyVerdict::Denied(target) => Remedy::Reason(format!("the rule \"deny {target}\" closes it")),
             ProxyVerdict::NotAllowed { .. } if call.is_own_host || !self.is_on_network || self.has_allowlist() => {
-                self.allow_targets(call, call.targets())
+                self.allow_targets(call, targets_for(call))
             }
             ProxyVerdict::NotAllowed { reason } | ProxyVerdict::Closed(reason) => Remedy::Reason(reason.clone()),
         };
-        Some(Refusal { server: report.server.to_string(), protocol: "proxy".to_owned(), remedy })
+        let is_ignored = self.judge.ignores(call);
+        Some(Refusal { is_ignored, server: report.server.to_string(), protocol: "proxy".to_owned(), remedy })
     }
 
     pub(super) fn of_localhost(&self, port: u16) -> Refusal {
         let target = Target { peer: Peer::Prefix(LOCALHOST[0].into()), ports: tcp_port(port) };
         let remedy = self.proxy_in(&target).map_or(Remedy::HostPort(port), avoid_proxy);
-        Refusal { server: format!("localhost:{port}"), protocol: "TCP".to_owned(), remedy }
+        let is_ignored = LOCALHOST.iter().any(|ip| {
+            let host = &ip.to_string();
+            self.judge.ignores(Call { host, address: Some(*ip), ports: target.ports, is_own_host: false })
+        });
+        Refusal { is_ignored, server: format!("localhost:{port}"), protocol: "TCP".to_owned(), remedy }
     }
 
     /// The targets that allow a call which the proxy has passed on.
     pub(super) fn learned_from_proxy(&self, report: &ProxyReport) -> Vec<String> {
-        proxied_call(report).targets().iter().map(Target::to_string).collect()
+        targets_for(proxied_call(report)).iter().map(Target::to_string).collect()
     }
 
     /// The targets for one of `policy suggest`, or a sentence on why there are none.
@@ -248,7 +234,7 @@ impl Advisor {
     }
 
     fn allow(&self, call: Call) -> Remedy {
-        let targets = call.targets().into_iter().flat_map(|it| self.by_hosts_file(it)).collect();
+        let targets = targets_for(call).into_iter().flat_map(|it| self.by_hosts_file(it)).collect();
         self.allow_targets(call, targets)
     }
 
@@ -302,24 +288,30 @@ impl Advisor {
 
     /// In doubt it has one, so that the advice opens less.
     fn has_allowlist(&self) -> bool {
-        *self.has_allowlist.get_or_init(|| self.endpoint.has_allowlist().unwrap_or(true))
+        self.allowed().is_none_or(|allowed| !allowed.is_empty())
+    }
+
+    /// `None` while the daemon does not answer.
+    fn allowed(&self) -> Option<&[Target]> {
+        if self.allowed.get().is_none() {
+            _ = self.allowed.set(self.endpoint.allowed_targets().ok()?);
+        }
+        self.allowed.get().map(Vec::as_slice)
     }
 }
 
-impl Call<'_> {
-    /// The target whose `allow` lets the call pass, if there is one.
-    fn targets(&self) -> Vec<Target> {
-        let peer = match (peer_named(self.host), self.address) {
-            _ if self.is_own_host && self.ports.range.is_some() => Peer::Name(HOST_WORD.to_owned()),
-            _ if self.is_own_host => Peer::Host,
-            (Some(domain @ Peer::Domain(_)), Some(address)) if !is_public(address) => {
-                Peer::DomainIn(domain.into(), address.into())
-            }
-            (Some(peer), _) => peer,
-            (None, _) => return Vec::new(),
-        };
-        vec![Target { peer, ports: self.ports }]
-    }
+/// The target whose `allow` lets the call pass, if there is one.
+fn targets_for(call: Call) -> Vec<Target> {
+    let peer = match (peer_named(call.host), call.address) {
+        _ if call.is_own_host && call.ports.range.is_some() => Peer::Name(HOST_WORD.to_owned()),
+        _ if call.is_own_host => Peer::Host,
+        (Some(domain @ Peer::Domain(_)), Some(address)) if !is_public(address) => {
+            Peer::DomainIn(domain.into(), address.into())
+        }
+        (Some(peer), _) => peer,
+        (None, _) => return Vec::new(),
+    };
+    vec![Target { peer, ports: call.ports }]
 }
 
 fn connection_refusal(host: &str, protocol: &str, port: Option<u16>, remedy: Remedy) -> Refusal {
@@ -327,7 +319,7 @@ fn connection_refusal(host: &str, protocol: &str, port: Option<u16>, remedy: Rem
         Some(port) => Authority { host: host.to_owned(), port }.to_string(),
         None => host.to_owned(),
     };
-    Refusal { server, protocol: protocol.to_owned(), remedy }
+    Refusal { is_ignored: false, server, protocol: protocol.to_owned(), remedy }
 }
 
 /// The destination as the flow names it. For a host of the cluster, it is the address, not the node's name.
@@ -370,26 +362,16 @@ fn proxied_call(ProxyReport { server, address, .. }: &ProxyReport) -> Call<'_> {
 
 /// The command chooses the names, and people paste the advice into a shell. So a name must read back as itself, and
 /// not as a keyword.
-fn peer_named(host: &str) -> Option<Peer> {
+pub(super) fn peer_named(host: &str) -> Option<Peer> {
     let peer = host.parse::<Target>().ok()?.peer;
     let is_single = matches!(peer, Peer::Domain(_) | Peer::Prefix(_) | Peer::Name(_));
     if is_single && host != HOST_WORD && peer.to_string() == host { Some(peer) } else { None }
-}
-
-/// The name to which the C library may have appended a search domain, to make `name`.
-fn without_search_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
-    let domain = domain.trim_end_matches('.').to_ascii_lowercase();
-    name.strip_suffix(&domain)?.strip_suffix('.')
 }
 
 /// Whether the resolver has been asked for a name in this search domain, and has not found it.
 fn is_missing_in(name: &str, domain: &str, queries: &RecentQueries) -> bool {
     let mut copies = queries.iter().filter(|query| without_search_domain(&query.name, domain) == Some(name));
     copies.any(|query| !is_refused_or_resolved(query))
-}
-
-pub(super) fn is_reverse_lookup(name: &str) -> bool {
-    name.ends_with(".arpa") && !name.ends_with(HOME_DOMAIN)
 }
 
 fn is_refused_or_resolved(query: &DnsQuery) -> bool {

@@ -5,20 +5,20 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
-use vxmesh_datapath::core::policy::{Peer, Target, parse_targets};
 
 use super::learning::LearnedList;
 use super::output_file::OutputFile;
-use super::target_list::{allowed_targets, covers_domain, lists_in_file};
+use super::summary;
+use super::target_list::{FileLists, lists_in_file};
 use crate::host::os::text;
 
 /// Enough for as many rules as an endpoint can have.
 const MAX_ALLOW_FILE_LEN: u64 = 1 << 20;
 
+#[derive(Default)]
 pub(super) struct AllowFile {
     text: String,
-    /// Each as a value of `--allow`.
-    pub(super) lists: Vec<String>,
+    pub(super) lists: FileLists,
 }
 
 impl AllowFile {
@@ -45,9 +45,9 @@ pub(super) struct LearnedFile {
 
 impl LearnedFile {
     /// Call this before any namespace is entered.
-    pub(super) fn open(path: &Path) -> anyhow::Result<LearnedFile> {
+    pub(super) fn open(path: &Path, before: AllowFile) -> anyhow::Result<LearnedFile> {
         let output = OutputFile::new(path).map_err(|error| unwritable(path, &error))?;
-        Ok(LearnedFile { path: path.to_owned(), output, before: AllowFile::read(path)? })
+        Ok(LearnedFile { path: path.to_owned(), output, before })
     }
 
     /// Writes the file as it was before the command, so that no line is the command's own, and the new targets below.
@@ -55,13 +55,11 @@ impl LearnedFile {
         let mut text = self.before.text.clone();
         let newline = if text.contains("\r\n") { "\r\n" } else { "\n" };
 
-        let known: Vec<Target> = self.before.lists.iter().flat_map(|list| parse_targets(list)).flatten().collect();
-        let host_ports = list.host_ports.iter().map(|port| format!("localhost:{port}"));
-        for line in list.targets.iter().cloned().chain(host_ports).filter(|line| !is_among(line, &known)) {
+        for line in &list.new_lines {
             if !text.is_empty() && !text.ends_with('\n') {
                 text += newline;
             }
-            text += &line;
+            text += line;
             text += newline;
         }
 
@@ -69,24 +67,21 @@ impl LearnedFile {
             file.set_len(0)?;
             file.write_all(text.as_bytes())
         });
-        written.map_err(|error| unwritable(&self.path, &error))
+        written.map_err(|error| unwritable(&self.path, &error))?;
+
+        // The command has chosen these ports, and the next `--learn` lets it through to them.
+        let file = self.path.display();
+        for port in &list.new_host_ports {
+            summary::print(&[format!(
+                "added {port} to {file}: it opens a port of this host, so review it before learning again"
+            )]);
+        }
+        Ok(())
     }
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> anyhow::Error {
     anyhow!("cannot write to {} ({error}): give --allow-file another file", path.display())
-}
-
-/// Whether a learned target adds nothing to the `known` ones.
-fn is_among(learned: &str, known: &[Target]) -> bool {
-    let target = allowed_targets(learned).and_then(|text| text.parse::<Target>());
-    target.is_ok_and(|new| known.iter().any(|old| covers(old, &new)))
-}
-
-/// Whether `old` is `new`, or a wildcard above it. Wider ports do not count: DNS and QUIC pass only if they are named.
-fn covers(old: &Target, new: &Target) -> bool {
-    let has_peer = old.peer == new.peer || matches!(&new.peer, Peer::Domain(name) if covers_domain(&old.peer, name));
-    has_peer && old.ports == new.ports
 }
 
 /// A warning if the value of `--allow` or `--deny` looks like a file's name. It stays a target, since the command could

@@ -1,7 +1,9 @@
 //! The command's endpoint, as its daemon sees it.
 
-use crate::api::{self, Action, Direction};
-use crate::client::{Client, path};
+use vxmesh_datapath::core::policy::Target;
+
+use crate::api::{self, Action, Direction, RuleSpec};
+use crate::client::{Client, encode, path};
 
 #[derive(Debug)]
 pub(super) struct CommandEndpoint {
@@ -15,9 +17,10 @@ impl CommandEndpoint {
         self.client.get(&format!("{}?from={}&refused=true{filter}", path(&["flows"]), self.id))
     }
 
-    pub(super) fn dns_queries(&self) -> anyhow::Result<Vec<api::DnsQuery>> {
-        let list: api::DnsQueryList = self.client.get(&format!("{}?from={}", path(&["dns", "queries"]), self.id))?;
-        Ok(list.queries)
+    /// With a `cursor`, only the queries since the list that gave it.
+    pub(super) fn dns_queries(&self, cursor: Option<&str>) -> anyhow::Result<api::DnsQueryList> {
+        let filter = cursor.map(|cursor| format!("&after={}", encode(cursor))).unwrap_or_default();
+        self.client.get(&format!("{}?from={}{filter}", path(&["dns", "queries"]), self.id))
     }
 
     pub(super) fn suggestions(&self) -> anyhow::Result<api::PolicySuggestions> {
@@ -25,10 +28,26 @@ impl CommandEndpoint {
     }
 
     /// Also by the rules of a network or a service.
-    pub(super) fn has_allowlist(&self) -> anyhow::Result<bool> {
+    pub(super) fn allowed_targets(&self) -> anyhow::Result<Vec<Target>> {
         let policy: api::Policy = self.client.get(&format!("{}?subject={}", path(&["policy"]), self.id))?;
-        let mut egress = policy.rules.iter().filter(|rule| rule.direction == Direction::Egress && !rule.dry_run);
-        Ok(egress.any(|rule| rule.action == Action::Allow))
+        let egress = policy.rules.iter().filter(|rule| rule.direction == Direction::Egress && !rule.dry_run);
+        let allows = egress.filter(|rule| rule.action == Action::Allow);
+        allows.map(|rule| rule.target.parse::<Target>().map_err(anyhow::Error::msg)).collect()
+    }
+
+    /// Opens these targets, and closes nothing that is open.
+    pub(super) fn open_in_addition(&self, mut targets: Vec<String>) -> anyhow::Result<()> {
+        if targets.is_empty() {
+            return Ok(());
+        }
+        // The first `allow` closes all else, and `any` alone does not cover the ports of DNS.
+        if self.allowed_targets()?.is_empty() {
+            targets.push("any,any:53,any:853".to_owned());
+        }
+
+        let add = targets.iter().map(|target| RuleSpec::new(Action::Allow, Direction::Egress, target)).collect();
+        let change = api::PolicyChange { subject: Some(self.id.clone()), add, ..Default::default() };
+        self.client.post::<api::PolicyChanged>(&path(&["policy"]), &change).map(drop)
     }
 
     /// Asks the resolver only for a name that the command may ask for.
@@ -43,9 +62,15 @@ impl CommandEndpoint {
     }
 
     pub(super) fn register_static_hosts(&self, hosts: &api::StaticHosts) -> anyhow::Result<()> {
-        if hosts.names.is_empty() {
+        if *hosts == api::StaticHosts::default() {
             return Ok(());
         }
-        self.client.tell(&path(&["endpoints", &self.id, "hosts"]), hosts)
+        match self.client.tell(&path(&["endpoints", &self.id, "hosts"]), hosts) {
+            // A host's daemon before 0.7 refuses a request with aliases.
+            Err(_) if !hosts.aliases.is_empty() => {
+                self.register_static_hosts(&api::StaticHosts { names: hosts.names.clone(), ..Default::default() })
+            }
+            result => result,
+        }
     }
 }

@@ -9,12 +9,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::anyhow;
 
-use super::advice::{Advisor, is_reverse_lookup};
+use super::advice::Advisor;
 use super::background;
-use super::learning::LearnedList;
+use super::learning::{LearnedList, Learner};
 use super::localhost_watch::LocalhostWatch;
 use super::proxy::{ProxyReport, ProxyVerdict};
 use super::summary::RefusalTally;
+use super::verdict::is_reverse_lookup;
 use crate::api::{self, FlowReport, Verdict};
 use crate::client::encode;
 
@@ -26,7 +27,6 @@ const UNREPORTED_SECONDS: u64 = 10;
 /// Two reports of one flow differ in their start by less, since the daemon converts it to the wall clock each time.
 const START_TOLERANCE: Duration = Duration::from_millis(250);
 const MAX_COUNTED_FLOWS: usize = 16_384;
-const MAX_PROXIED_TARGETS: usize = 1024;
 
 /// What `vxmesh run` prints after the command.
 #[derive(Default)]
@@ -55,6 +55,8 @@ pub(super) struct RefusalSources {
     pub(super) published: BTreeSet<u16>,
     pub(super) static_hosts: api::StaticHosts,
     pub(super) tally: RefusalTally,
+    /// With `--learn`.
+    pub(super) learner: Option<Learner>,
 }
 
 struct Follower {
@@ -62,14 +64,14 @@ struct Follower {
     /// `None` before the first poll.
     cursor: Option<String>,
     counted: CountedFlows,
-    /// For `--learn`: the targets of what the proxy has passed on.
-    proxied: BTreeSet<String>,
+    /// Refused flows that are not in the tally yet. A query may wait here for some seconds.
+    unjudged: Vec<FlowReport>,
 }
 
 impl RefusalFollower {
     pub(super) fn start(sources: RefusalSources) -> io::Result<RefusalFollower> {
         let (stop, stopped) = mpsc::channel();
-        let follower = Follower { sources, cursor: None, counted: CountedFlows::default(), proxied: BTreeSet::new() };
+        let follower = Follower { sources, cursor: None, counted: CountedFlows::default(), unjudged: Vec::new() };
         let thread = background::spawn(move || follower.run(&stopped))?;
         Ok(RefusalFollower { stop, thread })
     }
@@ -91,6 +93,7 @@ impl Follower {
         while stopped.recv_timeout(REFUSAL_POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             // The host's daemon may be restarting. The next turn tries again, and the last one reports the error.
             _ = self.poll();
+            self.judge_flows(true);
 
             // Register the names of /etc/hosts again now and then, since the daemon forgets them after a day.
             let RefusalSources { advisor, static_hosts, .. } = &self.sources;
@@ -102,17 +105,14 @@ impl Follower {
         // The command has ended. Fetch its last refusals, which a poll would list only seconds later.
         let unreported = self.take_unreported_flows();
         let mut failure = unreported.and(self.poll()).err();
-        let RefusalSources { advisor, localhost, mut tally, .. } = self.sources;
+        self.judge_flows(false);
+        let RefusalSources { advisor, localhost, mut tally, learner, .. } = self.sources;
         tally.finish(&localhost.own_ports);
 
         let mut lines = tally.lines();
-        if self.proxied.len() >= MAX_PROXIED_TARGETS {
-            lines.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
-        }
-
         let mut learned = None;
-        if advisor.is_learning {
-            match LearnedList::collect(&advisor, &tally, self.proxied) {
+        if let Some(learner) = learner {
+            match learner.finish(&advisor, &tally, &localhost.own_ports) {
                 Ok(list) => {
                     lines.extend(list.lines());
                     learned = Some(list);
@@ -139,6 +139,10 @@ impl Follower {
         self.cursor = Some(coverage.next);
         self.sources.tally.unlisted += coverage.left_out;
         self.count(flows);
+
+        if let Some(learner) = &mut self.sources.learner {
+            learner.fetch_lookups(&self.sources.advisor)?;
+        }
         Ok(localhost?)
     }
 
@@ -158,23 +162,26 @@ impl Follower {
         flows.retain(|report| is_query(report) || self.counted.insert(report));
         let reverse = flows.extract_if(.., |it| is_query(it) && is_reverse_lookup(&it.flow.destination.name));
         self.sources.tally.reverse_lookups += reverse.count();
+        self.unjudged.append(&mut flows);
+    }
 
-        for refusal in self.sources.advisor.of_flows(&flows) {
+    /// `is_running` says whether the command still runs.
+    fn judge_flows(&mut self, is_running: bool) {
+        for refusal in self.sources.advisor.take_refusals(&mut self.unjudged, is_running) {
             self.sources.tally.add(refusal);
         }
     }
 
     fn take_proxy_reports(&mut self) {
-        let RefusalSources { advisor, proxy_reports, tally, .. } = &mut self.sources;
+        let RefusalSources { advisor, proxy_reports, tally, learner, .. } = &mut self.sources;
         for report in proxy_reports.try_iter() {
             if let Some(refusal) = advisor.of_proxy(&report) {
                 tally.add(refusal);
             }
-            if advisor.is_learning
+            if let Some(learner) = learner
                 && report.verdict == ProxyVerdict::Allowed
-                && self.proxied.len() < MAX_PROXIED_TARGETS
             {
-                self.proxied.extend(advisor.learned_from_proxy(&report));
+                learner.add_proxied(advisor.learned_from_proxy(&report));
             }
         }
     }

@@ -118,7 +118,7 @@ fn split_line(line: &str) -> Option<(IpAddr, SplitWhitespace<'_>)> {
     Some((words.next()?.parse().ok()?, words))
 }
 
-fn first_label(name: &str) -> &str {
+pub(super) fn first_label(name: &str) -> &str {
     name.split_once('.').map_or(name, |(label, _)| label)
 }
 

@@ -1,31 +1,99 @@
 //! `--learn`: the list with which the command would pass, and a sentence for each server that it leaves out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use vxmesh_datapath::core::policy::{Peer, Target};
+use vxmesh_datapath::core::policy::{Peer, Target, is_public};
 
-use super::advice::Advisor;
+use super::advice::{Advisor, peer_named};
+use super::hosts_file::first_label;
+use super::rules::CommandRules;
 use super::summary::{MAX_REFUSAL_LINES, RefusalTally, Remedy};
+use super::target_list::{covers_domain, covers_ports, exact_name, is_own_host};
+use super::verdict::{Call, LookupVerdict, allows_lookup};
+use crate::api::{Action, DnsQuery};
+
+const MAX_PROXIED_TARGETS: usize = 1024;
+const MAX_REMEMBERED_LOOKUPS: usize = 4096;
+
+/// Collects what the daemon does not keep until the command's end.
+pub(super) struct Learner {
+    /// The targets of `--allow-file`, as they are written.
+    listed: Vec<Target>,
+    /// The ports of the host that they open: at its interfaces, and at its localhost.
+    pub(super) listed_on_host: Vec<Target>,
+    listed_on_localhost: BTreeSet<u16>,
+    /// The ports of `--host-port`.
+    given_ports: BTreeSet<u16>,
+    /// The targets of what the proxy has passed on.
+    proxied: BTreeSet<String>,
+    /// One query for each name, with addresses if any had them.
+    lookups: BTreeMap<String, DnsQuery>,
+    lookup_cursor: Option<String>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct LearnedList {
-    pub(super) targets: BTreeSet<String>,
-    pub(super) host_ports: BTreeSet<u16>,
+    targets: BTreeSet<String>,
+    host_ports: BTreeSet<u16>,
+    /// The lines that the file of `--allow-file` lacks.
+    pub(super) new_lines: Vec<String>,
+    /// Those of them that open a port of the host.
+    pub(super) new_host_ports: Vec<String>,
     /// What the list lacks.
     omissions: Vec<String>,
 }
 
-impl LearnedList {
-    /// Builds the allowlist of `--learn` after the command has ended, from the connections that the daemon has recorded
-    /// and the refusals in `tally`. `proxied` adds the servers that the command has reached through the HTTP proxy,
-    /// which the daemon has not seen.
-    pub(super) fn collect(
+impl Learner {
+    /// `listed` are the targets of `--allow-file`, and `rules` what they would mean without `--learn`.
+    pub(super) fn new(listed: Vec<Target>, rules: &CommandRules, given_ports: BTreeSet<u16>) -> Learner {
+        Learner {
+            listed,
+            listed_on_host: rules.targets(Action::Allow).filter(|target| is_own_host(target)).cloned().collect(),
+            listed_on_localhost: rules.host_ports(),
+            given_ports,
+            proxied: BTreeSet::new(),
+            lookups: BTreeMap::new(),
+            lookup_cursor: None,
+        }
+    }
+
+    pub(super) fn add_proxied(&mut self, targets: Vec<String>) {
+        if self.proxied.len() < MAX_PROXIED_TARGETS {
+            self.proxied.extend(targets);
+        }
+    }
+
+    /// Call this regularly: the daemon keeps only the latest queries, and an early one fails a job just as well.
+    pub(super) fn fetch_lookups(&mut self, advisor: &Advisor) -> anyhow::Result<()> {
+        let list = advisor.endpoint.dns_queries(self.lookup_cursor.as_deref())?;
+        self.lookup_cursor = Some(list.coverage.next);
+        for query in list.queries {
+            let has_room = self.lookups.len() < MAX_REMEMBERED_LOOKUPS;
+            if self.lookups.get(&query.name).map_or(has_room, |known| known.addresses.is_empty()) {
+                self.lookups.insert(query.name.clone(), query);
+            }
+        }
+        Ok(())
+    }
+
+    /// Builds the allowlist after the command has ended, from the connections that the daemon has recorded and the
+    /// refusals in `tally`. `answering_ports` are the ports that have answered at the command's localhost.
+    pub(super) fn finish(
+        mut self,
         advisor: &Advisor,
         tally: &RefusalTally,
-        proxied: BTreeSet<String>,
+        answering_ports: &BTreeSet<u16>,
     ) -> anyhow::Result<LearnedList> {
         let mut suggestions = advisor.endpoint.suggestions()?;
-        let mut list = LearnedList { targets: proxied, omissions: suggestions.warnings, ..LearnedList::default() };
+        let queries: Vec<DnsQuery> = std::mem::take(&mut self.lookups).into_values().collect();
+        let targets = std::mem::take(&mut self.proxied);
+        let mut list = LearnedList { targets, omissions: suggestions.warnings, ..LearnedList::default() };
+        if list.targets.len() >= MAX_PROXIED_TARGETS {
+            list.omissions.push(format!("the list has only the first {MAX_PROXIED_TARGETS} servers behind the proxy"));
+        }
+        if queries.len() >= MAX_REMEMBERED_LOOKUPS {
+            list.omissions.push(format!("only the first {MAX_REMEMBERED_LOOKUPS} names were checked against the list"));
+        }
 
         // These servers were reached by a name without a dot, such as `db:5432`.
         for target in suggestions.short_names {
@@ -44,6 +112,7 @@ impl LearnedList {
                 Err(why) => list.omissions.push(why),
             }
         }
+        list.targets.retain(|target| !target.parse().is_ok_and(|target| is_ignored(advisor, &target)));
 
         // Some destinations, such as the host's ports, are refused even while learning. Add what would open them.
         for remedy in tally.remedies() {
@@ -53,33 +122,102 @@ impl LearnedList {
                 Remedy::Reason(_) => {}
             }
         }
+        self.choose_new_lines(&mut list, advisor, &queries);
+        list.host_ports.extend(self.listed_on_localhost.intersection(answering_ports));
+        for port in self.given_ports.intersection(answering_ports).filter(|port| !list.host_ports.contains(port)) {
+            list.omissions.push(format!("localhost:{port} is left out: keep the option --host-port for it"));
+        }
 
-        list.note_unreached(advisor, &suggestions.targets, &suggestions.refused)?;
+        let passed = parsed(&suggestions.targets);
+        list.omissions.extend(passed.iter().flat_map(|target| self.omitted_aliases(advisor, target)));
+        self.note_unreached(&mut list, advisor, parsed(&suggestions.refused), &queries);
         Ok(list)
     }
 
-    /// Names the attempts that have reached no server. The list does not open them, so they will count as refusals.
-    fn note_unreached(&mut self, advisor: &Advisor, passed: &[String], failed: &[String]) -> anyhow::Result<()> {
-        for target in failed {
-            let is_own_host = target.parse::<Target>().is_ok_and(|target| target.peer == Peer::Host);
-            if !is_own_host && !self.targets.contains(target) {
-                self.omissions.push(format!("{target} is left out: no connection to it has succeeded"));
+    fn choose_new_lines(&self, list: &mut LearnedList, advisor: &Advisor, queries: &[DnsQuery]) {
+        for target in parsed(&list.targets) {
+            // `Host: mirror` passes only under a rule for exactly `mirror.corp.example`.
+            let is_completed = exact_name(&target).is_some_and(|name| advisor.judge.stem_of(name, queries) != name);
+            let needs_own_line = is_completed && has_server_name(&target) && !self.listed.contains(&target);
+            if self.is_listed(&target) && !needs_own_line {
+                continue;
+            }
+            list.new_lines.push(target.to_string());
+            if is_own_host(&target) {
+                list.new_host_ports.push(target.to_string());
             }
         }
 
-        // A network's own names resolve under any rules, and the queries do not tell them from others.
-        if advisor.is_on_network {
-            return Ok(());
+        for port in list.host_ports.difference(&self.listed_on_localhost) {
+            list.new_lines.push(format!("localhost:{port}"));
+            list.new_host_ports.push(format!("localhost:{port}"));
         }
-        let mut names = advisor.names_looked_up()?;
-        for target in self.targets.iter().chain(passed).chain(failed) {
-            names.remove(target.split([':', '@', '/']).next().unwrap_or_default());
-        }
-        self.omissions
-            .extend(names.iter().map(|name| format!("{name} is left out: it was looked up, but no target has it")));
-        Ok(())
     }
 
+    /// Whether the file has a target, or a wildcard above it. Wider ports count only for the host: DNS and QUIC pass
+    /// only if they are named.
+    fn is_listed(&self, new: &Target) -> bool {
+        if is_own_host(new) {
+            return self.listed_on_host.iter().any(|old| covers_ports(old.ports, new.ports));
+        }
+        let mut with_ports = self.listed.iter().filter(|old| old.ports == new.ports);
+        with_ports.any(|old| {
+            old.peer == new.peer || matches!(&new.peer, Peer::Domain(name) if covers_domain(&old.peer, name))
+        })
+    }
+
+    /// A web server in /etc/hosts is listed by its domains, which cover their first labels. The command may have used
+    /// another short name, but a rule for that would open every site at the address.
+    fn omitted_aliases(&self, advisor: &Advisor, reached: &Target) -> Vec<String> {
+        let Peer::Prefix(net) = reached.peer else { return Vec::new() };
+        let learned = advisor.hosts.names_of(net.addr());
+
+        let mut omissions = Vec::new();
+        for entry in advisor.hosts.entries.iter().filter(|entry| entry.address == net.addr()) {
+            let is_covered = learned.iter().any(|name| *name == entry.name || first_label(name) == entry.name);
+            let target = Target { peer: Peer::Name(entry.name.clone()), ports: reached.ports };
+            if has_server_name(&target) && !is_covered && !self.is_listed(&target) {
+                omissions.push(format!("{target} is left out: add it if the command uses this name from /etc/hosts"));
+            }
+        }
+        omissions
+    }
+
+    /// Names the attempts that have reached no server, if they will count as refusals under the new list.
+    fn note_unreached(&self, list: &mut LearnedList, advisor: &Advisor, mut failed: Vec<Target>, queries: &[DnsQuery]) {
+        let mut allowed = parsed(&list.targets);
+        failed
+            .retain(|it| !is_own_host(it) && !allowed.contains(it) && !self.is_listed(it) && !is_ignored(advisor, it));
+        for target in &failed {
+            let advice = ignore_advice(&target.to_string());
+            list.omissions.push(format!("{target} is left out: no connection to it has succeeded{advice}"));
+        }
+
+        // A name without a dot in the file opens nothing unless it has an address.
+        let is_found = |name: &str| queries.iter().any(|it| !it.addresses.is_empty() && first_label(&it.name) == name);
+        allowed
+            .extend(self.listed.iter().filter(|it| !matches!(&it.peer, Peer::Name(name) if !is_found(name))).cloned());
+        // The failed targets have their sentence, which covers their lookups too.
+        allowed.append(&mut failed);
+
+        let mut stems = BTreeSet::new();
+        for DnsQuery { name, rcode, addresses, .. } in queries {
+            // A network's own names resolve under any rules.
+            let may_be_container =
+                advisor.is_on_network && rcode == "NOERROR" && !addresses.iter().any(|ip| is_public(*ip));
+            let is_refused = !may_be_container && !allows_lookup(&allowed, name);
+            if is_refused && advisor.judge.judge_lookup(name, &allowed, queries) == LookupVerdict::Counts {
+                stems.insert(advisor.judge.stem_of(name, queries));
+            }
+        }
+        for name in stems {
+            let advice = if peer_named(name).is_some() { ignore_advice(name) } else { String::new() };
+            list.omissions.push(format!("{name} is left out: it was looked up, but no target has it{advice}"));
+        }
+    }
+}
+
+impl LearnedList {
     /// The options come last.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.omissions.iter().take(MAX_REFUSAL_LINES).cloned().collect();
@@ -100,4 +238,28 @@ impl LearnedList {
         }
         lines
     }
+}
+
+fn parsed<'a>(targets: impl IntoIterator<Item = &'a String>) -> Vec<Target> {
+    targets.into_iter().filter_map(|target| target.parse().ok()).collect()
+}
+
+/// Whether the refusal of the connection for which a target was suggested would be ignored.
+fn is_ignored(advisor: &Advisor, target: &Target) -> bool {
+    let address = match target.peer {
+        Peer::Prefix(net) | Peer::DomainIn(_, net) => Some(net.addr()),
+        _ => None,
+    };
+    let peer = target.peer.to_string();
+    let host = exact_name(target).unwrap_or(&peer);
+    advisor.judge.ignores(Call { host, address, ports: target.ports, is_own_host: is_own_host(target) })
+}
+
+/// Whether a rule by domain would check the TLS server name or the HTTP host at a learned target's port.
+fn has_server_name(target: &Target) -> bool {
+    target.ports.protocol.is_none() && matches!(target.ports.range, Some((80 | 443, _)))
+}
+
+fn ignore_advice(target: &str) -> String {
+    format!("; if the job does not need it, add `ignore {target}` to the allow file")
 }

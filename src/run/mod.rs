@@ -25,6 +25,7 @@
 //! | `host_ports`, `proxy`, `relay` | `--host-port` and `--publish`; the HTTP proxy; their connections |
 //! | `drain`, `relayed_connection` | waits for the command's last bytes; what a relay holds of them |
 //! | `follower`, `endpoint`, `localhost_watch` | collects refusals: from the daemon, and at the command's localhost |
+//! | `verdict` | which refusals fail a job |
 //! | `advice`, `summary`, `learning` | the option for each refusal; the summary; `--learn` |
 //! | `refusal_log`, `output_file` | `--log`; writes where the command can put links |
 //! | `background` | starts their threads |
@@ -65,6 +66,7 @@ mod ssh_config;
 mod summary;
 mod survey;
 mod target_list;
+mod verdict;
 
 use std::ffi::OsString;
 use std::fs;
@@ -76,6 +78,7 @@ use std::process::ExitStatus;
 use anyhow::{Context, bail};
 use clap::Args;
 use nix::unistd::getegid;
+use vxmesh_datapath::core::policy::parse_targets;
 
 use self::allow_file::{AllowFile, LearnedFile, mistaken_file_warning};
 use self::child::InitChild;
@@ -83,10 +86,10 @@ use self::drain::{Drain, DrainOutcome};
 use self::follower::Summary;
 pub(crate) use self::init::InitArgs;
 use self::init::{PROGRAM_NOT_FOUND, PROGRAM_UNUSABLE};
-use self::network::{CommandNetwork, NetworkArgs};
+use self::network::{CommandNetwork, CommandPolicy, NetworkArgs};
 use self::own_daemon::{OWN_NETWORK, OwnDaemon};
 use self::survey::{HostSurvey, SurveyChild};
-use self::target_list::{allowed_targets, targets};
+use self::target_list::{FileLists, allowed_targets, ignored_targets, targets};
 use crate::api::{self, Action, Direction, RuleSpec};
 use crate::client::{Client, path};
 use crate::host::config::user_dirs;
@@ -133,12 +136,15 @@ pub(crate) struct RunArgs {
     /// Refuse connections to these targets, such as `private`
     #[arg(long, value_name = "TARGET", value_parser = targets)]
     deny: Vec<String>,
-    /// Refuse nothing, and print the --allow list that would let the command pass
+    /// Allow everything but the host's unlisted ports, and print the --allow list that the command needs
     #[arg(long, conflicts_with_all = ["allow", "deny"])]
     learn: bool,
     /// Exit with status 123 if anything was refused, even if the command has ignored that
     #[arg(long, conflicts_with = "learn")]
     fail_on_refusal: bool,
+    /// Do not fail the job if these targets are refused, and do not learn them; opens nothing
+    #[arg(long, value_name = "TARGET", value_parser = ignored_targets)]
+    ignore_refusal: Vec<String>,
     /// Attach the command to this network, by the host's daemon; needs root
     #[arg(long)]
     network: Option<String>,
@@ -175,10 +181,12 @@ impl RunArgs {
     fn supervise(&self, socket: Option<PathBuf>) -> anyhow::Result<ExitStatus> {
         // With `--network`, the host's daemon serves the command. Otherwise it gets one of its own.
         let uses_host_daemon = self.network.is_some();
+        let file = self.read_allow_file()?;
         // This checks the rules, the forwarded ports and the user's HTTP proxies, before anything is started.
-        let mut command_net = CommandNetwork::prepare(&self.forwarding, self.rules()?, uses_host_daemon)?;
+        let mut command_net = CommandNetwork::prepare(&self.forwarding, self.policy(&file.lists)?, uses_host_daemon)?;
         let init_options = self.init_options()?;
-        let learned_file = self.allow_file.as_deref().filter(|_| self.learn).map(LearnedFile::open).transpose()?;
+        let learned_path = self.allow_file.as_deref().filter(|_| self.learn);
+        let learned_file = learned_path.map(|path| LearnedFile::open(path, file)).transpose()?;
         let host_socket = socket.unwrap_or_else(user_dirs::default_socket);
 
         // A child process surveys the host, for example for the unix sockets to hide from the command. It must start
@@ -207,7 +215,7 @@ impl RunArgs {
         // The command may run once its network interface (the endpoint) has the rules, and a thread collects refusals.
         let client = &daemon.client;
         let endpoint = self.attach(client, &daemon.netns_path, &command_net.rules.specs)?;
-        let follower = command_net.start_network_services(&namespace, client, &endpoint, self.learn)?;
+        let follower = command_net.start_network_services(&namespace, client, &endpoint)?;
         let status = init.run()?;
         let is_interrupted = init.was_told_to_exit || status.signal().is_some();
         // The end of the init also ends the processes that the command has left behind.
@@ -289,9 +297,26 @@ impl RunArgs {
         Ok(endpoint)
     }
 
+    fn read_allow_file(&self) -> anyhow::Result<AllowFile> {
+        match &self.allow_file {
+            // `--learn` creates a missing file later, and refuses one that is not a regular file.
+            Some(path) if !self.learn || path.is_file() => AllowFile::read(path),
+            _ => Ok(AllowFile::default()),
+        }
+    }
+
+    fn policy(&self, file: &FileLists) -> anyhow::Result<CommandPolicy> {
+        let mut ignored = Vec::new();
+        for list in self.ignore_refusal.iter().chain(&file.ignored) {
+            ignored.extend(parse_targets(list).map_err(anyhow::Error::msg)?);
+        }
+        let learned_before = if self.learn { Some(egress_rules(Action::Allow, &file.allowed)) } else { None };
+        Ok(CommandPolicy { rules: self.rules(file)?, learned_before, ignored })
+    }
+
     /// Builds the command's egress rules from `--allow`, `--allow-file` and `--deny`. Fails if the command is missing,
     /// or if no option says what it may reach.
-    fn rules(&self) -> anyhow::Result<Vec<RuleSpec>> {
+    fn rules(&self, file: &FileLists) -> anyhow::Result<Vec<RuleSpec>> {
         if self.command.is_empty() {
             bail!("the command is missing: write it after --, as in `vxmesh run --allow pypi.org:443 -- make`");
         }
@@ -299,10 +324,9 @@ impl RunArgs {
         let warnings: Vec<_> = self.allow.iter().chain(&self.deny).filter_map(|it| mistaken_file_warning(it)).collect();
         stderr::report("warning", &warnings);
 
-        // With `--learn`, the file is the output, and is not read.
         let mut allowed = self.allow.clone();
-        if let Some(path) = self.allow_file.as_ref().filter(|_| !self.learn) {
-            allowed.extend(AllowFile::read(path)?.lists);
+        if self.allow_file.is_some() && !self.learn {
+            allowed.extend_from_slice(&file.allowed);
             // An empty file is an allowlist too. Without any `allow`, everything would be open.
             if allowed.is_empty() {
                 allowed.push(NO_SERVER.to_owned());
@@ -317,11 +341,12 @@ impl RunArgs {
             allowed.push(NO_SERVER.to_owned());
         }
 
-        let mut rules = Vec::new();
-        rules.extend(allowed.iter().map(|target| RuleSpec::new(Action::Allow, Direction::Egress, target)));
-        rules.extend(self.deny.iter().map(|target| RuleSpec::new(Action::Deny, Direction::Egress, target)));
-        Ok(rules)
+        Ok([egress_rules(Action::Allow, &allowed), egress_rules(Action::Deny, &self.deny)].concat())
     }
+}
+
+fn egress_rules(action: Action, lists: &[String]) -> Vec<RuleSpec> {
+    lists.iter().map(|list| RuleSpec::new(action, Direction::Egress, list)).collect()
 }
 
 /// The daemon that routes the command's traffic.

@@ -1,7 +1,7 @@
 //! What `vxmesh run` does for the command's network besides the endpoint: forwarded ports, the proxy, and refusals.
 
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::TcpListener;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -9,12 +9,14 @@ use std::sync::{Arc, mpsc};
 
 use anyhow::Context;
 use clap::Args;
+use vxmesh_datapath::core::policy::Target;
 
 use super::advice::Advisor;
 use super::endpoint::CommandEndpoint;
 use super::follower::{RefusalFollower, RefusalSources};
 use super::host_ports::{ForwardedPorts, port_range};
-use super::hosts_file::HostsFile;
+use super::hosts_file::{HostsFile, first_label};
+use super::learning::Learner;
 use super::localhost_watch::LocalhostWatch;
 use super::proxy::{self, OuterProxy, ProxyJudge, ProxyReport};
 use super::refusal_log::RefusalLog;
@@ -23,7 +25,9 @@ use super::relayed_connection::{CommandRole, RelayedConnection};
 use super::rules::{CommandRules, allows_own_name, written_rules};
 use super::short_names;
 use super::summary::RefusalTally;
-use crate::api::{self, RuleSpec};
+use super::target_list::{covers_name, exact_name};
+use super::verdict::RefusalJudge;
+use crate::api::{self, Action, RuleSpec};
 use crate::client::Client;
 use crate::host::os::stderr;
 use crate::host::sandbox::netns::Namespace;
@@ -50,6 +54,14 @@ impl NetworkArgs {
     }
 }
 
+/// What the options and the file of `--allow-file` say about the command's connections.
+pub(super) struct CommandPolicy {
+    pub(super) rules: Vec<RuleSpec>,
+    /// With `--learn`: the file's rules. They are not enforced, but the host's ports among them are open.
+    pub(super) learned_before: Option<Vec<RuleSpec>>,
+    pub(super) ignored: Vec<Target>,
+}
+
 pub(super) struct CommandNetwork {
     pub(super) rules: CommandRules,
     pub(super) relays: Relays,
@@ -64,6 +76,8 @@ pub(super) struct CommandNetwork {
     /// In the order of `proxies`.
     proxy_listeners: Vec<TcpListener>,
     log: Option<RefusalLog>,
+    ignored: Vec<Target>,
+    learner: Option<Learner>,
 }
 
 impl CommandNetwork {
@@ -74,7 +88,7 @@ impl CommandNetwork {
     /// It starts no thread, since only a single-threaded process can enter a new user namespace afterwards.
     pub(super) fn prepare(
         arguments: &NetworkArgs,
-        rules: Vec<RuleSpec>,
+        CommandPolicy { rules, learned_before, ignored }: CommandPolicy,
         is_on_network: bool,
     ) -> anyhow::Result<CommandNetwork> {
         let mut hosts = HostsFile::read().unwrap_or_else(|error| {
@@ -82,17 +96,25 @@ impl CommandNetwork {
             HostsFile::default()
         });
         let written = written_rules(&rules).map_err(anyhow::Error::msg)?;
+        let listed = written_rules(learned_before.as_deref().unwrap_or_default()).map_err(anyhow::Error::msg)?;
 
         // On a network, a name without a dot means a container. Otherwise the host resolves it now, and the command
         // finds it in its copy of /etc/hosts.
         let unresolved_names = if is_on_network { BTreeSet::new() } else { short_names::resolve(&written, &mut hosts) };
-        let hosts_copy = hosts.copy_for_command(&|entry| written.iter().any(|rule| allows_own_name(rule, entry)));
+        let hosts_copy =
+            hosts.copy_for_command(&|entry| written.iter().chain(&listed).any(|rule| allows_own_name(rule, entry)));
 
         let rules = CommandRules::new(rules, &hosts).map_err(anyhow::Error::msg)?;
         let proxies = OuterProxy::of_environment()?;
 
-        let mut host_ports = rules.host_ports();
-        host_ports.extend(arguments.host_port.iter().cloned().flatten());
+        let given_ports: BTreeSet<u16> = arguments.host_port.iter().cloned().flatten().collect();
+        let mut host_ports = &rules.host_ports() | &given_ports;
+        let mut learner = None;
+        if let Some(specs) = learned_before {
+            let rules = CommandRules::new(specs, &hosts).map_err(anyhow::Error::msg)?;
+            host_ports.extend(rules.host_ports());
+            learner = Some(Learner::new(listed.into_iter().map(|rule| rule.target).collect(), &rules, given_ports));
+        }
         let ports = ForwardedPorts::bind(host_ports, arguments.publish.iter().cloned().flatten().collect())?;
         let log = arguments.log.as_deref().map(RefusalLog::open).transpose()?;
 
@@ -107,6 +129,8 @@ impl CommandNetwork {
             proxies: proxies.into_iter().map(Arc::new).collect(),
             proxy_listeners: Vec::new(),
             log,
+            ignored,
+            learner,
         })
     }
 
@@ -142,20 +166,22 @@ impl CommandNetwork {
     /// Starts the network services for the command that `run` has sandboxed: the HTTP proxies at its localhost, and the
     /// collection of refused connections for the final summary. Warns if the command can bypass its firewall rules.
     /// Call this when the command's interface (`endpoint`) has its rules, and before the command starts.
-    ///
-    /// `is_learning` stands for `--learn`.
     pub(super) fn start_network_services(
         &mut self,
         namespace: &Namespace,
         client: &Client,
         endpoint: &api::Endpoint,
-        is_learning: bool,
     ) -> anyhow::Result<RefusalFollower> {
         let client = Client::new(client.socket().to_owned())?;
         let endpoint = Arc::new(CommandEndpoint { client, id: endpoint.id.clone() });
+        let judge = RefusalJudge::new(std::mem::take(&mut self.ignored), self.hosts.clone());
+        if let Some(learner) = &self.learner {
+            endpoint.open_in_addition(learner.listed_on_host.iter().map(Target::to_string).collect())?;
+        }
 
         let mut warnings = self.proxy_bypass_warnings();
-        let static_hosts = self.static_hosts_for_domain_rules();
+        let static_hosts =
+            api::StaticHosts { aliases: self.server_name_aliases(&judge), ..self.static_hosts_for_domain_rules() };
         if let Err(error) = endpoint.register_static_hosts(&static_hosts) {
             warnings.push(format!("rules by domain do not hold for the names in /etc/hosts: {error:#}"));
         }
@@ -173,10 +199,10 @@ impl CommandNetwork {
             hosts: self.hosts.clone(),
             proxies: self.proxies.clone(),
             unresolved_names: self.unresolved_names.clone(),
-            is_learning,
+            is_learning: self.learner.is_some(),
             is_on_network: self.is_on_network,
-            has_allowlist: OnceCell::new(),
-            resolv_conf: OnceCell::new(),
+            judge,
+            allowed: OnceCell::new(),
         };
         Ok(RefusalFollower::start(RefusalSources {
             advisor,
@@ -185,6 +211,7 @@ impl CommandNetwork {
             published: self.ports.published.clone(),
             static_hosts,
             tally: RefusalTally::new(self.log.take()),
+            learner: self.learner.take(),
         })?)
     }
 
@@ -199,6 +226,31 @@ impl CommandNetwork {
         // With `--network`, the network may have such rules even if the command has none.
         let has_domains = self.is_on_network || self.rules.rules.iter().any(|rule| rule.target.peer.is_domain());
         if has_domains { self.hosts.domains() } else { api::StaticHosts::default() }
+    }
+
+    /// The short forms by which the C library finds each allowed domain. For `http://mirror`, a client connects to
+    /// `mirror.corp.example`, but sends `Host: mirror`.
+    ///
+    /// A wildcard for a search domain gets none, since any site's name would be a short form of a name below it.
+    fn server_name_aliases(&self, judge: &RefusalJudge) -> BTreeMap<String, Vec<String>> {
+        let is_covered = |action, name: &str| self.rules.targets(action).any(|target| covers_name(target, name));
+
+        let mut pairs = BTreeSet::new();
+        for name in self.rules.targets(Action::Allow).filter_map(exact_name) {
+            pairs.extend(judge.stems(name).map(|stem| (name, stem)));
+        }
+        for entry in self.hosts.entries.iter().filter(|entry| !entry.address.is_loopback()) {
+            let label = first_label(&entry.name);
+            if is_covered(Action::Allow, &entry.name) && self.hosts.addresses_of(label).any(|ip| ip == entry.address) {
+                pairs.insert((entry.name.as_str(), label));
+            }
+        }
+
+        let mut aliases: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (name, alias) in pairs.into_iter().filter(|(_, alias)| !is_covered(Action::Deny, alias)) {
+            aliases.entry(name.to_owned()).or_default().push(alias.to_owned());
+        }
+        aliases
     }
 
     /// Serves an HTTP proxy at the command's localhost for each proxy of the user's environment, such as

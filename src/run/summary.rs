@@ -17,6 +17,8 @@ const MAX_DISTINCT_REFUSALS: usize = 10_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Refusal {
+    /// Whether it fails no job. This field comes first, so that such refusals are listed last.
+    pub(super) is_ignored: bool,
     pub(super) server: String,
     pub(super) protocol: String,
     pub(super) remedy: Remedy,
@@ -56,7 +58,8 @@ impl Refusal {
             Some(option) => format!(". To allow it, add: {option}"),
             None => format!(": {}", self.remedy.reason().unwrap_or_default()),
         };
-        format!("refused: {} ({}, {times}){remedy}", self.server, self.protocol)
+        let ignored = if self.is_ignored { ", ignored" } else { "" };
+        format!("refused: {} ({}, {times}{ignored}){remedy}", self.server, self.protocol)
     }
 }
 
@@ -70,6 +73,8 @@ struct LoggedRefusal<'a> {
     advice: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    ignored: bool,
 }
 
 /// All refusals of a run.
@@ -107,6 +112,7 @@ impl RefusalTally {
         let is_full = self.counts.len() >= MAX_DISTINCT_REFUSALS;
         match self.counts.entry(refusal) {
             Entry::Occupied(known) => *known.into_mut() += count,
+            Entry::Vacant(new) if is_full && new.key().is_ignored => {}
             Entry::Vacant(_) if is_full => self.unlisted += count,
             Entry::Vacant(new) => {
                 if let Some(log) = &mut self.log
@@ -132,8 +138,9 @@ impl RefusalTally {
         }
     }
 
+    /// Ignored refusals do not count.
     pub(super) fn has_refusals(&self) -> bool {
-        !self.counts.is_empty() || self.unlisted > 0
+        self.counts.keys().any(|refusal| !refusal.is_ignored) || self.unlisted > 0
     }
 
     pub(super) fn lines(&self) -> Vec<String> {
@@ -158,13 +165,20 @@ impl RefusalTally {
     }
 
     pub(super) fn remedies(&self) -> impl Iterator<Item = &Remedy> {
-        self.counts.keys().map(|refusal| &refusal.remedy)
+        self.counts.keys().filter(|refusal| !refusal.is_ignored).map(|refusal| &refusal.remedy)
     }
 }
 
-fn log_line(Refusal { server, protocol, remedy }: &Refusal) -> serde_json::Result<String> {
+fn log_line(Refusal { is_ignored, server, protocol, remedy }: &Refusal) -> serde_json::Result<String> {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
-    let logged = LoggedRefusal { time, server, protocol, advice: remedy.option(), reason: remedy.reason() };
+    let logged = LoggedRefusal {
+        time,
+        server,
+        protocol,
+        advice: remedy.option(),
+        reason: remedy.reason(),
+        ignored: *is_ignored,
+    };
     Ok(serde_json::to_string(&logged)? + "\n")
 }
 

@@ -1,4 +1,5 @@
-//! Reads the targets of `--allow`, `--deny` and `--allow-file`. An earlier command may have written that file.
+//! Reads the targets of `--allow`, `--deny`, `--ignore-refusal` and `--allow-file`. An earlier command may have written
+//! that file.
 
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
@@ -7,6 +8,16 @@ use vxmesh_datapath::core::policy::{Action, Direction, Peer, Ports, Rule, Target
 use vxmesh_datapath::wire::frame::protocol::TCP;
 
 const LOCALHOST_NAME: &str = "localhost";
+const IGNORE_KEYWORD: &str = "ignore";
+
+/// The lines of an `--allow-file`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct FileLists {
+    /// Each as a value of `--allow`.
+    pub(super) allowed: Vec<String>,
+    /// Each as a value of `--ignore-refusal`.
+    pub(super) ignored: Vec<String>,
+}
 
 /// Checks the form of a list of targets.
 pub(super) fn targets(list: &str) -> Result<String, String> {
@@ -17,6 +28,17 @@ pub(super) fn targets(list: &str) -> Result<String, String> {
 pub(super) fn allowed_targets(list: &str) -> Result<String, String> {
     let words = list.split_inclusive(|c: char| c == ',' || c.is_whitespace()).map(with_loopback_address);
     targets(&words.collect::<Result<String, String>>()?)
+}
+
+/// Checks a list of `--ignore-refusal` as strictly as an allowlist, since a typo could hide every refusal.
+pub(super) fn ignored_targets(list: &str) -> Result<String, String> {
+    let list = allowed_targets(list)?;
+    for Rule { target, .. } in Rule::parse_list(Action::Allow, Direction::Egress, &list)? {
+        if matches!(target.peer, Peer::Network(_) | Peer::Label(..)) {
+            return Err(format!("the refusals of {target} cannot be ignored: write a name, an address or a subnet"));
+        }
+    }
+    Ok(list)
 }
 
 /// `word` may end in its separator.
@@ -44,37 +66,79 @@ pub(super) fn covers_domain(peer: &Peer, name: &str) -> bool {
     }
 }
 
+/// The one name that a target is about. `None` for wildcards, addresses and keywords.
+pub(super) fn exact_name(target: &Target) -> Option<&str> {
+    match without_subnet(&target.peer) {
+        Peer::Domain(name) | Peer::Name(name) if !target.may_mean_host() => Some(name),
+        _ => None,
+    }
+}
+
+/// Whether a target has this name, exactly or by a wildcard, at whichever ports and addresses.
+pub(super) fn covers_name(target: &Target, name: &str) -> bool {
+    exact_name(target) == Some(name) || covers_domain(without_subnet(&target.peer), name)
+}
+
+fn without_subnet(peer: &Peer) -> &Peer {
+    if let Peer::DomainIn(domain, _) = peer { domain } else { peer }
+}
+
+/// Whether a target is the host at the addresses of its interfaces.
+pub(super) fn is_own_host(target: &Target) -> bool {
+    target.peer == Peer::Host || target.may_mean_host()
+}
+
+/// Whether a target's `ports` include those that a connection has `used`. There, a port without a protocol is TCP's.
+pub(super) fn covers_ports(ports: Ports, used: Ports) -> bool {
+    let has_port = |(first, last)| used.range.is_some_and(|(port, _)| (first..=last).contains(&port));
+    ports.protocol.is_none_or(|protocol| protocol == used.protocol.unwrap_or(TCP)) && ports.range.is_none_or(has_port)
+}
+
 pub(super) fn tcp_ports(ports: Ports) -> Option<RangeInclusive<u16>> {
     let (first, last) = ports.range.unwrap_or((1, u16::MAX));
     if matches!(ports.protocol, None | Some(TCP)) { Some(first..=last) } else { None }
 }
 
-/// The lines of an `--allow-file`, each as a value of `--allow`. An error begins with the number of its line.
-pub(super) fn lists_in_file(text: &str) -> Result<Vec<String>, String> {
-    let mut all = Vec::new();
+/// Reads an `--allow-file`. An error begins with the number of its line.
+pub(super) fn lists_in_file(text: &str) -> Result<FileLists, String> {
+    let mut lists = FileLists::default();
     for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
-        all.extend(list_in_line(line).map_err(|why| format!("line {}: {why}", index + 1))?);
+        read_line(line, &mut lists).map_err(|why| format!("line {}: {why}", index + 1))?;
     }
-    Ok(all)
+    Ok(lists)
 }
 
-fn list_in_line(line: &str) -> Result<Option<String>, String> {
+fn read_line(line: &str, lists: &mut FileLists) -> Result<(), String> {
     let content = line.split('#').next().unwrap_or_default();
-    // Files that were joined have a byte order mark in the middle, and spreadsheets add quotes.
-    let is_padding = |c: char| c.is_whitespace() || ['\u{feff}', '"', '\''].contains(&c);
-    let words: Vec<&str> =
+    let mut words: Vec<&str> =
         content.split(',').map(|it| it.trim_matches(is_padding)).filter(|it| !it.is_empty()).collect();
-    if words.is_empty() {
-        return Ok(None);
-    }
+    let Some(first) = words.first_mut() else { return Ok(()) };
 
+    // Alone or before a comma, the word is the name of a server, as it is to version 0.6.
+    match first.split_once(is_padding) {
+        Some((keyword, target)) if keyword.eq_ignore_ascii_case(IGNORE_KEYWORD) => {
+            *first = target.trim_matches(is_padding);
+            lists.ignored.push(ignored_targets(&list_of(&words)?)?);
+        }
+        _ => lists.allowed.push(list_of(&words)?),
+    }
+    Ok(())
+}
+
+/// Files that were joined have a byte order mark in the middle, and spreadsheets add quotes.
+fn is_padding(c: char) -> bool {
+    c.is_whitespace() || ['\u{feff}', '"', '\''].contains(&c)
+}
+
+/// Checks the comma-separated words of a line, and joins them.
+fn list_of(words: &[&str]) -> Result<String, String> {
     // Each word of a remark would be a target: "pypi.org for any package" would open everything, as would a bullet.
     if let Some(word) = words.iter().find(|word| word.contains(is_padding) || **word == "*") {
         return Err(format!("{word:?} is no single target: write one on a line, and # before a comment"));
     }
     let list = allowed_targets(&words.join(","))?;
     Rule::parse_list(Action::Allow, Direction::Egress, &list)?;
-    Ok(Some(list))
+    Ok(list)
 }
 
 #[cfg(test)]
@@ -84,7 +148,7 @@ mod tests {
     #[test]
     fn a_file_is_read_as_people_mean_it() {
         let text = "\u{feff}# any site\r\n\r\n a.org:443 # or any\r\nb.org:80, 443,\r,,\n\"localhost:5432\",db#any";
-        assert_eq!(lists_in_file(text).unwrap(), ["a.org:443", "b.org:80,443", "127.0.0.1:5432,db"]);
+        assert_eq!(lists_in_file(text).unwrap().allowed, ["a.org:443", "b.org:80,443", "127.0.0.1:5432,db"]);
     }
 
     #[test]
@@ -92,6 +156,18 @@ mod tests {
         for line in ["b.org for any package", "b.org 443", "443", ":443", "*", "* b.org", "localhost", "b.org;any"] {
             let error = lists_in_file(&format!("a.org:80\r\n\r\n{line}\r\n")).unwrap_err();
             assert!(error.starts_with("line 3: "), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn ignore_covers_its_whole_line_and_is_a_name_without_a_target() {
+        let text = "\u{feff}IGNORE\t a.org, b.org:80,443 # why\r\n\"ignore localhost:9\"\nignore\nignore , c.org";
+        let lists = lists_in_file(text).unwrap();
+        assert_eq!(lists.ignored, ["a.org,b.org:80,443", "127.0.0.1:9"]);
+        assert_eq!(lists.allowed, ["ignore", "ignore,c.org"]);
+
+        for line in ["ignore any telemetry", "a.org, ignore b.org", "ignore :443", "ignore *", "ignore team=a"] {
+            assert!(lists_in_file(line).unwrap_err().starts_with("line 1: "), "{line}");
         }
     }
 }

@@ -4,6 +4,7 @@ mod advice;
 mod basics;
 mod drain;
 mod job;
+mod learning;
 mod ports;
 mod proxy;
 mod sandbox;
