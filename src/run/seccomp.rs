@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | ioctl(2) with TIOCSTI or TIOCLINUX | type or paste into the terminal, for the user's shell to run |
 //! | socket(2) with AF_VSOCK | reach the hypervisor, from any network namespace |
-//! | socketcall(2) with SYS_SOCKET, on i386 | do the same, if the kernel has vsock; no filter sees its arguments |
+//! | socketcall(2) with SYS_SOCKET, on i386 | do the same, if vsock may exist; no filter sees its arguments |
 //! | io_uring_setup(2) | do the same, by IORING_OP_SOCKET |
 //!
 //! seccompiler is of no use here. Its filters kill 32-bit programs, and it sets no_new_privs, which would break su(1)
@@ -44,7 +44,6 @@ const IO_URING_SETUP: u32 = 425;
 const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 /// linux/net.h.
 const SYS_SOCKET: u32 = 1;
-const VSOCK_DEVICE: &str = "/sys/class/misc/vsock";
 
 /// Holds if a word of `seccomp_data`, masked, has this value.
 #[derive(Clone, Copy)]
@@ -103,10 +102,10 @@ fn program() -> Vec<sock_filter> {
         refuse(&mut program, &[arch, Condition::call(abi.socket), vsock], EPERM);
 
         // A filter cannot see the address family in i386's socketcall(2), so that may create no socket at all if the
-        // kernel has vsock. Test the architecture first, since `lacks_vsock` may make the kernel look for a module.
+        // kernel has vsock, or could load it.
         if let Some(socketcall) = abi.socketcall
             && ARCH.starts_with(abi.name)
-            && !lacks_vsock()
+            && !lacks_vsock(Path::new("/"), is_vsock_unsupported)
         {
             refuse(&mut program, &[arch, Condition::call(socketcall), Condition::argument(0, SYS_SOCKET)], ENOSYS);
         }
@@ -118,12 +117,19 @@ fn program() -> Vec<sock_filter> {
     program
 }
 
-/// Whether the kernel has no vsock, and loads none on demand. In doubt it has one.
-fn lacks_vsock() -> bool {
-    // A filter around vxmesh can give the same error and leave socketcall open, as systemd's RestrictAddressFamilies
-    // does. So sysfs must agree.
-    Path::new(VSOCK_DEVICE).try_exists().is_ok_and(|exists| !exists)
-        && Socket::new(Domain::VSOCK, Type::STREAM, None).is_err_and(|e| e.raw_os_error() == Some(libc::EAFNOSUPPORT))
+/// Whether the kernel has neither vsock nor module support, by the /proc and /sys below `root`. In doubt it has them.
+fn lacks_vsock(root: &Path, probe: fn() -> bool) -> bool {
+    let lacks = |directory: &str, name: &str| {
+        let directory = root.join(directory);
+        directory.is_dir() && directory.join(name).try_exists().is_ok_and(|exists| !exists)
+    };
+    // The probe comes last, since it would make a kernel with modules load vsock. A filter around vxmesh can fake its
+    // result and leave socketcall open, as systemd's RestrictAddressFamilies does, so sysfs must agree.
+    lacks("proc", "modules") && lacks("sys/class/misc", "vsock") && probe()
+}
+
+fn is_vsock_unsupported() -> bool {
+    Socket::new(Domain::VSOCK, Type::STREAM, None).is_err_and(|e| e.raw_os_error() == Some(libc::EAFNOSUPPORT))
 }
 
 /// Appends instructions that fail the call if all conditions hold, and otherwise go on behind themselves.
@@ -149,4 +155,27 @@ fn install(program: &[sock_filter], flags: c_ulong) -> io::Result<()> {
     // SAFETY: the kernel copies the header and its `len` instructions within the call, and writes to neither.
     let result = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const header) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lacks_vsock_with(paths: &[&str], probe: fn() -> bool) -> bool {
+        let root = tempfile::tempdir().unwrap();
+        for path in paths {
+            std::fs::create_dir_all(root.path().join(path)).unwrap();
+        }
+        lacks_vsock(root.path(), probe)
+    }
+
+    #[test]
+    fn only_a_kernel_without_modules_is_probed_for_vsock() {
+        assert!(lacks_vsock_with(&["proc", "sys/class/misc"], || true));
+        assert!(!lacks_vsock_with(&["proc", "sys/class/misc"], || false));
+
+        for paths in [["proc/modules", "sys/class/misc"], ["proc", "sys/class/misc/vsock"], ["proc", "sys"]] {
+            assert!(!lacks_vsock_with(&paths, || panic!("the probe could load a module")), "{paths:?}");
+        }
+    }
 }

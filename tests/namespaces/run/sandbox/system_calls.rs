@@ -42,8 +42,9 @@ fn they_are_refused_to_32_bit_programs_too_and_socketcall_only_beside_vsock() {
 
     desktop.root("mount -t tmpfs none /sys/class/misc");
     let lacks_vsock = desktop.user("./system_calls").contains("AF_VSOCK: EAFNOSUPPORT");
-    expect_socketcall("", if lacks_vsock { "ok" } else { "ENOSYS" });
-    expect_socketcall("./without vsock", "ok");
+    let without_vsock = if std::path::Path::new("/proc/modules").exists() { "ENOSYS" } else { "ok" };
+    expect_socketcall("", if lacks_vsock { without_vsock } else { "ENOSYS" });
+    expect_socketcall("./without vsock", without_vsock);
 
     // Now only a filter pretends that the kernel has none.
     desktop.root("mkdir /sys/class/misc/vsock");
