@@ -2,6 +2,8 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 use anyhow::{anyhow, bail};
 use nix::sched::{CloneFlags, unshare};
@@ -74,21 +76,36 @@ fn effective(status: &str) -> Option<u64> {
 }
 
 /// The sysctl that forbids unprivileged user namespaces, if one does, and the remedy.
-fn restriction() -> Option<(String, &'static str)> {
-    let profile = "copy /usr/share/vxmesh/apparmor-profile to /etc/apparmor.d/vxmesh and reload AppArmor";
+fn restriction() -> Option<(String, String)> {
+    let profile = apparmor_remedy(&std::env::current_exe().unwrap_or_else(|_| "/usr/bin/vxmesh".into()));
     let restrictions = [
         ("user.max_user_namespaces", "0", "change that setting"),
         ("kernel.unprivileged_userns_clone", "0", "change that setting"),
-        ("kernel.apparmor_restrict_unprivileged_userns", "1", profile),
+        ("kernel.apparmor_restrict_unprivileged_userns", "1", profile.as_str()),
     ];
 
     for (name, value, remedy) in restrictions {
         let path = format!("/proc/sys/{}", name.replace('.', "/"));
         if fs::read_to_string(path).is_ok_and(|text| text.trim() == value) {
-            return Some((format!("sysctl {name} is {value}"), remedy));
+            return Some((format!("sysctl {name} is {value}"), remedy.to_owned()));
         }
     }
     None
+}
+
+/// The command that installs the profile of dist/apparmor-profile for the binary at this path. The profile and its file
+/// are named after the path, so that they replace none of another copy.
+fn apparmor_remedy(binary: &Path) -> String {
+    // A `?` matches any one byte, and leaves nothing to escape for AppArmor or for the shell.
+    let plain =
+        |byte: &u8| if byte.is_ascii_alphanumeric() || b"/._-".contains(byte) { char::from(*byte) } else { '?' };
+    let pattern: String = binary.as_os_str().as_bytes().iter().map(plain).collect();
+    let name = format!("vxmesh{}", pattern.replace(['/', '.', '?'], "-"));
+
+    format!(
+        "give this binary an AppArmor profile: echo 'abi <abi/4.0>, profile {name} {pattern} flags=(unconfined) \
+         {{ userns, }}' | sudo tee /etc/apparmor.d/{name} | sudo apparmor_parser --replace"
+    )
 }
 
 #[cfg(test)]
@@ -102,5 +119,13 @@ mod tests {
         assert!(NETWORK_CAPABILITIES.iter().all(|bit| have >> bit & 1 == 1));
         assert_eq!(effective("CapEff:\t0000000000000000\n"), Some(0));
         assert_eq!(effective("Name:\tx\n"), None);
+    }
+
+    #[test]
+    fn the_advised_profile_is_for_the_given_binary_whatever_its_path() {
+        let remedy = apparmor_remedy(Path::new("/home/zoë/it's *.d/vxmesh"));
+        let name = "vxmesh-home-zo---it-s---d-vxmesh";
+        assert!(remedy.contains(&format!("profile {name} /home/zo??/it?s??.d/vxmesh flags=")), "{remedy}");
+        assert!(remedy.contains(&format!("tee /etc/apparmor.d/{name} ")), "{remedy}");
     }
 }
