@@ -48,6 +48,14 @@ pub(super) fn obtain(by_hosts_daemon: bool) -> anyhow::Result<()> {
     Ok(all.try_for_each(|one| thread::configure_capability_in_ambient_set(one, true))?)
 }
 
+/// The variable that keeps fakeroot from trying a real chown(2). It expects EPERM for another user's id, but gets
+/// EINVAL in a user namespace that maps only one user. Call this after [`obtain`].
+pub(super) fn fakeroot_variable() -> Option<(&'static str, String)> {
+    let map = fs::read_to_string("/proc/self/uid_map").ok()?;
+    let has_one_user = map.split_whitespace().skip(2).eq(["1"]);
+    if has_one_user { Some(("FAKEROOTDONTTRYCHOWN", "1".to_owned())) } else { None }
+}
+
 fn each_capability() -> impl Iterator<Item = CapabilitySet> {
     (0..u64::BITS).map(|bit| CapabilitySet::from_bits_retain(1 << bit))
 }

@@ -201,7 +201,8 @@ impl RunArgs {
         } else {
             ServingDaemon::start_own(&state_directory, &namespace)?
         };
-        let proxy_variables = command_net.open_localhost_ports(&namespace)?;
+        let mut variables = command_net.open_localhost_ports(&namespace)?;
+        variables.extend(capabilities::fakeroot_variable());
 
         // Start the sandbox's init process, which reads the survey, and holds the command back until `init.run()`.
         survey.save(&state_directory)?;
@@ -209,8 +210,7 @@ impl RunArgs {
             fs::write(state_directory.join(hosts_file::HOSTS_COPY), copy)?;
         }
         let control_socket = state_directory.join("command");
-        let mut init =
-            InitChild::spawn(&namespace, &control_socket, &init_options, &self.command, &proxy_variables, None)?;
+        let mut init = InitChild::spawn(&namespace, &control_socket, &init_options, &self.command, &variables, None)?;
 
         // The command may run once its network interface (the endpoint) has the rules, and a thread collects refusals.
         let client = &daemon.client;

@@ -199,3 +199,10 @@ mod long {
         assert!(page.contains("hello"), "{page}");
     }
 }
+
+#[test]
+fn fakeroot_gives_a_file_to_root() {
+    need!(can_run(&["fakeroot"]));
+    let job = "fakeroot sh -ec 'touch tool; chown 0:7 tool; stat -c %u:%g tool'";
+    assert_eq!(Desktop::new().user(&format!("vxmesh run --allow good.test -- {job}")), "0:7\n");
+}
