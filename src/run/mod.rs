@@ -234,6 +234,7 @@ impl RunArgs {
         // A signal is no failure of the command's own, and a program that cannot start has missed no socket.
         if status.code().is_some_and(|code| ![0, PROGRAM_UNUSABLE, PROGRAM_NOT_FOUND].contains(&code)) {
             self.print_hidden_sockets(&state_directory);
+            summary::print(&command_net.proxy_password_advice());
         }
         if let Some(file) = learned_file {
             file.write(summary.learned.as_ref().context("nothing was learned for --allow-file: try again")?)?;

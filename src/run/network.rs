@@ -215,6 +215,11 @@ impl CommandNetwork {
         })?)
     }
 
+    /// For a command that has failed: a sentence for each proxy whose password it may have missed.
+    pub(super) fn proxy_password_advice(&self) -> Vec<String> {
+        self.proxies.iter().filter_map(|proxy| proxy.password_advice()).collect()
+    }
+
     /// A warning for each proxy of the user's environment that the command can reach directly, around its rules.
     fn proxy_bypass_warnings(&self) -> Vec<String> {
         self.proxies.iter().filter_map(|proxy| proxy.warning(&self.rules, &self.ports.of_host)).collect()

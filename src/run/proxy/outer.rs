@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::bail;
 use data_encoding::BASE64;
@@ -29,6 +30,9 @@ pub(in crate::run) struct OuterProxy {
     /// The user of a URL without a password, as it is written there.
     user: Option<String>,
     addresses: OnceLock<Vec<IpAddr>>,
+    /// Whether its latest response was a 407. Before the first, whether the URL has only a user: git then gives up
+    /// without a request if it finds no password.
+    wants_password: AtomicBool,
 }
 
 impl OuterProxy {
@@ -88,7 +92,15 @@ impl OuterProxy {
             Some(credentials) if credentials.contains(':') => (Some(basic_authorization(credentials)), None),
             user => (None, user.map(str::to_owned)),
         };
-        Ok(OuterProxy { server, variables: vec![variable], authorization, user, addresses: OnceLock::new() })
+        let wants_password = AtomicBool::new(user.is_some());
+        Ok(OuterProxy {
+            server,
+            variables: vec![variable],
+            authorization,
+            user,
+            addresses: OnceLock::new(),
+            wants_password,
+        })
     }
 
     /// The URL that leads the command to its own proxy at `address`. A user without a password stays in it, since that
@@ -98,6 +110,25 @@ impl OuterProxy {
             Some(user) => format!("http://{user}@{address}"),
             None => format!("http://{address}"),
         }
+    }
+
+    /// `is_challenge` says whether the response has the status 407.
+    pub(super) fn record_response(&self, is_challenge: bool) {
+        self.wants_password.store(is_challenge, Ordering::SeqCst);
+    }
+
+    /// git's credential store and apt's auth.conf keep a password under the proxy's name and port, but the command sees
+    /// a proxy at its localhost.
+    pub(in crate::run) fn password_advice(&self) -> Option<String> {
+        if self.authorization.is_some() || !self.wants_password.load(Ordering::SeqCst) {
+            return None;
+        }
+        let server = &self.server;
+        Some(format!(
+            "the command cannot find a password that is stored for the proxy {server}: if it needs one, set ${} to \
+             http://USER:PASSWORD@{server}",
+            self.variables.join(" and $")
+        ))
     }
 
     pub(super) fn connect(&self) -> io::Result<TcpStream> {

@@ -52,7 +52,12 @@ pub(in crate::run) fn serve(connection: &RelayedConnection, outer: &OuterProxy, 
         return session.tunnel(request, upstream);
     }
     // With plain HTTP, `pass_requests` checks each further request too. Responses are copied unparsed.
-    relay::both_ways(client, upstream, || session.pass_requests(request, upstream), || relay::copy(upstream, client))
+    relay::both_ways(
+        client,
+        upstream,
+        || session.pass_requests(request, upstream),
+        || pass_responses(upstream, client, outer),
+    )
 }
 
 impl Session<'_> {
@@ -115,6 +120,7 @@ impl Session<'_> {
         loop {
             self.pass_request(&request, server.socket)?;
             let response = read_response(server)?;
+            self.outer.record_response(response.is_challenge);
             if response.is_open {
                 self.connection.set_in_handshake(false);
                 server.pass(response.len as u64, client)?;
@@ -224,6 +230,16 @@ impl Session<'_> {
             }
         }
     }
+}
+
+/// Copies the responses to plain requests, and notes whether the first one asks for a password.
+fn pass_responses(upstream: &TcpStream, client: &TcpStream, outer: &OuterProxy) -> io::Result<()> {
+    let mut server = HeldStream::new(upstream);
+    if server.fill()? {
+        let status = server.held().split(u8::is_ascii_whitespace).nth(1);
+        outer.record_response(matches!(status, Some(b"407")));
+    }
+    server.pass_rest(client)
 }
 
 /// Passes on the response to a CONNECT that has failed, as the connection's last. The outer proxy would take the

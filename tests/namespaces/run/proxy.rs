@@ -190,6 +190,24 @@ fn an_allowed_site_does_not_wait_for_a_resolver_that_ignores_it() {
     assert_eq!(output.out, "hello\n", "{output:?}");
 }
 
+#[test]
+fn a_command_that_fails_without_the_proxys_password_is_told_where_to_put_it() {
+    need!(can_proxy());
+    let proxied = ProxiedLab::new();
+
+    for (proxy, script, is_advised) in [
+        ("proxy.test:3128", "curl -fs far.test", true),
+        ("proxy.test:3128", "curl -fsp far.test", true),
+        // git sends no request if it finds no password for the user.
+        ("ada@proxy.test:3128", "false", true),
+        ("proxy.test:3128", "curl -fsp --proxy-anyauth -U ada:s-cret far.test; false", false),
+    ] {
+        let output = proxied.run_behind(proxy, "--allow far.test:80", script);
+        let remedy = "set $https_proxy and $http_proxy to http://USER:PASSWORD@proxy.test:3128";
+        assert_eq!(output.err.contains(remedy), is_advised, "{script}: {output:?}");
+    }
+}
+
 mod long {
     use super::*;
 
