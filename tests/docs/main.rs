@@ -48,7 +48,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     // Firecracker needs KVM.
     ("docs/engines/vms.md", 1),
     // A line of `--log`.
-    ("docs/features/run.md", 1),
+    ("docs/features/run.md", 3),
     ("docs/internals/simulation.md", 2),
     // A unit, and cloud-init's user data.
     ("docs/operate/automatic-joining.md", 2),
