@@ -62,7 +62,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("script -qec 'test -t 0 && stty size' /dev/null", "0 0"),
     ("python3 -c 'import multiprocessing as m; print(m.Pool(1).map(abs, [-1]))'", "[1]"),
     ("cd $(mktemp -d); serve s; reach s", "s"),
-    ("env | grep -v -e ^_= -e ^SHLVL= | sort", "HOME=/home/ada"),
+    ("env | grep -v -e ^_= -e ^SHLVL= -e ^FAKEROOTDONTTRYCHOWN= | sort", "HOME=/home/ada"),
     ("hostname; getent hosts localhost", "desktop"),
     ("dirname $(mktemp)", "/run/user/4711/tmp"),
     ("(($$ > 9)) && echo no early process id", "no early"),
