@@ -479,7 +479,7 @@ impl Control {
                 Ok(state.node.detach(self.now(), endpoint))
             });
             match detached {
-                Err(Error::Refused(_)) => attempt += 1,
+                Err(Error::Refused(_)) if attempt < MAX_ATTEMPTS => attempt += 1,
                 done => return done,
             }
         }
