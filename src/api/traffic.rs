@@ -175,7 +175,7 @@ pub struct Flow {
 
 /// What a TCP connection of a container has yet to deliver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "testing", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct ConnectionBacklog {
     /// The other end.

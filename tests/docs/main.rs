@@ -47,7 +47,7 @@ const NOT_RUN: &[(&str, usize)] = &[
     ("README.md", 2),
     // Firecracker needs KVM.
     ("docs/engines/vms.md", 1),
-    // A line of `--log`.
+    // A line of `--log`, an allow file, and a job for GitHub Actions.
     ("docs/features/run.md", 3),
     ("docs/internals/simulation.md", 2),
     // A unit, and cloud-init's user data.

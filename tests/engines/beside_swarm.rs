@@ -1,9 +1,10 @@
 //! Subnets, ports and names that vxmesh shares with Swarm.
 
-use support::engines::{self, Host, wait_until};
+use support::engines::{self, Host};
+use support::wait_until;
 
 use crate::beside_docker::CONTEXT;
-use crate::recreated::{advised_command, problem};
+use crate::recreated::advised_command;
 use crate::swarm::{Swarm, eventually};
 
 #[test]
@@ -27,7 +28,7 @@ fn subnets(manager: &Host, worker: &Host) {
     manager.run(&format!("{CONTEXT} network create -d overlay --attachable late"));
     manager.run(&advised_command(manager, "swarm_subnet_taken", "vxmesh network rm"));
     eventually(manager, "vxmesh network inspect late && docker run --rm --network late busybox true");
-    wait_until("the problem is over", || problem(manager, "swarm_subnet_taken").is_none());
+    wait_until("the problem is over", || !manager.has_problem("swarm_subnet_taken", &[]));
 }
 
 fn ports(manager: &Host) {
@@ -37,7 +38,7 @@ fn ports(manager: &Host) {
     manager.refuses(&format!("{CONTEXT} {admin}"), "published by service shop");
 
     manager.run(&format!("docker {admin}"));
-    wait_until("status reports the port", || problem(manager, "swarm_port_shared").is_some());
+    wait_until("status reports the port", || manager.has_problem("swarm_port_shared", &[]));
     eventually(manager, &format!("{CONTEXT} service scale --detach shop=0 admin=0"));
 }
 

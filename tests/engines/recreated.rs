@@ -1,24 +1,16 @@
 //! Networks that are removed and created again, as Compose does after an edit.
 
-use serde_json::Value;
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
 use crate::beside_docker::CONTEXT;
 use crate::swarm::eventually;
 
 const CREATE: &str = "network create -d vxmesh --ipam-driver vxmesh";
 
-/// The problem of `vxmesh status` with this code, in one line.
-pub(crate) fn problem(host: &Host, code: &str) -> Option<String> {
-    let status: Value = serde_json::from_str(&host.run("vxmesh status --json")).unwrap();
-    let found = status["problems"].as_array()?.iter().find(|problem| problem["code"] == code)?;
-    found["what"].as_str().map(str::to_owned)
-}
-
 /// Waits for a problem, and returns the command among its remedies that begins with `start`.
 pub(crate) fn advised_command(host: &Host, code: &str, start: &str) -> String {
-    wait_until(&format!("status reports {code}"), || problem(host, code).is_some());
-    problem(host, code).unwrap().split('`').find(|part| part.starts_with(start)).unwrap().to_owned()
+    host.wait_problem(code, &[]).problem.what.split('`').find(|part| part.starts_with(start)).unwrap().to_owned()
 }
 
 #[test]
@@ -40,7 +32,7 @@ fn a_container_has_its_rules_from_its_first_packet_on_a_recreated_network() {
     eventually(host, "test $(docker logs agent | wc -l) = 2");
     assert_eq!(host.run("docker logs --tail 1 agent"), "closed");
     eventually(host, "vxmesh policy ls | grep 192.0.2.99");
-    assert_eq!(problem(host, "bypass_by_interface"), None);
+    assert!(!host.has_problem("bypass_by_interface", &[]));
 
     // Without that container, new ones get Docker's bridge again.
     host.run("docker rm --force agent");
@@ -65,5 +57,5 @@ fn an_older_network_does_not_replace_one_with_other_settings() {
 
     host.run(&remedy);
     eventually(host, "vxmesh network inspect shop | grep 10.9.0.0/24");
-    wait_until("the problem is over", || problem(host, "network_differs").is_none());
+    wait_until("the problem is over", || !host.has_problem("network_differs", &[]));
 }

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use support::engines::{self, Host, Underlay, wait_until};
+use support::engines::{self, Host, Underlay};
+use support::wait_until;
 
-use crate::recreated::{advised_command, problem};
+use crate::recreated::advised_command;
 use crate::swarm::eventually;
 
 /// Where `tests/install` puts the program.
@@ -113,7 +114,7 @@ impl TwoHostProject {
         let (host, own, script) = match evidence {
             AtApp(script) => (&self.app, "app", script),
             AtPeer(script) => (&self.peer, "peer", script),
-            Problem(code) => return problem(&self.app, code).is_some(),
+            Problem(code) => return self.app.has_problem(code, &[]),
         };
         host.try_run(&format!("own={own}{FUNCTIONS}{script}")).status.success()
     }

@@ -228,7 +228,7 @@ fn a_rule_that_arrives_on_a_full_disk_outlives_its_endpoint_and_the_daemon() {
     let (disk, fabric) = (Disk::full_while_held(), Fabric::new());
     let (mut host, other) = (disk.host(&fabric), fabric.host(2));
     other.join(&host);
-    support::lab::wait_members(&[&host, &other]);
+    support::cluster::wait_settled(&[&host, &other]);
     host.ok("network create red --subnet 10.1.0.0/24");
     let container = Netns::new("box");
     let endpoint = host.attach("red", &container, "--follow");
