@@ -143,7 +143,8 @@ impl Balancer {
             }
         }
         self.backoff.purge(now);
-        self.sweep.hand = to;
+        // Wrap now. By the next step, new flows may have moved the end, and the hand would only ever chase those.
+        self.sweep.hand = if to < end { to } else { 0 };
         self.sweep.next = now + CONNTRACK_SWEEP_PERIOD / end.div_ceil(FLOWS_PER_SWEEP_STEP).max(1);
     }
 

@@ -10,7 +10,7 @@ use super::conntrack::{Conntrack, ConntrackFull};
 use super::flow::{ConntrackEntry, FlowOrigin};
 use crate::core::Now;
 use crate::core::conntrack::{FlowSide, TcpSegment, TcpState};
-use crate::core::plan::PortId;
+use crate::core::plan::{Plan, PortId};
 use crate::wire::frame::protocol::{TCP, UDP};
 use crate::wire::vxlan::Vni;
 
@@ -69,6 +69,20 @@ fn checkpointed(balancer: &Balancer, limit: usize) -> Vec<u32> {
     let mut numbers: Vec<u32> = flows.map(|flow| flow.ports().0.into()).collect();
     numbers.sort_unstable();
     numbers
+}
+
+#[test]
+fn closed_flows_expire_while_new_ones_keep_coming() {
+    let mut balancer = Balancer::new(1);
+    let plan = Plan::new(1, IpAddr::from([192, 0, 2, 1]), []);
+    add_flows(&mut balancer, TCP, 0..50, TcpState::ESTABLISHED, true);
+
+    for second in 0..150 {
+        add_flows(&mut balancer, TCP, 50 + second..51 + second, TcpState::ESTABLISHED, false);
+        balancer.tick(&plan, NOW + Duration::from_secs(second.into()));
+    }
+
+    assert_eq!(balancer.flows.len(), 150);
 }
 
 #[test]
