@@ -20,6 +20,11 @@ impl Membership {
             let bytes = self.without_forgotten_deaths(&bytes);
             self.outputs.push_back(SwimOutput::Datagram { to, bytes });
         }
+
+        // Poor health stretches the time between probes to seconds, which is too long to go without a tick.
+        let is_answered = self.probe.as_ref().is_some_and(|probe| probe.answered);
+        let is_quiet = is_answered && self.foca.updates_backlog() == 0 && self.health.score() == 0;
+        self.timers.set_quiet(now, is_quiet);
     }
 
     /// Takes the deaths that [`Membership::rejoined`] has forgotten out of a datagram. foca keeps them in its backlog,

@@ -117,9 +117,16 @@ impl Membership {
         }
     }
 
-    /// Returns when to call [`tick`](Membership::tick) next.
+    /// Returns when to call [`tick`](Membership::tick) next. While all is well, that is only for the next probe, so
+    /// that an idle host can sleep.
     pub fn due(&self) -> Now {
-        self.timers.due(self.health).map_or(self.reconnect, |due| due.min(self.reconnect))
+        let Some(timer) = self.timers.due(self.health) else { return self.reconnect };
+        let has_nobody_to_seek = self.timers.is_quiet() && self.up.len() == self.other_member_count();
+        if has_nobody_to_seek { timer } else { timer.min(self.reconnect) }
+    }
+
+    fn other_member_count(&self) -> usize {
+        self.admitted.len() - usize::from(self.admitted.contains(&self.me().id))
     }
 
     /// Reports how an [`SwimOutput::Stream`] has ended. An answer ends this node's
@@ -184,8 +191,7 @@ impl Membership {
             }
         }
 
-        let other_members = self.admitted.iter().filter(|id| **id != self.me().id).count();
-        let has_unheard_members = self.up.len() + lost.len() < other_members;
+        let has_unheard_members = self.up.len() + lost.len() < self.other_member_count();
         if has_unheard_members && !self.up.is_empty() {
             for _ in 0..GOSSIP_FAN_OUT {
                 let index = self.random_below(self.up.len());

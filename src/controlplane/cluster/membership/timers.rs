@@ -24,6 +24,8 @@ pub(super) struct SwimTimers {
     direct_ack_deadline: Now,
     /// And until then for any ack.
     any_ack_deadline: Now,
+    /// Whether the relay and gossip timers would do nothing. They then wake nobody, and run with the next probe.
+    is_quiet: bool,
 }
 
 /// Kinds of timers. If several are due at the same time, they run in this order.
@@ -33,6 +35,12 @@ enum SwimTimerKind {
     Probe,
     Gossip,
     Announce,
+}
+
+impl SwimTimerKind {
+    fn is_skipped_while_quiet(self) -> bool {
+        matches!(self, SwimTimerKind::Relay | SwimTimerKind::Gossip)
+    }
 }
 
 #[derive(Debug)]
@@ -92,14 +100,34 @@ impl SwimTimers {
         self.any_ack_deadline = self.any_ack_deadline.min(now);
     }
 
-    /// The timer that is due first, suspicions aside.
-    fn next_timer(&self) -> Option<(Now, SwimTimerKind)> {
-        let timers = self.timers.iter().map(|(&kind, &(at, _))| match kind {
+    /// Says whether the last probe is answered, and there is nothing to gossip.
+    pub(super) fn set_quiet(&mut self, now: Now, is_quiet: bool) {
+        let next_probe = self.timers.get(&SwimTimerKind::Probe).map(|(at, _)| *at);
+        let was_quiet = self.is_quiet;
+        self.is_quiet = is_quiet && next_probe.is_some() && self.suspicions.is_empty();
+        if !was_quiet || self.is_quiet {
+            return;
+        }
+
+        // A timer that was skipped is due now, and not late: that would count as a stall of this node. It stays ahead
+        // of the next probe, because foca drops a probe cycle that lacks its relay timer.
+        let resumed = next_probe.map_or(now, |next_probe| next_probe.min(now));
+        for (_, (at, _)) in self.timers.iter_mut().filter(|(kind, _)| kind.is_skipped_while_quiet()) {
+            *at = resumed.max(*at);
+        }
+    }
+
+    pub(super) fn is_quiet(&self) -> bool {
+        self.is_quiet
+    }
+
+    /// Each timer with its time, suspicions aside.
+    fn deadlines(&self) -> impl Iterator<Item = (Now, SwimTimerKind)> {
+        self.timers.iter().map(|(&kind, &(at, _))| match kind {
             SwimTimerKind::Relay => (at.max(self.direct_ack_deadline), kind),
             SwimTimerKind::Probe => (at.max(self.any_ack_deadline), kind),
             SwimTimerKind::Gossip | SwimTimerKind::Announce => (at, kind),
-        });
-        timers.min()
+        })
     }
 
     /// Whether this node itself suspects another.
@@ -113,7 +141,8 @@ impl SwimTimers {
     }
 
     pub(super) fn due(&self, health: LocalHealth) -> Option<Now> {
-        let timer = self.next_timer().map(|(at, _)| at);
+        let needed = self.deadlines().filter(|(_, kind)| !(self.is_quiet && kind.is_skipped_while_quiet()));
+        let timer = needed.map(|(at, _)| at).min();
         let suspicion = self.suspicions.values().map(|s| s.due(health)).min();
         timer.into_iter().chain(suspicion).min()
     }
@@ -121,7 +150,7 @@ impl SwimTimers {
     /// Takes the next timer that is due. Probes come before suspicions, because an answer may end a
     /// suspicion.
     pub(super) fn pop(&mut self, now: Now, health: LocalHealth) -> Option<Timer<SwimPeer>> {
-        if let Some((_, kind)) = self.next_timer().filter(|(at, _)| *at <= now) {
+        if let Some((_, kind)) = self.deadlines().min().filter(|(at, _)| *at <= now) {
             return self.timers.remove(&kind).map(|(_, timer)| timer);
         }
         let id = *self.suspicions.iter().find(|(_, s)| s.due(health) <= now)?.0;

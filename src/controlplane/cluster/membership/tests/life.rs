@@ -137,3 +137,33 @@ fn a_host_heard_only_by_streams_is_not_suspected() {
     assert!(streams >= 110, "{streams}");
     assert_eq!(host.health(), 0);
 }
+
+#[test]
+fn a_host_with_nothing_to_tell_wakes_only_for_its_probes() {
+    let mut sim = Sim::settled(3, 1);
+    sim.run(ms(10_000));
+
+    sim.ticks = 0;
+    sim.run(ms(10_000));
+
+    // Two probes a second, and perhaps the periodic announcement.
+    assert!((3 * 20..=3 * 21).contains(&sim.ticks), "{}", sim.ticks);
+}
+
+#[test]
+fn news_after_a_quiet_time_is_gossiped_at_once_and_does_not_count_as_a_stall() {
+    let mut sim = Sim::settled(3, 1);
+    sim.run(ms(10_000));
+    // Just before a probe, the skipped gossip timer is 300 ms old.
+    let until_probe = sim.host(0).due() - sim.now;
+    sim.run(until_probe + ms(480));
+
+    let now = sim.now;
+    sim.hosts[2] = None;
+    sim.start(2, 1, 0);
+    sim.run(ms(15));
+
+    assert!(sim.host(0).up().any(|peer| peer.generation == 1));
+    assert!(sim.host(0).due() > now, "the gossip timer has run");
+    assert_eq!(sim.host(0).health(), 0);
+}

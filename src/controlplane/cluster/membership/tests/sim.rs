@@ -47,6 +47,8 @@ pub(super) struct Sim {
     /// A hash of everything that was sent, and how many datagrams it was.
     pub(super) trace: DefaultHasher,
     pub(super) sent: u64,
+    /// How often a timer has woken a host.
+    pub(super) ticks: u64,
     events: BTreeMap<(Now, u64), (usize, Event)>,
     count: u64,
     random: ChaCha8Rng,
@@ -64,6 +66,7 @@ impl Sim {
             downs: Vec::new(),
             trace: DefaultHasher::new(),
             sent: 0,
+            ticks: 0,
             events: BTreeMap::new(),
             count: 0,
             random: ChaCha8Rng::seed_from_u64(seed),
@@ -131,6 +134,7 @@ impl Sim {
         self.now = next;
         let n = match timer {
             Some((at, n)) if at <= event => {
+                self.ticks += 1;
                 self.host(n).tick(next);
                 n
             }
