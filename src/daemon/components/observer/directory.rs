@@ -185,6 +185,23 @@ impl NameSnapshot {
         NamedParty::of(party, is_watched).with_record(endpoint, self.labels.shared(&endpoint.id))
     }
 
+    /// Takes the unchanged parties over from the snapshot before. Each retained connection keeps its parties alive, so
+    /// the history would otherwise hold a copy of them for each attach and detach of the last hour.
+    fn share_parties(&mut self, before: &NameSnapshot) {
+        for (key, named) in &mut self.places {
+            if let Some(same) = before.places.get(key).filter(|earlier| **earlier == *named) {
+                *named = same.clone();
+            }
+        }
+
+        for named in &mut self.local {
+            let in_places = named.tap.and_then(|tap| self.places.get(&PartyKey::Container(tap)));
+            if let Some(same) = in_places.filter(|other| **other == *named) {
+                *named = same.clone();
+            }
+        }
+    }
+
     /// The parties that have left their keys in the snapshot `next`.
     fn departed(&self, next: &NameSnapshot) -> Vec<(PartyKey, Arc<NamedParty>)> {
         let mut departed = Vec::new();
@@ -221,6 +238,8 @@ pub(in crate::daemon) struct NameDirectory {
     current: NameSnapshot,
     /// The endpoints of `current` that connections have needed.
     named: RefCell<HashMap<Id, Arc<NamedParty>>>,
+    /// Those of the snapshot before, which are used again if they have not changed.
+    named_before: HashMap<Id, Arc<NamedParty>>,
     departed: HashMap<PartyKey, DepartedParty>,
     /// The keys of `departed` with the times at which they were left, in order.
     departures: VecDeque<(PartyKey, Now)>,
@@ -247,9 +266,13 @@ impl NameDirectory {
             }
         }
 
+        next.share_parties(&self.current);
         self.local = std::mem::take(&mut next.local);
         self.current = next;
-        self.named = RefCell::default();
+        // An attach makes several snapshots in a row, with no connection in between.
+        if !self.named.get_mut().is_empty() {
+            self.named_before = self.named.take();
+        }
     }
 
     /// The local container that had this MAC at time `at`.
@@ -316,11 +339,17 @@ impl NameDirectory {
             && let Some((endpoint, network)) = self.current.endpoint(vni, ip)
         {
             let mut named = self.named.borrow_mut();
-            return Some(
-                named.entry(endpoint.id).or_insert_with(|| Arc::new(self.current.container(endpoint, network))).clone(),
-            );
+            return Some(named.entry(endpoint.id).or_insert_with(|| self.name_endpoint(endpoint, network)).clone());
         }
         self.current.places.get(&place).cloned()
+    }
+
+    fn name_endpoint(&self, endpoint: &EndpointRecord, network: &str) -> Arc<NamedParty> {
+        let named = self.current.container(endpoint, network);
+        match self.named_before.get(&endpoint.id) {
+            Some(before) if **before == named => before.clone(),
+            _ => Arc::new(named),
+        }
     }
 }
 
@@ -346,6 +375,20 @@ mod tests {
         };
         let subnets = vec![("10.0.0.0/24".parse().unwrap(), vni)];
         NameSnapshot { places: name.map(place).into_iter().collect(), subnets, ..NameSnapshot::default() }
+    }
+
+    #[test]
+    fn an_unchanged_party_is_not_copied_for_each_snapshot() {
+        let mut directory = NameDirectory::default();
+        let mut party_in = |name| {
+            directory.apply_snapshot(census(Some(name)), Now::ZERO);
+            directory.find(Vni::new(7).unwrap(), IP, Now::ZERO).unwrap()
+        };
+
+        let first = party_in("web");
+
+        assert!(Arc::ptr_eq(&first, &party_in("web")));
+        assert_eq!(party_in("db").party.name, "db");
     }
 
     #[test]
