@@ -3,8 +3,7 @@
 /** @template T @param {string} route @param {Record<string, string>} parameters @returns {Promise<T>} */
 export async function ask(route, parameters) {
   const answer = await fetch(`${route}?${new URLSearchParams(parameters)}`).catch(() => null);
-  if (!answer || answer.status === 404)
-    throw new Error("`vxmesh ui` has ended: start it again, and open its new address");
+  if (!answer || answer.status === 404) throw new Error("`vxmesh ui` has stopped: start it again and open the new URL");
   const body = await answer.json();
   if (!answer.ok) throw new Error(body.message);
   return body;

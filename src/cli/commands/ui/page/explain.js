@@ -37,7 +37,7 @@ export async function explain({ from, to }) {
   inputById("from").value = from;
   inputById("to").value = to;
   if (!from || !to) return show("", "");
-  show("quiet", "Trying…");
+  show("quiet", "Testing…");
   /** @type {Explanation} */
   const { steps, problem } = await ask("explain", { from, to }).catch(error => ({
     steps: [],
@@ -45,7 +45,7 @@ export async function explain({ from, to }) {
   }));
   if (number !== asked) return;
   if (problem) show("bad", `Problem: ${problem}`, steps);
-  else if (steps.every(step => step.result === "ok")) show("good", "No step fails.", steps);
-  else show("warn", "No step fails, but not all are known to be ok.", steps);
+  else if (steps.every(step => step.result === "ok")) show("good", "All steps passed.", steps);
+  else show("warn", "No step failed, but some were degraded or could not be tested.", steps);
   byId("cause").scrollIntoView({ block: "nearest" });
 }

@@ -19,7 +19,7 @@ const workloadKeys = ({ from, to }) => [from.workload.key, to.workload.key];
 
 /** @param {number} count @param {number} limit @param {string} tag */
 export const leftOut = (count, limit, tag) =>
-  count > limit && html(tag, { class: "quiet" }, `and ${count - limit} more, which the filter finds`);
+  count > limit && html(tag, { class: "quiet" }, `and ${count - limit} more; use the filter to find them`);
 
 /** The view of one relation, with both groups open. @param {NamedLink} link @param {View} view */
 function relationHref({ from, to }, view) {
@@ -51,7 +51,7 @@ export function renderBusiest(links, total, view) {
         ),
       ),
     );
-  update(byId("links"), items.length ? items : [html("li", { class: "quiet" }, "None in the last minute.")]);
+  update(byId("links"), items.length ? items : [html("li", { class: "quiet" }, "No traffic in the last minute.")]);
 }
 
 /** Why a link or a flow has failed, or would have. @param {Call} call */
@@ -107,7 +107,7 @@ export function renderRefusals(links, view) {
       html("p", { class: "detail quiet" }, count),
     );
   });
-  const none = !items.length && html("li", { class: "quiet" }, "Nothing in the last minute.");
+  const none = !items.length && html("li", { class: "quiet" }, "Nothing was refused in the last minute.");
   update(byId("refused"), [...items, none, leftOut(refusals.length, LIMITS.refusals, "li")]);
   byId("refusals").classList.toggle(
     "alarm",
@@ -215,7 +215,7 @@ export function renderWorkloads(shown, whole, view) {
   update(byId("count"), [counted("Workloads", workloads.length, all)]);
   update(byId("workloads"), [
     table(COLUMNS, rows),
-    !all && html("p", { class: "quiet" }, "No container is attached."),
+    !all && html("p", { class: "quiet" }, "No containers are attached."),
     leftOut(workloads.length, LIMITS.workloads, "p"),
   ]);
 }

@@ -36,7 +36,7 @@ function render() {
   const away = state.nodes.filter(it => it.away).length;
   const hosts = plural(state.nodes.length, "host") + (away ? ` (${away} away)` : "");
   const counts = `${hosts}, ${plural(model.containers.length, "container")}`;
-  update(byId("summary"), [`${counts}, ${size(total)} in the last minute, seen from ${state.node}`]);
+  update(byId("summary"), [`${counts}, ${size(total)} in the last minute, as seen from ${state.node}`]);
   renderProblems(state);
   renderCluster(state, model, view);
   for (const id of ["busiest", "refusals"]) byId(id).hidden = Boolean(view.container);

@@ -33,7 +33,7 @@ export async function loadPanel({ key, endpoints: own }) {
 /** @template T @param {Answers<T> | undefined} answers @param {(answers: T[]) => Child[]} draw */
 function whenAnswered(answers, draw) {
   if (Array.isArray(answers)) return draw(answers);
-  return [html("p", { class: answers ? "bad" : "quiet" }, prose(answers ?? "Asking…"))];
+  return [html("p", { class: answers ? "bad" : "quiet" }, prose(answers ?? "Loading…"))];
 }
 
 /** A list of terms, without those that have no value. @param {[string, Child[]][]} terms */
@@ -67,7 +67,7 @@ function facts(container, endpoints, links) {
           called.map(it => it.port),
           8,
         ),
-        span("quiet", " called in the last minute"),
+        span("quiet", " used in the last minute"),
       ),
   ].filter(Boolean);
   const backend = service?.backends.find(({ id }) => container.endpoints.some(it => it.id === id));
@@ -85,7 +85,7 @@ function facts(container, endpoints, links) {
         ],
       ],
       ["Backend", [backend && span(backend.reason ? "bad" : "good", prose(backend.reason ?? "ready"))]],
-      ["Ports", ports.length ? ports : [span("quiet", "none published or called")]],
+      ["Ports", ports.length ? ports : [span("quiet", "none published or recently used")]],
       [
         "Traffic",
         [`${size(total("last_minute_bytes"))} in the last minute`, plural(total("connections"), "open connection")],
@@ -112,7 +112,7 @@ function rules(policies) {
       ),
     );
   return [
-    all.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "No rule applies to it."),
+    all.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "No rules apply to this container."),
     all.length > MAX_RULES &&
       html("p", { class: "quiet" }, prose(`and ${all.length - MAX_RULES} more in \`vxmesh policy ls\``)),
     ...[...new Set(policies.flatMap(it => it.warnings ?? []))].map(warning =>
@@ -127,7 +127,7 @@ function flowItem(container, flow) {
   const ports = Object.entries(flow.l4).map(([protocol, { destination_port }]) => portText(protocol, destination_port));
   const text = isClient
     ? `to ${withPorts(shortName(flow.destination.name), ports)}`
-    : `from ${shortName(flow.source.name)} at ${ports.join()}`;
+    : `from ${shortName(flow.source.name)} on ${ports.join()}`;
   const state = flow.state ?? (flow.open ? "open" : "closed");
   return html(
     "li",
@@ -149,8 +149,8 @@ function flows(container, answers) {
   const items = latest.slice(0, MAX_FLOWS).map(flow => flowItem(container, flow));
   const missing = firstFew(answers.flatMap(failedHosts).map(it => it.node_name));
   return [
-    items.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "None in the last hour."),
-    missing && html("p", { class: "warn" }, `Flows of ${missing} are missing.`),
+    items.length ? html("ul", {}, ...items) : html("p", { class: "quiet" }, "No flows in the last hour."),
+    missing && html("p", { class: "warn" }, `Flows from ${missing} are unavailable.`),
   ];
 }
 
@@ -170,11 +170,11 @@ export function renderPanel(container, links, view) {
   const { group } = container.workload;
   update(panel, [
     title,
-    html("p", { class: "quiet" }, `${group ? `of ${group}, ` : ""}on ${container.host}`),
+    html("p", { class: "quiet" }, `${group ? `part of ${group}, ` : ""}running on ${container.host}`),
     html("div", { id: "facts" }, ...whenAnswered(known?.endpoints, all => facts(container, all, links))),
     html("h3", {}, "Rules"),
     html("div", { id: "rules" }, ...whenAnswered(known?.policies, rules)),
-    html("h3", {}, "Latest flows"),
+    html("h3", {}, "Recent flows"),
     html("div", { id: "flows" }, ...whenAnswered(known?.flows, all => flows(container, all))),
   ]);
 }

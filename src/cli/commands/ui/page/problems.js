@@ -41,7 +41,7 @@ export function renderProblems({ status, traffic }) {
 
   const notes = [
     ...status.notes,
-    ...failedHosts(traffic).map(it => `no traffic of ${it.node_name} is shown: ${it.reason}`),
+    ...failedHosts(traffic).map(it => `traffic on ${it.node_name} is not shown: ${it.reason}`),
     ...(traffic.warnings ?? []),
   ];
   byId("notes").hidden = !notes.length;
