@@ -69,17 +69,26 @@ function loadsBy(links, owner) {
 /** @returns {Load} */
 const noLoad = () => ({ bytes: 0, refused: 0, refusing: 0 });
 
+/** Why a service cannot accept connections, if it cannot. @param {Workload | undefined} workload */
+function outageOf(workload) {
+  const service = workload?.service;
+  if (!service || service.ready > 0) return undefined;
+  return service.backends.length ? "no ready backend" : "no backends";
+}
+
 /**
- * The items that get a place of their own: the wanted ones, those with most refusals, and then the busiest.
+ * The items that get a place of their own: the wanted ones, those that are down or have most refusals, and then the
+ * busiest.
  * @template T @param {T[]} items @param {number} limit @param {Map<T, Load>} loads @param {(item: T) => boolean} isWanted
+ * @param {T[]} down
  */
-function choose(items, limit, loads, isWanted) {
+function choose(items, limit, loads, isWanted, down = []) {
   if (items.length <= limit) return new Set(items);
   const most = (/** @type {(load: Load) => number} */ value) => {
     const of = (/** @type {T} */ item) => value(loads.get(item) ?? noLoad());
     return items.filter(of).sort((a, b) => of(b) - of(a));
   };
-  const failing = most(load => load.refused + load.refusing).slice(0, limit / 2);
+  const failing = [...new Set([...down, ...most(load => load.refused + load.refusing)])].slice(0, limit / 2);
   const ranked = new Set([...items.filter(isWanted), ...failing, ...most(load => load.bytes), ...items]);
   return new Set([...ranked].slice(0, limit - 1));
 }
@@ -92,7 +101,7 @@ function boxesOf(links, view, selected) {
   const boxes = new Map();
   for (const all of groupBy([...loads.keys()], it => [it.end])) {
     const { end } = all[0];
-    const shown = choose(all, end ? LIMITS.ends : LIMITS.inner, loads, isWanted);
+    const shown = choose(all, end ? LIMITS.ends : LIMITS.inner, loads, isWanted, all.filter(outageOf));
     const box = (/** @type {string} */ key, /** @type {string} */ name) =>
       /** @type {Box} */ ({
         key,
@@ -328,7 +337,10 @@ function drawBox(box, caption, view, largest, selected) {
   const replicas = replicasOf(box);
   const link = group ? toggleLink(view, group) : panelLink(workload?.members[0]);
   const networks = workload?.networks ?? [];
+  const outage = outageOf(workload);
+  const badge = outage ?? (box.refused > 0 && "refused");
   const facts = [
+    outage,
     replicas && plural(replicas, box.end ? "client" : "container"),
     networks.length > 0 && `on ${firstFew(networks.map(networkText))}`,
     size(box.bytes),
@@ -340,7 +352,7 @@ function drawBox(box, caption, view, largest, selected) {
     link ? "a" : "div",
     { ...link, class: "head share", style, title: label, "aria-label": link && label, "data-key": box.key },
     ...caption,
-    box.refused > 0 && span("badge", "refused"),
+    badge && span("badge", badge),
   );
   const busiest = Math.max(0, ...box.rows.map(row => row.bytes));
   const rows = box.rows.slice(1).map(row => {
@@ -358,7 +370,7 @@ function drawBox(box, caption, view, largest, selected) {
   return html(
     "div",
     {
-      class: classes("box", box.end && "end", box.refused > 0 && "refused", isOpen && "open"),
+      class: classes("box", box.end && "end", box.refused > 0 && "refused", outage && "down", isOpen && "open"),
       style: `left: ${box.x}px; top: ${box.y}px; width: ${box.width}px; height: ${box.height}px; ${stripe(networks)}`,
       "data-key": box.key,
       "data-bytes": box.bytes,
@@ -373,7 +385,7 @@ export function renderMap(links, view, selected) {
   const map = byId("map");
   if (!links.length) {
     map.style.height = "";
-    const text = view.filter ? "No traffic of the last minute matches the filter." : "No traffic in the last minute.";
+    const text = view.filter ? "No traffic in the last minute matches the filter." : "No traffic in the last minute.";
     return update(map, [html("p", { class: "quiet" }, text)]);
   }
   const boxOf = boxesOf(links, view, selected);
