@@ -7,8 +7,8 @@ use vxmesh_controlplane::tables::shown_name::stands_for;
 use crate::api::conditions::FlowConditions;
 use crate::api::probe::{ContainerState, HostPort, TapSightings};
 use crate::api::{
-    Calls, CaptureBatch, ClusterStatus, Destination, DnsQuery, ExplainIngress, Explanation, FlowReport, HostProblems,
-    PeerQuery, TrafficReport, UnderlayAnswer,
+    Calls, CaptureBatch, ClusterHost, ClusterStatus, Destination, DnsQuery, ExplainIngress, Explanation, FlowReport,
+    HostProblems, PeerQuery, TrafficReport, UnderlayAnswer,
 };
 
 /// Reads `input` as the daemon does, and uses what was read.
@@ -49,7 +49,8 @@ fn problems(json: &str) {
     let (Ok(one), Ok(other)) = (HostProblems::read(json), HostProblems::read(json)) else { return };
     HostProblems::read(&serde_json::to_string(&one).expect("it was read")).expect("it is bounded");
 
-    let status = ClusterStatus::merge(vec![("a".into(), one), ("b".into(), other)]);
+    let host = |name: &str| ClusterHost { name: name.into(), id: name.into() };
+    let status = ClusterStatus::merge(vec![(host("a"), one), (host("b"), other)]);
     read::<ClusterStatus>(&serde_json::to_vec(&status).expect("it was read")).expect("it was written");
     for problem in &status.problems {
         assert_eq!(problem.hosts, ["a", "b"]);

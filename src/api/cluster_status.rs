@@ -21,8 +21,14 @@ const ANSWER_FRAME_BYTES: usize = 64;
 pub struct ClusterStatus {
     /// The names of the hosts that have told their problems, this one first.
     pub checked: Vec<String>,
+    /// The ids of `checked`, in the same order. Absent before version 0.7.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checked_ids: Vec<String>,
     /// The names of the other hosts. A problem or a note says why.
     pub unchecked: Vec<String>,
+    /// The ids of `unchecked`, in the same order. Absent before version 0.7.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unchecked_ids: Vec<String>,
     /// Each problem once, however many hosts report it.
     pub problems: Vec<ClusterProblem>,
     /// What the list lacks, one sentence each.
@@ -39,6 +45,25 @@ pub struct ClusterProblem {
     pub details: ProblemDetails,
     /// The names of the hosts that report it. "This host" in its texts means each of them.
     pub hosts: Vec<String>,
+    /// The ids of `hosts`, in the same order. Absent before version 0.7.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ids: Vec<String>,
+}
+
+/// A member. Its name alone does not identify it: two hosts can have the same one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct ClusterHost {
+    pub(crate) name: String,
+    /// Empty if the daemon is too old to give it.
+    pub(crate) id: String,
+}
+
+impl ClusterHost {
+    /// Pairs a list of names with its list of ids.
+    pub(crate) fn zip(names: &[String], ids: &[String]) -> Vec<ClusterHost> {
+        let mut ids = ids.iter().cloned();
+        names.iter().map(|name| ClusterHost { name: name.clone(), id: ids.next().unwrap_or_default() }).collect()
+    }
 }
 
 /// A member's answer to [`PeerQuery::Problems`](super::PeerQuery::Problems).
@@ -80,8 +105,8 @@ impl HostProblems {
 }
 
 impl ClusterStatus {
-    /// Joins the answers of hosts, each with the host's name.
-    pub(crate) fn merge(answers: Vec<(String, HostProblems)>) -> ClusterStatus {
+    /// Joins the answers of hosts.
+    pub(crate) fn merge(answers: Vec<(ClusterHost, HostProblems)>) -> ClusterStatus {
         let mut status = ClusterStatus::default();
         let mut places: BTreeMap<String, usize> = BTreeMap::new();
 
@@ -90,13 +115,14 @@ impl ClusterStatus {
                 let place = *places.entry(cause_of(&details)).or_insert(status.problems.len());
                 match status.problems.get_mut(place) {
                     Some(known) => known.add_report(&host, details),
-                    None => status.problems.push(ClusterProblem { details, hosts: vec![host.clone()] }),
+                    None => status.problems.push(ClusterProblem::new(details, &host)),
                 }
             }
             if left_out > 0 {
-                status.notes.push(format!("{host} has {left_out} more problems: see `vxmesh status` there"));
+                status.notes.push(format!("{} has {left_out} more problems: run `vxmesh status` there", host.name));
             }
-            status.checked.push(host);
+            status.checked.push(host.name);
+            status.checked_ids.push(host.id);
         }
 
         // "9 more problems like the last one" must follow one of its code.
@@ -108,19 +134,24 @@ impl ClusterStatus {
     pub(crate) fn explains_silence_of(&self, host: &str) -> bool {
         self.problems.iter().any(|ClusterProblem { details, .. }| {
             details.problem.object.as_deref() == Some(host)
-                && (has_code(details, "silent_") || has_code(details, "unreached_"))
+                && (details.has_code("silent_") || details.has_code("unreached_"))
         })
     }
 }
 
 impl ClusterProblem {
+    pub(crate) fn new(details: ProblemDetails, reporter: &ClusterHost) -> ClusterProblem {
+        ClusterProblem { details, hosts: vec![reporter.name.clone()], host_ids: vec![reporter.id.clone()] }
+    }
+
     /// The first host's words stay, unless it has no advice yet because its tests have not ended.
-    fn add_report(&mut self, host: &str, details: ProblemDetails) {
+    fn add_report(&mut self, host: &ClusterHost, details: ProblemDetails) {
         if self.details.parts.remedies.is_empty() && !details.parts.remedies.is_empty() {
             self.details = details;
         }
-        if self.hosts.last().is_none_or(|last| last != host) {
-            self.hosts.push(host.to_owned());
+        if self.host_ids.last() != Some(&host.id) {
+            self.hosts.push(host.name.clone());
+            self.host_ids.push(host.id.clone());
         }
     }
 }
@@ -128,13 +159,12 @@ impl ClusterProblem {
 /// What the reports of one cause have in common. That is all of their text, except for a silent host, about which the
 /// advice depends on who gives it.
 fn cause_of(details: &ProblemDetails) -> String {
-    if has_code(details, "silent_") {
-        return format!("silent: {}", details.summary());
+    if details.has_code("silent_") {
+        // Version 0.6 says "node c does not answer", and later ones say "host".
+        let summary = details.summary();
+        let rest = summary.strip_prefix("node ").or(summary.strip_prefix("host "));
+        return format!("silent: {}", rest.unwrap_or(summary));
     }
     // With the parts, so that a member cannot put its own in place of those that another one reports.
     format!("{:?}", (&details.problem.kind, &details.problem.what, &details.parts))
-}
-
-fn has_code(details: &ProblemDetails, prefix: &str) -> bool {
-    details.code.as_ref().is_some_and(|code| code.starts_with(prefix))
 }

@@ -129,7 +129,7 @@ pub use cluster::{
     Capacity, Cluster, ClusterInit, ClusterInvite, ClusterJoin, ClusterLeave, ClusterState, DrainedNode, Joined, Node,
     NodeDetails, NodeDrain, NodeState, NodeUpdate, Refused, Share, Token,
 };
-pub(crate) use cluster_status::HostProblems;
+pub(crate) use cluster_status::{ClusterHost, HostProblems};
 pub use cluster_status::{ClusterProblem, ClusterStatus};
 pub use encrypted::{Cipher, Encrypted, EncryptedNetwork, Session, Unreachable};
 pub use error::{Error, ErrorCode, ErrorDetails};

@@ -42,8 +42,13 @@ impl ProblemDetails {
         if self.parts.summary.is_empty() { &self.problem.what } else { &self.parts.summary }
     }
 
+    /// Whether the problem's code starts with `prefix`.
+    pub(crate) fn has_code(&self, prefix: &str) -> bool {
+        self.code.as_ref().is_some_and(|code| code.starts_with(prefix))
+    }
+
     /// Replaces each text by what `edit` makes of it.
-    pub(crate) fn edit_texts(&mut self, edit: fn(&str) -> String) {
+    pub(crate) fn edit_texts(&mut self, edit: impl Fn(&str) -> String) {
         let ProblemDetails { problem: Problem { what, seconds: _, kind, object }, code, parts } = self;
         let ProblemParts { summary, effect, cause, remedies } = parts;
 

@@ -398,7 +398,7 @@ ok
   version     0.1.0
   up          1h 2m 3s
   VTEP        192.0.2.1
-  nodes       2 of 3 up
+  hosts       2 of 3 up
   networks    2
   services    1
   endpoints   3 here, 4 on other hosts
@@ -461,6 +461,34 @@ fn the_status_of_the_cluster_has_problems_by_host_and_no_control_characters() {
 }
 
 #[test]
+fn the_status_of_the_cluster_says_which_of_two_hosts_with_one_name_has_a_problem() {
+    let ids = ["1".repeat(64), "2".repeat(64)];
+    let problem = |port: u16, id: &str| {
+        let what = format!("port {port} is closed on this host");
+        json!({"what": what, "seconds": 0, "hosts": ["nuc"], "host_ids": [id]})
+    };
+    let problems = [problem(80, &ids[0]), problem(443, &ids[1])];
+    let status =
+        json!({"checked": ["nuc", "nuc"], "checked_ids": ids, "unchecked": [], "problems": problems, "notes": []});
+    let daemon = FakeDaemon::start([(200, status.clone()), (200, status.clone())]);
+
+    let page = "\
+2 problems
+
+Reported by nuc (111111111111)
+  port 80 is closed on host nuc (111111111111)
+
+Reported by nuc (222222222222)
+  port 443 is closed on host nuc (222222222222)
+
+2 of 2 hosts checked
+";
+    assert_eq!(ok(&run_at(&daemon, &["status", "--cluster"])), page);
+    let output = run_at(&daemon, &["status", "--cluster", "--format", "json"]);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(ok(&output)).unwrap(), status);
+}
+
+#[test]
 fn status_reads_well_and_as_json() {
     let daemon = FakeDaemon::start((0..4).map(|_| (200, status())));
     let short = run_at(&daemon, &["status"]);
@@ -468,20 +496,20 @@ fn status_reads_well_and_as_json() {
     assert!(ok(&short).starts_with(verdict) && !ok(&short).contains("Drops"), "{}", ok(&short));
     let check = run_at(&daemon, &["status", "--check"]);
     assert_eq!(check.status.code(), Some(1));
-    assert_eq!(text(&check.stderr), "vxmesh: there is something to do: 1 problem\n");
+    assert_eq!(text(&check.stderr), "vxmesh: found 1 problem\n");
     let output = run_at(&daemon, &["status", "--all"]);
     let page = ok(&output);
     for line in [
-        "Node\n  name         host-a\n",
-        "  up           1h 2m 3s\n",
-        "  endpoints    3 here, 4 on other hosts\n  network of   /run/docker.sock\n",
-        "Cluster\n  id        fedcba9876543210\n  nodes     2 of 3 up\n",
-        "  health    2 (is late at times, and gives others more time)\n  key       5\n",
-        "  level     0.1, until these hosts are upgraded, or removed with `vxmesh node rm NODE`: host-c\n",
-        "  tables    differ from those of host-b\n",
+        "Host\n  name        host-a\n",
+        "  up          1h 2m 3s\n",
+        "  endpoints   3 here, 4 on other hosts\n  Docker      /run/docker.sock\n",
+        "Cluster\n  id        fedcba9876543210\n  hosts     2 of 3 up\n",
+        "  health    2 (sometimes slow, so it waits longer for other hosts)\n  key       5\n",
+        "  level     0.1 until these hosts are upgraded or removed with `vxmesh node rm NODE`: host-c\n",
+        "  tables    out of sync with host-b\n",
         "Capacity\n  RESOURCE   TOTAL      USED   SHARES\n",
         "  vni        16773120   2      host-b 16764120 (16764120 free), host-a 9000 (8998 free)\n",
-        "Refused\n  host-c      future-version   7\n  strangers   bad-seal         9\n",
+        "Refused\n  host-c      future-version   7\n  (unknown)   bad-seal         9\n",
         "Underlay\n  VTEP        192.0.2.1\n",
         "Ciphers\n  AES-256-GCM         285 ns for a full packet\n",
         "  NETWORK   SEALED   OPENED   CLEAR REFUSED   CLEAR SENT   CLEAR TAKEN   STATE\n",

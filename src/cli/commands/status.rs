@@ -7,25 +7,26 @@ use serde_json::Value;
 use vxmesh_controlplane::compact::OrderBy;
 
 use crate::api;
+use crate::cli::output::cluster_view::ClusterView;
 use crate::cli::output::seal;
 use crate::cli::output::traffic_text::terminal_size;
 use crate::cli::output::{self, FormatArg, TableRows, row};
 use crate::client::{Client, path};
 
-/// Show whether all is well, and each problem with what to do
+/// Show current problems and how to fix them
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh status
   vxmesh status --all
   vxmesh status --cluster
-  vxmesh status --check || echo 'vxmesh needs you'")]
+  vxmesh status --check || echo 'vxmesh needs attention'")]
 pub(in crate::cli) struct StatusArgs {
-    /// Show all details: problems' codes, daemon, settings, cluster, underlay, workers, free addresses, encryption,
+    /// Show all details: problem codes, daemon, settings, cluster, underlay, workers, free addresses, encryption,
     /// fast paths, traffic and drops
     #[arg(long)]
     all: bool,
-    /// Ask all hosts for their problems; --all then adds the codes, and names every host
+    /// Show the problems of all hosts; with --all, include codes and list every reporting host
     #[arg(long)]
     cluster: bool,
     /// Exit with status 1 if there is a problem
@@ -39,15 +40,15 @@ impl StatusArgs {
     pub(in crate::cli) fn run(self, client: &Client) -> anyhow::Result<()> {
         let found = if self.cluster {
             let status: api::ClusterStatus =
-                output::with_progress("Asking all hosts", || client.get(&path(&["cluster", "status"])))?;
-            self.output.show(&status, &cluster_page(&status, self.all))?;
+                output::with_progress("Checking all hosts", || client.get(&path(&["cluster", "status"])))?;
+            self.output.show(&status, &cluster_page(&ClusterView::new(&status), self.all))?;
             status.problems.len()
         } else {
             let status: api::StatusWithCodes = client.get(&path(&["status"]))?;
             self.output.show(&status, &page(&status, self.all))?;
             status.problems.len()
         };
-        ensure!(!self.check || found == 0, "there is something to do: {}", verdict(found));
+        ensure!(!self.check || found == 0, "found {}", verdict(found));
         Ok(())
     }
 }
@@ -75,7 +76,7 @@ fn page(answer: &api::StatusWithCodes, all: bool) -> String {
 }
 
 /// The verdict, the problems below the names of the hosts that report them, and how many hosts were checked.
-fn cluster_page(status: &api::ClusterStatus, all: bool) -> String {
+fn cluster_page(status: &ClusterView, all: bool) -> String {
     let mut problems = Vec::from_iter(&status.problems);
     problems.order_by(|a, b| b.hosts.len().cmp(&a.hosts.len()).then_with(|| a.hosts.cmp(&b.hosts)));
 
@@ -89,8 +90,8 @@ fn cluster_page(status: &api::ClusterStatus, all: bool) -> String {
         }
     }
 
-    let checked = status.checked.len();
-    page += &format!("\n{checked} of {} hosts checked\n", checked + status.unchecked.len());
+    let checked = status.hosts.iter().filter(|host| host.checked).count();
+    page += &format!("\n{checked} of {} hosts checked\n", status.hosts.len());
     for note in &status.notes {
         page += &paragraph(2, &format!("note: {note}"));
     }
@@ -167,7 +168,7 @@ fn summary(status: &api::Status) -> TableRows {
     ];
     rows.extend(behind_nat(&status.underlay));
     rows.extend([
-        row(["nodes", &nodes(cluster)]),
+        row(["hosts", &nodes(cluster)]),
         row(["networks", &status.networks.to_string()]),
         row(["services", &status.services.to_string()]),
         // dist/debian/prerm reads this row.
@@ -192,7 +193,7 @@ fn summary(status: &api::Status) -> TableRows {
 fn details(status: &api::StatusDetails) -> [(&'static str, TableRows); 14] {
     let api::StatusDetails { status: s, uplink, confinement, .. } = status;
     [
-        ("Node", node(s)),
+        ("Host", node(s)),
         ("Settings", settings(status)),
         ("Privileges", privileges(confinement.as_ref())),
         ("Cluster", cluster(&s.cluster)),
@@ -215,12 +216,12 @@ fn node(s: &api::Status) -> TableRows {
         row(["version", &s.version]),
         row(["process", &s.pid.to_string()]),
         row(["up", &output::duration(s.uptime)]),
-        row(["state in", &s.data_dir]),
+        row(["data dir", &s.data_dir]),
         row(["networks", &s.networks.to_string()]),
         row(["services", &s.services.to_string()]),
         row(["endpoints", &endpoints(s)]),
     ];
-    rows.extend(s.docker.iter().map(|socket| row(["network of", socket])));
+    rows.extend(s.docker.iter().map(|socket| row(["Docker", socket])));
     rows
 }
 
@@ -237,7 +238,7 @@ fn settings(status: &api::StatusDetails) -> TableRows {
 
 fn privileges(confinement: Option<&api::Confinement>) -> TableRows {
     let Some(api::Confinement { user, landlock_error, seccomp_error }) = confinement else {
-        return vec![row(["user", "as started, without seccomp and Landlock: the daemon has no --user"])];
+        return vec![row(["user", "unchanged, with no seccomp or Landlock: the daemon has no --user option"])];
     };
     vec![
         row(["user", &format!("{user}, with a root helper")]),
@@ -257,7 +258,7 @@ fn endpoints(s: &api::Status) -> String {
 fn cluster(c: &api::ClusterState) -> TableRows {
     vec![
         row(["id", &c.id]),
-        row(["nodes", &nodes(c)]),
+        row(["hosts", &nodes(c)]),
         row(["control", &c.control.to_string()]),
         row(["health", &health(c.health)]),
         row(["key", &c.key.to_string()]),
@@ -272,8 +273,8 @@ fn nodes(c: &api::ClusterState) -> String {
 
 fn tables(c: &api::ClusterState) -> String {
     match &c.differing[..] {
-        [] => "the same on all hosts that were compared".to_owned(),
-        hosts => format!("differ from those of {}", hosts.join(", ")),
+        [] => "in sync with all hosts compared so far".to_owned(),
+        hosts => format!("out of sync with {}", hosts.join(", ")),
     }
 }
 
@@ -282,7 +283,7 @@ fn level(c: &api::ClusterState) -> String {
     if c.older.is_empty() {
         return c.level.clone();
     }
-    format!("{}, until these hosts are upgraded, or removed with `vxmesh node rm NODE`: {}", c.level, named(&c.older))
+    format!("{} until these hosts are upgraded or removed with `vxmesh node rm NODE`: {}", c.level, named(&c.older))
 }
 
 /// Names the first ten hosts, and counts the others.
@@ -306,9 +307,9 @@ const OVERLOADED_HEALTH_SCORE: u8 = 4;
 /// A local-health score (Lifeguard) and what it means.
 fn health(score: u8) -> String {
     let meaning = match score {
-        0 => "keeps up",
-        1..OVERLOADED_HEALTH_SCORE => "is late at times, and gives others more time",
-        _ => "struggles: look at this host's load and at its network",
+        0 => "good",
+        1..OVERLOADED_HEALTH_SCORE => "sometimes slow, so it waits longer for other hosts",
+        _ => "poor: check this host's load and network",
     };
     format!("{score} ({meaning})")
 }
@@ -341,7 +342,7 @@ fn number(n: u64) -> String {
 fn refused(cluster: &api::ClusterState) -> TableRows {
     let mut rows = Vec::new();
     for refused in &cluster.refused {
-        let sender = if refused.node.is_empty() { "strangers" } else { &refused.node };
+        let sender = if refused.node.is_empty() { "(unknown)" } else { &refused.node };
         rows.push(row([sender, &refused.reason, &refused.count.to_string()]));
     }
     rows
@@ -371,7 +372,7 @@ fn vtep(u: &api::Underlay) -> String {
 fn behind_nat(u: &api::Underlay) -> TableRows {
     let Some(nat) = &u.behind_nat else { return Vec::new() };
     vec![
-        row(["seen at", &nat.public_address.map_or("unknown".to_owned(), |at| at.to_string())]),
+        row(["seen as", &nat.public_address.map_or("unknown".to_owned(), |at| at.to_string())]),
         row(["relays", &if nat.relays.is_empty() { "none".to_owned() } else { nat.relays.join(", ") }]),
     ]
 }
@@ -380,7 +381,7 @@ fn workers(status: &api::Status) -> TableRows {
     let mut rows = Vec::new();
     for worker in &status.workers {
         let work = match (worker.name.as_str(), worker.endpoints) {
-            ("common", _) => "the outside, gateways, handshakes".to_owned(),
+            ("common", _) => "external traffic, gateways, handshakes".to_owned(),
             (_, 1) => "1 endpoint".to_owned(),
             (_, count) => format!("{count} endpoints"),
         };

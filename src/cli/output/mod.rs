@@ -1,5 +1,6 @@
 //! Output for people and scripts: tables and JSON on stdout, sentences on stderr.
 
+pub(super) mod cluster_view;
 pub(super) mod help;
 pub(super) mod log;
 mod log_targets;

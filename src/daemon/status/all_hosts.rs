@@ -10,7 +10,7 @@ use vxmesh_datapath::core::limits::abridge::abridge;
 use vxmesh_datapath::core::release::Release;
 
 use super::problem_scan;
-use crate::api::{ClusterProblem, ClusterStatus, HostProblems, PeerQuery};
+use crate::api::{ClusterHost, ClusterProblem, ClusterStatus, HostProblems, PeerQuery};
 use crate::daemon::Control;
 use crate::daemon::monitor::problem::codes;
 use crate::host::error::{Error, STATUS_THREADS, blocking_reserved};
@@ -34,11 +34,11 @@ impl Control {
         let results = self.query_cluster(queries).await;
 
         // This host is asked last: while it has waited for a dead one, it may have found that out.
-        let mut answers = vec![(self.options.name.clone(), self.own_problems().await?)];
+        let mut answers = vec![(self.own_cluster_host(), self.own_problems().await?)];
         let mut failures = Vec::new();
         for ((node, name), result) in peers.into_iter().zip(results) {
             match result {
-                Ok(answer) => answers.push((name, answer)),
+                Ok(answer) => answers.push((ClusterHost { name, id: node.to_string() }, answer)),
                 Err(why) => failures.push(UncheckedNode { node, name, why }),
             }
         }
@@ -46,6 +46,10 @@ impl Control {
         let control = self.clone();
         blocking_reserved(&STATUS_THREADS, move || control.with_unchecked(ClusterStatus::merge(answers), failures))
             .await
+    }
+
+    fn own_cluster_host(&self) -> ClusterHost {
+        ClusterHost { name: self.options.name.clone(), id: self.lock().node.machine.me().to_string() }
     }
 
     async fn problems_of(&self, node: NodeId) -> Result<HostProblems, Error> {
@@ -57,10 +61,12 @@ impl Control {
     /// Completes `status --cluster` with the hosts that have not told their problems. Adds a problem for each host that
     /// should have answered, and notes for those that cannot.
     fn with_unchecked(&self, mut status: ClusterStatus, failures: Vec<UncheckedNode>) -> ClusterStatus {
+        let this_host = self.own_cluster_host();
         let mut away = Vec::new();
         let mut older = Vec::new();
         for UncheckedNode { node, name, why } in failures {
             status.unchecked.push(name.clone());
+            status.unchecked_ids.push(node.to_string());
 
             // Another problem already says that this host is unreachable.
             if status.explains_silence_of(&name) {
@@ -74,16 +80,16 @@ impl Control {
                 older.push(name);
             } else {
                 let details = codes::node_unchecked(name, why).into_details(Duration::ZERO);
-                status.problems.push(ClusterProblem { details, hosts: vec![self.options.name.clone()] });
+                status.problems.push(ClusterProblem::new(details, &this_host));
             }
         }
 
         if !away.is_empty() {
-            status.notes.push(format!("not checked, because intermittent and away: {}", listed(&away)));
+            status.notes.push(format!("not checked (intermittent and currently away): {}", listed(&away)));
         }
         if !older.is_empty() {
             status.notes.push(format!(
-                "not checked, because older than vxmesh {}: {}; run `vxmesh status` there",
+                "not checked (older than vxmesh {}): {}; run `vxmesh status` there",
                 Release::WITH_PROBLEM_QUERY,
                 listed(&older)
             ));
@@ -106,6 +112,10 @@ mod tests {
     use super::*;
     use crate::daemon::monitor::problem::ActiveProblem;
 
+    fn host(name: &str) -> ClusterHost {
+        ClusterHost { name: name.into(), id: name.into() }
+    }
+
     fn answer(problems: impl IntoIterator<Item = ActiveProblem>) -> HostProblems {
         HostProblems::bounded(problems.into_iter().map(|problem| problem.into_details(Duration::ZERO)).collect())
     }
@@ -122,7 +132,7 @@ mod tests {
             codes::port_closed("80/tcp", "caddy has it"),
             codes::data_port_closed_from("a", 4789, "b", "", ""),
         ];
-        let status = ClusterStatus::merge(vec![("a".into(), answer(of_a)), ("b".into(), answer(of_b))]);
+        let status = ClusterStatus::merge(vec![(host("a"), answer(of_a)), (host("b"), answer(of_b))]);
 
         let line = |it: &ClusterProblem| format!("{} {}", it.details.code.as_ref().unwrap(), it.hosts.join(","));
         let lines = Vec::from_iter(status.problems.iter().map(line));
@@ -131,12 +141,35 @@ mod tests {
     }
 
     #[test]
+    fn two_hosts_with_the_same_name_are_both_listed() {
+        let report = |id: &str| {
+            (ClusterHost { name: "nuc".into(), id: id.into() }, answer([codes::port_closed("80/tcp", "nginx has it")]))
+        };
+        let status = ClusterStatus::merge(vec![report("1"), report("2")]);
+
+        assert_eq!(status.problems[0].hosts, ["nuc", "nuc"]);
+        assert_eq!(status.problems[0].host_ids, ["1", "2"]);
+    }
+
+    #[test]
+    fn a_dead_host_is_listed_once_although_versions_word_it_differently() {
+        let report = |name: &str, summary: &str| {
+            let mut sent = answer([codes::silent_untested("c")]);
+            sent.problems[0].parts.summary = summary.into();
+            (host(name), sent)
+        };
+        let reports = vec![report("a", "host c does not answer"), report("b", "node c does not answer")];
+
+        assert_eq!(ClusterStatus::merge(reports).problems[0].hosts, ["a", "b"]);
+    }
+
+    #[test]
     fn a_host_with_too_many_problems_says_how_many_are_left_out() {
         for why in ["taken".to_owned(), "\u{1}".repeat(200)] {
             let sent = answer((0..150).map(|port| codes::port_closed(port, &why)));
             let read = HostProblems::read(&serde_json::to_string(&sent).unwrap()).unwrap();
 
-            let status = ClusterStatus::merge(vec![("a".into(), read)]);
+            let status = ClusterStatus::merge(vec![(host("a"), read)]);
             assert!((1..=100).contains(&status.problems.len()));
             assert!(status.notes[0].starts_with(&format!("a has {} more", 150 - status.problems.len())));
         }

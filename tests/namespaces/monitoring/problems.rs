@@ -32,7 +32,8 @@ fn any_host_names_the_problems_of_another_and_one_that_gives_no_answer() {
     std::fs::set_permissions(there.data_dir(), std::fs::Permissions::from_mode(0o777)).unwrap();
     wait_until("the check fails", || !here.try_line("status --cluster --check").ok());
     let page = here.ok("status --cluster");
-    assert!(page.contains(&format!("Reported by {}\n  other users of this host", there.ns.name())), "{page}");
+    let name = there.ns.name();
+    assert!(page.contains(&format!("Reported by {name}\n  other users of host {name} ")), "{page}");
     here.ok("status --check");
 
     // Whether or not the failure detector has noticed it yet.

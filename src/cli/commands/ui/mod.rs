@@ -21,6 +21,7 @@ use vxmesh_controlplane::compact::CollectBTree;
 
 use crate::api;
 use crate::cli::output;
+use crate::cli::output::cluster_view::ClusterView;
 use crate::client::{Client, Unknown, encode, path};
 use crate::host::http::tcp::{self, HttpResponse};
 
@@ -53,17 +54,17 @@ const WEB_UI_REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const WEB_UI_TEXT_MIME: &str = "text/plain; charset=utf-8";
 const WEB_UI_JSON_MIME: &str = "application/json";
 
-/// Serve a web UI with the cluster's problems, hosts and services, and a map of the traffic
+/// Serve a web UI that shows the cluster's problems, hosts, services and traffic
 ///
-/// Prints the URL, and runs until Ctrl-C. The web UI listens on 127.0.0.1 only, and its URL has a secret that is new at
-/// each start. It is read-only, and loads nothing from elsewhere. From another machine, forward the port with `ssh -L`.
+/// Prints the URL and runs until Ctrl-C. The UI listens only on 127.0.0.1, and its URL contains a new secret each time.
+/// It is read-only and loads no external resources. To use it from another machine, forward the port with `ssh -L`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   vxmesh ui
   ssh -tL 8047:127.0.0.1:8047 host-a sudo vxmesh ui --port 8047")]
 pub(in crate::cli) struct UiArgs {
-    /// The TCP port [default: a free one]
+    /// TCP port to listen on [default: any free port]
     #[arg(long, value_name = "PORT")]
     port: Option<u16>,
 }
@@ -75,12 +76,12 @@ impl UiArgs {
 
         let port = self.port.unwrap_or_default();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
-            .with_context(|| format!("cannot listen at port {port}; give another --port"))?;
+            .with_context(|| format!("cannot listen on port {port}; choose a different --port"))?;
         listener.set_nonblocking(true)?;
 
         let site = Arc::new(WebUi { socket: client.socket().to_owned(), token: secret()? });
         output::print(&format!("http://{}/{}/\n", listener.local_addr()?, site.token))?;
-        anstream::eprintln!("Open this address in a browser. Ctrl-C stops the web UI.");
+        anstream::eprintln!("Open this URL in a browser. Press Ctrl-C to stop the web UI.");
 
         let handler = Arc::new(move |request| answer_on_thread(site.clone(), request).boxed());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -102,7 +103,7 @@ fn answer_on_thread(site: Arc<WebUi>, request: Parts) -> impl Future<Output = Ht
 
 fn secret() -> anyhow::Result<String> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).context("the system has no random bytes")?;
+    getrandom::fill(&mut bytes).context("cannot generate a random secret for the URL")?;
     Ok(HEXLOWER.encode(&bytes))
 }
 
@@ -115,7 +116,7 @@ struct WebUi {
 #[derive(Serialize)]
 struct WebUiState {
     node: String,
-    status: api::ClusterStatus,
+    status: ClusterView,
     encrypted_networks: Vec<String>,
     nodes: Box<RawValue>,
     networks: Box<RawValue>,
@@ -131,7 +132,7 @@ impl WebUi {
         let mut response = match (self.is_token(parts.next().unwrap_or_default()), parts.next()) {
             (false, _) => not_found(),
             _ if request.method != Method::GET => {
-                tcp::response(StatusCode::METHOD_NOT_ALLOWED, WEB_UI_TEXT_MIME, "this page changes nothing: try GET\n")
+                tcp::response(StatusCode::METHOD_NOT_ALLOWED, WEB_UI_TEXT_MIME, "the web UI is read-only: use GET\n")
             }
             (true, None) => self.add_slash(),
             (true, Some(route)) => self.get(route, request.uri.query().unwrap_or_default()),
@@ -189,7 +190,7 @@ impl WebUi {
         let of_cluster = if_known(client.get(&path(&["cluster", "status"])))?;
         let query = if focus.is_empty() { String::new() } else { format!("?focus={}", encode(focus)) };
         Ok(WebUiState {
-            status: of_cluster.unwrap_or_else(|| of_one_host(&status.name, problems)),
+            status: ClusterView::new(&of_cluster.unwrap_or_else(|| of_one_host(&status.name, problems))),
             node: status.name,
             encrypted_networks: status.encrypted.networks.into_iter().map(|network| network.name).collect(),
             nodes: client.get(&path(&["nodes"]))?,
@@ -216,8 +217,9 @@ fn if_known<T>(answer: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
 
 /// The cluster's status as far as a daemon knows it that cannot ask the other hosts.
 fn of_one_host(name: &str, problems: Vec<api::ProblemDetails>) -> api::ClusterStatus {
-    let mut status = api::ClusterStatus::merge(vec![(name.to_owned(), api::HostProblems::bounded(problems))]);
-    status.notes.push("other hosts are not checked, because the daemon is older than this command".to_owned());
+    let host = api::ClusterHost { name: name.to_owned(), id: String::new() };
+    let mut status = api::ClusterStatus::merge(vec![(host, api::HostProblems::bounded(problems))]);
+    status.notes.push("other hosts were not checked because the daemon is too old to query them".to_owned());
     status
 }
 
@@ -232,7 +234,7 @@ fn file(name: &str) -> HttpResponse {
 }
 
 fn not_found() -> HttpResponse {
-    tcp::response(StatusCode::NOT_FOUND, WEB_UI_TEXT_MIME, "open the whole address that `vxmesh ui` has printed\n")
+    tcp::response(StatusCode::NOT_FOUND, WEB_UI_TEXT_MIME, "not found: open the full URL that `vxmesh ui` printed\n")
 }
 
 /// An answer of the daemon, or its refusal as an [`api::Error`].

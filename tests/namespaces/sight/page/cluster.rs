@@ -8,7 +8,7 @@ mod long {
 
     use crate::sight::at;
     use crate::sight::browser::Browser;
-    use crate::sight::page::{Served, can_browse};
+    use crate::sight::page::{Served, can_browse, group, send};
     use support::cluster::wait_settled;
     use support::fabric::Fabric;
     use support::host::Host;
@@ -78,7 +78,7 @@ mod long {
             client.send_to(&vec![7; 1200 - 30 * index], at(&hosts[0], &format!("{server}-1"), 7000)).unwrap();
         }
 
-        browser.wait_text("#problems", "port 8080/tcp is closed on this host\nreported by host-c");
+        browser.wait_text("#problems", "port 8080/tcp is closed on host host-c\nreported by host-c");
         browser.wait_text("#problems code", "vxmesh service ps backup");
         browser.wait_text("#host-list", " ms");
         browser.wait_text("#network-list", "encrypted, internal");
@@ -99,6 +99,54 @@ mod long {
 
     #[test]
     #[ignore = "tests/long runs it"]
+    fn a_dead_service_and_a_dead_host_are_red_and_the_healthy_hosts_are_not() {
+        need!(can_browse());
+        let fabric = Fabric::new();
+        let start = |(number, name)| Host::start(fabric.plug(number), Fabric::vtep(number), &["--name", name]);
+        let mut hosts: Vec<Host> = (1..).zip(["nuc", "nas", "pi"]).map(start).collect();
+        hosts[1..].iter().for_each(|host| host.join(&hosts[0]));
+        wait_settled(&Vec::from_iter(&hosts));
+
+        hosts[0].ok("network create home --subnet 10.1.0.0/24");
+        let [web, photos, music] = ["web", "photos", "music"].map(|service| {
+            hosts[0].ok(&format!("service create {service} --network home"));
+            Netns::new("box")
+        });
+        wait_until("the services are known", || hosts.iter().all(|host| host.status().services == 3));
+        for (host, (service, ns)) in hosts.iter().zip([("web", &web), ("photos", &photos), ("music", &music)]) {
+            host.ok(&format!("attach home --netns {} --name {service}-1 --service {service}", ns.name()));
+        }
+        wait_until("the containers are known", || hosts.iter().all(|host| host.endpoints().len() == 3));
+        send(&web, &photos, at(&hosts[0], "photos-1", 80), 300_000);
+        send(&web, &music, at(&hosts[0], "music-1", 80), 100_000);
+
+        let served = Served::start(&hosts[0]);
+        let browser = Browser::start(&served.ns);
+        browser.screen((1440, 1400), "light");
+        browser.open(&served.url);
+        browser.wait_text(&group("photos"), "photos");
+        assert_eq!(browser.count("#map .down"), 0);
+        let red_hosts = || {
+            let rows = "[...document.querySelectorAll('#host-list tr:has(td:last-child .bad)')]";
+            browser.value(&format!("{rows}.map(row => row.cells[0].textContent)"))
+        };
+
+        hosts[1].ok("detach photos-1");
+        browser.wait_text(&format!("{}.down .badge", group("photos")), "no backends");
+        browser.wait_text("#problems", "vxmesh service ps photos");
+        browser.picture("dead-service");
+        assert_eq!(red_hosts(), json!([]));
+
+        hosts[2].kill_9();
+        browser.wait_text("#host-list", "down");
+        browser.wait_text("#problems", "host pi does not answer");
+        browser.wait_text(&format!("{}.down .badge", group("music")), "no ready backend");
+        browser.picture("dead-host");
+        assert_eq!(red_hosts(), json!(["pi"]));
+    }
+
+    #[test]
+    #[ignore = "tests/long runs it"]
     fn hostile_names_stay_text_in_each_list_and_like_ones_stay_apart() {
         need!(can_browse());
         let host = one_host();
@@ -113,7 +161,7 @@ mod long {
         let backend = json!({"id": x, "name": x, "node": x, "state": x, "reason": x});
         let state = json!({
             "node": x, "encrypted_networks": [], "traffic": {"containers": [], "links": [], "missing": []},
-            "status": {"checked": [x], "problems": [problem], "notes": [x]},
+            "status": {"hosts": [{"id": x, "label": x}], "problems": [problem], "notes": [x]},
             "nodes": [{"id": x, "name": x, "state": x, "vtep": x, "version": x}],
             "networks": [{"Name": x, "IPAM": {"Config": [{"Subnet": x}]}}],
             "services": [{"name": x, "published": [], "networks": [], "ready": 0, "backends": [backend]}],

@@ -100,7 +100,7 @@ fn the_page_is_only_at_its_secret_address_and_changes_nothing() {
         assert!(served.curl(&format!("{root}/{path}")).starts_with("HTTP/1.1 404"), "{path}");
     }
     assert!(served.curl(&format!("--location {root}/{token}")).contains("<title>vxmesh</title>"));
-    assert!(served.get("state").contains(&format!(r#""checked":["{}"]"#, host.ns.name())));
+    assert!(served.get("state").contains(&format!(r#""label":"{}","checked":true"#, host.ns.name())));
     // A parameter cannot lead to another route of the daemon.
     assert!(served.get("endpoint?id=..%2Fcluster%2Ftoken").starts_with("HTTP/1.1 502"));
     assert!(served.curl(&format!("--request POST {}state", served.url)).starts_with("HTTP/1.1 405"));

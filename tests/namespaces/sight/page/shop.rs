@@ -290,7 +290,7 @@ mod long {
         assert_eq!(browser.value(&format!("{foreign}.length")), 0);
 
         shop.hosts[2].kill_9();
-        browser.wait_text("#problems", "node host-c does not answer");
+        browser.wait_text("#problems", "host host-c does not answer");
         shop.hosts[0].kill_9();
         browser.wait_text("#failure", "Not up to date: the daemon does not answer");
         assert_eq!(browser.text("#verdict"), "");

@@ -119,6 +119,15 @@ export interface Host {
   loss?: { percent: number; lasting: boolean };
 }
 
+/** `ShownHost` in `cluster_view.rs`. */
+export interface HostStatus {
+  id: string;
+  name: string;
+  label: string;
+  checked: boolean;
+  problems: number;
+}
+
 export interface NetworkDetails {
   Name: string;
   Internal: boolean;
@@ -128,7 +137,7 @@ export interface NetworkDetails {
 /** `WebUiState` in `mod.rs`. */
 export interface State {
   node: string;
-  status: { checked: string[]; problems: Problem[]; notes: string[] };
+  status: { hosts: HostStatus[]; problems: Problem[]; notes: string[] };
   encrypted_networks: string[];
   nodes: Host[];
   networks: NetworkDetails[];

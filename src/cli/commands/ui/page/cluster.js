@@ -7,7 +7,7 @@ import { groupBy, matcher } from "./model.js";
 import { networkLabel } from "./networks.js";
 import { href } from "./view.js";
 
-/** @import { Host, Service, State } from "./api.d.ts" */
+/** @import { Host, HostStatus, Service, State } from "./api.d.ts" */
 /** @import { Child, Column } from "./dom.js" */
 /** @import { Member, Model } from "./model.js" */
 /** @import { View } from "./view.js" */
@@ -34,30 +34,39 @@ function pathCells({ this: isHere, state, path, data, loss }) {
   const unknown = () => span("quiet", "–");
   if (isHere) return [span("quiet", "this host"), unknown(), unknown()];
   if (!data || state !== "up") return [unknown(), unknown(), unknown()];
-  if (typeof data.silent === "number") return [span("bad", "closed"), unknown(), unknown()];
+  if (typeof data.silent === "number") return [span("bad", "blocked"), unknown(), unknown()];
 
   const way = path?.relay ? `via ${path.relay}` : "direct";
   return [
-    data.arrives ? way : span("bad", "one way"),
+    data.arrives ? way : span("bad", "one-way"),
     data.round_trip ? `${(data.round_trip / 1000).toFixed(1)} ms` : unknown(),
     span(classes(loss?.lasting && "bad"), `${loss?.percent ?? 0}%`),
   ];
+}
+
+/** A host that did not answer has the problems that the others report about it.
+ * @param {HostStatus | undefined} status */
+function problemsCell(status) {
+  if (status?.problems) return span("bad", status.problems);
+  return span("quiet", status?.checked ? 0 : "not checked");
 }
 
 /** @param {State} state @param {Model} model @param {View} view @returns {List} */
 function hostList({ nodes, status }, model, view) {
   /** @param {Host} host */
   const cells = host => {
-    const problems = status.problems.filter(it => it.hosts.includes(host.name)).length;
+    // A daemon before 0.7 gives no ids.
+    const own = status.hosts.find(it => (it.id ? it.id === host.id : it.name === host.name));
+    const hasNamesake = nodes.some(it => it !== host && it.name === host.name);
     return [
-      html("a", { href: href(view, { filter: host.name }) }, host.name),
+      html("a", { href: href(view, { filter: host.name }) }, own?.label ?? host.name),
       stateCell(host),
       host.behind_nat ? "behind NAT" : host.vtep,
       ...pathCells(host),
       host.version,
-      // Of a host that does not answer, only the endpoints are known.
-      model.containers.filter(it => it.host === host.name).length || host.endpoints,
-      status.checked.includes(host.name) ? span(problems ? "bad" : "quiet", problems) : span("quiet", "not checked"),
+      // Of a host that does not answer, only the endpoints are known. Containers have only their host's name.
+      (!hasNamesake && model.containers.filter(it => it.host === host.name).length) || host.endpoints,
+      problemsCell(own),
     ];
   };
   const sorted = nodes.toSorted(
@@ -103,7 +112,7 @@ function networkList({ networks }, model, view) {
       ["Containers", "number"],
     ],
     entries,
-    ifEmpty: "None. `vxmesh network create` makes one.",
+    ifEmpty: "No networks yet. Create one with `vxmesh network create`.",
   };
 }
 
@@ -168,7 +177,7 @@ function serviceList({ services }, model, view) {
       ["Backends", ""],
     ],
     entries,
-    ifEmpty: "None. `vxmesh service create` gives several containers one name and address.",
+    ifEmpty: "No services yet. Use `vxmesh service create` to give several containers one name and address.",
   };
 }
 
@@ -182,11 +191,11 @@ function ruleList({ policy }) {
   return {
     title: "Rules",
     columns: [
-      ["For", "whole"],
+      ["Applies to", "whole"],
       ["Rule", ""],
     ],
     entries,
-    ifEmpty: "None. `vxmesh policy allow` limits what a container reaches.",
+    ifEmpty: "No rules yet. Use `vxmesh policy allow` to limit what a container can reach.",
   };
 }
 
