@@ -5,7 +5,8 @@
 //! and when. It has no socket and no clock.
 //!
 //! The prober tries one size at a time: the ceiling, then the base, then sizes between the confirmed and the refused
-//! one. At rest, [`PmtuProber::check`] tries the confirmed size again.
+//! one. At rest, [`PmtuProber::check`] tries the confirmed size again, and [`PmtuProber::check_reachability`] only
+//! the shortest probe.
 //!
 //! * **Time alone refuses no size.** A full queue or a peer without CPU time delays probes of all sizes. A probe that
 //!   may be too large is therefore followed by the shortest possible one, and counts as lost only if that one is
@@ -106,6 +107,8 @@ struct PmtuPeer {
     timeout: Duration,
     /// The next timer: for a missing answer, or to look for a larger size.
     due: Option<Now>,
+    /// Since when only the shortest probes have been sent.
+    size_unchecked_since: Option<Now>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -213,6 +216,22 @@ impl<K: Copy + Ord> PmtuProber<K> {
         }
     }
 
+    /// Probes only whether a peer answers, with the shortest possible probe. If that times out, or if the ceiling is
+    /// not confirmed, this does what [`PmtuProber::check`] does, so that a narrow path is seen to grow.
+    pub fn check_reachability(&mut self, now: Now, id: K) {
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        if peer.trial.is_some() || peer.passing() < peer.ceiling {
+            return self.check(now, id);
+        }
+        peer.size_unchecked_since.get_or_insert(now);
+        self.try_size(now, id, 0);
+    }
+
+    /// Since when a peer has got only the probes of [`PmtuProber::check_reachability`].
+    pub fn size_unchecked_since(&self, id: K) -> Option<Now> {
+        self.peers.get(&id)?.size_unchecked_since
+    }
+
     /// Takes the next peer whose confirmed size has changed, with the new size.
     pub fn changed(&mut self) -> Option<(K, u16)> {
         self.changed.pop_first()
@@ -291,6 +310,12 @@ impl<K: Copy + Ord> PmtuProber<K> {
             false => peer.timeouts = peer.timeouts.saturating_add(1),
         }
 
+        // A check of reachability has timed out. The path is suspect now, so its size is checked too.
+        if trial.size == 0 {
+            trial.size = peer.ceiling;
+            trial.began = now;
+        }
+
         let size = trial.size;
         if trial.losses < MAX_PMTU_PROBES {
             return self.send(now, id, [size, 0]);
@@ -336,6 +361,9 @@ impl<K: Copy + Ord> PmtuProber<K> {
             let nonce = self.nonces.next_u64();
             peer.pending.push_back((nonce, size, now));
             self.output.push_back(PmtuProbe { to: id, size, nonce });
+            if size > 0 {
+                peer.size_unchecked_since = None;
+            }
         }
 
         peer.pending.drain(..peer.pending.len().saturating_sub(MAX_PENDING_PMTU_PROBES));

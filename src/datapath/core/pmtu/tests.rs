@@ -271,6 +271,53 @@ fn a_ceiling_that_changes_is_followed() {
     assert_eq!(path.settle(seconds(1)), Some(9000));
 }
 
+/// Checks only the reachability, and returns the sizes of the probes within `time`. Puts off the regular checks.
+fn probes_for_reachability(path: &mut SimulatedPath, time: Duration) -> Vec<u16> {
+    path.probes.clear();
+    path.check = path.now + seconds(3600);
+    path.prober.check_reachability(path.now, PEER);
+    path.settle(time);
+    path.probes.clone()
+}
+
+#[test]
+fn a_check_of_reachability_is_one_short_probe() {
+    let mut path = SimulatedPath::new(1500, 1500, 0, 1);
+    path.settle(DELAY);
+    let start = path.now;
+
+    assert_eq!(probes_for_reachability(&mut path, DELAY), [0]);
+    assert_eq!((path.confirmed(), path.prober.due()), (Some(1500), None));
+    assert_eq!(path.prober.size_unchecked_since(PEER), Some(start));
+
+    path.prober.check(path.now, PEER);
+    assert_eq!(path.prober.size_unchecked_since(PEER), None);
+}
+
+#[test]
+fn a_lost_check_of_reachability_is_repeated_at_full_size() {
+    let mut path = SimulatedPath::new(1500, 1500, 0, 1);
+    path.settle(DELAY);
+    let start = path.now;
+    path.loss = 100;
+
+    assert_eq!(probes_for_reachability(&mut path, seconds(3)), [0, 1500, 0, 1500, 0]);
+    assert_eq!(path.prober.standing(PEER), PathStatus::Silent(start));
+}
+
+#[test]
+fn a_check_of_reachability_finds_that_a_narrow_path_has_grown() {
+    let mut path = SimulatedPath::new(1500, 1400, 0, 1);
+    assert_eq!(path.settle(seconds(90)), Some(1400));
+    while path.prober.peers[&PEER].trial.is_some() {
+        path.step();
+    }
+    path.mtu = 1500;
+
+    probes_for_reachability(&mut path, 2 * DELAY);
+    assert_eq!(path.confirmed(), Some(1500));
+}
+
 #[test]
 fn a_forgotten_peer_is_not_probed() {
     let mut prober = PmtuProber::new(PmtuSettings::default(), 0);
