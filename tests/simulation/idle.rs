@@ -1,7 +1,9 @@
-//! Probes and syncs back off on the idle path of a hidden host.
+//! Probes and syncs back off on the idle path of a hidden host. The idle path of two public hosts gets short probes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+use vxmesh_controlplane::cluster::state::DataPathState;
 
 use support::sim::scenario::storm;
 use support::sim::work::Command;
@@ -11,11 +13,16 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// A server and a hidden host with a common network, after a minute without frames.
 pub(super) fn resting_pair(seed: u64) -> World {
+    idle_pair(seed, Some(1))
+}
+
+/// Two hosts with a common network, after a minute without frames.
+fn idle_pair(seed: u64, hidden: Option<usize>) -> World {
     let mut world = World::new(2, seed);
     for host in 0..2 {
         world.kill(host);
         world.hosts[host].program = env!("CARGO_PKG_VERSION");
-        world.hosts[host].is_hidden = host == 1;
+        world.hosts[host].is_hidden = hidden == Some(host);
         world.start(host);
     }
     storm(&mut world).unwrap();
@@ -96,4 +103,94 @@ fn calls_to_a_lost_member_back_off_and_still_heal_a_partition_within_half_a_minu
     world.run(60 * SECOND);
     world.network.heal();
     world.until(SECOND, 30 * SECOND, |world| world.agree() && world.see_each_other()).expect("it heals");
+}
+
+const NARROW_MTU: usize = 1400;
+/// Three full-size probes must be lost, and a smaller one answered.
+const SECONDS_TO_REFUSE_A_SIZE: u32 = 6;
+
+/// Pairs of public hosts, at different times between two full-size probes.
+fn idle_public_pairs() -> impl Iterator<Item = World> {
+    (0..6).map(|seed| {
+        println!("seed {seed}");
+        let mut world = idle_pair(seed, None);
+        bytes_within(&mut world, 11 * seed as u32, false);
+        world
+    })
+}
+
+fn path_from_first(world: &World) -> DataPathState {
+    world.hosts[0].machine().unwrap().data_path(&world.hosts[1].id()).unwrap()
+}
+
+#[test]
+fn an_idle_public_path_takes_about_half_of_the_bytes() {
+    let mut world = idle_pair(1, None);
+    let idle = bytes_within(&mut world, 120, false);
+    let busy = bytes_within(&mut world, 120, true);
+    assert!(100 * idle < 55 * busy, "{idle} of {busy}");
+}
+
+#[test]
+fn a_closed_port_on_an_idle_path_is_found_as_soon_as_on_any_other() {
+    for mut world in idle_public_pairs() {
+        world.network.closed.insert((0, 1));
+        bytes_within(&mut world, 6, false);
+        assert!(path_from_first(&world).closed_since.is_some());
+    }
+}
+
+#[test]
+fn a_smaller_mtu_on_an_idle_path_is_found_in_a_minute_and_its_end_at_once() {
+    for mut world in idle_public_pairs() {
+        world.network.mtu = Some(NARROW_MTU);
+        bytes_within(&mut world, 60 + SECONDS_TO_REFUSE_A_SIZE, false);
+        assert!(path_from_first(&world).is_narrow);
+
+        bytes_within(&mut world, 180, false);
+        world.network.heal();
+        bytes_within(&mut world, 3, false);
+        assert!(!path_from_first(&world).is_narrow);
+    }
+}
+
+#[test]
+fn the_first_frame_on_an_idle_path_brings_a_full_size_probe_at_once() {
+    let mut world = idle_pair(1, None);
+    let busy = BTreeSet::from([world.hosts[1].address.ip()]);
+    let mut bytes_after_frames = || {
+        let before = world.hosts[0].load.datagram_bytes;
+        world.with(0, |machine, now| machine.record_frames(now, &busy));
+        let bytes = world.hosts[0].load.datagram_bytes - before;
+        world.run(SECOND);
+        bytes
+    };
+
+    assert!(bytes_after_frames() > NARROW_MTU as u64);
+    assert_eq!(bytes_after_frames(), 0, "later frames wait for the regular probes");
+}
+
+#[test]
+fn a_new_container_ends_the_short_probes() {
+    for mut world in idle_public_pairs() {
+        world.network.mtu = Some(NARROW_MTU);
+        let network = world.some_network(1).unwrap();
+        world.command(1, Command::Attach(network, None));
+        bytes_within(&mut world, 2 + SECONDS_TO_REFUSE_A_SIZE, false);
+        assert!(path_from_first(&world).is_narrow);
+    }
+}
+
+#[test]
+fn an_idle_path_that_has_lost_probes_gets_full_size_ones() {
+    for mut world in idle_public_pairs() {
+        world.network.closed.insert((0, 1));
+        bytes_within(&mut world, 4, false);
+        world.network.heal();
+        bytes_within(&mut world, 20, false);
+
+        world.network.mtu = Some(NARROW_MTU);
+        bytes_within(&mut world, 2 + SECONDS_TO_REFUSE_A_SIZE, false);
+        assert!(path_from_first(&world).is_narrow);
+    }
 }

@@ -1,7 +1,7 @@
 //! Tells the control plane what the data plane sees of each peer: missing sessions, and one-way traffic.
 //!
 //! If a peer is sent frames and returns none, its data path is probed at once. If it returns few, the probes show
-//! whether the upload fills a queue. Paths without any frames may rest.
+//! whether the upload fills a queue. Paths without any frames get fewer or shorter probes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -45,6 +45,9 @@ impl Control {
 
         if !unheard.is_empty() {
             state.node.machine.check_paths(self.now(), &unheard);
+        }
+        // The first frames on an idle path bring a probe too.
+        if !unheard.is_empty() || state.node.machine.has_output() {
             self.wake.notify_one();
         }
     }

@@ -24,6 +24,7 @@ use vxmesh_datapath::core::Now;
 use vxmesh_datapath::core::hidden::is_hidden;
 use vxmesh_datapath::core::pmtu::PathStatus;
 
+use super::idle::LivePath;
 use super::measure::probes::PROBE_TARGET_REFRESH_DELAY;
 use super::measure::rtt::{PROBE_TIMEOUT, PeerTimeout};
 use super::{ClusterOutput, ClusterState, DataPathState, ProbeDirection, RaisedRtt};
@@ -200,13 +201,18 @@ impl ClusterState {
         if loss.is_lasting && self.is_up(id) { Some(loss.percent) } else { None }
     }
 
-    /// Takes the VTEPs with which frames were exchanged since the last call. Call this once a second. Without it, no
-    /// path rests.
+    /// Takes the VTEPs with which frames were exchanged since the last call, and probes the MTU of those whose paths
+    /// were idle. Call this once a second. Without it, no path is idle.
     pub fn record_frames(&mut self, now: Now, busy: &BTreeSet<IpAddr>) {
         let is_own_hidden = self.is_hidden(&self.me());
-        let up = self.up().into_iter().filter_map(|id| Some((id, self.local.replica.node(&id)?.vtep)));
-        let metered: Vec<(NodeId, IpAddr)> = up.filter(|(id, vtep)| is_own_hidden || is_hidden(id, *vtep)).collect();
-        self.local.idle.review(now, busy, &metered);
+        let mut paths = Vec::new();
+        for id in self.up() {
+            let Some(vtep) = self.local.replica.node(&id).map(|node| node.vtep) else { continue };
+            paths.push(LivePath { id, vtep, has_hidden_end: is_own_hidden || is_hidden(&id, vtep) });
+        }
+
+        self.local.idle.review(now, busy, &paths);
+        self.probes.check_resumed(&mut self.local, now);
     }
 
     /// Sets the VTEPs to which this host sends much, and more than it gets from them. Call this once a second.

@@ -58,7 +58,7 @@
 //! | `sightings` | `ClusterSightings` | the hosts of other clusters that this node has met |
 //! | `upkeep` | | transfers of ranges, and what deleted networks and services free |
 //! | `local` | `ClusterContext` | what the parts work with: entries, liveness, calls, outputs, random numbers |
-//! | `idle` | `IdlePaths` | paths of hidden hosts on which probes and syncs back off |
+//! | `idle` | `IdlePaths` | paths without frames, on which probes are shorter or back off |
 //! | `keys` | `KeyRingState` | the keys that seal datagrams |
 //! | `io`, `packet` | | the start, outputs, and the contents of datagrams |
 

@@ -406,4 +406,9 @@ impl ClusterState {
     pub fn output(&mut self) -> Option<ClusterOutput> {
         self.local.outputs.pop_front()
     }
+
+    /// Whether [`ClusterState::output`] would return something.
+    pub fn has_output(&self) -> bool {
+        !self.local.outputs.is_empty()
+    }
 }

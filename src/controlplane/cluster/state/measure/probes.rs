@@ -3,6 +3,9 @@
 //! Probes go to the data port, as VXLAN does, padded to the size that is tried. The answers come to the
 //! control port, so each host tests one direction and reports the result to the other. If an answer is missing, or the
 //! other host reports that, a [`PathCheck`] finds out more.
+//!
+//! Full-size probes would be half of an idle host's traffic. So an idle, healthy path gets the shortest probes, which
+//! find a closed port as soon, and a full-size one only once a minute and after its first frame.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -36,7 +39,9 @@ pub(in crate::cluster::state) const PROBE_TARGET_REFRESH_DELAY: Duration = Durat
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Hosts that are checked in a round.
 const PATH_CHECKS_PER_ROUND: usize = 5;
-/// The most hosts that are checked at once because they do not answer containers.
+/// The longest time between two full-size probes of an idle path.
+const IDLE_MTU_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The most hosts that are checked at once because of containers' frames: the first ones, or unanswered ones.
 const MAX_TRIGGERED_PATH_CHECKS: usize = 64;
 /// The most paths whose loss is measured at once.
 const MAX_LOSS_METERS: usize = 16;
@@ -464,6 +469,17 @@ impl PathProbes {
         self.drain_prober(local, now);
     }
 
+    /// Sends a full-size probe on each path that carries frames again after short probes. Its MTU may have shrunk
+    /// meanwhile, and with many hosts, its turn in `watch` is far off.
+    pub(in crate::cluster::state) fn check_resumed(&mut self, local: &mut ClusterContext, now: Now) {
+        let in_use = self.probed.iter().filter(|(_, vtep)| local.idle.is_in_use(vtep)).map(|(id, _)| *id);
+        let resumed = in_use.filter(|id| self.prober.size_unchecked_since(*id).is_some());
+        for id in resumed.take(MAX_TRIGGERED_PATH_CHECKS).collect::<Vec<_>>() {
+            self.prober.check(now, id);
+        }
+        self.drain_prober(local, now);
+    }
+
     /// Handles a member that has come up. Its data port may have been closed all along.
     pub(in crate::cluster::state) fn member_up(&mut self, local: &mut ClusterContext, now: Now, id: NodeId) {
         self.checks.remove(&id);
@@ -513,8 +529,30 @@ impl PathProbes {
             .collect();
         for id in chosen {
             self.last_checked = id;
-            self.prober.check(now, id);
+            if local.idle.is_idle_public(&id) && !self.is_suspect(now, &id) && !self.is_mtu_check_due(now, id) {
+                self.prober.check_reachability(now, id);
+            } else {
+                self.prober.check(now, id);
+            }
         }
+    }
+
+    /// Whether a path is being checked, or has lost probes lately. Short probes would miss a bad cable's loss.
+    fn is_suspect(&self, now: Now, id: &NodeId) -> bool {
+        let metered = self.timings.get(id).and_then(|timing| timing.metered);
+        self.checks.contains_key(id)
+            || self.meters.contains_key(id)
+            || self.reported_losses.contains_key(id)
+            || metered.is_some_and(|end| now < end + IDLE_MTU_CHECK_INTERVAL)
+    }
+
+    /// Whether an idle path needs a full-size probe in this turn of `watch`, because its next turn would be too late.
+    fn is_mtu_check_due(&self, now: Now, id: NodeId) -> bool {
+        let between_turns = PATH_CHECK_INTERVAL * self.probed.len().div_ceil(PATH_CHECKS_PER_ROUND) as u32;
+        let unchecked = self.prober.size_unchecked_since(id).map_or(Duration::ZERO, |since| now.saturating_sub(since));
+        // The last full-size probe was sent one turn before the first short one.
+        let since_full_size = unchecked + between_turns;
+        since_full_size + between_turns > IDLE_MTU_CHECK_INTERVAL
     }
 
     pub(in crate::cluster::state) fn raised_rtt(&self, id: &NodeId) -> Option<RaisedRtt> {
