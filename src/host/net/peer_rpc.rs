@@ -133,8 +133,10 @@ impl RpcClientConnection {
         };
         stream.set_nodelay(true)?;
         timeout(RPC_HANDSHAKE_TIMEOUT + slack, async {
-            stream.write_all(&[kind as u8]).await?;
-            run_handshake(&mut stream, &mut handshake, true).await
+            // One write: with TCP_NODELAY, the first byte would take a segment and an ACK of its own in each sync.
+            let first_message = handshake.write().map_err(broken)?;
+            stream.write_all(&[&[kind as u8], &first_message[..]].concat()).await?;
+            run_handshake(&mut stream, &mut handshake, false).await
         })
         .await??;
         Ok(RpcClientConnection { stream, session: handshake.into_session().map_err(broken)?, slack })
