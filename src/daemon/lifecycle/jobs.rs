@@ -56,6 +56,7 @@ pub(in crate::daemon) fn start_gossip_jobs(control: &Arc<Control>) -> Result<(),
     let supervisor = &control.supervisor;
     supervisor.spawn_thread(Job::PATHS, infallible(control, check_paths))?;
     supervisor.spawn_thread(Job::STATE, infallible(control, |control| control.flush()))?;
+    wake_when(control, Job::STATE, |control| control.lock().journal.has_unwritten());
 
     // Behind NAT, keep connections open to public members, on which the others' requests arrive.
     tokio::spawn(parking::run(control.clone()));
@@ -72,9 +73,11 @@ fn start_thread_jobs(control: &Arc<Control>) -> Result<(), Error> {
 
     supervisor.spawn_thread(Job::INTERFACES, interfaces_job(control.clone()))?;
     supervisor.spawn_thread(Job::ROUTES, infallible(control, |control| control.sandboxes.refresh()))?;
+    wake_when(control, Job::ROUTES, |control| control.sandboxes.has_work());
     supervisor.spawn_thread(Job::DNS, fallible(control, |control| control.container_dns.refresh()))?;
     supervisor.spawn_thread(Job::RELEASE, fallible(control, Control::release_vanished))?;
     supervisor.spawn_thread(Job::REATTACH, fallible(control, Control::reattach_restarted))?;
+    wake_when(control, Job::REATTACH, |control| control.reattacher.has_work());
 
     supervisor.spawn_thread(Job::CHECKPOINT, checkpoint_job(control.clone()))
 }
@@ -98,6 +101,11 @@ fn infallible(control: &Arc<Control>, work: fn(&Control)) -> JobWork {
         work(&control);
         Ok(())
     })
+}
+
+fn wake_when(control: &Arc<Control>, job: Job, has_work: fn(&Control) -> bool) {
+    let owner = control.clone();
+    control.supervisor.wake_when(job, Box::new(move || has_work(&owner)));
 }
 
 fn interfaces_job(control: Arc<Control>) -> JobWork {

@@ -62,6 +62,12 @@ impl Reattacher {
         Ok(Reattacher { all: Mutex::new(all), writing: Mutex::default(), shared })
     }
 
+    /// Whether any container is followed, or rules have arrived for a former endpoint. Does not block.
+    pub(in crate::daemon) fn has_work(&self) -> bool {
+        let follows_any = !locked(&self.all).is_empty();
+        follows_any || !self.shared.lock().node.late_rules().is_empty()
+    }
+
     pub(in crate::daemon) fn is_followed(&self, id: &Id) -> bool {
         locked(&self.all).contains_key(id)
     }

@@ -20,6 +20,10 @@ use crate::host::sandbox::netns;
 pub(super) struct DownedLinks(BTreeSet<Id>);
 
 impl DownedLinks {
+    pub(super) fn has_work(&self, shared: &DaemonShared) -> bool {
+        !self.0.is_empty() || !refusing_endpoints(shared).is_empty()
+    }
+
     /// Restores the interfaces that are up again, and returns the failures. Blocks.
     pub(super) fn restore(&mut self, shared: &DaemonShared) -> Vec<ActiveProblem> {
         self.0.extend(refusing_endpoints(shared));

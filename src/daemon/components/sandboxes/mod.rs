@@ -129,6 +129,13 @@ impl SandboxVisitor {
         self.visit_due(&mut locked(&self.known));
     }
 
+    /// Whether [`SandboxVisitor::refresh`] may have anything to do. Does not wait for a visit.
+    pub(in crate::daemon) fn has_work(&self) -> bool {
+        let has_no_known = self.known.try_lock().is_ok_and(|known| known.is_empty());
+        let has_no_downed = self.downed_links.try_lock().is_ok_and(|links| !links.has_work(&self.shared));
+        !(has_no_known && has_no_downed && self.needs().values().all(SandboxNeeds::is_empty))
+    }
+
     /// As [`SandboxVisitor::sync`], and visits the next sandboxes in turn. Call this once a second.
     pub(in crate::daemon) fn refresh(&self) {
         let unrestored = locked(&self.downed_links).restore(&self.shared);

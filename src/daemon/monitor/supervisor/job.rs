@@ -18,6 +18,7 @@ pub(crate) struct Job {
     pub(super) interval: Duration,
     waits_for: Dependency,
     pub(super) may_hang: bool,
+    pub(super) is_on_demand: bool,
 }
 
 /// What is to blame if a job does not return.
@@ -30,7 +31,8 @@ enum Dependency {
 
 impl Job {
     pub(crate) const fn new(name: &'static str, harm: &'static str) -> Job {
-        Job { name, harm, interval: Duration::from_secs(1), waits_for: Dependency::Unknown, may_hang: false }
+        let interval = Duration::from_secs(1);
+        Job { name, harm, interval, waits_for: Dependency::Unknown, may_hang: false, is_on_demand: false }
     }
 
     pub(crate) const fn of_docker(name: &'static str, interval: Duration, harm: &'static str) -> Job {
@@ -39,6 +41,11 @@ impl Job {
 
     pub(crate) const fn every(self, interval: Duration) -> Job {
         Job { interval, ..self }
+    }
+
+    /// Lets the job's thread sleep until it is woken, as by `Supervisor::wake_when`.
+    pub(super) const fn on_demand(self) -> Job {
+        Job { is_on_demand: true, ..self }
     }
 
     /// Opts out of being a problem while it does not return.
@@ -84,20 +91,20 @@ impl Job {
     pub(in crate::daemon) const ADDRESS: Job = Job::new("address", "a new address of this host goes unnoticed");
     pub(in crate::daemon) const EDGE: Job = Job::new("edge", "egress and published ports do not follow changes");
     pub(in crate::daemon) const INTERFACES: Job = Job::new("interfaces", "some containers have no network");
-    pub(in crate::daemon) const ROUTES: Job = Job::new("routes", "containers' routes are not kept up");
+    pub(in crate::daemon) const ROUTES: Job = Job::new("routes", "containers' routes are not kept up").on_demand();
     pub(in crate::daemon) const DNS: Job = Job::new("dns", "some containers may have no DNS");
 
     // These write to the disk.
     pub(in crate::daemon) const STATE: Job = Job {
         waits_for: Dependency::Disk,
-        ..Job::new("state", "commands wait, and other hosts hear nothing new of this one")
+        ..Job::new("state", "commands wait, and other hosts hear nothing new of this one").on_demand()
     };
     pub(in crate::daemon) const CHECKPOINT: Job =
         Job::new("checkpoint", "a crash of the daemon would reset connections").every(Duration::from_secs(2));
     pub(in crate::daemon) const HOLDER: Job = Job::new("holder", "DNS lookups would fail during a restart");
     pub(in crate::daemon) const RELEASE: Job = Job::new("release", "endpoints of ended containers stay");
     pub(in crate::daemon) const REATTACH: Job =
-        Job::new("reattach", "restarted containers do not get their endpoints or rules back");
+        Job::new("reattach", "restarted containers do not get their endpoints or rules back").on_demand();
 
     // These only watch.
     pub(in crate::daemon) const CONFIG: Job = Job::new("config", "changes of the configuration file go unnoticed")

@@ -2,6 +2,9 @@
 //!
 //! No job waits for another. One that can block has a thread of its own, outside of the pool that requests share: a
 //! hanging disk can occupy all threads of that pool.
+//!
+//! Each wake-up of an idle daemon costs more than most jobs do. So all jobs share one beat, and the thread of a job that
+//! seldom has work sleeps until it has some.
 
 mod backoff;
 mod job;
@@ -21,6 +24,8 @@ use crate::host::error::{Error, failed};
 
 /// Short, because a job's problem ends only with its next success.
 const MAX_JOB_BACKOFF: Duration = Duration::from_secs(5);
+/// How long a job that runs on demand sleeps if nobody wakes it.
+const ON_DEMAND_JOB_SLEEP: Duration = Duration::from_secs(60);
 const JOB_STOP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
@@ -31,6 +36,8 @@ struct SupervisorState {
     jobs: BTreeMap<&'static str, JobRecord>,
     threads: Vec<JoinHandle<()>>,
     is_stopped: bool,
+    /// The start of the first job. Each job is due a whole number of its intervals later.
+    first_beat: Option<Instant>,
     #[cfg(test)]
     faults: BTreeMap<&'static str, testing::JobFault>,
 }
@@ -54,6 +61,11 @@ struct JobFailure {
 }
 
 impl JobRecord {
+    /// Whether the job sleeps until it is woken. One that has failed is repeated after its backoff instead.
+    fn waits_for_demand(&self) -> bool {
+        self.job.is_on_demand && self.seconds_without_progress.is_none() && self.failure.is_none()
+    }
+
     /// The job's problem, if it hangs or has failed twice in a row.
     fn problem(&self) -> Option<ActiveProblem> {
         if let Some(hang) = self.seconds_without_progress.and_then(|seconds| self.job.hang(seconds)) {
@@ -71,7 +83,14 @@ pub(crate) struct JobRunner {
     name: &'static str,
     interval: Duration,
     backoff: Backoff,
+    first_beat: Instant,
     due: Instant,
+}
+
+/// The first time after `now` that is a whole number of intervals from `first_beat`.
+fn beat_after(now: Instant, first_beat: Instant, interval: Duration) -> Instant {
+    let since_last_beat = now.saturating_duration_since(first_beat).as_nanos() % interval.as_nanos().max(1);
+    now + interval - Duration::from_nanos(since_last_beat as u64)
 }
 
 impl Supervisor {
@@ -91,7 +110,13 @@ impl Supervisor {
         self.lock().jobs.insert(job.name, record);
         let Job { name, interval, .. } = job;
         let backoff = Backoff::new(interval, MAX_JOB_BACKOFF);
-        JobRunner { supervisor: self.clone(), name, interval, backoff, due: Instant::now() + interval }
+        let first_beat = self.first_beat();
+        let due = beat_after(Instant::now(), first_beat, interval);
+        JobRunner { supervisor: self.clone(), name, interval, backoff, first_beat, due }
+    }
+
+    fn first_beat(&self) -> Instant {
+        *self.lock().first_beat.get_or_insert_with(Instant::now)
     }
 
     /// Runs a job that never blocks on the runtime's thread.
@@ -133,6 +158,26 @@ impl Supervisor {
         });
         self.lock().threads.push(thread.map_err(failed("cannot start a thread"))?);
         Ok(())
+    }
+
+    /// Wakes a job that runs [`Job::on_demand`] at each beat at which it `has_work`. That must not block, because it
+    /// runs on the runtime's thread.
+    pub(in crate::daemon) fn wake_when(self: &Arc<Self>, job: Job, has_work: Box<dyn Fn() -> bool + Send>) {
+        let supervisor = self.clone();
+        let first_beat = self.first_beat();
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep_until(beat_after(Instant::now(), first_beat, job.interval).into()).await;
+                let is_needed = has_work();
+                #[cfg(test)]
+                let is_needed = is_needed || supervisor.lock().faults.contains_key(job.name);
+
+                let is_waiting = supervisor.lock().jobs.get(job.name).is_some_and(JobRecord::waits_for_demand);
+                if is_needed && is_waiting {
+                    supervisor.wake(job);
+                }
+            }
+        });
     }
 
     /// Makes a job with a thread run at once, or again if it runs.
@@ -238,20 +283,65 @@ impl JobRunner {
         }
 
         // Missed runs are not made up for: after a pause of the host, the workers have had no time to answer.
-        let next = self.due + self.interval;
+        let next = beat_after(now, self.first_beat, self.interval);
         if next > now + self.interval / 2 { next } else { now + self.interval }
     }
 
     /// Blocks until the job is due or woken. Returns whether to run it.
     fn sleep(&self) -> bool {
         let state = self.supervisor.lock();
-        let Some(signal) = state.jobs.get(self.name).map(|record| record.signal.clone()) else { return false };
+        let Some(record) = state.jobs.get(self.name) else { return false };
+        let signal = record.signal.clone();
 
-        let timeout = self.due.saturating_duration_since(Instant::now());
+        let until_due = self.due.saturating_duration_since(Instant::now());
+        let timeout = if record.waits_for_demand() { ON_DEMAND_JOB_SLEEP } else { until_due };
         let waited = signal.wait_timeout_while(state, timeout, |state| {
             !state.is_stopped && state.jobs.get_mut(self.name).is_some_and(|job| !std::mem::take(&mut job.is_woken))
         });
         let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         !state.is_stopped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
+
+    use super::*;
+
+    #[test]
+    fn jobs_that_start_at_different_times_are_due_together() {
+        let supervisor = Arc::new(Supervisor::default());
+        let job = Job::new("test", "").every(Duration::from_secs(3600));
+
+        let first = supervisor.runner(job);
+        thread::sleep(Duration::from_millis(2));
+
+        assert_eq!(supervisor.runner(job).due, first.due);
+    }
+
+    #[tokio::test]
+    async fn a_job_on_demand_runs_at_its_start_and_then_only_while_it_has_work() {
+        static HAS_WORK: AtomicBool = AtomicBool::new(false);
+        static RUNS: AtomicU32 = AtomicU32::new(0);
+        let supervisor = Arc::new(Supervisor::default());
+        let job = Job::new("test", "").every(Duration::from_millis(2)).on_demand();
+        let count_run = Box::new(|| {
+            RUNS.fetch_add(1, Relaxed);
+            Ok(())
+        });
+        supervisor.spawn_thread(job, count_run).unwrap();
+        supervisor.wake_when(job, Box::new(|| HAS_WORK.load(Relaxed)));
+
+        tokio::time::sleep(50 * job.interval).await;
+        assert!(RUNS.load(Relaxed) <= 1);
+
+        HAS_WORK.store(true, Relaxed);
+        let deadline = Instant::now() + ON_DEMAND_JOB_SLEEP / 2;
+        while RUNS.load(Relaxed) < 5 {
+            assert!(Instant::now() < deadline, "the job is not woken");
+            tokio::time::sleep(job.interval).await;
+        }
+        supervisor.stop().await;
     }
 }

@@ -84,6 +84,13 @@ impl Journal {
         self.served.extend(changed);
     }
 
+    /// Whether [`Journal::take_batch`] has anything to write.
+    pub(in crate::daemon) fn has_unwritten(&self) -> bool {
+        let node::DirtyRecords { entries, attachments, vteps, endpoint_owners, departed, parked } = &self.changes;
+        let by_id = [attachments, vteps, endpoint_owners, departed, parked, &self.served];
+        self.rewrite_all || !entries.is_empty() || by_id.iter().any(|ids| !ids.is_empty())
+    }
+
     /// The number of the last change made by this host, not by another.
     pub(in crate::daemon) fn own(&self) -> u64 {
         self.own
