@@ -36,7 +36,7 @@ pub(crate) use reply_routes::ReplyPorts;
 pub(crate) use route_watch::{RouteExcerpt, RouteWatch};
 pub(crate) use routes::DefaultRoutePriority;
 pub use routes::KernelRoute;
-pub(crate) use socket::KernelEvents;
+pub(crate) use socket::{InterfaceChanges, KernelEvents};
 
 released_names!(host_netlink);
 

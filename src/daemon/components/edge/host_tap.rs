@@ -14,12 +14,12 @@ use super::egress::{outside_mtus, setup};
 use super::shadowed;
 use crate::daemon::shared::state::DaemonShared;
 use crate::host::error::{Error, failed};
-use crate::host::net::netlink::{KernelLink, KernelRoute, Netlink, RouteWatch, usable};
+use crate::host::net::netlink::{KernelAddress, KernelLink, KernelRoute, Netlink, RouteWatch, usable};
 use crate::host::net::underlay::HOST_TAP_NAME as IFNAME;
 use crate::host::sandbox::interface::open_tap;
 
 const HOST_TAP_ADDRESSES: [IpAddr; 2] = [IpAddr::V4(HOST_V4), IpAddr::V6(HOST_V6)];
-/// While no subnet and no address of the host changes. A check lists the addresses and the routing rules, which would
+/// While no subnet and no address of the host changes. A check lists the routing rules, which would
 /// be much of an idle daemon's work if the edge's job did it each second.
 const HOST_TAP_CHECK_INTERVAL: Duration = Duration::from_millis(2900);
 
@@ -76,16 +76,13 @@ impl HostTap {
         })
     }
 
-    /// Returns whether the interface is as it was made. Removes it if a network manager has deleted it, set it down,
-    /// given it another MAC, or taken an address away.
-    pub(super) fn keep(shared: &DaemonShared) -> bool {
-        // If netlink fails, assume that the interface is intact.
-        let keep = shared.own.run(is_intact).unwrap_or(true);
-        if !keep {
+    /// Returns whether the interface can stay, and removes it unless it [`is_intact`].
+    pub(super) fn keep(shared: &DaemonShared, is_intact: bool) -> bool {
+        if !is_intact {
             tracing::warn!("another program has deleted or changed interface {IFNAME}: it is made anew");
             HostTap::close(shared);
         }
-        keep
+        is_intact
     }
 
     /// Deletes the interface, and with it all routes.
@@ -151,17 +148,16 @@ fn wanted_subnets(shared: &DaemonShared) -> Vec<IpNet> {
     usable(shared.lock().node.tables.host_subnets())
 }
 
-/// Whether the interface is up, and has its MAC and its addresses.
-fn is_intact() -> Result<bool, Error> {
-    let netlink = Netlink::open()?;
-    let Some(link) = netlink.link(IFNAME)? else { return Ok(false) };
-    let addresses = netlink.addresses()?;
+/// Whether the interface is as it was made. A network manager may delete it, set it down, give it another MAC, or take
+/// an address away.
+pub(super) fn is_intact(links: &[KernelLink], addresses: &[KernelAddress]) -> bool {
+    let Some(link) = links.iter().find(|link| link.name == IFNAME) else { return false };
     if !link.up || link.mac != Some(HOST_MAC) {
-        return Ok(false);
+        return false;
     }
 
     let wanted: Vec<IpNet> = usable(HOST_TAP_ADDRESSES);
-    Ok(wanted.iter().all(|net| addresses.iter().any(|address| address.index == link.index && address.net == *net)))
+    wanted.iter().all(|net| addresses.iter().any(|address| address.index == link.index && address.net == *net))
 }
 
 /// Whether the host may have a route to a subnet. Any member of the cluster can create a network,

@@ -67,6 +67,8 @@ struct EdgeSupervisorState {
     problem: Option<ActiveProblem>,
     /// Published ports that this host cannot open, and why.
     failed: BTreeMap<ListenSocket, String>,
+    /// The last reading, which is valid until the kernel reports a change.
+    addresses: Option<OwnAddresses>,
 }
 
 impl EdgeSupervisorState {
@@ -146,7 +148,8 @@ impl EdgeSupervisor {
             self.stop_edge(edge);
         }
 
-        let addresses = ports::own_addresses(&self.shared);
+        let unchanged = edge.addresses.take().filter(|last| !last.changes.may_have_happened());
+        let addresses = unchanged.map_or_else(|| ports::own_addresses(&self.shared), Ok);
         if let Ok(addresses) = &addresses {
             edge.announce_host_addresses(addresses);
         }
@@ -158,6 +161,7 @@ impl EdgeSupervisor {
         // Keep VXLAN's UDP source ports off the published port numbers, so that those can be bound.
         ports::vacate_source_ports(&self.shared, &port_states);
         let egress_problem = self.reconcile_egress_and_ports(edge, &addresses, &port_states, suspended);
+        edge.addresses = addresses.ok();
 
         let problems = edge.collect_problems(egress_problem, &port_states);
         self.shared.report_problems(ProblemSource::Edge, problems);
@@ -195,9 +199,9 @@ impl EdgeSupervisor {
         };
 
         match addresses {
-            Ok(OwnAddresses { all, up }) => {
-                let tap_port = self.reconcile_host_tap(&mut edge.host_tap, up);
-                running.reconcile_ports(&self.shared, tap_port, port_states, all, suspended, &mut edge.failed);
+            Ok(own) => {
+                let tap_port = self.reconcile_host_tap(&mut edge.host_tap, own);
+                running.reconcile_ports(&self.shared, tap_port, port_states, &own.all, suspended, &mut edge.failed);
                 None
             }
             // The egress deny list needs the host's addresses, so egress is closed without them.
@@ -306,26 +310,22 @@ impl EdgeSupervisor {
     }
 
     /// Keeps `vxmesh0` and its routes, by which the host's programs reach containers. Returns its port.
-    fn reconcile_host_tap(
-        &self,
-        host_tap: &mut Option<Result<HostTap, String>>,
-        up: &BTreeSet<IpAddr>,
-    ) -> Option<PortId> {
+    fn reconcile_host_tap(&self, host_tap: &mut Option<Result<HostTap, String>>, own: &OwnAddresses) -> Option<PortId> {
         if self.shared.is_rootless() {
             return None;
         }
         if let Some(Ok(tap)) = host_tap
-            && tap.is_fresh(&self.shared, up)
+            && tap.is_fresh(&self.shared, &own.up)
         {
             return Some(PortId::HOST);
         }
 
         let opened = match host_tap.take() {
-            Some(Ok(tap)) if HostTap::keep(&self.shared) => Ok(tap),
+            Some(Ok(tap)) if HostTap::keep(&self.shared, own.is_host_tap_intact) => Ok(tap),
             _ => HostTap::open(&self.shared).map_err(|e| e.to_string()),
         };
         let tap = host_tap.insert(opened).as_mut().ok()?;
-        tap.failure = tap.reconcile_routes(&self.shared, up).err().map(|e| e.to_string());
+        tap.failure = tap.reconcile_routes(&self.shared, &own.up).err().map(|e| e.to_string());
         Some(PortId::HOST)
     }
 

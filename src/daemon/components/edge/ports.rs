@@ -16,12 +16,12 @@ use vxmesh_datapath::workers::edge::{EdgeLink, ReportedPortRoom};
 use super::host_addresses::HostAddressAnnouncer;
 use super::orders::order;
 use super::process::EdgeBinary;
-use super::{egress, port_room, udp_ports};
+use super::{egress, host_tap, port_room, udp_ports};
 use crate::api::ClosedPort;
 use crate::daemon::monitor::problem::{ActiveProblem, codes};
 use crate::daemon::shared::state::DaemonShared;
 use crate::host::error::Error;
-use crate::host::net::netlink::{Netlink, has_ipv6};
+use crate::host::net::netlink::{InterfaceChanges, Netlink, has_ipv6};
 use crate::host::process::bindings;
 use crate::host::process::liveness::ProcessLiveness;
 use crate::host::sandbox::netns::Namespace;
@@ -42,11 +42,16 @@ struct BoundPublishedPort {
 }
 
 /// This host's addresses.
+#[derive(Debug)]
 pub(super) struct OwnAddresses {
     /// Each with its interface. The public address of a host behind 1:1 NAT counts as its own, without an interface.
     pub(super) all: Vec<InterfaceAddress>,
     /// Those of interfaces that are up.
     pub(super) up: BTreeSet<IpAddr>,
+    /// Whether `vxmesh0` is as it was made.
+    pub(super) is_host_tap_intact: bool,
+    /// Those since the addresses were read.
+    pub(super) changes: InterfaceChanges,
 }
 
 /// Published ports that are closed on this host, by service or endpoint.
@@ -324,11 +329,16 @@ fn local_socket(shared: &DaemonShared, binding: ListenSocket) -> ListenSocket {
 
 pub(super) fn own_addresses(shared: &DaemonShared) -> Result<OwnAddresses, Error> {
     shared.own.run(|| {
+        // Subscribe first, or a change during the dumps could be missed.
+        let changes = InterfaceChanges::subscribe();
         let netlink = Netlink::open()?;
-        let links = netlink.links()?.into_iter().map(|link| (link.index, link)).into_map();
+        let links = netlink.links()?;
+        let addresses = netlink.addresses()?;
 
-        let mut own = OwnAddresses { all: Vec::new(), up: BTreeSet::new() };
-        for address in netlink.addresses()? {
+        let is_host_tap_intact = host_tap::is_intact(&links, &addresses);
+        let links = links.into_iter().map(|link| (link.index, link)).into_map();
+        let mut own = OwnAddresses { all: Vec::new(), up: BTreeSet::new(), is_host_tap_intact, changes };
+        for address in addresses {
             let ip = address.net.addr();
             let link = links.get(&address.index);
             own.all.push((link.map(|link| link.name.clone()).unwrap_or_default(), ip));

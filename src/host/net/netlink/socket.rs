@@ -1,6 +1,7 @@
 //! Plain netlink sockets, for dumps and events of any number. The rtnetlink crate would queue them all in memory.
 
 use std::io::{self, Read};
+use std::mem::MaybeUninit;
 use std::ops::ControlFlow;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
@@ -79,6 +80,23 @@ pub(super) fn messages<M: NetlinkDeserializable>(mut datagram: &[u8]) -> impl It
         Some(message)
     });
     encoded.filter_map(|message| Some(NetlinkMessage::deserialize(message).ok()?.payload))
+}
+
+/// A subscription that only tells whether anything has happened since it was made.
+#[derive(Debug)]
+pub(crate) struct InterfaceChanges(Option<Socket>);
+
+impl InterfaceChanges {
+    /// Subscribes to the links and addresses of the calling thread's namespace.
+    pub(crate) fn subscribe() -> InterfaceChanges {
+        InterfaceChanges(subscribe(libc::RTMGRP_LINK | KernelEvents::ADDRESSES).ok())
+    }
+
+    /// Also true if the kernel has refused the subscription. Does not block.
+    pub(crate) fn may_have_happened(&self) -> bool {
+        let Some(events) = &self.0 else { return true };
+        !events.peek(&mut [MaybeUninit::uninit()]).is_err_and(|e| e.kind() == io::ErrorKind::WouldBlock)
+    }
 }
 
 /// A subscription that wakes a task. Any of tokio's datagram sockets can stand for the netlink socket.
