@@ -109,7 +109,9 @@ impl Tables {
 
     /// Whether a network in this host's plan needs egress.
     pub fn wants_exit(&self) -> bool {
-        self.local_networks().iter().any(|network| !network.internal)
+        // This runs each second, and the first container usually decides.
+        let mut here = self.ports.keys().filter_map(|id| self.network_of(self.endpoints.get(id)?));
+        here.any(|network| !network.internal) || self.local_networks().iter().any(|network| !network.internal)
     }
 
     /// The subnets that processes of this host can reach, because a container here is on the

@@ -129,7 +129,7 @@ pub(in crate::daemon) fn without_labels(state: &DaemonState) -> impl Iterator<It
 
 /// Endpoints without DNS.
 pub(in crate::daemon) fn without_names(control: &Control, state: &DaemonState) -> impl Iterator<Item = ActiveProblem> {
-    let endpoints = state.endpoints_here();
+    let endpoints = control.container_dns.has_failures().then(|| state.endpoints_here()).into_iter().flatten();
     endpoints
         .filter_map(|endpoint| Some(codes::dns_missing(&endpoint.name, dns_setup_failure(control, state, endpoint)?)))
 }

@@ -17,6 +17,13 @@ use crate::daemon::monitor::supervisor::Job;
 use crate::host::error::{Error, failed};
 use crate::host::sandbox::netns;
 
+/// What the check for vanished sandboxes copies of an attachment, each second.
+struct AttachedSandbox {
+    endpoint: Id,
+    sandbox: Sandbox,
+    namespace: NamespaceId,
+}
+
 impl Control {
     /// Records for the next daemon which namespace paths this one can see. May wait for the disk.
     pub(in crate::daemon) fn save_netns_paths(&self) -> Result<(), Error> {
@@ -83,11 +90,11 @@ impl Control {
         let with_process: BTreeSet<NamespaceId> = netns::of_processes()?.into_iter().map(|(id, _)| id).into_set();
         let mut vanished = Vec::new();
         let mut unseen = Vec::new();
-        for (id, attachment) in without_path {
-            if with_process.contains(&attachment.namespace) || kept_open.contains(&attachment.namespace) {
+        for AttachedSandbox { endpoint: id, sandbox, namespace } in without_path {
+            if with_process.contains(&namespace) || kept_open.contains(&namespace) {
                 continue;
             }
-            match self.netns_paths.why_unseen(&attachment.sandbox, attachment.namespace) {
+            match self.netns_paths.why_unseen(&sandbox, namespace) {
                 Some(why) => unseen.push((id, why)),
                 None => vanished.push(id),
             }
@@ -99,10 +106,15 @@ impl Control {
     }
 
     /// The local endpoints that have a TAP in the data plane.
-    fn attachments_with_tap(&self) -> Vec<(Id, Attachment)> {
+    fn attachments_with_tap(&self) -> Vec<AttachedSandbox> {
         let node = &self.lock().node;
         let bound = node.attachments.iter().filter(|(id, _)| node.tables.port(id).is_some());
-        bound.map(|(id, attachment)| (*id, attachment.clone())).collect()
+        let sandboxes = bound.map(|(id, Attachment { sandbox, namespace, .. })| AttachedSandbox {
+            endpoint: *id,
+            sandbox: sandbox.clone(),
+            namespace: *namespace,
+        });
+        sandboxes.collect()
     }
 
     /// Stops keeping a namespace open once it has a process, or no endpoint.
@@ -147,19 +159,18 @@ impl Control {
 }
 
 /// The endpoints whose sandboxes' paths no longer lead to their namespaces.
-fn with_stale_netns_path(mut attached: Vec<(Id, Attachment)>) -> io::Result<Vec<(Id, Attachment)>> {
-    attached.retain(|(_, attachment)| !matches!(attachment.sandbox, Sandbox::Tap(_)));
+fn with_stale_netns_path(mut attached: Vec<AttachedSandbox>) -> io::Result<Vec<AttachedSandbox>> {
+    attached.retain(|attachment| !matches!(attachment.sandbox, Sandbox::Tap(_)));
     // The empty path leads nowhere.
-    let paths =
-        attached.iter().map(|(_, attachment)| netns::path(&attachment.sandbox).ok().flatten().unwrap_or_default());
+    let paths = attached.iter().map(|attachment| netns::path(&attachment.sandbox).ok().flatten().unwrap_or_default());
     let found = netns::ids_at(&paths.collect::<Vec<_>>());
 
     let mut missing = Vec::new();
-    for ((id, attachment), found) in attached.into_iter().zip(found) {
+    for (attachment, found) in attached.into_iter().zip(found) {
         match found {
             Ok(namespace) if namespace == attachment.namespace => {}
             Err(e) if !netns::is_nowhere(&e) => return Err(e),
-            _ => missing.push((id, attachment)),
+            _ => missing.push(attachment),
         }
     }
     Ok(missing)

@@ -54,8 +54,9 @@ mod upstream;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub(crate) use address::RESOLVER_IP;
@@ -338,14 +339,17 @@ impl DnsServer {
     ) -> BTreeMap<NamespaceId, String> {
         let ServedSandboxes { servers, files, .. } = served;
         let wanted = wanted.iter().filter(|(sandbox, _)| servers.contains_key(sandbox));
-        let wanted: BTreeMap<&PathBuf, NamespaceId> =
-            wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path, *id))).into_map();
+        // By their bytes: this runs each second, and paths are slow to compare, component by component.
+        let mut missing: BTreeMap<&OsStr, NamespaceId> =
+            wanted.flat_map(|(id, wanted)| wanted.files.iter().map(|path| (path.as_os_str(), *id))).into_map();
 
         // `files` records the files that we have written. One whose write an earlier daemon has left unfinished is
         // restored too, and written again below.
         let mut stale = Vec::new();
         for (path, record) in files.iter_mut() {
-            if !wanted.contains_key(path) || record.check_interrupted(path) {
+            if missing.contains_key(path.as_os_str()) && !record.check_interrupted(path) {
+                missing.remove(path.as_os_str());
+            } else {
                 stale.push(path.clone());
             }
         }
@@ -359,7 +363,8 @@ impl DnsServer {
         self.unrestored.store(Arc::new(unrestored));
 
         let mut unwritten = BTreeMap::new();
-        for (path, sandbox) in wanted {
+        for (path, sandbox) in missing {
+            let path = Path::new(path);
             if !files.contains_key(path)
                 && let Err(why) = resolv::write(store, path, files)
             {

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use nix::sched::{CloneFlags, setns, unshare};
@@ -218,6 +218,10 @@ impl Namespace {
     }
 }
 
+/// Nearly everywhere, so that [`path`] has no choice to make. It runs for each container each second.
+static IS_VAR_RUN_A_LINK_TO_RUN: LazyLock<bool> =
+    LazyLock::new(|| fs::read_link("/var/run").is_ok_and(|to| to == Path::new("/run") || to == Path::new("../run")));
+
 /// Where a sandbox's namespace is found. `None` for the daemon's own.
 pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
     match sandbox {
@@ -227,6 +231,7 @@ pub fn path(sandbox: &Sandbox) -> Result<Option<PathBuf>, Error> {
         Sandbox::Netns(name) if name.is_empty() || name.contains('/') || name.starts_with('.') => Err(Error::invalid(
             format!("{name:?} is no namespace's name: give one under /run/netns, or an absolute path"),
         )),
+        Sandbox::Netns(name) if *IS_VAR_RUN_A_LINK_TO_RUN => Ok(Some(Path::new("/run/netns").join(name))),
         Sandbox::Netns(name) => {
             let [first, second] = ["/run/netns", "/var/run/netns"].map(|d| Path::new(d).join(name));
             // Where neither exists, the first makes the better error.

@@ -129,6 +129,10 @@ impl ContainerDns {
         None
     }
 
+    pub(in crate::daemon) fn has_failures(&self) -> bool {
+        !locked(&self.unserved).is_empty()
+    }
+
     /// Why DNS setup has failed in a sandbox, if it has.
     pub(in crate::daemon) fn failure(&self, sandbox: NamespaceId) -> Option<String> {
         locked(&self.unserved).get(&sandbox).cloned()

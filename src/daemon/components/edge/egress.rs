@@ -135,6 +135,9 @@ struct ContainerExceptions {
 fn container_exceptions(state: &DaemonState, own: &[IpAddr]) -> ContainerExceptions {
     let mut exceptions = ContainerExceptions::default();
     for (id, attachment) in &state.node.attachments {
+        if !attachment.engine && !attachment.host_gateway && attachment.resolvers.is_empty() {
+            continue;
+        }
         let Some(endpoint) = state.node.tables.get_endpoint(id) else { continue };
         let is_starting_in_docker = attachment.engine && endpoint.container.is_none();
         // With its IPv4 default route on Docker's bridge, a container reaches the host's IPv4 addresses by that.
