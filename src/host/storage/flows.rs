@@ -2,6 +2,9 @@
 //! and `connections` for what policy knows of connections and DNS answers. A daemon saves all of it when it exits, and
 //! checkpoints while it runs, in case it is killed. A file is only ever replaced, so a start that fails or is killed
 //! leaves it to the next one.
+//!
+//! A checkpoint only has to outlive the process, so it normally stays in the page cache. After a power cut it may be
+//! empty or torn. That is harmless: the connections are gone as well, and affinity falls back to its hash.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -10,6 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use vxmesh_controlplane::compact::CollectBTree;
 use vxmesh_controlplane::tables::Id;
 use vxmesh_datapath::core::switch::FlowTally;
@@ -142,10 +146,23 @@ fn save(dir: &Path, name: &str, content: &[u8], durable: Fsync) -> Result<(), Er
 fn write_and_rename(temporary: &Path, path: &Path, content: &[u8], durable: Fsync) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary)?;
     disk_reserve::write_all_at(&file, content, 0)?;
-    if durable == Fsync::Yes {
-        file.sync_all()?;
+    match durable {
+        Fsync::Yes => {
+            file.sync_all()?;
+            fs::rename(temporary, path)
+        }
+        Fsync::No => replace_without_flush(temporary, path),
     }
-    fs::rename(temporary, path)
+}
+
+/// As rename(2), but leaves the data in the page cache. ext4 and btrfs write out each file that replaces another by a
+/// rename, which would wear out an SD card with gigabytes of checkpoints a day. They do not for an exchange.
+fn replace_without_flush(temporary: &Path, path: &Path) -> io::Result<()> {
+    match renameat_with(CWD, temporary, CWD, path, RenameFlags::EXCHANGE) {
+        Ok(()) => fs::remove_file(temporary),
+        // There is no earlier file, or the file system cannot exchange files.
+        Err(_) => fs::rename(temporary, path),
+    }
 }
 
 #[cfg(test)]
@@ -167,6 +184,7 @@ mod tests {
         assert_eq!([read(dir.path()), read(dir.path())], [[1, 2, 3]; 2]);
         save(dir.path(), FLOWS_FILE, &[], Fsync::No).unwrap();
         assert!(read(dir.path()).is_empty(), "there are none any more");
+        assert!(!dir.path().join("flows.new").exists(), "the replaced file is removed");
     }
 
     #[test]

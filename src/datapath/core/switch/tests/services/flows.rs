@@ -112,6 +112,29 @@ fn a_client_keeps_its_backend() {
     }
 }
 
+#[test]
+fn after_a_torn_checkpoint_a_client_gets_its_backend_by_hash() {
+    let service = Service { affinity: Some(Duration::from_secs(10)), ..Service::of(&[b(), remote(), remote2()]) };
+    let by_hash = shares(&mut service.lab(), Family::V4, 20..22);
+
+    // The client is kept at another backend than the one of its hash.
+    let hashed = [b(), remote(), remote2()].into_iter().find(|host| by_hash.contains_key(&host.v4)).unwrap();
+    let mut lab = service.clone().standing(hashed, BackendHealth::Draining).lab();
+    assert!(!shares(&mut lab, Family::V4, 1..4).contains_key(&hashed.v4));
+    let saved = lab.switch.save_flows(lab.now);
+
+    // A power cut leaves a file too short, or with zeros for the blocks that were not written.
+    for written in 0..saved.len() {
+        let short = saved[..written].to_vec();
+        let zeroed = [&saved[..written], &vec![0; saved.len() - written]].concat();
+        for torn in [short, zeroed] {
+            let mut lab = service.lab();
+            lab.switch.restore_flows(&torn, Duration::ZERO, lab.now);
+            assert_eq!(shares(&mut lab, Family::V4, 20..22), by_hash, "{torn:?}");
+        }
+    }
+}
+
 pub(super) fn fin(seg: Seg) -> Seg {
     Seg { flags: flag::FIN | flag::ACK, ..seg }
 }
