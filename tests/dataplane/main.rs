@@ -125,7 +125,7 @@ fn start(
     secret[..4].copy_from_slice(&STARTS.fetch_add(1, Ordering::Relaxed).to_ne_bytes());
     let (seed, secret) = (SEED, secret.into());
     let (port, generation, workers) = (4789, 1, WORKERS.get());
-    let config = DataplaneConfig { vtep, port, no_udp_gso, seed, offer, generation, secret, workers };
+    let config = DataplaneConfig { vtep, port, no_udp_gso, seed, offer, generation, secret, workers, busy_poll: true };
     netns.enter(move || Dataplane::start(config, plan).unwrap())
 }
 

@@ -378,6 +378,7 @@ fn dataplane_config(
         generation: state::generation(),
         secret,
         workers: descriptors::affordable_workers(options.workers),
+        busy_poll: options.busy_poll,
     })
 }
 

@@ -1,10 +1,10 @@
-//! Adaptive busy polling: spins on epoll while frames follow each other closely, and sleeps otherwise.
+//! Adaptive busy polling: spins on epoll while [`PollRule`] expects a gain from it, and sleeps otherwise.
 //!
 //! An idle CPU halts, and takes tens of microseconds to wake up, especially in a VM. A request and its response pass
-//! two daemons each, so four such wake-ups make up about half of the round-trip latency. If the last wait was short,
-//! the worker therefore spins for up to [`BUSY_POLL_WINDOW`], with sched_yield(2) between polls. If it does not get the
-//! CPU back soon, other threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later
-//! than one that is woken.
+//! two daemons each, so four such wake-ups make up about half of the round-trip latency. The worker therefore spins
+//! for up to [`BUSY_POLL_WINDOW`], with sched_yield(2) between polls. If it does not get the CPU back soon, other
+//! threads need it, and the worker sleeps instead: on a busy CPU, a thread that yields runs later than one that is
+//! woken.
 //!
 //! Polling resumes only once the host has been idle again. A mere pause would not do: a yield hardly gives way to
 //! another cgroup, so with the unit's weight each new attempt would take a core from the containers for a long time.
@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use mio::{Events, Poll};
 
-/// A wait up to this long is short. After a short wait, the next one polls for as long.
-const BUSY_POLL_WINDOW: Duration = Duration::from_micros(100);
+use super::poll_rule::{BUSY_POLL_WINDOW, PollRule, TurnTraffic, WaitOutcome};
+
 /// If `yield_now` takes longer than this, the CPU is contended.
 const MAX_YIELD_TIME: Duration = Duration::from_millis(1);
 /// After contention, the worker looks at this interval whether it may poll again.
@@ -25,11 +25,12 @@ const BUSY_POLL_BACKOFF: Duration = Duration::from_millis(100);
 /// The idle time, in cores, from which polling resumes. Above one step of /proc/uptime in each interval.
 const MIN_IDLE_CORES: f64 = 0.15;
 
-/// Decides from the last waits whether to poll or to sleep.
-#[derive(Debug, Default)]
+/// A worker's way to wait for events.
+#[derive(Debug)]
 pub(super) struct BusyPoll {
-    /// Whether the last wait was short.
-    last_wait_was_short: bool,
+    /// The setting `busy-poll`.
+    is_enabled: bool,
+    rule: PollRule,
     /// When the CPU was last found to be contended. `None` while the worker may poll.
     contention: Option<HostIdleTime>,
 }
@@ -57,52 +58,77 @@ impl HostIdleTime {
 }
 
 impl BusyPoll {
+    pub(super) fn new(is_enabled: bool) -> BusyPoll {
+        BusyPoll { is_enabled, rule: PollRule::default(), contention: None }
+    }
+
+    /// Call this after each turn of a shard.
+    pub(super) fn record_turn(&mut self, traffic: TurnTraffic) {
+        self.rule.record_turn(traffic);
+    }
+
     /// Waits until there are events, or `timeout` has passed. `None` waits forever.
     pub(super) fn wait(&mut self, poll: &mut Poll, events: &mut Events, timeout: Option<Duration>) -> io::Result<()> {
-        if timeout == Some(Duration::ZERO) {
+        if !self.is_enabled || timeout == Some(Duration::ZERO) {
             return poll.poll(events, timeout);
         }
         let start = Instant::now();
         self.review_contention(start, HostIdleTime::read);
-        if !self.is_worthwhile() || !self.spin(poll, events, start, timeout)? {
+
+        events.clear();
+        let outcome_of_spin = if self.may_spin() { self.spin(poll, events, start, timeout)? } else { None };
+        if events.is_empty() {
             let left = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
             poll.poll(events, left)?;
         }
-        self.last_wait_was_short = !events.is_empty() && start.elapsed() <= BUSY_POLL_WINDOW;
+
+        let is_short = !events.is_empty() && start.elapsed() <= BUSY_POLL_WINDOW;
+        let by_length = if is_short { WaitOutcome::Short } else { WaitOutcome::Long };
+        self.rule.record_wait(outcome_of_spin.unwrap_or(by_length));
         Ok(())
     }
 
-    /// Polls for up to [`BUSY_POLL_WINDOW`]. Returns whether there were events.
+    /// Polls for up to [`BUSY_POLL_WINDOW`]. Returns `None` if that has not shown whether polling pays: the events were
+    /// there already, a timer has cut the poll short, or other threads have had the CPU meanwhile.
     fn spin(
         &mut self,
         poll: &mut Poll,
         events: &mut Events,
         start: Instant,
         timeout: Option<Duration>,
-    ) -> io::Result<bool> {
+    ) -> io::Result<Option<WaitOutcome>> {
+        poll.poll(events, Some(Duration::ZERO))?;
+        if !events.is_empty() {
+            return Ok(None);
+        }
+
         let limit = timeout.unwrap_or(BUSY_POLL_WINDOW).min(BUSY_POLL_WINDOW);
         let mut before = start;
-        while before - start < limit && self.is_worthwhile() {
-            poll.poll(events, Some(Duration::ZERO))?;
-            if !events.is_empty() {
-                return Ok(true);
-            }
+        while before - start < limit {
             thread::yield_now();
             let now = Instant::now();
             self.record_yield_time(now, now - before);
             before = now;
+            if self.contention.is_some() {
+                return Ok(None);
+            }
+
+            poll.poll(events, Some(Duration::ZERO))?;
+            if !events.is_empty() {
+                return Ok((now - start <= BUSY_POLL_WINDOW).then_some(WaitOutcome::Hit));
+            }
         }
-        Ok(false)
+        Ok((limit == BUSY_POLL_WINDOW).then_some(WaitOutcome::Miss))
     }
 
-    fn is_worthwhile(&self) -> bool {
-        self.last_wait_was_short && self.contention.is_none()
+    fn may_spin(&self) -> bool {
+        self.rule.should_poll() && self.contention.is_none()
     }
 
     /// Lets the worker poll again if the host has had idle time since the last look.
     fn review_contention(&mut self, now: Instant, read_idle_time: impl FnOnce(Instant) -> HostIdleTime) {
         if let Some(earlier) = self.contention
-            && self.last_wait_was_short
+            && self.rule.should_poll()
             && now >= earlier.at + BUSY_POLL_BACKOFF
         {
             self.contention = Some(read_idle_time(now)).filter(|idle| idle.is_saturated_since(earlier));
@@ -122,14 +148,20 @@ mod tests {
 
     use super::*;
 
+    fn after_a_short_wait() -> BusyPoll {
+        let mut busy_poll = BusyPoll::new(true);
+        busy_poll.rule.record_wait(WaitOutcome::Short);
+        busy_poll
+    }
+
     #[test]
     fn it_watches_after_a_short_wait_only() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
-        let mut busy_poll = BusyPoll::default();
-        assert!(!busy_poll.is_worthwhile());
+        let mut busy_poll = BusyPoll::new(true);
+        assert!(!busy_poll.may_spin());
         // Even on a busy machine, one of these waits is short.
-        while !busy_poll.is_worthwhile() {
+        while !busy_poll.may_spin() {
             waker.wake().unwrap();
             busy_poll.wait(&mut poll, &mut events, None).unwrap();
             assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
@@ -137,7 +169,7 @@ mod tests {
         let start = Instant::now();
         busy_poll.wait(&mut poll, &mut events, Some(2 * BUSY_POLL_WINDOW)).unwrap();
         assert!(events.is_empty() && start.elapsed() >= 2 * BUSY_POLL_WINDOW, "patience is kept");
-        assert!(!busy_poll.is_worthwhile(), "nothing came");
+        assert!(!busy_poll.may_spin(), "nothing came");
     }
 
     /// How often this thread has slept.
@@ -150,15 +182,16 @@ mod tests {
     #[test]
     fn a_short_patience_is_spent_awake_or_asleep() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
-        for close in [true, false] {
+        for (close, is_enabled) in [(true, true), (false, true), (true, false)] {
             // Something else may send this thread to sleep, but not each time.
             let awake = (0..20).any(|_| {
-                let mut busy_poll = BusyPoll { last_wait_was_short: close, contention: None };
+                let mut busy_poll = BusyPoll::new(is_enabled);
+                busy_poll.rule.record_wait(if close { WaitOutcome::Short } else { WaitOutcome::Long });
                 let before = sleeps();
                 busy_poll.wait(&mut poll, &mut events, Some(BUSY_POLL_WINDOW / 2)).unwrap();
                 sleeps() == before
             });
-            assert_eq!(awake, close, "after a short wait: {close}");
+            assert_eq!(awake, close && is_enabled, "after a short wait: {close}, enabled: {is_enabled}");
         }
     }
 
@@ -166,34 +199,38 @@ mod tests {
     fn what_comes_while_it_watches_is_found() {
         let (mut poll, mut events) = (Poll::new().unwrap(), Events::with_capacity(4));
         let waker = Waker::new(poll.registry(), Token(7)).unwrap();
-        let mut busy_poll = BusyPoll { last_wait_was_short: true, contention: None };
+        let mut busy_poll = after_a_short_wait();
         waker.wake().unwrap();
-        assert!(busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap());
+        busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap();
         assert_eq!(events.iter().map(|e| e.token()).collect::<Vec<_>>(), [Token(7)]);
-        assert!(!busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap());
+
+        // On a busy machine, the poll ends early and proves nothing.
+        let outcome = busy_poll.spin(&mut poll, &mut events, Instant::now(), None).unwrap();
+        assert!(events.is_empty());
+        assert_eq!(outcome, busy_poll.contention.is_none().then_some(WaitOutcome::Miss));
     }
 
     #[test]
     fn a_core_that_others_want_is_left_to_them() {
         let now = Instant::now();
-        let mut busy_poll = BusyPoll { last_wait_was_short: true, contention: None };
+        let mut busy_poll = after_a_short_wait();
         busy_poll.record_yield_time(now, MAX_YIELD_TIME);
-        assert!(busy_poll.is_worthwhile(), "a moment is no crowd");
+        assert!(busy_poll.may_spin(), "a moment is no crowd");
         busy_poll.record_yield_time(now, 2 * MAX_YIELD_TIME);
-        assert!(!busy_poll.is_worthwhile());
+        assert!(!busy_poll.may_spin());
     }
 
     #[test]
     fn polling_resumes_only_after_the_host_has_been_idle() {
         let start = Instant::now();
         let contention = Some(HostIdleTime { at: start, seconds: Some(7.0) });
-        let mut busy_poll = BusyPoll { last_wait_was_short: true, contention };
+        let mut busy_poll = BusyPoll { contention, ..after_a_short_wait() };
 
         for (ms, idle_seconds, polls) in [(50, 7.05, false), (100, 7.01, false), (5000, 7.2, false), (5100, 7.25, true)]
         {
             let now = start + Duration::from_millis(ms);
             busy_poll.review_contention(now, |at| HostIdleTime { at, seconds: Some(idle_seconds) });
-            assert_eq!(busy_poll.is_worthwhile(), polls, "after {ms} ms");
+            assert_eq!(busy_poll.may_spin(), polls, "after {ms} ms");
         }
     }
 }

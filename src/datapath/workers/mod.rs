@@ -13,7 +13,7 @@
 //! | handle | [`Dataplane`], the daemon's interface to the workers |
 //! | command, reply | commands and events, and who may block on a reply |
 //! | shard, shared | what a shard owns, and what all shards share |
-//! | worker, busy_poll | the threads, and how they wait |
+//! | worker, busy_poll, poll_rule | the threads, how they wait, and when they poll |
 //! | worker_pool | schedules shards on workers |
 //! | heartbeat | detects a stalled worker |
 //! | handoff, mailbox | frames from one shard to another |
@@ -64,6 +64,7 @@ mod mmsg;
 mod outbox;
 mod packet_socket;
 mod peer_traffic;
+mod poll_rule;
 mod ports;
 mod privileged_ports;
 mod probe_log;

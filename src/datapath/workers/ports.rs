@@ -12,6 +12,7 @@ use super::capture::ShardCaptures;
 use super::counters::Counters;
 use super::gso_paths::OFFLOAD_RETRY_BACKOFF;
 use super::handoff::Handoff;
+use super::poll_rule::TurnTraffic;
 use super::shaping::{PortLimits, ShapedDirection, ShardShapers};
 use super::shared::ResolverQueue;
 use super::stalls::{TapStalls, TapWriteTimer};
@@ -32,6 +33,8 @@ struct TapPort {
     tap: Tap,
     refused: OffloadBackoff,
     stalls: TapStalls,
+    /// Which way the latest frame with data went.
+    data_direction: TapDirection,
 }
 
 /// The kinds of super-frames that the kernel has refused, such as UDP before Linux 6.2. They are segmented in software
@@ -74,6 +77,8 @@ pub(super) struct TapPorts {
     pub(super) captures: ShardCaptures,
     pub(super) big_tcp: BigTcpFamilies,
     pub(super) shapers: ShardShapers,
+    /// The worker takes this after each turn.
+    pub(super) turn_traffic: TurnTraffic,
     counters: Arc<Counters>,
 }
 
@@ -87,6 +92,7 @@ impl TapPorts {
             captures: ShardCaptures::default(),
             big_tcp: BigTcpFamilies::default(),
             shapers: ShardShapers::new(counters.clone()),
+            turn_traffic: TurnTraffic::default(),
             counters,
         }
     }
@@ -98,7 +104,8 @@ impl TapPorts {
             self.ports.resize_with(slot + 1, || None);
         }
         let stalls = TapStalls::new(Instant::now());
-        self.ports[slot] = Some(Box::new(TapPort { id, tap, refused: OffloadBackoff::default(), stalls }));
+        let port = TapPort { id, tap, refused: OffloadBackoff::default(), stalls, data_direction: TapDirection::Sent };
+        self.ports[slot] = Some(Box::new(port));
     }
 
     pub(super) fn remove(&mut self, id: PortId) -> Option<Tap> {
@@ -117,6 +124,14 @@ impl TapPorts {
 
     fn get_mut(&mut self, id: PortId) -> Option<&mut TapPort> {
         self.ports.get_mut(id.0 as usize)?.as_deref_mut()
+    }
+
+    /// Adds a frame that passes a TAP of this shard to the turn's traffic.
+    #[inline(always)]
+    pub(super) fn add_to_turn(&mut self, observed: &ObservedFrame) {
+        if let Some(Some(port)) = self.ports.get_mut(observed.port.0 as usize) {
+            self.turn_traffic.add(observed, &mut port.data_direction);
+        }
     }
 
     /// The numbers of all TAPs.
@@ -310,9 +325,10 @@ impl TapPorts {
     #[inline(always)]
     fn observe(&mut self, now: Now, port: PortId, iov: &[IoSlice<'_>], view: &View, volume: TrafficVolume) -> bool {
         let (Some(_), [frame, ..]) = (self.tap(port), iov) else { return true };
-        let plan = &self.handoff.plan;
-
         let observed = ObservedFrame { port, way: TapDirection::Received, frame, view, volume };
+        self.add_to_turn(&observed);
+
+        let plan = &self.handoff.plan;
         if !self.connections.count_known(now, observed)
             && let Err(reason) = self.connections.admit(plan, now, observed, self.handoff.is_of_own_host)
         {

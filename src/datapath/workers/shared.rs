@@ -42,6 +42,8 @@ pub(super) type ResolverQueue = SegQueue<(PortId, Arc<str>, ResolverOutcome)>;
 
 pub(super) struct SharedByShards {
     started: Instant,
+    /// Whether workers may poll instead of sleeping.
+    pub(super) busy_poll: bool,
     pub(super) plan: Arc<ArcSwap<Plan>>,
     /// Only the common shard writes this.
     pub(super) keyring: ArcSwap<SessionKeyring>,
@@ -69,10 +71,11 @@ pub(super) struct SharedByShards {
 
 impl SharedByShards {
     /// `polls` has the epoll of each shard.
-    pub(super) fn new(plan: Arc<ArcSwap<Plan>>, polls: &[Poll]) -> io::Result<SharedByShards> {
+    pub(super) fn new(plan: Arc<ArcSwap<Plan>>, polls: &[Poll], busy_poll: bool) -> io::Result<SharedByShards> {
         let mailboxes = polls.iter().map(|poll| Ok(Mailbox::new(poll)?.into()));
         Ok(SharedByShards {
             started: Instant::now(),
+            busy_poll,
             plan,
             keyring: ArcSwap::default(),
             usage: ArrayQueue::new(USAGE_REPORTS_PER_SHARD * polls.len()),

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::mem;
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(super) fn start_common(mut shard: Shard) -> io::Result<JoinHandle<()>> {
     Builder::new().name(name.into()).spawn(move || {
         become_worker(&shared);
         let mut waiting = EpollWaiter::new(shared);
-        while shard.turn().is_continue() && waiting.wait(shard.due(), &mut shard.poll) {
+        while waiting.give_turn(&mut shard) && waiting.wait(shard.due(), &mut shard.poll) {
             shard.on_events(&waiting.polled);
         }
     })
@@ -120,7 +121,7 @@ fn work(pool: &WorkerPool, number: usize, mut poll: Poll, mut buffers: WorkerBuf
                     }
                     // The shard borrows the worker's buffers for its turn.
                     shard.forwarder.swap(&mut buffers);
-                    let goes_on = shard.turn().is_continue();
+                    let goes_on = waiting.give_turn(shard);
                     shard.forwarder.swap(&mut buffers);
                     goes_on
                 });
@@ -138,7 +139,15 @@ struct EpollWaiter {
 
 impl EpollWaiter {
     fn new(shared: Arc<SharedByShards>) -> EpollWaiter {
-        EpollWaiter { shared, busy_poll: BusyPoll::default(), polled: Events::with_capacity(WORKER_EPOLL_EVENTS) }
+        let busy_poll = BusyPoll::new(shared.busy_poll);
+        EpollWaiter { shared, busy_poll, polled: Events::with_capacity(WORKER_EPOLL_EVENTS) }
+    }
+
+    /// Runs a turn of `shard`, whose traffic decides whether the next wait polls. Returns whether the shard goes on.
+    fn give_turn(&mut self, shard: &mut Shard) -> bool {
+        let goes_on = shard.turn().is_continue();
+        self.busy_poll.record_turn(mem::take(&mut shard.forwarder.ports.turn_traffic));
+        goes_on
     }
 
     /// Waits for events, until `due` at most. Returns whether the thread can go on.

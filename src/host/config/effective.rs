@@ -51,6 +51,7 @@ impl DaemonOptions {
             partial_checksums,
             big_tcp,
             workers,
+            busy_poll,
             dns,
             cipher,
             allow_egress,
@@ -88,6 +89,7 @@ impl DaemonOptions {
             ("partial-checksums", word(partial_checksums)),
             ("big-tcp", word(big_tcp)),
             ("workers", json!(workers)),
+            ("busy-poll", json!(busy_poll)),
             ("dns", json!(dns)),
             ("cipher", word(cipher)),
             ("allow-egress", json!(allow_egress)),
@@ -129,7 +131,7 @@ mod tests {
              cipher = 'aegis-256x2'\ndocker = 'unix:///d'\nmetrics = '[fd00::1]:9105'\n\
              flow-log = '/f'\njoin = ['a']\ntoken-file = '/t'\nforget-after = '36h'\nallow-egress = ['192.0.2.1']\n\
              dns = ['192.0.2.53']\nbig-tcp = 'off'\nlog-level = 'debug'\nremote-capture = 'all'\n\
-             relay-limit = '1.5 Mbit'\nuplink = '18mbit'",
+             relay-limit = '1.5 Mbit'\nuplink = '18mbit'\nbusy-poll = false",
         );
         let written: String = given.by_key().iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
         assert_eq!(options(&written), given);

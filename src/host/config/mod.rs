@@ -102,6 +102,8 @@ pub struct DaemonOptions {
     pub big_tcp: OffloadMode,
     /// The number of threads that carry frames of containers.
     pub workers: usize,
+    /// Whether these threads may poll instead of sleeping.
+    pub busy_poll: bool,
     /// The resolvers for names outside the cluster, in order; the host's if empty.
     pub dns: Vec<IpAddr>,
     /// The allowed ciphers for encrypted networks.
@@ -217,6 +219,7 @@ impl DaemonSettings {
             partial_checksums: self.partial_checksums.unwrap_or_default(),
             big_tcp: self.big_tcp.unwrap_or_default(),
             workers: self.workers.unwrap_or_default().count(),
+            busy_poll: self.busy_poll.unwrap_or(true),
             cipher: self.cipher.unwrap_or_default(),
 
             // Egress.

@@ -69,6 +69,10 @@ pub struct DaemonSettings {
     /// from 2 to 8 [default: auto]
     #[arg(long, value_name = "N|auto", env = "VXMESH_WORKERS", hide_env_values = true)]
     pub workers: Option<WorkerCount>,
+    /// Poll briefly for replies instead of sleeping; false saves CPU time, but adds latency [default: true]
+    #[arg(long, value_name = "BOOL", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub busy_poll: Option<bool>,
     /// A resolver for names outside the cluster; repeat for more [default: the host's]
     #[arg(long, value_name = "IP", value_parser = address)]
     pub dns: Option<Vec<IpAddr>>,
@@ -155,6 +159,7 @@ impl DaemonSettings {
             partial_checksums: self.partial_checksums.or(below.partial_checksums),
             big_tcp: self.big_tcp.or(below.big_tcp),
             workers: self.workers.or(below.workers),
+            busy_poll: self.busy_poll.or(below.busy_poll),
             dns: self.dns.or(below.dns),
             cipher: self.cipher.or(below.cipher),
             allow_egress: self.allow_egress.or(below.allow_egress),

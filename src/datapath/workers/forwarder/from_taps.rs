@@ -202,8 +202,10 @@ impl ShardForwarder {
         let volume = payload(&view, &offload);
         self.sent += TrafficVolume { bytes: len as u64, ..volume };
 
-        // Nearly all frames belong to a known connection, and are only counted. Policy judges the others.
         let observed = ObservedFrame { port: id, way: TapDirection::Sent, frame, view: &view, volume };
+        self.ports.add_to_turn(&observed);
+
+        // Nearly all frames belong to a known connection, and are only counted. Policy judges the others.
         if !self.ports.connections.count_known(now, observed) {
             // Rules by domain name need the addresses that the DNS resolver has given to the container, which may
             // connect while that answer still waits in this thread's queue.

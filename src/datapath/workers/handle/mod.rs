@@ -66,6 +66,8 @@ pub struct DataplaneConfig {
     pub secret: Zeroizing<[u8; 32]>,
     /// The number of workers, from 1 to [`MAX_WORKERS`].
     pub workers: usize,
+    /// Whether workers may poll for the next frame instead of sleeping.
+    pub busy_poll: bool,
 }
 
 /// Events in the queue to the daemon. More are lost.
@@ -138,7 +140,7 @@ impl Dataplane {
 
         // Each shard has one receiving socket and one epoll.
         let polls = underlay.receivers.iter().map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
-        let shared = Arc::new(SharedByShards::new(plan, &polls)?);
+        let shared = Arc::new(SharedByShards::new(plan, &polls, config.busy_poll)?);
         let mut plane = Dataplane::without_shards(shared.clone(), &config, &underlay);
 
         // `add_shard` keeps only a handle in `plane`. The shards themselves go to the threads below.

@@ -9,7 +9,17 @@ fn start(workers: usize) -> Dataplane {
     let vtep = IpAddr::from([127, 0, 0, 1]);
     let offer = seal::CipherOffer { suites: vec![CipherSuite::ChaCha20Poly1305], backend: CipherBackend::Portable };
     let secret = [1; 32].into();
-    let config = DataplaneConfig { vtep, port: 0, no_udp_gso: None, seed: 1, offer, generation: 1, secret, workers };
+    let config = DataplaneConfig {
+        vtep,
+        port: 0,
+        no_udp_gso: None,
+        seed: 1,
+        offer,
+        generation: 1,
+        secret,
+        workers,
+        busy_poll: true,
+    };
     let plan = Arc::new(ArcSwap::from_pointee(Plan::new(1, vtep, [])));
     Dataplane::start(config, plan).unwrap().0
 }
