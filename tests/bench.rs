@@ -87,14 +87,15 @@ fn compares_with_a_baseline_and_with_other_tunnels() {
     let output = bench(&directory)
         .args(["--quick", "--rounds", "1", "--format", "json"])
         .args(["--row", "tcp-1-window", "--row", "answers-64k", "--row", "ping-under-load"])
-        .args(["--row", "encrypted-requests", "--baseline", env!("CARGO_BIN_EXE_vxmesh")])
+        .args(["--row", "encrypted-requests", "--row", "encrypted-100mbit-cpu"])
+        .args(["--baseline", env!("CARGO_BIN_EXE_vxmesh")])
         .output()
         .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert!(is_empty(&directory));
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let rows = report["rows"].as_array().unwrap();
-    assert_eq!(rows.len(), 4);
+    assert_eq!(rows.len(), 5);
     for row in rows {
         assert!(row["ratio_to_baseline"]["median"].as_f64().unwrap() > 0.0, "{row}");
     }
@@ -107,6 +108,13 @@ fn compares_with_a_baseline_and_with_other_tunnels() {
     ] {
         let is_measured = lanes.iter().any(|lane| lane["lane"] == id);
         assert_ne!(is_measured, remarks.contains(name), "{id}: {remarks}");
+    }
+
+    for lane in rows[4]["lanes"].as_array().unwrap() {
+        let details = &lane["details"];
+        for figure in [&lane["value"]["median"], &details["sender_cpu_percent"], &details["goodput_mbit_per_second"]] {
+            assert!(figure.as_f64().unwrap() > 0.0, "{lane}");
+        }
     }
 }
 

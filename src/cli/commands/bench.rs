@@ -151,6 +151,8 @@ fn detail(name: &str, value: f64) -> String {
         "attack_per_second" => format!("{value:.0} packets/s of attack"),
         "stream_gbit_per_second" => format!("the stream has {value:.1} Gbit/s"),
         "daemons_cpu_s_per_gb" => format!("daemons {value:.2} CPU s/GB"),
+        "goodput_mbit_per_second" => format!("{value:.1} Mbit/s arrive"),
+        "sender_cpu_percent" => format!("the sender uses {value:.1} %"),
         "daemon_cpu_us_per_packet" => format!("{value:.2} µs of CPU time per packet"),
         name => format!("{name} {value:.2}"),
     }

@@ -212,6 +212,8 @@ pub(super) struct BenchLane {
     pub(super) to: Vec<LoadEndpoint>,
     /// Empty where the kernel does the work.
     pub(super) daemons: Vec<LabHost>,
+    /// The IDs of another userspace tunnel's processes: the sending host's, and the receiving host's.
+    pub(super) tunnel_pids: Vec<u32>,
     /// The attackers' containers, on [`BenchLaneKind::VxmeshShared`] only.
     pub(super) tenant: Option<NoisyTenant>,
     /// Additional containers: one on the first host, and its partner on the second.
@@ -223,7 +225,7 @@ pub(super) struct BenchLane {
 impl BenchLane {
     /// A lane without daemons.
     pub(super) fn new(from: Arc<Namespace>, to: Vec<LoadEndpoint>, _held: Vec<Arc<Namespace>>) -> BenchLane {
-        BenchLane { from, to, daemons: Vec::new(), tenant: None, pairs: Vec::new(), _held }
+        BenchLane { from, to, daemons: Vec::new(), tunnel_pids: Vec::new(), tenant: None, pairs: Vec::new(), _held }
     }
 }
 

@@ -18,6 +18,7 @@ use super::queued;
 use super::rows::BenchLoad;
 use super::sample::BenchSample;
 use super::search::RateSearch;
+use super::steady_stream;
 use super::uplink;
 use crate::host::sandbox::netns::Namespace;
 use crate::lab::noisy_neighbour::Attack;
@@ -130,6 +131,7 @@ impl LoadMeter {
                 process::resident_mb(&lane.daemons).map(without_details)
             }
             BenchLoad::IdleMemory => process::resident_mb(&lane.daemons).map(without_details),
+            BenchLoad::SteadyStreamCpu => steady_stream::cpu_percent(lane, self.time),
             BenchLoad::IdleCpu => self.idle_cpu_percent(lane).map(without_details),
             BenchLoad::RunCommand => from.run_io(seconds_to_run_empty_command).map(without_details),
         }

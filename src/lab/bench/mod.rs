@@ -19,6 +19,7 @@
 //! | `noisy_neighbour` | a container's latency beside a noisy neighbour |
 //! | `uplink` | a container's latency and share on a line that its neighbour fills |
 //! | `busy_host` | traffic beside threads that want all cores |
+//! | `steady_stream` | CPU time at a fixed rate |
 //! | `search` | the highest packet rate with under 1 % loss |
 //! | `process` | CPU time and memory, of the daemons and of the machine |
 //! | [`stats`] | medians, spreads and ratios |
@@ -44,6 +45,7 @@ mod sample;
 mod search;
 mod setup;
 pub mod stats;
+mod steady_stream;
 mod third_party;
 mod uplink;
 mod vpns;

@@ -27,7 +27,7 @@ fn children(pid: u32) -> impl Iterator<Item = u32> {
 }
 
 /// The process's CPU clock also counts threads that have ended, and is finer than the ticks of /proc/PID/stat.
-fn cpu_seconds_of(pid: u32) -> io::Result<f64> {
+pub(super) fn cpu_seconds_of(pid: u32) -> io::Result<f64> {
     Ok(Duration::from(clock_getcpuclockid(Pid::from_raw(pid.cast_signed()))?.now()?).as_secs_f64())
 }
 

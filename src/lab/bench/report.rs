@@ -94,7 +94,7 @@ pub struct BenchLaneResult {
     /// daemons per 10⁹ bytes), `daemon_cpu_us_per_packet`, `stream_gbit_per_second` (of the stream beside pings);
     /// `goodput_mbit_per_second` (of a full line); `first_per_second` and `last_per_second` (of many short
     /// connections); beside an attacker `p50_ms`, `lost_percent`, `silence_ms` (the longest time without an answer) and
-    /// `attack_per_second` (packets that the attacker sent).
+    /// `attack_per_second` (packets that the attacker sent); `sender_cpu_percent` (at a fixed rate).
     pub details: BTreeMap<&'static str, f64>,
 }
 

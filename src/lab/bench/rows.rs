@@ -46,6 +46,8 @@ pub(super) enum BenchLoad {
     Bulk(BulkStreams),
     /// CPU seconds of all cores per GB of one TCP stream.
     BulkCpu,
+    /// CPU time of the receiving host's process at a steady 100 Mbit/s, per cent of one core.
+    SteadyStreamCpu,
     /// Datagrams per second.
     Datagrams(DatagramShape),
     /// Requests per second over TCP.
@@ -128,6 +130,7 @@ const WORKER_AND_KERNEL_LANES: &[BenchLaneKind] = &[OneWorker, TwoWorkers, OneWo
 const LOCAL_LANES: &[BenchLaneKind] = &[Bridge, VxmeshLocal];
 const AES_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshAes];
 const VPN_LANES: &[BenchLaneKind] = &[Vxlan, VxmeshEncrypted, Wireguard, WireguardGo, Gotatun, Nebula];
+const USERSPACE_VPN_LANES: &[BenchLaneKind] = &[VxmeshEncrypted, WireguardGo, Gotatun, Nebula];
 const VIP_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshVip];
 const CHACHA_LANES: &[BenchLaneKind] = &[Vxmesh, VxmeshChacha];
 const EGRESS_LANES: &[BenchLaneKind] = &[Masquerade, VxmeshOut];
@@ -159,7 +162,7 @@ const fn unit_and_divisor(load: BenchLoad) -> (&'static str, f64) {
         BenchLoad::DnsLatency => ("µs", 1.0),
         BenchLoad::Neighbour(_) => ("p99, ms", 1.0),
         BenchLoad::Memory | BenchLoad::IdleMemory => ("MB", 1.0),
-        BenchLoad::IdleCpu => ("% of a core", 1.0),
+        BenchLoad::IdleCpu | BenchLoad::SteadyStreamCpu => ("% of a core", 1.0),
         BenchLoad::RunCommand => ("ms", seconds_per_ms),
     }
 }
@@ -222,7 +225,7 @@ impl BenchRow {
         match self.kinds {
             // Ratios are for values of which more is better.
             _ if matches!(self.load, BenchLoad::BulkCpu | BenchLoad::LoadedPing | BenchLoad::FullLine(_)) => None,
-            _ if matches!(self.load, BenchLoad::BusyHost(BusyLoad::Ping)) => None,
+            _ if matches!(self.load, BenchLoad::BusyHost(BusyLoad::Ping) | BenchLoad::SteadyStreamCpu) => None,
             [first @ (Vxmesh | OneWorker | VxmeshEncrypted), _, ..] => Some(*first),
             kinds => kinds.iter().copied().find(|kind| !kind.is_ours() && *kind != Veth),
         }
@@ -259,6 +262,8 @@ const MULTICAST_ATTACK: Attack = Attack::Multicast { sockets: 6000, rate: 1000 }
 pub static BENCH_ROWS: &[BenchRow] = &[
     BenchRow::new("tcp-1", "TCP, 1 stream", ONE_STREAM).ratio(0.65, 1.0),
     BenchRow::new("tcp-1-cpu", "CPU time for TCP, 1 stream; less is better", BenchLoad::BulkCpu).on(&[Vxlan, Vxmesh]),
+    BenchRow::new("100mbit-cpu", "CPU to receive a steady 100 Mbit/s; less is better", BenchLoad::SteadyStreamCpu)
+        .on(&[Vxmesh]),
     BenchRow::new("tcp-1-window", "TCP, 1 stream, a window of 256 KiB", SMALL_WINDOW).on(&[Vxlan, Vxmesh]),
     BenchRow::new("tcp-4", "TCP, 4 streams", FOUR_STREAMS).ratio(0.42, 0.6),
     BenchRow::new("tcp-4-threads", "TCP, 4 streams, a thread for each", FOUR_THREADS),
@@ -342,6 +347,12 @@ pub static BENCH_ROWS: &[BenchRow] = &[
     BenchRow::new("encrypted-tcp-1-cpu", "CPU time for the same; less is better", BenchLoad::BulkCpu).on(VPN_LANES),
     BenchRow::new("encrypted-requests", "request/response, TCP, beside other encrypted tunnels", BenchLoad::EchoTcp)
         .on(VPN_LANES),
+    BenchRow::new(
+        "encrypted-100mbit-cpu",
+        "CPU to receive 100 Mbit/s, beside other tunnels; less is better",
+        BenchLoad::SteadyStreamCpu,
+    )
+    .on(USERSPACE_VPN_LANES),
     BenchRow::new("relay-tcp-1", "TCP, 1 stream, through a relay beside direct and encrypted", ONE_STREAM)
         .on(&[VxmeshEncrypted, VxmeshRelayed])
         .ratio(0.40, 0.50),

@@ -9,11 +9,11 @@ use super::lanes::BenchLaneKind;
 use crate::host::sandbox::netns::Namespace;
 use crate::lab::cleanup::LabGuard;
 
-/// Starts a process that runs until the lab ends.
-pub(super) fn start(program: &mut Command, host: &Namespace, guard: &LabGuard) -> io::Result<()> {
+/// Starts a process that runs until the lab ends. Returns its process ID.
+pub(super) fn start(program: &mut Command, host: &Namespace, guard: &LabGuard) -> io::Result<u32> {
     let name = Path::new(program.get_program()).display().to_string();
     program.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    guard.spawn(program, host.as_fd()).map(drop).map_err(|e| missing(&name, e))
+    guard.spawn(program, host.as_fd()).map_err(|e| missing(&name, e))
 }
 
 /// Runs a tool of a Debian package to completion, in the calling thread's namespace.

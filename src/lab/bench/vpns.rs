@@ -41,12 +41,13 @@ pub(super) fn wireguard(program: Option<&str>, underlay: LabUnderlay, guard: &La
     // The keys protect nothing: no packet leaves the lab.
     let keys = [1, 2].map(|n| StaticSecret::from([n; 32]));
 
+    let mut tunnel_pids = Vec::new();
     for (own, other) in [(0, 1), (1, 0)] {
         let host = &hosts[own];
         let namespace = &host.site.namespace;
         match program {
             None => link::wireguard(namespace, VPN_IFNAME)?,
-            Some(program) => host.start_userspace_wireguard(program, guard)?,
+            Some(program) => tunnel_pids.push(host.start_userspace_wireguard(program, guard)?),
         }
 
         host.configure_wireguard(&keys[own], &hosts[other], &PublicKey::from(&keys[other]))?;
@@ -54,7 +55,7 @@ pub(super) fn wireguard(program: Option<&str>, underlay: LabUnderlay, guard: &La
         link::set_up(namespace, VPN_IFNAME)?;
         link::add_address(namespace, VPN_IFNAME, IpNet::new_assert(host.ip, 24))?;
     }
-    lane(hosts)
+    lane(hosts, tunnel_pids)
 }
 
 /// Nebula with its default cipher, AES-256-GCM, and without a lighthouse.
@@ -63,13 +64,14 @@ pub(super) fn nebula(underlay: LabUnderlay, guard: &LabGuard) -> io::Result<Benc
     let pki = &hosts[0].directory;
     nebula_cert(pki, &["ca", "-name", "lab"])?;
 
+    let mut tunnel_pids = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
         let name = format!("host{index}");
         nebula_cert(pki, &["sign", "-name", &name, "-ip", &format!("{}/24", host.ip)])?;
 
         let path = host.directory.join("nebula.yml");
         fs::write(&path, nebula_config(pki, &name, &hosts[1 - index]))?;
-        start(Command::new("nebula").arg("-config").arg(&path), &host.site.namespace, guard)?;
+        tunnel_pids.push(start(Command::new("nebula").arg("-config").arg(&path), &host.site.namespace, guard)?);
     }
 
     // The address can be bound once Nebula has set up its interface.
@@ -77,7 +79,7 @@ pub(super) fn nebula(underlay: LabUnderlay, guard: &LabGuard) -> io::Result<Benc
         until(LOAD_TIMEOUT, || host.site.namespace.run_io(|| UdpSocket::bind((host.ip, 0))).ok())
             .ok_or_else(|| unsupported("nebula does not start".into()))?;
     }
-    lane(hosts)
+    lane(hosts, tunnel_pids)
 }
 
 fn nebula_cert(pki: &Path, args: &[&str]) -> io::Result<()> {
@@ -108,17 +110,17 @@ impl VpnHost {
         Ok(VpnHost { site, ip: Ipv4Addr::new(10, 77, 0, number).into(), directory })
     }
 
-    /// Starts `program`, and waits for its control socket.
-    fn start_userspace_wireguard(&self, program: &str, guard: &LabGuard) -> io::Result<()> {
+    /// Starts `program`, and waits for its control socket. Returns its process ID.
+    fn start_userspace_wireguard(&self, program: &str, guard: &LabGuard) -> io::Result<u32> {
         run(Command::new(program).arg("--version"), program)?;
 
         let mut command = self.isolated(program);
         // GotaTun would otherwise become the login's user, and fail without one.
         command.args(["-f", VPN_IFNAME]).env("WG_SUDO", "true");
-        start(&mut command, &self.site.namespace, guard)?;
+        let pid = start(&mut command, &self.site.namespace, guard)?;
 
         let socket = self.directory.join(format!("wireguard/{VPN_IFNAME}.sock"));
-        until(LOAD_TIMEOUT, || socket.exists().then_some(()))
+        until(LOAD_TIMEOUT, || socket.exists().then_some(pid))
             .ok_or_else(|| unsupported(format!("{program} does not start")))
     }
 
@@ -155,11 +157,11 @@ fn hosts(underlay: LabUnderlay, name: &str, guard: &LabGuard) -> io::Result<[Vpn
 }
 
 /// The lane from the first host to the second, once it has answered a request.
-fn lane([from, to]: [VpnHost; 2]) -> io::Result<BenchLane> {
+fn lane([from, to]: [VpnHost; 2], tunnel_pids: Vec<u32>) -> io::Result<BenchLane> {
     let namespace: Namespace = Arc::into_inner(to.site.namespace)
         .ok_or_else(|| unsupported("the hosts need namespaces of their own".into()))?;
     let to = LoadEndpoint { namespace, ip: to.ip, called: to.ip, port: 0 };
     connect::await_answer(&from.site.namespace, &to)
         .map_err(|e| unsupported(format!("requests are not answered: {e}")))?;
-    Ok(BenchLane::new(from.site.namespace, vec![to], Vec::new()))
+    Ok(BenchLane { tunnel_pids, ..BenchLane::new(from.site.namespace, vec![to], Vec::new()) })
 }

@@ -23,7 +23,7 @@ const UDP_LOAD_BATCH: usize = 32;
 const UDP_LOAD_RCVBUF: usize = 4 << 20;
 /// How often a receiver checks the stop flag.
 const UDP_LOAD_READ_TIMEOUT: Duration = Duration::from_millis(50);
-/// The pause between batches, when nothing is due.
+/// The shortest pause between batches, when nothing is due.
 const PACING_SLEEP: Duration = Duration::from_micros(20);
 /// A sender that was descheduled may catch up on this many seconds. More would be a burst that measures the scheduler,
 /// and not the path.
@@ -168,7 +168,8 @@ impl UdpLoad {
             last = now;
             let taken = if due < 1.0 { 0 } else { sender.send(due as u64)? };
             if taken == 0 {
-                thread::sleep(PACING_SLEEP);
+                let until_due = Duration::from_secs_f64((1.0 - due).max(0.0) / rate);
+                thread::sleep(until_due.max(PACING_SLEEP));
             }
             due -= taken as f64;
             sent += taken;
